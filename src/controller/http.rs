@@ -72,6 +72,9 @@ struct Health {
 /// A connection is closed after this long without any response bytes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// An upload keeps its connection open while it sends this many bytes per idle timeout.
+const MIN_UPLOAD_BYTES: usize = 256 << 10;
+
 /// An HTTP listener that closes idle connections.
 #[derive(Debug)]
 pub struct HttpListener {
@@ -81,13 +84,15 @@ pub struct HttpListener {
     timeout: Duration,
 }
 
-/// An HTTP connection with an idle timer. Only writes reset the timer, so an endless request cannot hold the connection.
+/// An HTTP connection with an idle timer. Only writes and bulk uploads reset the timer, so a trickled request cannot hold the connection.
 #[derive(Debug)]
 pub struct Connection {
     stream: MaybeTlsStream,
     peer: Peer,
     timeout: Duration,
     idle_timer: Pin<Box<Sleep>>,
+    /// Bytes read since an upload last reset the idle timer.
+    received: usize,
 }
 
 impl HttpListener {
@@ -105,7 +110,10 @@ impl Listener for HttpListener {
         let peer = Peer::accepted(&stream, self.look_up_uids);
         let (stream, timeout) =
             (MaybeTlsStream::strict(stream, self.tls.as_ref().and_then(Tls::http)), self.timeout);
-        (Connection { stream, peer, timeout, idle_timer: Box::pin(sleep(timeout)) }, address)
+        (
+            Connection { stream, peer, timeout, received: 0, idle_timer: Box::pin(sleep(timeout)) },
+            address,
+        )
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -122,7 +130,15 @@ impl AsyncRead for Connection {
         if self.idle_timer.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        self.received += buffer.filled().len() - before;
+        if self.received >= MIN_UPLOAD_BYTES {
+            self.received = 0;
+            let next = Instant::now() + self.timeout;
+            self.idle_timer.as_mut().reset(next);
+        }
+        read
     }
 }
 
