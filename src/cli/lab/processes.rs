@@ -114,6 +114,9 @@ impl Processes {
             .arg("--token-file")
             .arg(self.layout.token_file())
             .env_remove("DRIGS_TOKEN")
+            .env_remove("DRIGS_PROXY")
+            .env_remove("DRIGS_GATEWAY")
+            .env_remove("DRIGS_GATEWAY_URL")
             .stdin(Stdio::null())
             .stdout(
                 log.try_clone().context(
