@@ -7,14 +7,16 @@ use clap::Command;
 use crate::cli::Failure;
 
 /// The sections of `drigs --help` and their commands.
-const GROUPS: [(&str, &[&str]); 7] = [
-    ("Run jobs", &["submit", "shell", "jobs", "logs", "wait", "inspect", "explain"]),
+const GROUPS: [(&str, &[&str]); 9] = [
+    ("Run jobs", &["submit", "run", "shell", "jobs", "logs", "wait", "inspect", "explain"]),
+    ("Connect to jobs", &["exec", "port-forward", "services"]),
+    ("Files and secrets", &["cp", "artifacts", "secret"]),
     ("Manage jobs", &["cancel", "hold", "release", "requeue", "update"]),
     ("Monitor the cluster", &["status", "top", "workers", "gpus", "queues", "events", "usage"]),
     ("Scheduling", &["queue-set", "policy", "quota", "reserve", "reservations", "simulate"]),
     ("Run a cluster", &["lab", "server", "controller", "worker"]),
-    ("Administration", &["cluster", "token", "doctor"]),
-    ("Other commands", &["completions", "help"]),
+    ("Administration", &["cluster", "token", "settings", "storage", "doctor"]),
+    ("Other commands", &["login", "completions", "help"]),
 ];
 
 /// Makes `drigs --help` list its commands under topic headings. The list includes the commands that run a service, such as

@@ -2,10 +2,14 @@
 
 pub mod lab;
 
+mod artifacts;
 mod cluster;
 mod connect;
+mod console;
+mod cp;
 mod doctor;
 mod events;
+mod exec;
 mod explain;
 mod failure;
 mod gpus;
@@ -13,14 +17,23 @@ mod help;
 mod inspect;
 mod job_actions;
 mod jobs;
+mod login;
 mod logs;
+mod port_forward;
+mod progress;
 mod queues;
 mod rules;
+mod run;
+mod running;
 mod screen;
+mod secret;
+mod services;
 mod session;
 mod shell;
+mod signals;
 mod simulate;
 mod status;
+mod storage;
 mod submit;
 mod table;
 mod token;
@@ -83,6 +96,9 @@ Run `drigs help COMMAND` for details about a command.";
 enum Command {
     /// Submit a command, script or job file
     Submit(Box<submit::SubmitArgs>),
+    /// Submit a job, follow its output and exit with its exit code
+    #[command(override_usage = run::USAGE, after_help = run::EXAMPLES)]
+    Run(Box<submit::SubmitArgs>),
     /// Start an interactive shell on a worker
     Shell(Box<shell::ShellArgs>),
     /// List jobs
@@ -143,6 +159,24 @@ enum Command {
     Usage(usage::UsageArgs),
     /// Manage controllers, certificates and backups
     Cluster(cluster::ClusterArgs),
+    /// Run a command in a running job
+    Exec(exec::ExecArgs),
+    /// Forward local ports to a running job
+    PortForward(port_forward::PortForwardArgs),
+    /// List services and their URLs
+    Services(services::ServicesArgs),
+    /// Copy files from a running or finished job
+    Cp(cp::CpArgs),
+    /// List a job's artifacts
+    Artifacts(artifacts::ArtifactsArgs),
+    /// Manage your secrets
+    Secret(secret::SecretArgs),
+    /// Show and manage stored files, artifacts, checkpoints and logs
+    Storage(storage::StorageArgs),
+    /// Show or change cluster settings
+    Settings(rules::SettingsArgs),
+    /// Save a cluster's addresses and your token
+    Login(login::LoginArgs),
     /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
     /// Show help for a command
@@ -174,6 +208,7 @@ pub fn main(
         Command::Help { command } => help::print(tree(), command),
         Command::Completions { shell } => help::print_completions(tree(), *shell),
         Command::Man { dir } => help::write_man_pages(tree(), dir),
+        Command::Login(args) => login::run(args, &arguments.global),
         _ => run(arguments, offline),
     };
     match result {
@@ -259,7 +294,8 @@ fn run(arguments: Arguments, offline: &dyn Offline) -> Result<(), Failure> {
         });
     }
     let user = connection.user.clone();
-    let session = Session { api, connect_to, screen, user, consistency, offline };
+    let remote = Some((api, &connection));
+    let session = Session { api, connect_to, screen, user, consistency, offline, remote };
     runtime.block_on(dispatch(arguments.command, session))
 }
 
@@ -267,6 +303,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
     let session = &mut session;
     match command {
         Command::Submit(args) => submit::run(*args, session).await,
+        Command::Run(args) => run::run(*args, session).await,
         Command::Shell(args) => shell::run(*args, session).await,
         Command::Jobs(args) => jobs::run(args, session).await,
         Command::Inspect(args) => inspect::run(args, session).await,
@@ -295,7 +332,18 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Usage(args) => usage::run(args, session).await,
         Command::Events(args) => events::run(args, session).await,
         Command::Cluster(args) => cluster::run(args, session).await,
-        Command::Completions { .. } | Command::Help { .. } | Command::Man { .. } => {
+        Command::Exec(args) => exec::run(args, session).await,
+        Command::PortForward(args) => port_forward::run(args, session).await,
+        Command::Services(args) => services::run(args, session).await,
+        Command::Cp(args) => cp::run(args, session).await,
+        Command::Artifacts(args) => artifacts::run(args, session).await,
+        Command::Secret(args) => secret::run(args, session).await,
+        Command::Storage(args) => storage::run(args, session).await,
+        Command::Settings(args) => rules::settings(args, session).await,
+        Command::Login(_)
+        | Command::Completions { .. }
+        | Command::Help { .. }
+        | Command::Man { .. } => {
             unreachable!("`main` handles the commands that need no session")
         }
     }

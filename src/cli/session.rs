@@ -1,8 +1,9 @@
 //! The context in which a command runs.
 
 use crate::api::{Api, Consistency, TaskFilter, TaskView, offline::Offline};
-use crate::cli::{Failure, Screen};
+use crate::cli::{Failure, Screen, connect::Connection};
 use crate::model::{TaskId, UserName};
+use crate::rpc::client::Client;
 
 /// The API client, output streams and settings that every command uses.
 pub struct Session<'a> {
@@ -15,11 +16,25 @@ pub struct Session<'a> {
     /// Gives backup and recovery commands direct access to backup files and controller data directories. It needs no running
     /// cluster.
     pub offline: &'a dyn Offline,
+    /// The network client behind `api`, and its settings. `None` in tests with a fake API.
+    pub remote: Option<(&'a Client, &'a Connection)>,
 }
 
-impl Session<'_> {
+impl<'a> Session<'a> {
+    pub fn client(&self) -> Result<&'a Client, Failure> {
+        self.remote.map(|(client, _)| client).ok_or_else(not_connected)
+    }
+
+    pub fn connection(&self) -> Result<&'a Connection, Failure> {
+        self.remote.map(|(_, connection)| connection).ok_or_else(not_connected)
+    }
+
     /// Fetches one task. Returns `None` if its job has no task with that index.
     pub async fn task(&self, id: TaskId) -> Result<Option<TaskView>, Failure> {
         Ok(self.api.tasks(TaskFilter::for_task(id), self.consistency).await?.tasks.pop())
     }
+}
+
+fn not_connected() -> Failure {
+    Failure::failed("this command needs a connection to a cluster")
 }

@@ -56,7 +56,8 @@ pub async fn until_finished(
     Err(Failure::quiet(code::INTERRUPTED))
 }
 
-async fn poll(
+/// Like [`until_finished`], for callers that handle Ctrl-C themselves.
+pub async fn poll(
     ids: &[JobId],
     timeout: Option<Millis>,
     session: &mut Session<'_>,

@@ -81,7 +81,7 @@ pub(super) async fn list(
     params(("user" = String, Path, description = "The service's owner"), ("name" = String, Path, description = "The service's name")),
     responses((status = 200, body = ServiceSession), Problem))]
 pub(super) async fn create_session(
-    Caller(_): Caller,
+    _authenticated: Caller,
     path: Result<Path<(String, String)>, PathRejection>,
     request: Parts,
 ) -> Result<Response, Problem> {

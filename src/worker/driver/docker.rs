@@ -2,10 +2,12 @@
 //! exit code, and survives agent restarts. The container can outlive that process, so it is removed before the attempt finishes.
 
 mod container;
+mod exec;
 mod failure;
 mod launch;
 mod monitor;
 
+pub(crate) use self::exec::{ExecProcesses, stdio_flags};
 pub use self::{
     container::{Contained, REFUSED},
     failure::{Cause, Complaint, RunFailure, complaint},

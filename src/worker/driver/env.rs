@@ -1,6 +1,8 @@
 //! Defines which environment variables a job inherits from the agent, and which of a job's variables must not reach the Docker
 //! client.
 
+/// The variable that marks a job of `drigs shell`, whose command runs on a terminal once the client has connected.
+pub const INTERACTIVE: &str = "DRIGS_INTERACTIVE";
 /// The search path of a job that has no `PATH`.
 pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// The agent's environment variables that jobs inherit, in addition to `LC_*`. The allowlist keeps out secrets, loader settings

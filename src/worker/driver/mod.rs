@@ -6,6 +6,7 @@ pub(super) mod env;
 pub mod gang;
 pub mod gpu_env;
 pub mod native;
+pub(crate) mod secrets;
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,7 @@
 use std::{
     fs::{File, OpenOptions},
     io,
+    os::fd::AsFd as _,
     os::unix::{fs::OpenOptionsExt, process::CommandExt},
     path::PathBuf,
     process::{Command, Stdio},
@@ -10,7 +11,7 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Interest, Lines},
     net::{
         UnixStream,
         unix::{OwnedReadHalf, OwnedWriteHalf},
@@ -19,8 +20,11 @@ use tokio::{
     time::timeout,
 };
 
-use super::{ARGUMENT, SOCKET, build_id};
-use crate::{model::AttemptId, worker::attempt_dir::DataDir};
+use super::{ARGUMENT, SOCKET, build_id, descriptors};
+use crate::{
+    model::AttemptId,
+    worker::{attempt_dir::DataDir, driver::secrets::SecretEnv},
+};
 
 /// Timeout of the handshake with the launcher process, which first finishes any requests from before an agent restart.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -127,8 +131,19 @@ impl Launcher {
 impl Client {
     /// Asks the launcher process to fork a shim (supervising process) for each attempt. After an error, some of the requests may
     /// still have been delivered.
-    pub async fn start(&mut self, attempts: &[AttemptId]) -> io::Result<()> {
-        let lines: String = attempts.iter().map(|attempt| format!("start {attempt}\n")).collect();
+    pub async fn start(&mut self, attempts: &[(AttemptId, Option<SecretEnv>)]) -> io::Result<()> {
+        let mut lines = String::new();
+        for (attempt, secrets) in attempts {
+            let Some(secrets) = secrets else {
+                lines += &format!("start {attempt}\n");
+                continue;
+            };
+            let line = format!("start-with-secrets {attempt}\n").into_bytes();
+            let socket: &UnixStream = self.requests.as_ref();
+            let send = || descriptors::send(socket.as_fd(), &line, secrets.as_fd());
+            let sent = timeout(START_TIMEOUT, socket.async_io(Interest::WRITABLE, send)).await??;
+            self.requests.write_all(&line[sent..]).await?;
+        }
         self.requests.write_all(lines.as_bytes()).await
     }
 

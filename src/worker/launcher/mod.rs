@@ -2,17 +2,20 @@
 //! exec of the whole program takes several. The launcher outlives the agent, and shims outlive the launcher.
 //!
 //! The protocol is line-based. The reply to `start 12.0.1` is `12.0.1 PID` or `12.0.1 error ERRNO`. After an upgrade, `retire`
-//! makes the launcher exit once its shims have exited.
+//! makes the launcher exit once its shims have exited. `start-with-secrets` is like `start`, and comes with the descriptor of a
+//! file that holds the job's secrets.
 
 pub(super) mod client;
+mod descriptors;
 
 use std::{
+    collections::VecDeque,
     env,
     ffi::OsStr,
     fs,
     io::{self, BufRead, BufReader, BufWriter, Write},
     os::{
-        fd::AsFd,
+        fd::{AsFd, OwnedFd},
         unix::{
             fs::{MetadataExt, PermissionsExt},
             net::{UnixListener, UnixStream},
@@ -145,7 +148,8 @@ impl Zygote {
     }
 
     fn serve_agent(&self, stream: &UnixStream) -> io::Result<Disconnect> {
-        let mut requests = BufReader::new(stream);
+        let mut requests =
+            BufReader::new(descriptors::Reader { socket: stream, descriptors: VecDeque::new() });
         let mut replies = BufWriter::new(stream);
         writeln!(replies, "{}", self.build)?;
         let mut line = String::new();
@@ -160,7 +164,13 @@ impl Zygote {
             match line.trim_end().split_once(' ') {
                 Some(("start", attempt)) => {
                     let attempt = attempt.parse().map_err(io::Error::other)?;
-                    self.fork_shim(&mut replies, attempt)?;
+                    self.fork_shim(&mut replies, attempt, None)?;
+                }
+                Some(("start-with-secrets", attempt)) => {
+                    let attempt = attempt.parse().map_err(io::Error::other)?;
+                    let secrets = requests.get_mut().descriptors.pop_front();
+                    let secrets = secrets.ok_or(io::ErrorKind::InvalidData)?;
+                    self.fork_shim(&mut replies, attempt, Some(secrets))?;
                 }
                 None if line == "retire\n" => return Ok(Disconnect::Retired),
                 _ => {
@@ -172,9 +182,14 @@ impl Zygote {
         }
     }
 
-    fn fork_shim(&self, replies: &mut impl Write, attempt: AttemptId) -> io::Result<()> {
+    fn fork_shim(
+        &self,
+        replies: &mut impl Write,
+        attempt: AttemptId,
+        secrets: Option<OwnedFd>,
+    ) -> io::Result<()> {
         match self.proof.fork() {
-            Ok(Fork::Child) => self.become_shim(attempt),
+            Ok(Fork::Child) => self.become_shim(attempt, secrets),
             Ok(Fork::Parent(pid)) => writeln!(replies, "{attempt} {}", pid.as_raw_nonzero()),
             Err(error) => {
                 writeln!(replies, "{attempt} error {}", error.raw_os_error().unwrap_or(0))
@@ -182,8 +197,9 @@ impl Zygote {
         }
     }
 
-    fn become_shim(&self, attempt: AttemptId) -> ! {
-        match shim::run(&self.proof, DataDir::at("."), attempt, &self.boot_id) {
+    fn become_shim(&self, attempt: AttemptId, secrets: Option<OwnedFd>) -> ! {
+        match shim::run_with_secrets(&self.proof, DataDir::at("."), attempt, &self.boot_id, secrets)
+        {
             Ok(()) => sys::exit_now(0),
             Err(error) => {
                 print_stderr(format_args!(

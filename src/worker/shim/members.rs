@@ -9,6 +9,8 @@ use std::{
 use rustix::process::Signal;
 
 use super::{
+    exec::start_shell,
+    mask::Masker,
     output::Output,
     pipe,
     start::{self, Main, StartError},
@@ -20,8 +22,8 @@ use crate::{
         attempt_dir::{AttemptDir, Ended, Launch, RankEnd},
         clock::BootTime,
         driver::{
-            checkpoints::Checkpoints,
             docker::{Cause, RunFailure},
+            env::INTERACTIVE,
         },
         process::Process,
         symptom::{self, Finding},
@@ -177,22 +179,31 @@ impl Members {
         }
     }
 
+    /// Hides secrets in all output that is copied from now on.
+    pub fn mask_output(&mut self, masker: Option<&Masker>) {
+        self.all.iter_mut().for_each(|member| member.output.masker = masker.cloned());
+    }
+
+    pub fn finish_output(&mut self) {
+        self.all.iter_mut().for_each(|member| member.output.finish());
+    }
+
     /// Copies what is waiting in the pipes to the output files.
     pub fn copy_output(&mut self) {
         self.all.iter_mut().for_each(|member| member.output.copy_from_pipe());
     }
 
-    /// Copies the job's output to its files as it arrives, until the shim receives a signal or the timeout passes.
-    pub fn copy_output_until(&mut self, signals: BorrowedFd<'_>, timeout: Duration) {
+    /// Copies the job's output to its files as it arrives, until one of `wakers` is readable or the timeout passes.
+    pub fn copy_output_until(&mut self, wakers: &[BorrowedFd<'_>], timeout: Duration) {
         let began = Instant::now();
         while let Some(left) = timeout.checked_sub(began.elapsed()) {
             let pipes = self.all.iter().map(|member| member.output.pipe());
-            let descriptors: Vec<_> = pipes.chain([signals]).collect();
+            let descriptors: Vec<_> = pipes.chain(wakers.iter().copied()).collect();
             let Ok(readable) = sys::poll_readable(&descriptors, left) else { return };
             for (member, _) in self.all.iter_mut().zip(&readable).filter(|(_, ready)| **ready) {
                 member.output.copy_from_pipe();
             }
-            if readable.last() == Some(&true) {
+            if readable[self.all.len()..].contains(&true) {
                 return;
             }
         }
@@ -219,11 +230,10 @@ impl Member {
     ) -> Result<Member, StartError> {
         let output = Output::create(dir, rank, launch.log_limit)?;
         let stdout = pipe::open_writer(output.pipe())?;
-        let main = start::start(proof, launch, &stdout, || {
-            // A container's checkpoint directory is not created on the host.
-            let checkpoints = launch.checkpoints.as_ref().filter(|_| launch.container.is_none());
-            checkpoints.into_iter().for_each(Checkpoints::make_dir);
-        })?;
+        let main = match launch.env.contains_key(INTERACTIVE) {
+            true => start_shell(proof, dir, launch, &stdout)?,
+            false => start::start(proof, launch, &stdout, || start::make_checkpoint_dir(launch))?,
+        };
         Ok(Member { rank, main, output, is_alive: true })
     }
 

@@ -3,7 +3,9 @@
 //! async runtime.
 
 mod activate;
+pub(super) mod exec;
 mod hook;
+mod mask;
 mod members;
 mod oom_kills;
 pub mod output;
@@ -31,6 +33,8 @@ use rustix::{
 };
 
 use self::{
+    exec::ExecListener,
+    mask::Masker,
     members::Members,
     oom_kills::OomKills,
     output::CHECK_INTERVAL,
@@ -39,7 +43,7 @@ use self::{
 };
 pub use super::orphans::SHIM_NAME as NAME;
 use crate::{
-    model::{AttemptId, LostAfter, Millis, Timestamp},
+    model::{AttemptId, LostAfter, Millis, Timestamp, submit_context::Variables},
     telemetry::print_stderr,
     worker::{
         attempt_dir::{
@@ -49,6 +53,7 @@ use crate::{
         cgroup::Group,
         clock::{BootTime, wall_clock},
         contact::last_contact,
+        driver::secrets::{self, SecretEnv},
         process::Process,
         symptom::{Finding, Symptom},
         sys::{self, Reaped, SingleThreaded, Usage},
@@ -95,6 +100,9 @@ struct Shim {
     boot_id: String,
     launch: Launch,
     members: Members,
+    exec: ExecListener,
+    /// The in-memory file from which the Docker client reads secrets.
+    _env_file: Option<File>,
     /// How many of the job's main processes (one per rank) had exited at the last check. Used to notice new exits.
     exits_seen: usize,
     started: BootTime,
@@ -125,6 +133,18 @@ pub fn run(
     attempt: AttemptId,
     boot_id: &str,
 ) -> io::Result<()> {
+    run_with_secrets(proof, data, attempt, boot_id, None)
+}
+
+/// Like [`run`], for a job that may have secrets, given as the descriptor of a [`SecretEnv`].
+pub(super) fn run_with_secrets(
+    proof: &SingleThreaded,
+    data: DataDir,
+    attempt: AttemptId,
+    boot_id: &str,
+    secrets: Option<OwnedFd>,
+) -> io::Result<()> {
+    let secrets = secrets.map(SecretEnv::read).transpose()?.unwrap_or_default();
     detach()?;
     let dir = data.attempt(attempt);
     let launch = dir.prepared()?.launch;
@@ -134,7 +154,9 @@ pub fn run(
     let began = BootTime::now();
     let cancellation = |got_signal| cancellation(&data, &dir, &launch, boot_id, began, got_signal);
     let started = match hook::prolog(proof, &dir, &launch, cancellation) {
-        Ok(()) => Shim::start(proof, &data, &dir, launch, boot_id).map_err(StartError::into_exit),
+        Ok(()) => {
+            Shim::start(proof, &data, &dir, launch, secrets, boot_id).map_err(StartError::into_exit)
+        }
         Err(error) => Err(error.into_exit()),
     };
     match started {
@@ -202,21 +224,27 @@ impl Shim {
         proof: &SingleThreaded,
         data: &DataDir,
         dir: &AttemptDir,
-        launch: Launch,
+        mut launch: Launch,
+        secrets: Variables,
         boot_id: &str,
     ) -> Result<Shim, StartError> {
         let (started, started_at) = (BootTime::now(), wall_clock());
+        let masker = Masker::new(secrets.values().map(String::as_bytes));
+        let env_file = secrets::add_to(&mut launch, secrets).map_err(StartError::secrets)?;
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;
-        let members = Members::start(proof, dir, &launch)
+        let mut members = Members::start(proof, dir, &launch)
             .inspect_err(|_| start::remove_script_copies(proof, &launch))?;
+        members.mask_output(masker.as_ref());
         Ok(Shim {
             data: data.clone(),
             dir: dir.clone(),
             boot_id: boot_id.to_owned(),
             launch,
             members,
+            exec: ExecListener::bind(dir),
+            _env_file: env_file,
             exits_seen: 0,
             started,
             started_at,
@@ -257,6 +285,7 @@ impl Shim {
                 self.await_shutdown_signal(deadline);
                 return self.finish(proof, tree);
             }
+            self.exec.accept(proof, &self.launch);
             self.check_limits(now);
             self.oom_kills.forget_old(now);
             if self.escalate(now) == Some(StopStep::GiveUp) {
@@ -266,9 +295,11 @@ impl Shim {
         }
     }
 
-    /// Copies output until a signal arrives or `timeout` has passed, then handles the next pending signal.
+    /// Copies output until a signal or an exec request arrives or `timeout` has passed, then handles the next pending signal.
     fn wait_for_signal(&mut self, timeout: Duration) {
-        self.members.copy_output_until(self.signals.as_fd(), timeout);
+        let wakers: Vec<_> =
+            self.exec.descriptor().into_iter().chain([self.signals.as_fd()]).collect();
+        self.members.copy_output_until(&wakers, timeout);
         let signal = sys::wait_signal(Duration::ZERO).and_then(Signal::from_named_raw);
         if matches!(signal, Some(Signal::TERM | Signal::INT)) {
             self.apply_intent(Some(StopCause::Shutdown));
@@ -330,6 +361,7 @@ impl Shim {
     /// failure is not always the first to exit.
     fn update_result(&mut self, has_children: bool) {
         let Some(ended) = self.members.result() else { return };
+        self.exec.close();
         let mut exit = self.exit.take().unwrap_or_else(|| self.new_exit(ended.clone()));
         exit.ended = ended;
         exit.ranks = self.members.rank_ends();
@@ -433,6 +465,7 @@ impl Shim {
         if self.exit.is_none() {
             self.exit = Some(self.new_exit(Ended::Stuck));
         }
+        self.members.finish_output();
         start::remove_script_copies(proof, &self.launch);
         if self.launch.hooks.epilog.is_some() {
             // The record is provisional, so a write error is harmless.

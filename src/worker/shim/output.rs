@@ -19,7 +19,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{pipe, times::Times};
+use super::{mask::Masker, pipe, times::Times};
 use crate::{
     model::Bytes,
     worker::{
@@ -67,6 +67,8 @@ pub struct Output {
     rank: Option<u32>,
     file: File,
     pipe: File,
+    /// Hides the values of the job's secrets.
+    pub(super) masker: Option<Masker>,
     /// Bytes read from the pipe but not yet written to the file.
     unwritten: Vec<u8>,
     /// Bytes of job output that were discarded because the file could not be written and the memory buffer was full.
@@ -98,6 +100,7 @@ impl Output {
             rank,
             file,
             pipe,
+            masker: None,
             unwritten: Vec::new(),
             lost: 0,
             limit,
@@ -128,11 +131,21 @@ impl Output {
         if self.unwritten.len() > before {
             self.grown_at = now;
         }
+        if let Some(masker) = &mut self.masker {
+            let masked = masker.push(&self.unwritten[before..]);
+            self.unwritten.splice(before.., masked);
+        }
         let capacity = if self.lost > 0 { before } else { MAX_UNWRITTEN_BYTES };
         self.lost += self.unwritten.len().saturating_sub(capacity) as u64;
         self.unwritten.truncate(capacity);
         self.flush();
         self.keep_to_limit(now);
+    }
+
+    /// Writes the end of the output, if it was held back because it looked like the start of a secret.
+    pub(super) fn finish(&mut self) {
+        self.unwritten.extend(self.masker.iter_mut().flat_map(Masker::finish));
+        self.flush();
     }
 
     fn flush(&mut self) {

@@ -4,7 +4,7 @@ use std::{
     ffi::CString,
     fs::File,
     io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write},
-    os::fd::AsFd,
+    os::fd::{AsFd, BorrowedFd},
     path::Path,
     time::Duration,
 };
@@ -14,14 +14,17 @@ use rustix::{
     io::Errno,
     process::{
         Gid, Pid, Resource, Rlimit, Signal, Uid, WaitOptions, chdir, getpid, getppid, getrlimit,
-        set_parent_process_death_signal, setpgid, setrlimit, umask, waitpid,
+        ioctl_tiocsctty, set_parent_process_death_signal, setpgid, setrlimit, setsid, umask,
+        waitpid,
     },
     thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},
 };
 use serde::{Deserialize, Serialize};
 
 use super::{activate::activate, script::Script};
+use crate::api::exec::{EXEC_FAILED, ExitStatus};
 use crate::model::submit_context::SCRIPT;
+use crate::telemetry::print_stderr;
 use crate::worker::{
     account::Account,
     attempt_dir::{Ended, Exit, Launch},
@@ -46,6 +49,16 @@ pub struct Main {
     pub process: Process,
     /// Pipe on which the forked child reports why it could not start the job. A successful `exec` closes the pipe.
     error_pipe: PipeReader,
+}
+
+/// The standard streams of a new process.
+pub struct Stdio<'a> {
+    /// stdin, stdout and stderr.
+    pub streams: [BorrowedFd<'a>; 3],
+    /// Whether stdin is a pseudo-terminal, which becomes the process's controlling terminal.
+    pub is_terminal: bool,
+    /// Whether to print warnings about the job's setup, such as a missing venv.
+    pub shows_notices: bool,
 }
 
 /// A user-facing explanation of why a job could not start.
@@ -75,10 +88,21 @@ pub fn start(
     output: &File,
     pre_exec: impl FnOnce(),
 ) -> Result<Main, StartError> {
+    let dev_null = File::open("/dev/null")?;
+    let streams = [dev_null.as_fd(), output.as_fd(), output.as_fd()];
+    start_with(proof, launch, &Stdio { streams, is_terminal: false, shows_notices: true }, pre_exec)
+}
+
+/// Like [`start`], with any standard streams.
+pub fn start_with(
+    proof: &SingleThreaded,
+    launch: &Launch,
+    stdio: &Stdio<'_>,
+    pre_exec: impl FnOnce(),
+) -> Result<Main, StartError> {
     // Reject an invalid command before forking.
     Program::new(launch)?;
     let (error_pipe, report) = io::pipe()?;
-    let dev_null = File::open("/dev/null")?;
     let shim = getpid();
     let cgroups: io::Result<Vec<_>> = launch.groups.iter().map(Group::open).collect();
     let cgroups = cgroups.map_err(StartError::group)?;
@@ -89,25 +113,54 @@ pub fn start(
                 .iter()
                 .filter(|cgroup| !is_inside || cgroup.directory().is_none())
                 .try_for_each(|cgroup| cgroup.enter().map_err(|error| (Step::Cgroup, error)))
-                .and_then(|()| prepare(launch, &dev_null, output).map_err(|it| (Step::Prepare, it)))
+                .and_then(|()| prepare(launch, stdio).map_err(|it| (Step::Prepare, it)))
                 .and_then(|()| become_user(launch.account.as_ref()))
                 .and_then(|()| die_with(shim));
             if prepared.is_ok() {
                 pre_exec();
             }
-            become_job(launch, prepared, report)
+            become_job(launch, stdio, prepared, report)
         }
         Fork::Parent(pid) => {
             drop(report);
-            let process = Process::with_pid(pid.as_raw_nonzero().get())
-                .ok_or_else(|| io::Error::other("cannot read /proc"))?;
-            let mut main = Main { process, error_pipe };
+            let mut main = Main::new(pid, error_pipe)?;
             if sys::wait_readable(main.error_pipe.as_fd(), START_TIMEOUT).unwrap_or(true) {
                 main.check_start().inspect_err(|_| reap(pid))?;
             }
             Ok(main)
         }
     }
+}
+
+/// Forks a process that runs `main` with the shim's privileges, and exits with the code that it returns. Like a job, the process
+/// has its own process group and dies with the shim.
+pub fn fork_helper(
+    proof: &SingleThreaded,
+    main: impl FnOnce() -> io::Result<u8>,
+) -> Result<Main, StartError> {
+    let (error_pipe, _) = io::pipe()?;
+    let shim = getpid();
+    match proof.fork()? {
+        Fork::Child => {
+            let result = die_with(shim).map_err(|(_, error)| error).and_then(|()| main());
+            let result = result.inspect_err(|error| print_stderr(format_args!("drigs: {error}")));
+            sys::exit_now(result.unwrap_or(EXEC_FAILED).into())
+        }
+        Fork::Parent(pid) => {
+            // This fails only if the child has already exited.
+            let _ = setpgid(Some(pid), Some(pid));
+            Ok(Main::new(pid, error_pipe)?)
+        }
+    }
+}
+
+/// Creates the job's checkpoint directory, unless that is inside a container. Call it as the job's user.
+pub fn make_checkpoint_dir(launch: &Launch) {
+    launch
+        .checkpoints
+        .iter()
+        .filter(|_| launch.container.is_none())
+        .for_each(Checkpoints::make_dir);
 }
 
 /// Forks the child directly into the job's v2 cgroup if possible, and otherwise forks normally, as on older kernels. The returned
@@ -120,6 +173,12 @@ fn fork(proof: &SingleThreaded, cgroups: &[CgroupHandle]) -> (io::Result<Fork>, 
 }
 
 impl Main {
+    fn new(pid: Pid, error_pipe: PipeReader) -> io::Result<Main> {
+        let process = Process::with_pid(pid.as_raw_nonzero().get())
+            .ok_or_else(|| io::Error::other("cannot read /proc"))?;
+        Ok(Main { process, error_pipe })
+    }
+
     /// Blocks until `exec` has succeeded or the start has failed.
     pub fn check_start(&mut self) -> Result<(), StartError> {
         let mut report = Vec::new();
@@ -148,6 +207,13 @@ impl StartError {
     pub fn group(error: io::Error) -> Self {
         let message = format!("cannot set up the job's cgroup: {}", error_text(&error));
         StartError { message, errno: error.raw_os_error(), is_workers_fault: true }
+    }
+
+    pub fn secrets(error: io::Error) -> Self {
+        match error.kind() {
+            ErrorKind::InvalidInput => StartError::new(error.to_string()),
+            _ => error.into(),
+        }
     }
 
     fn new(message: impl Into<String>) -> Self {
@@ -188,6 +254,18 @@ impl From<io::Error> for StartError {
             errno: error.raw_os_error(),
             is_workers_fault: true,
         }
+    }
+}
+
+/// Uses a shell's exit codes: 127 for a missing program, and 126 for one that cannot be run.
+impl From<StartError> for ExitStatus {
+    fn from(error: StartError) -> Self {
+        let code = match error.errno {
+            _ if error.is_workers_fault => EXEC_FAILED,
+            Some(libc::ENOENT) => 127,
+            _ => 126,
+        };
+        ExitStatus { code, message: error.message }
     }
 }
 
@@ -285,10 +363,16 @@ fn reap(child: Pid) {
 }
 
 /// Executes the job in the forked child. On failure, writes the error to `report` and exits.
-fn become_job(launch: &Launch, prepared: Result<(), StepError>, mut report: PipeWriter) -> ! {
+fn become_job(
+    launch: &Launch,
+    stdio: &Stdio<'_>,
+    prepared: Result<(), StepError>,
+    mut report: PipeWriter,
+) -> ! {
     let mut notices = Vec::new();
     let mut error = match prepared.and_then(|()| resolve(launch, &mut notices)) {
-        Ok(resolved) => exec_with_notices(&resolved, &notices),
+        Ok(resolved) if stdio.shows_notices => exec_with_notices(&resolved, &notices),
+        Ok(resolved) => exec_with_notices(&resolved, &[]),
         Err((step, error)) => StartError::failed(step, &error, launch),
     };
     // The output of a failed start is discarded, so the notices become part of the reason.
@@ -366,14 +450,19 @@ pub fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
 /// A failed setup step in the forked child, and its error.
 type StepError = (Step, io::Error);
 
-fn prepare(launch: &Launch, dev_null: &File, output: &File) -> io::Result<()> {
-    setpgid(None, None)?;
+fn prepare(launch: &Launch, stdio: &Stdio<'_>) -> io::Result<()> {
+    if stdio.is_terminal {
+        setsid()?;
+        ioctl_tiocsctty(stdio.streams[0])?;
+    } else {
+        setpgid(None, None)?;
+    }
     // The OOM killer should choose the job before its shim.
     sys::set_oom_score(500);
     set_limits();
-    sys::duplicate_onto(dev_null.as_fd(), 0)?;
-    sys::duplicate_onto(output.as_fd(), 1)?;
-    sys::duplicate_onto(output.as_fd(), 2)?;
+    for (number, stream) in (0..).zip(stdio.streams) {
+        sys::duplicate_onto(stream, number)?;
+    }
     umask(Mode::from_bits_truncate(launch.umask));
     sys::unblock_signals();
     Ok(())

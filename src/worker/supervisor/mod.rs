@@ -31,6 +31,7 @@ use crate::{
             DataDir, Ended, Exit, Found, Intent, Launch, Status, StopCause, Stopped, scan,
         },
         clock::{boot_id, wall_clock},
+        driver::secrets::SecretEnv,
         launcher::client::Launcher,
         process::Stat,
     },
@@ -112,9 +113,17 @@ impl Supervisor {
     /// # Errors
     /// The supervisor has shut down.
     pub async fn start(&self, launches: Vec<Launch>) -> Result<(), Error> {
+        self.start_with_secrets(launches.into_iter().map(|launch| (launch, None)).collect()).await
+    }
+
+    /// Like [`start`](Self::start), with environment variables that must not be written to disk.
+    pub(crate) async fn start_with_secrets(
+        &self,
+        launches: Vec<(Launch, Option<SecretEnv>)>,
+    ) -> Result<(), Error> {
         let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
-        let (pending, failed) = blocking(move || Ok(prepare(&dir, &boot_id, launches))).await?;
-        self.command(Command::Launch { pending, failed }).await
+        let command = blocking(move || Ok(prepare(&dir, &boot_id, launches))).await?;
+        self.command(command).await
     }
 
     /// Checks that the data directory is writable and has space for new attempts.
@@ -208,23 +217,19 @@ fn bind(dir: &DataDir) -> io::Result<UnixDatagram> {
 
 /// Creates each attempt's directory and saves the settings for starting it there. Returns the attempts that are ready to start,
 /// and a failure result for each one whose files could not be written.
-fn prepare(
-    dir: &DataDir,
-    boot_id: &str,
-    launches: Vec<Launch>,
-) -> (Vec<AttemptId>, BTreeMap<AttemptId, Exit>) {
+fn prepare(dir: &DataDir, boot_id: &str, launches: Vec<(Launch, Option<SecretEnv>)>) -> Command {
     let (mut pending, mut failed) = (Vec::new(), BTreeMap::new());
-    for launch in launches {
+    for (launch, secrets) in launches {
         let attempt = launch.attempt;
         match dir.attempt(attempt).create(launch, boot_id) {
-            Ok(_) => pending.push(attempt),
+            Ok(_) => pending.push((attempt, secrets)),
             Err(error) => {
                 let ended = Ended::WorkerFailed { message: cannot_write(dir, &error) };
                 failed.insert(attempt, Exit::at_once(ended, wall_clock()));
             }
         }
     }
-    (pending, failed)
+    Command::Launch { pending, failed }
 }
 
 fn cannot_write(dir: &DataDir, error: &io::Error) -> String {

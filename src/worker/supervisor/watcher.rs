@@ -20,6 +20,7 @@ use crate::{
     model::AttemptId,
     worker::{
         attempt_dir::{AttemptDir, DataDir, Ended, Exit, Launch, Prepared, Status},
+        driver::secrets::SecretEnv,
         launcher::client::{Client, Launcher, Reply},
         orphans::{self, Proof},
         process::Process,
@@ -65,7 +66,7 @@ pub enum Event {
 
 #[derive(Debug)]
 pub enum Command {
-    Launch { pending: Vec<AttemptId>, failed: BTreeMap<AttemptId, Exit> },
+    Launch { pending: Vec<(AttemptId, Option<SecretEnv>)>, failed: BTreeMap<AttemptId, Exit> },
     Poll(AttemptId),
     Forget(Vec<AttemptId>),
 }
@@ -92,6 +93,8 @@ pub struct Watcher {
 #[derive(Debug)]
 struct Watched {
     launch: LaunchState,
+    /// The job's secrets, kept until a shim has been forked with them.
+    secrets: Option<SecretEnv>,
     start_reported: bool,
     cleanup: Cleanup,
 }
@@ -172,9 +175,9 @@ impl Watcher {
                 for (attempt, exit) in failed {
                     self.emit(Event::Ended { attempt, exit });
                 }
-                for attempt in pending {
+                for (attempt, secrets) in pending {
                     if let Entry::Vacant(entry) = self.attempts.entry(attempt) {
-                        entry.insert(Watched::new(LaunchState::Pending));
+                        entry.insert(Watched { secrets, ..Watched::new(LaunchState::Pending) });
                         self.pending.push_back(attempt);
                     }
                 }
@@ -243,9 +246,10 @@ impl Watcher {
             self.waiting_since = Instant::now();
         }
         let count = self.pending.len().min(MAX_IN_FLIGHT.saturating_sub(open));
-        let batch: Vec<AttemptId> = self.pending.drain(..count).collect();
-        for attempt in &batch {
-            if let Some(watched) = self.attempts.get_mut(attempt) {
+        let mut batch = Vec::new();
+        for attempt in self.pending.drain(..count) {
+            if let Some(watched) = self.attempts.get_mut(&attempt) {
+                batch.push((attempt, watched.secrets.clone()));
                 watched.launch = LaunchState::Requested;
             }
         }
@@ -277,6 +281,7 @@ impl Watcher {
         self.waiting_since = Instant::now();
         self.launcher_failures = 0;
         if let Some(watched) = self.attempts.get_mut(&reply.attempt) {
+            watched.secrets = None;
             watched.launch = LaunchState::Forked { at: Instant::now() };
         }
         if let Err(error) = reply.shim {
@@ -403,7 +408,7 @@ impl Watcher {
 
 impl Watched {
     fn new(launch: LaunchState) -> Self {
-        Watched { launch, start_reported: false, cleanup: Cleanup::None }
+        Watched { launch, secrets: None, start_reported: false, cleanup: Cleanup::None }
     }
 
     fn is_overdue(&self) -> bool {

@@ -26,6 +26,25 @@ impl Contained {
         run(&self.client, &["rm", "--force", "--volumes", &self.name], timeout).map(drop)
     }
 
+    /// Returns the container's properties that the Go template `format` selects. Blocks for up to five seconds.
+    pub(crate) fn inspect(&self, format: &str) -> io::Result<String> {
+        let args = ["inspect", &format!("--format={format}"), &self.name];
+        Ok(run(&self.client, &args, COMMAND_TIMEOUT)?.trim().to_owned())
+    }
+
+    /// Adds flags to `argv`, the `docker run` command line of this container.
+    pub(crate) fn add_run_flags(&self, argv: &mut Vec<String>, flags: Vec<String>) {
+        let first = self.client.len() + 1;
+        argv.splice(first..first, flags);
+    }
+
+    /// Removes the flags that begin with `prefix` from the `docker run` command line. The job's own arguments stay.
+    pub(crate) fn remove_run_flags(&self, argv: &mut Vec<String>, prefix: &str) {
+        let first = self.client.len() + 1;
+        let count = argv[first..].iter().take_while(|arg| arg.starts_with("--")).count();
+        argv.extract_if(first..first + count, |flag| flag.starts_with(prefix)).for_each(drop);
+    }
+
     /// Whether the OOM killer killed a process in the container. Returns `false` if Docker does not respond.
     pub fn was_oom_killed(&self, timeout: Duration) -> bool {
         let args = ["inspect", "--format={{.State.OOMKilled}}", &self.name];
@@ -40,9 +59,8 @@ impl Contained {
         if code != REFUSED && code != CLIENT_ERROR {
             return None;
         }
-        let args = ["inspect", "--format={{.State.Status}} {{.State.ExitCode}}", &self.name];
-        let state = run(&self.client, &args, COMMAND_TIMEOUT);
-        if state.is_ok_and(|state| state.trim() == format!("exited {code}")) {
+        let state = self.inspect("{{.State.Status}} {{.State.ExitCode}}");
+        if state.is_ok_and(|state| state == format!("exited {code}")) {
             return None;
         }
         let reported = RunFailure::find(output);

@@ -1,0 +1,75 @@
+//! Runs a further command in a job's container with `docker exec`.
+
+use rustix::process::Signal;
+
+use super::container::Contained;
+use crate::api::exec::ExecRequest;
+use crate::worker::process::{Process, Stat, descendants};
+
+/// Docker cannot turn its detach keys off, and by default holds back Ctrl-P, which shells use. Nobody types this sequence.
+const DETACH_KEYS: &str = "--detach-keys=ctrl-^,ctrl-],ctrl-^,ctrl-],ctrl-_,ctrl-^,ctrl-_,ctrl-]";
+
+/// The processes of one `docker exec`. Docker neither forwards signals to them nor ends them when its client exits
+/// (moby/moby#9098), so they are found on the host by a random variable in their environment.
+#[derive(Debug)]
+pub struct ExecProcesses {
+    marker: String,
+    /// The processes found so far. One that has cleared its environment can only be found while its parent lives.
+    known: Vec<Process>,
+}
+
+/// Returns the flags of `docker run` or `docker exec` that give a command the requested input and terminal.
+pub fn stdio_flags(request: &ExecRequest) -> Vec<String> {
+    let mut flags = vec![format!("--interactive={}", request.stdin)];
+    if let Some(terminal) = &request.terminal {
+        flags.extend(
+            ["--tty", DETACH_KEYS, &format!("--env=TERM={}", terminal.term)].map(String::from),
+        );
+    }
+    flags
+}
+
+impl ExecProcesses {
+    pub fn new() -> Self {
+        let marker = format!("DRIGS_EXEC_ID={}", uuid::Uuid::new_v4().simple());
+        ExecProcesses { marker, known: Vec::new() }
+    }
+
+    /// Returns the `docker exec` command line. Docker applies the container's user, environment and working directory.
+    pub fn command_line(&self, container: &Contained, request: &ExecRequest) -> Vec<String> {
+        let mut argv = container.client.clone();
+        argv.extend(["exec".to_owned(), format!("--env={}", self.marker)]);
+        argv.extend(stdio_flags(request));
+        argv.extend(["--".to_owned(), container.name.clone()]);
+        argv.extend_from_slice(&request.command);
+        argv
+    }
+
+    /// Signals the process group of the command's first process. Returns `false` if no process was found.
+    pub fn signal_group(&mut self, signal: Signal) -> bool {
+        let found = self.find();
+        let first = found.iter().min_by_key(|stat| (stat.process.start, stat.process.pid));
+        let Some(first) = first else { return false };
+        for stat in found.iter().filter(|stat| stat.group == first.group) {
+            let _ = stat.process.signal(signal);
+        }
+        true
+    }
+
+    /// Signals all of the command's processes. One that cannot be signalled ends with the container.
+    pub fn signal_all(&mut self, signal: Signal) {
+        for stat in self.find() {
+            let _ = stat.process.signal(signal);
+        }
+    }
+
+    fn find(&mut self) -> Vec<Stat> {
+        let mut all = Stat::read_all();
+        let is_ours = |it: &Process| self.known.contains(it) || it.has_in_environment(&self.marker);
+        let mut found: Vec<Process> = all.iter().map(|stat| stat.process).filter(is_ours).collect();
+        found.extend(descendants(&all, &found, Process::is_there));
+        all.retain(|stat| found.contains(&stat.process));
+        self.known = found;
+        all
+    }
+}

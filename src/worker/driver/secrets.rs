@@ -1,0 +1,121 @@
+//! Passes a job's secrets from the agent to the job's environment, without writing them to disk or to a command line.
+
+use std::{
+    fs::File,
+    io::{self, Write as _},
+    os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd},
+    os::unix::fs::FileExt as _,
+    sync::Arc,
+};
+
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::env::affects_client;
+use crate::model::submit_context::Variables;
+use crate::worker::attempt_dir::Launch;
+
+/// Prefixes of the variables that identify a job and select its GPUs. A secret must not replace them.
+const RESERVED: [&str; 3] = ["DRIGS_", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];
+
+/// Secret environment variables, as `NAME=VALUE\0` entries in an in-memory file. The process that starts all jobs passes on only
+/// the file's descriptor, so no job's supervisor inherits another job's secrets in its memory.
+#[derive(Clone, Debug)]
+pub struct SecretEnv(Arc<File>);
+
+impl SecretEnv {
+    /// # Errors
+    /// [`io::ErrorKind::InvalidInput`] if a name is reserved, or a value is not text.
+    pub fn new<'a>(variables: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> io::Result<Self> {
+        let mut file = memory_file()?;
+        for (name, value) in variables {
+            let is_valid = |byte: u8| byte.is_ascii_graphic() && byte != b'=';
+            if !name.bytes().all(is_valid) || RESERVED.iter().any(|it| name.starts_with(it)) {
+                return Err(invalid(name, "has a name that jobs cannot set; choose another name"));
+            }
+            if value.contains(&0) || std::str::from_utf8(value).is_err() {
+                return Err(invalid(name, "is not UTF-8 text without NUL; encode it with base64"));
+            }
+            [name.as_bytes(), b"=", value, b"\0"].iter().try_for_each(|it| file.write_all(it))?;
+        }
+        Ok(SecretEnv(Arc::new(file)))
+    }
+
+    /// Reads the variables from a descriptor that another process has sent.
+    pub fn read(descriptor: OwnedFd) -> io::Result<Variables> {
+        let file = File::from(descriptor);
+        let mut bytes = vec![0; file.metadata()?.len() as usize];
+        file.read_exact_at(&mut bytes, 0)?;
+        let text = String::from_utf8_lossy(&bytes);
+        let entries = text.split('\0').filter_map(|entry| entry.split_once('='));
+        Ok(entries.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+    }
+}
+
+impl AsFd for SecretEnv {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+/// Adds secrets to a job's environment. For a container, returns a file that must stay open until Docker has read it.
+///
+/// The Docker client normally takes a value from its own environment. Variables that would also change the client's behaviour,
+/// such as `HTTPS_PROXY`, go through an in-memory `--env-file` instead, whose format cannot hold line breaks.
+pub fn add_to(launch: &mut Launch, secrets: Variables) -> io::Result<Option<File>> {
+    let Some(container) = launch.container.as_ref().filter(|_| !secrets.is_empty()) else {
+        launch.env.extend(secrets);
+        return Ok(None);
+    };
+    let mut file = memory_file()?;
+    let mut flags =
+        vec![format!("--env-file=/proc/{}/fd/{}", std::process::id(), file.as_raw_fd())];
+    for (name, value) in secrets {
+        container.remove_run_flags(&mut launch.argv, &format!("--env={name}="));
+        // Keys have several lines, and `ssh` reads no variable with such a name.
+        let is_ssh_key = name.starts_with("SSH_") && name.ends_with("_KEY");
+        if is_ssh_key || !affects_client(&name) {
+            flags.push(format!("--env={name}"));
+            launch.env.insert(name, value);
+        } else if value.contains(['\n', '\r']) {
+            return Err(invalid(
+                &name,
+                "has several lines, which Docker cannot pass under that name; choose another name",
+            ));
+        } else {
+            writeln!(file, "{name}={value}")?;
+        }
+    }
+    container.add_run_flags(&mut launch.argv, flags);
+    Ok(Some(file))
+}
+
+fn memory_file() -> io::Result<File> {
+    Ok(memfd_create("drigs-secrets", MemfdFlags::CLOEXEC)?.into())
+}
+
+fn invalid(name: &str, problem: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, format!("the secret {name} {problem}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_can_be_read_again_when_a_start_request_is_repeated() {
+        let secrets = SecretEnv::new([("KEY", "a=b\né".as_bytes()), ("EMPTY", &[][..])]).unwrap();
+        for _ in 0..2 {
+            let read = SecretEnv::read(secrets.as_fd().try_clone_to_owned().unwrap()).unwrap();
+            assert_eq!((read.len(), &*read["KEY"], &*read["EMPTY"]), (2, "a=b\né", ""));
+        }
+    }
+
+    #[test]
+    fn reserved_names_and_binary_values_are_rejected() {
+        for (name, byte) in [("NVIDIA_VISIBLE_DEVICES", b'0'), ("A=B", b'0'), ("A", 0), ("A", 255)]
+        {
+            let error = SecretEnv::new([(name, &[byte][..])]).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{name}");
+        }
+    }
+}

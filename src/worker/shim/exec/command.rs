@@ -1,0 +1,243 @@
+//! A command of `drigs exec` or `drigs shell`: its processes, and its pipes or pseudo-terminal.
+
+use std::{
+    fs::File,
+    io::{self, Read as _, Write as _},
+    os::fd::{AsFd as _, OwnedFd},
+    os::unix::fs::fchown,
+};
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use rustix::{
+    event::{PollFd, PollFlags},
+    fs::{Mode, OFlags, open},
+    io::ioctl_fionbio,
+    process::Signal,
+    pty::{OpenptFlags, openpt, ptsname, unlockpt},
+    termios::{InputModes, OptionalActions, Winsize, tcgetattr, tcsetattr, tcsetwinsize},
+};
+
+use super::connection::{READ_BYTES, if_ready};
+use crate::api::exec::{ExecRequest, ExitStatus, Frame, STDIN_WINDOW, Terminal};
+use crate::worker::{
+    attempt_dir::Launch,
+    driver::docker::ExecProcesses,
+    shim::start::{self, Main, StartError, Stdio},
+    shim::tree,
+    sys::{self, Reaped, SingleThreaded, WaitStatus},
+};
+
+/// Ctrl-D, which ends the input of a terminal.
+const END_OF_INPUT: u8 = 4;
+
+pub struct Command {
+    main: Main,
+    /// How the command's main process ended, once it has.
+    pub status: Option<ExitStatus>,
+    /// The command's processes inside the job's container. In that case, `main` is only the Docker client.
+    pub in_container: Option<ExecProcesses>,
+    pub pipes: Pipes,
+}
+
+/// The non-blocking ends of a command's standard streams. Each is `None` once it is closed.
+#[derive(Default)]
+pub struct Pipes {
+    stdin: Option<File>,
+    stdout: Option<File>,
+    stderr: Option<File>,
+    /// The master side of the pseudo-terminal. It stays open, because closing it would send SIGHUP to the command.
+    terminal: Option<File>,
+    input: BytesMut,
+    input_ended: bool,
+    /// The number of input bytes consumed since the last acknowledgement.
+    consumed: usize,
+}
+
+impl Command {
+    /// Starts the command of `launch` with the standard streams that `request` asks for.
+    pub fn start(
+        proof: &SingleThreaded,
+        mut launch: Launch,
+        request: &ExecRequest,
+    ) -> Result<Command, StartError> {
+        let (mut pipes, streams) = match &request.terminal {
+            Some(terminal) => {
+                launch.env.insert("TERM".to_owned(), terminal.term.clone());
+                Pipes::with_terminal(terminal)?
+            }
+            None => Pipes::new()?,
+        };
+        pipes.input_ended = !request.stdin;
+        for file in [&pipes.stdin, &pipes.stdout, &pipes.stderr].into_iter().flatten() {
+            ioctl_fionbio(file, true).map_err(io::Error::from)?;
+        }
+        if let Some(account) = &launch.account {
+            // Only the owner can open `/dev/stdout`. Most commands never do, so a failure is not fatal.
+            streams.iter().for_each(|stream| drop(fchown(stream, Some(account.uid), None)));
+        }
+        let stdio = Stdio {
+            streams: streams.each_ref().map(|stream| stream.as_fd()),
+            is_terminal: request.terminal.is_some(),
+            shows_notices: request.attach,
+        };
+        let main =
+            start::start_with(proof, &launch, &stdio, || start::make_checkpoint_dir(&launch))?;
+        Ok(Command { main, status: None, in_container: None, pipes })
+    }
+
+    /// Reaps the command's exited processes, and returns whether any remain.
+    pub fn reap(&mut self) -> bool {
+        loop {
+            match sys::reap() {
+                Reaped::Child { pid, status, .. }
+                    if pid == self.main.process.pid && self.status.is_none() =>
+                {
+                    let code = match status {
+                        WaitStatus::Exited(code) => code,
+                        WaitStatus::Signaled(signal) => 128 + signal,
+                    };
+                    self.status = Some(match self.main.check_start() {
+                        Ok(()) => ExitStatus { code: code as u8, message: String::new() },
+                        Err(error) => error.into(),
+                    });
+                }
+                Reaped::Child { .. } => {}
+                Reaped::NoneEnded => return true,
+                Reaped::NoChildren => return false,
+            }
+        }
+    }
+
+    /// Signals the command's process group. Returns `false` if the command cannot be found in its container.
+    pub fn signal(&mut self, signal: Signal) -> bool {
+        match &mut self.in_container {
+            _ if self.status.is_some() => {}
+            Some(processes) => return processes.signal_group(signal),
+            None => tree::signal_group(self.main.process, signal),
+        }
+        true
+    }
+
+    /// Asks all of the command's processes to exit. Interactive shells ignore SIGTERM, and `nohup` ignores SIGHUP.
+    pub fn hang_up(&mut self) {
+        for signal in [Signal::HUP, Signal::TERM] {
+            self.in_container.iter_mut().for_each(|processes| processes.signal_all(signal));
+            tree::signal_all(signal);
+        }
+    }
+
+    pub fn kill(&mut self) {
+        self.in_container.iter_mut().for_each(|processes| processes.signal_all(Signal::KILL));
+        tree::kill();
+    }
+}
+
+impl Pipes {
+    /// Creates three pipes. Also returns the command's ends of them.
+    fn new() -> io::Result<(Pipes, [OwnedFd; 3])> {
+        let (stdin, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
+        let ends: [OwnedFd; 3] = [stdin.1.into(), stdout.0.into(), stderr.0.into()];
+        let streams = [stdin.0.into(), stdout.1.into(), stderr.1.into()];
+        let [stdin, stdout, stderr] = ends.map(|end| Some(File::from(end)));
+        Ok((Pipes { stdin, stdout, stderr, ..Pipes::default() }, streams))
+    }
+
+    /// Creates a pseudo-terminal. Also returns the command's side of it, once for each standard stream.
+    fn with_terminal(terminal: &Terminal) -> io::Result<(Pipes, [OwnedFd; 3])> {
+        let master =
+            File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?);
+        unlockpt(&master)?;
+        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let peer = open(ptsname(&master, Vec::new())?, flags, Mode::empty())?;
+        // Backspace should erase a whole character, not one byte of it.
+        let mut modes = tcgetattr(&peer)?;
+        modes.input_modes |= InputModes::IUTF8;
+        tcsetattr(&peer, OptionalActions::Now, &modes)?;
+        let (stdin, stdout) = (Some(master.try_clone()?), Some(master.try_clone()?));
+        let pipes = Pipes { stdin, stdout, terminal: Some(master), ..Pipes::default() };
+        pipes.resize(terminal.rows, terminal.columns);
+        Ok((pipes, [peer.try_clone()?, peer.try_clone()?, peer]))
+    }
+
+    pub fn resize(&self, rows: u16, columns: u16) {
+        if let Some(terminal) = &self.terminal {
+            let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
+            let _ = tcsetwinsize(terminal, size);
+        }
+    }
+
+    /// Buffers input for the command. Fails if the client ignores flow control.
+    pub fn queue_input(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.consumed + self.input.len() + bytes.len() > STDIN_WINDOW {
+            return Err(io::Error::other("the client sent too much unacknowledged input"));
+        }
+        self.input.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    pub fn end_input(&mut self) {
+        if self.terminal.is_some() && !self.input_ended {
+            // If the last line has no newline, the first Ctrl-D only completes that line.
+            self.input.extend_from_slice(&[END_OF_INPUT; 2]);
+        }
+        self.input_ended = true;
+    }
+
+    /// Drops the input of a lost connection, so that the next connection starts with a full flow control window.
+    pub fn discard_input(&mut self) {
+        self.input.clear();
+        self.consumed = 0;
+    }
+
+    /// Writes as much buffered input as the command takes.
+    pub fn write_input(&mut self) {
+        if let Some(stdin) = self.stdin.as_mut().filter(|_| !self.input.is_empty()) {
+            match if_ready(stdin.write(&self.input)) {
+                Ok(Some(count)) => {
+                    self.input.advance(count);
+                    self.consumed += count;
+                }
+                Ok(None) => {}
+                Err(_) => self.stdin = None,
+            }
+        }
+        let is_hung_up = self.terminal.is_some() && self.stdout.is_none();
+        if is_hung_up || (self.input_ended && self.input.is_empty()) {
+            self.stdin = None;
+        }
+    }
+
+    /// Returns the frames that are ready for the client: an acknowledgement of input, and one read of each output.
+    pub fn read_frames(&mut self) -> Vec<Frame> {
+        let consumed = std::mem::take(&mut self.consumed);
+        let frames = [
+            (consumed > 0).then_some(Frame::StdinAck(consumed as u32)),
+            read(&mut self.stdout).map(Frame::Stdout),
+            read(&mut self.stderr).map(Frame::Stderr),
+        ];
+        frames.into_iter().flatten().collect()
+    }
+
+    pub fn is_output_closed(&self) -> bool {
+        self.stdout.is_none() && self.stderr.is_none()
+    }
+
+    pub fn poll_fds(&self, wants_output: bool) -> Vec<PollFd<'_>> {
+        let stdin = self.stdin.iter().filter(|_| !self.input.is_empty());
+        let outputs = self.stdout.iter().chain(&self.stderr).filter(|_| wants_output);
+        let outputs = outputs.map(|file| PollFd::new(file, PollFlags::IN));
+        stdin.map(|file| PollFd::new(file, PollFlags::OUT)).chain(outputs).collect()
+    }
+}
+
+/// Reads the available output, and closes the stream at its end. A pseudo-terminal reports its end as an error.
+fn read(stream: &mut Option<File>) -> Option<Bytes> {
+    let mut bytes = [0; READ_BYTES];
+    match if_ready(stream.as_mut()?.read(&mut bytes)) {
+        Ok(Some(0)) | Err(_) => {
+            *stream = None;
+            None
+        }
+        Ok(count) => Some(Bytes::copy_from_slice(&bytes[..count?])),
+    }
+}

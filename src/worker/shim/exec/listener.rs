@@ -1,0 +1,120 @@
+//! Accepts the requests of `drigs exec` in a job's supervising process (shim), and forks a session process for each.
+
+use std::{
+    io::{self, Write as _},
+    os::fd::{AsFd as _, BorrowedFd},
+    os::unix::net::{UnixListener, UnixStream},
+    time::{Duration, Instant},
+};
+
+use rustix::process::Signal;
+
+use super::{
+    command::Command,
+    connection::{Connection, accept},
+    session::{Session, detach},
+};
+use crate::api::exec::{ExecRequest, ExitStatus, Frame};
+use crate::model::submit_context::SCRIPT;
+use crate::worker::{
+    attempt_dir::{AttemptDir, Launch},
+    driver::docker::{Contained, ExecProcesses},
+    process::Process,
+    shim::start,
+    sys::SingleThreaded,
+};
+
+/// The socket in an attempt's directory on which the agent requests commands.
+pub const EXEC_SOCKET: &str = "exec.sock";
+/// Maximum number of concurrent commands in one attempt on one worker.
+const MAX_SESSIONS: usize = 64;
+/// The signal that tells sessions that the job has ended. They also receive the job's stop and checkpoint signals, so this is one
+/// that jobs do not use.
+const JOB_ENDED: Signal = Signal::POWER;
+/// Maximum wait for a job's container to start. A job counts as running as soon as `docker run` does.
+const CONTAINER_TIMEOUT: Duration = Duration::from_secs(15);
+const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub struct ExecListener {
+    socket: Option<UnixListener>,
+    sessions: Vec<Process>,
+}
+
+impl ExecListener {
+    /// Starts listening. If that fails, as on a full disk, the job still runs, but without `drigs exec`.
+    pub fn bind(dir: &AttemptDir) -> ExecListener {
+        let socket = UnixListener::bind(dir.path().join(EXEC_SOCKET)).ok();
+        let socket = socket.filter(|socket| socket.set_nonblocking(true).is_ok());
+        ExecListener { socket, sessions: Vec::new() }
+    }
+
+    /// Returns a descriptor that is readable while a request is waiting.
+    pub fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        self.socket.as_ref().map(|socket| socket.as_fd())
+    }
+
+    /// Starts a session for a waiting request, if there is one.
+    pub fn accept(&mut self, proof: &SingleThreaded, job: &Launch) {
+        let Some(mut socket) = self.socket.as_ref().and_then(accept) else { return };
+        self.sessions.retain(|session| session.is_alive());
+        let refusal = if self.sessions.len() >= MAX_SESSIONS {
+            ExitStatus::failed(format!(
+                "it already runs the maximum of {MAX_SESSIONS} commands; wait for one to finish"
+            ))
+        } else {
+            match start::fork_helper(proof, || serve(proof, &socket, job)) {
+                Ok(session) => return self.sessions.push(session.process),
+                Err(error) => error.into(),
+            }
+        };
+        // The socket's buffer is empty, so this does not block.
+        let _ = socket.write_all(&Frame::Exit(refusal).to_bytes());
+    }
+
+    /// Refuses further requests, and tells the sessions to end their commands.
+    pub fn close(&mut self) {
+        self.socket = None;
+        for session in self.sessions.drain(..) {
+            // A session that misses the signal is killed with the job's other processes.
+            let _ = session.signal(JOB_ENDED);
+        }
+    }
+}
+
+fn serve(proof: &SingleThreaded, socket: &UnixStream, job: &Launch) -> io::Result<u8> {
+    let (client, request) = Connection::handshake(detach(socket.as_fd())?.into())?;
+    let mut session = Session::new(Some(client), vec![JOB_ENDED.as_raw()])?;
+    let started = start_command(proof, &mut session, job, &request);
+    Ok(session.run(started).code)
+}
+
+fn start_command(
+    proof: &SingleThreaded,
+    session: &mut Session,
+    job: &Launch,
+    request: &ExecRequest,
+) -> Result<Command, ExitStatus> {
+    let mut launch = Launch { argv: request.command.clone(), ..job.clone() };
+    launch.env.remove(SCRIPT);
+    let mut in_container = None;
+    if let Some(container) = &job.container {
+        wait_for_container(session, container)?;
+        launch.argv = in_container.insert(ExecProcesses::new()).command_line(container, request);
+    }
+    let mut command = Command::start(proof, launch, request)?;
+    command.in_container = in_container;
+    Ok(command)
+}
+
+fn wait_for_container(session: &mut Session, container: &Contained) -> Result<(), ExitStatus> {
+    let began = Instant::now();
+    while !container.inspect("{{.State.Running}}").is_ok_and(|state| state == "true") {
+        session.sleep(CONTAINER_POLL_INTERVAL);
+        if session.is_job_ending || began.elapsed() > CONTAINER_TIMEOUT {
+            return Err(ExitStatus::failed(
+                "the job's container is not running; `drigs logs` shows whether its image is still being pulled",
+            ));
+        }
+    }
+    Ok(())
+}

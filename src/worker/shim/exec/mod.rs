@@ -1,0 +1,14 @@
+//! Runs the commands of `drigs exec` and `drigs shell` inside a job.
+//!
+//! The job's supervising process (shim) forks one *session* process per command. The session starts the command in the same way as
+//! the job, and relays its input and output over a Unix socket to the agent. A slow client therefore never delays the shim, and
+//! every command is a descendant of the shim, which accounts for it and ends it with the job.
+
+mod command;
+mod connection;
+mod listener;
+mod session;
+mod shell;
+
+pub use self::listener::{EXEC_SOCKET, ExecListener};
+pub use self::shell::{ATTACH_SOCKET, start_shell};
