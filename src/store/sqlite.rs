@@ -121,17 +121,25 @@ pub(super) fn quick_check(connection: &Connection, path: &Path) -> Result<(), Er
     }
 }
 
-/// Syncs the database file and its WAL to disk.
+/// Syncs the database file and its WAL to disk. This process must have no connection to the database: closing any descriptor of
+/// the file releases SQLite's POSIX locks, and another program, such as the `sqlite3` shell, would then delete the WAL on exit.
 pub(super) fn sync_with_wal(path: &Path) -> Result<(), Error> {
-    let [database, wal, ..] = with_side_files(path);
-    for file in [&wal, &database] {
-        match File::open(file) {
-            Ok(open) => open.sync_all().map_err(Error::io("sync", file))?,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(Error::io("sync", file)(error)),
-        }
+    sync_wal(path)?;
+    sync_if_exists(path)
+}
+
+/// Makes all commits of an open database durable. Syncing the WAL is enough, because SQLite syncs the database file before it
+/// reuses the WAL. SQLite holds no locks on the WAL file.
+pub(super) fn sync_wal(path: &Path) -> Result<(), Error> {
+    let [_, wal, ..] = with_side_files(path);
+    sync_if_exists(&wal)
+}
+
+fn sync_if_exists(file: &Path) -> Result<(), Error> {
+    match File::open(file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        opened => opened.and_then(|open| open.sync_all()).map_err(Error::io("sync", file)),
     }
-    Ok(())
 }
 
 pub(super) fn sync_dir(path: &Path) -> Result<(), Error> {

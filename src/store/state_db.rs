@@ -91,6 +91,8 @@ impl StateDb {
         check: bool,
         executor: &BlockingExecutor,
     ) -> Result<(StateDb, Loaded), Error> {
+        // A crashed process may have left writes only in the page cache, so sync before relying on them.
+        sqlite::sync_with_wal(path)?;
         let connection = sqlite::open(path, &STATE, PRAGMAS)?;
         // One write uses 16 statements, which is all that the default cache holds.
         connection.set_prepared_statement_cache_capacity(64);
@@ -99,8 +101,7 @@ impl StateDb {
         }
         let loaded = load::load(&connection, path, executor)?;
         let checkpointer = Checkpointer::start(&connection, path, &STATE, PRAGMAS, executor)?;
-        // A crashed process may have left writes only in the page cache, so sync before relying on them.
-        sqlite::sync_with_wal(path)?;
+        sqlite::sync_wal(path)?;
         let db = StateDb { connection, files, checkpointer, executor: executor.clone() };
         Ok((db, loaded))
     }
@@ -154,7 +155,7 @@ impl StateDb {
     /// Checkpoints and syncs the database, so that the next start finds an empty WAL.
     pub fn close(mut self) -> Result<(), Error> {
         self.checkpointer.finish(&self.connection)?;
-        sqlite::sync_with_wal(&self.files.current())
+        sqlite::sync_wal(&self.files.current())
     }
 }
 
@@ -188,7 +189,7 @@ impl Snapshots {
     pub fn take_durable(&self) -> Result<Snapshot, Error> {
         let path = self.files.current();
         let snapshot = Snapshot::take(&path)?;
-        sqlite::sync_with_wal(&path)?;
+        sqlite::sync_wal(&path)?;
         Ok(snapshot)
     }
 }
