@@ -10,6 +10,7 @@ mod jobs;
 mod lifecycle;
 mod memory;
 mod prefetch;
+mod remote;
 mod scale;
 mod tokens;
 mod usage;

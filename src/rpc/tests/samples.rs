@@ -14,7 +14,7 @@ use crate::api::{
     StatusView, SubmitRequest, Submitted, TaskCountsView, TaskFilter, TaskPage, TaskView,
     TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerView,
 };
-use crate::model::{
+use crate::model::{Settings, 
     Array, Assignment, AssignmentStamp, Assignments, AttemptId, Backend, Bytes, Capabilities,
     Checkpoint, ComputeCapability, Container, Dependency, DependencyKind, Distribution, EndReason,
     Ending, Epoch, Explanation, Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUsage, GpuUuid,
@@ -313,7 +313,7 @@ pub fn worker() -> WorkerView {
         labels: map("zone", "b"),
         ephemeral: true,
         registered_at: Timestamp(7),
-        heard_ms_ago: Some(8),
+        heard_ms_ago: Some(8),capabilities: Capabilities::ALL,
         confinement: Some(confinement()),
     }
 }
@@ -511,7 +511,7 @@ pub fn rules() -> Rules {
     Rules {
         policy,
         users: BTreeMap::from([(UserName::from("bob"), UserRule { max_gpus: Some(2), weight: 3 })]),
-        bookings: BTreeMap::from([(String::from("demo"), booking)]),
+        bookings: BTreeMap::from([(String::from("demo"), booking)]),settings: Settings { storage_quota: Some(Bytes(7)), user_storage_quotas: BTreeMap::from([(UserName::from("bob"), Bytes(8))]), retention: Millis(9), max_files_size: Bytes(10), private_jobs: true },
     }
 }
 

@@ -3,10 +3,9 @@
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use crate::model::Capabilities;
 use crate::{
     model::{
-        Array, AttemptId, Backend, Bytes, Dependency, DependencyKind, EndReason, Ending, Epoch,
+        Array, AttemptId, Backend, Bytes,Capabilities, Dependency, DependencyKind, EndReason, Ending, Epoch,
         Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUuid, Grant, IndexSet, JobId, JobSpec, Layout,
         MilliCpus, Millis, Placement, Queue, QueueName, Request, Retry, Slice, TaskId, Timestamp,
         TokenChange, TokenHash, TokenName, WorkerId,
@@ -19,6 +18,8 @@ use crate::{
 enum Step {
     Command(Box<Command>),
     Wait(Millis),
+/// Runs a line of the test script language.
+Line(String),
     /// Applies the placements and recalls that the scheduler would propose now.
     Plan,
     /// A worker reports the start or end of an attempt.
@@ -284,10 +285,26 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Generates steps that use blobs, inputs, secrets and services, mixed with all other steps.
+fn remote_step() -> impl Strategy<Value = Step> {
+    let line = prop_oneof![
+        4 => "job j artifacts( files [xy] [12]M| inline 1K)?( array 0-1)?( service s)?( user bob)?",
+        2 => "job j( input [1-3]| secret A| nodes 2)",
+        8 => "blob (artifacts|checkpoint|log) [1-3][.]0[.](1|1|2) [xy] [12]M seq [0-2]( gc [01])?",
+        2 => "blob (gc [01]|expire [1-3]|delete [1-3] (all|files|artifacts))",
+        2 => "(cancel|requeue|retire) [1-3]",
+        1 => "secret (key k|key j k|put ann A k|delete ann A)",
+        1 => "set (quota [2-6]M|quota none|retention 1s)",
+        1 => "upgrade w[1-3]|worker a( capable)?|unbook x|anew|settle w1",
+    ];
+    prop_oneof![6 => line.prop_map(Step::Line), 1 => Just(Step::Plan), 3 => step()]
+}
+
 fn run_step(world: &mut World, step: Step) {
     match step {
         Step::Command(command) => drop(world.apply(*command)),
         Step::Wait(length) => world.advance(world.now + length),
+Step::Line(line) => drop(world.run(&line)),
         Step::Plan => apply_plan(world),
         Step::Report { index, ending } => report(world, index, ending),
     }
@@ -334,6 +351,17 @@ fn report(world: &mut World, index: usize, reason: Option<EndReason>) {
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
+
+    #[test]
+    fn invariants_hold_with_stored_data(steps in prop::collection::vec(remote_step(), 1..80)) {
+        let mut world = World::default();
+        for line in ["level 9", "worker a capable", "worker b"] {
+            world.run(line);
+        }
+        for step in steps {
+            run_step(&mut world, step);
+        }
+    }
 
     #[test]
     fn invariants_always_hold(steps in prop::collection::vec(step(), 1..80), upgraded: bool) {
