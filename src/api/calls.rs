@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::blob::Blobs;
-use super::stream::{Duplex, StreamRequest};
 use super::declare::{Answer, CallInfo, CallKind, Consistency, Routing, interrupt};
 use super::error::{ApiError, ErrorKind, Position};
+use super::secret::{SecretOwner, SecretValue, SecretView};
+use super::stream::{Duplex, StreamRequest};
 use super::views::{
     BlobView, ClusterView, EventView, GpuView, JobDetail, JobView, LogChunk, QueueView, StatusView,
     StorageUsage, TaskView, TokenView, UsageReport, WorkerView,
@@ -144,6 +145,24 @@ declare_calls! {
         CallInfo::read(Viewer, "read storage usage", consistency)
     }
 
+    Unary ListSecrets: fn secrets(owner: SecretOwner, consistency: Consistency) -> Vec<SecretView> {
+        CallInfo::read(User, "list secrets", consistency)
+    }
+
+    /// Creates or replaces a secret. No call returns its value.
+    Unary SetSecret: fn set_secret(owner: SecretOwner, name: String, value: SecretValue) -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write(User, "set secrets", owner.audit_target(name)) }
+    }
+
+    Unary DeleteSecret: fn delete_secret(owner: SecretOwner, name: String) -> () {
+        CallInfo::write(User, "delete secrets", owner.audit_target(name))
+    }
+
+    /// Replaces the key that encrypts secrets, and deletes the secrets of all users.
+    Slow ResetSecretKey: fn reset_secret_key() -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write(Admin, "reset the secrets key", "") }
+    }
+
     Unary GetUsage: fn usage(filter: UsageFilter, consistency: Consistency) -> UsageReport {
         CallInfo::read(Viewer, "read usage", consistency)
     }
@@ -198,11 +217,15 @@ pub trait Handler: Send + Sync + 'static {
         Ok(())
     }
 
-/// Returns the handle for stored job data, for [`Api::blobs`].
-fn blob_service(&self) -> Blobs { Blobs::default() }
+    /// Returns the handle for stored job data, for [`Api::blobs`].
+    fn blob_service(&self) -> Blobs {
+        Blobs::default()
+    }
 
-/// Opens a byte stream to a running attempt, for [`Api::open_stream`].
-fn handle_stream(&self, _request: StreamRequest) -> Answer<Duplex> { super::stream::unsupported() }
+    /// Opens a byte stream to a running attempt, for [`Api::open_stream`].
+    fn handle_stream(&self, _request: StreamRequest) -> Answer<Duplex> {
+        super::stream::unsupported()
+    }
 }
 
 pub type BackupStream = BoxStream<'static, Result<bytes::Bytes, ApiError>>;

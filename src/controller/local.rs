@@ -16,23 +16,26 @@ use crate::api::{
     Answer, ApiError, BackupStream, Call, ErrorKind, GpuView, Handler, Reply, StatusView,
     WorkerView,
 };
-use crate::controller::{blobs::Storage, 
+use crate::controller::{
     audit::AuditLog,
+    blobs::Storage,
     events::EventFeed,
     gateway::registry::Registry,
     hub::Sessions,
     leader::SharedPlanner,
     output::OutputReader,
     replica::{Replica, database_error},
+    secrets::Secrets,
     usage, views,
 };
 
 #[derive(Debug)]
 pub struct LocalApi {
     pub replica: Replica,
-pub storage: Storage,
+    pub storage: Storage,
     pub service_registry: Arc<Registry>,
     sessions: Arc<Sessions>,
+    secrets: Secrets,
     changes: Changes,
     jobs: JobQueries,
     output: OutputReader,
@@ -55,16 +58,22 @@ impl LocalApi {
         sessions: Arc<Sessions>,
         planner: SharedPlanner,
         audit: AuditLog,
-storage: Storage,
+        storage: Storage,
+        secrets: Secrets,
     ) -> Arc<LocalApi> {
         Arc::new(LocalApi {
+            secrets,
             service_registry: Arc::default(),
-            changes: Changes { replica: replica.clone(), sessions: sessions.clone(), storage: storage.clone() },
+            changes: Changes {
+                replica: replica.clone(),
+                sessions: sessions.clone(),
+                storage: storage.clone(),
+            },
             jobs: JobQueries { replica: replica.clone(), planner },
             output: OutputReader { raft: replica.raft.clone(), sessions: sessions.clone() },
             events: EventFeed { raft: replica.raft.clone(), audit },
             replica,
-storage,
+            storage,
             sessions,
         })
     }
@@ -107,6 +116,16 @@ storage,
                 Reply::DeleteBlobs(blobs::delete(replica, job, kind).await?)
             }
             Call::ListStorageUsage { .. } => Reply::ListStorageUsage(raft.read(blobs::usage)),
+            Call::ListSecrets { owner, .. } => Reply::ListSecrets(self.secrets.list(&owner.user)),
+            Call::SetSecret { owner, name, value } => {
+                Reply::SetSecret(Box::pin(self.secrets.set(owner.user, name, value)).await?)
+            }
+            Call::DeleteSecret { owner, name } => {
+                Reply::DeleteSecret(self.secrets.delete(owner.user, name).await?)
+            }
+            Call::ResetSecretKey {} => {
+                Reply::ResetSecretKey(Box::pin(self.secrets.reset_key()).await?)
+            }
             Call::GetUsage { filter, .. } => {
                 Reply::GetUsage(usage::report(replica, &sessions.meter, filter).await?)
             }
@@ -117,6 +136,7 @@ storage,
             Call::GetCluster {} => Reply::GetCluster(raft.cluster_view().await),
             // Boxed, so that this rare call's large future is not allocated for every call.
             Call::ActOnMembers { action } => {
+                Box::pin(self.secrets.prepare_member_change(&action)).await?;
                 Reply::ActOnMembers(Box::pin(changes.act_on_members(action)).await?)
             }
             Call::Backup {} => Reply::Backup(self.start_backup()?),

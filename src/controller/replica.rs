@@ -63,9 +63,8 @@ impl Replica {
         }
     }
 
-    /// Commits `command`, and returns its events and log position.
-    pub async fn propose(&self, command: Command) -> Result<(Vec<Event>, Position), ApiError> {
-        let needed = command.level();
+    /// Fails unless all controllers support the given feature level.
+    pub async fn require_level(&self, needed: u32) -> Result<(), ApiError> {
         // Right after an upgrade, the leader may not have raised the feature level yet.
         if needed > self.feature_level()
             && let Some(level) = self.raft.next_feature_level().await
@@ -80,6 +79,12 @@ impl Replica {
             );
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }
+        Ok(())
+    }
+
+    /// Commits `command`, and returns its events and log position.
+    pub async fn propose(&self, command: Command) -> Result<(Vec<Event>, Position), ApiError> {
+        self.require_level(command.level()).await?;
         let written = self.with_quorum(self.raft.propose(vec![command])).await??;
         let node = self.raft.id();
         let at = Position { index: written.index, term: written.term, node };

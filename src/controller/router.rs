@@ -11,12 +11,12 @@ use futures::future::join_all;
 use rand::RngExt;
 use tokio::{sync::watch, time::Instant};
 
+use crate::api::services::ServiceList;
 use crate::api::{
     ActRequest, Answer, Api, ApiError, Call, CallKind, Consistency, ErrorKind, EventFilter,
     EventPage, Handler, MAX_PAGE_SIZE, Reply, Routing, UsageFilter, UsageReport, new_key,
 };
 use crate::controller::{events, local::LocalApi, replica::unavailable, spans, usage};
-use crate::api::services::ServiceList;
 use crate::raft::{Leadership, NodeId, Raft};
 use crate::rpc::{
     client::{Client, ClientConfig},

@@ -10,9 +10,9 @@ use uuid::Uuid;
 
 use crate::{
     model::{
-        AttemptId, Backend,Capabilities, EndReason, Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuUuid,
-        IdempotencyKey, JobId, Millis, Policy, Queue, QueueName, RuleChange, Slice, TaskId,
-        Timestamp, WorkerName,
+        AttemptId, Backend, Capabilities, EndReason, Ending, Epoch, Gpu, GpuGrant, GpuHealth,
+        GpuUuid, IdempotencyKey, JobId, Millis, Policy, Queue, QueueName, RuleChange, Slice,
+        TaskId, Timestamp, WorkerName,
     },
     replay::trace::{Job, Machine, Model, Trace},
     scheduler::{Planner, View},

@@ -21,10 +21,10 @@ use crate::api::{
     },
 };
 use crate::cli::{Format, Screen, Session};
-use crate::model::{Capabilities, 
-    AttemptId, Bytes, ComputeCapability, EndReason, Explanation, Grant, Isolation, JobId, JobSpec,
-    MilliCpus, Millis, Queue, Role, RuleChange, Rules, TaskState, Timestamp, TokenChange,
-    TokenName, Usage, UserName, WaitReason,
+use crate::model::{
+    AttemptId, Bytes, Capabilities, ComputeCapability, EndReason, Explanation, Grant, Isolation,
+    JobId, JobSpec, MilliCpus, Millis, Queue, Role, RuleChange, Rules, TaskState, Timestamp,
+    TokenChange, TokenName, Usage, UserName, WaitReason,
 };
 
 /// The fixed time of all CLI tests: 2026-01-31 12:00:00 UTC.
@@ -90,7 +90,15 @@ pub fn with_session<T>(
     };
     let connect_to = &|_| Ok(Box::new(fake.peer()) as Box<dyn Api>);
     let (user, consistency) = (UserName::from("ada"), Consistency::Linearizable);
-    let session = Session { api: fake, connect_to, screen, user, consistency, offline: &FakeFiles, remote: None };
+    let session = Session {
+        api: fake,
+        connect_to,
+        screen,
+        user,
+        consistency,
+        offline: &FakeFiles,
+        remote: None,
+    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(command(session))
 }
@@ -366,7 +374,8 @@ impl Api for Fake {
             labels: BTreeMap::from([("zone".to_owned(), "a".to_owned())]),
             ephemeral: false,
             registered_at: before(100_000),
-            heard_ms_ago: Some(1200),capabilities: Capabilities::NONE,
+            heard_ms_ago: Some(1200),
+            capabilities: Capabilities::NONE,
             confinement: Some(Isolation {
                 memory: id == "w1",
                 cpus: true,

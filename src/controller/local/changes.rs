@@ -2,18 +2,19 @@
 
 use std::{sync::Arc, time::SystemTime};
 
-use crate::api::{Position, 
-    ActRequest, Acted, ApiError, ErrorKind, JobAction, MemberAction, SubmitRequest, Submitted,
-    TargetRef, WorkerAction,
+use crate::api::{
+    ActRequest, Acted, ApiError, ErrorKind, JobAction, MemberAction, Position, SubmitRequest,
+    Submitted, TargetRef, WorkerAction,
 };
-use crate::controller::{blobs::Storage, 
+use crate::controller::{
+    blobs::Storage,
     hub::Sessions,
     replica::{Replica, invalid},
     spans,
 };
-use crate::model::{TreeRef, 
-    Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange, UserName, Worker,
-    WorkerId, check_queue, check_token, check_user, submit_context,
+use crate::model::{
+    Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange, TreeRef, UserName,
+    Worker, WorkerId, check_queue, check_token, check_user, submit_context,
 };
 use crate::scheduler;
 use crate::state::{Command, Event, State, SubmitJob};
@@ -22,7 +23,7 @@ use crate::state::{Command, Event, State, SubmitJob};
 pub struct Changes {
     pub replica: Replica,
     pub sessions: Arc<Sessions>,
-pub storage: Storage,
+    pub storage: Storage,
 }
 
 impl Changes {
@@ -50,10 +51,10 @@ impl Changes {
         }
         let began = SystemTime::now();
         let submission = Box::new(SubmitJob { spec, user, key });
-let (events, at) = match submission.spec.remote().files {
-Some(files) => Box::pin(self.submit_with_files(submission, files)).await?,
-None => self.replica.propose(Command::SubmitJob(submission)).await?,
-};
+        let (events, at) = match submission.spec.remote().files {
+            Some(files) => Box::pin(self.submit_with_files(submission, files)).await?,
+            None => self.replica.propose(Command::SubmitJob(submission)).await?,
+        };
         let job_id = events.iter().find_map(|event| match event {
             Event::JobSubmitted(job) => Some(*job),
             _ => None,
@@ -64,12 +65,16 @@ None => self.replica.propose(Command::SubmitJob(submission)).await?,
         Ok(Submitted { job_id, tasks, warnings, at: Some(at) })
     }
 
-/// Commits a submission after verifying that all its files are durable in the owner's part of the blob store.
-async fn submit_with_files(&self, submission: Box<SubmitJob>, files: TreeRef) -> Result<(Vec<Event>, Position), ApiError> {
-let verified = self.storage.verify(&submission.user, files).await?;
-let command = Command::SubmitJobWithFiles { submission, gc_epoch: verified.epoch };
-self.replica.propose(command).await
-}
+    /// Commits a submission after verifying that all its files are durable in the owner's part of the blob store.
+    async fn submit_with_files(
+        &self,
+        submission: Box<SubmitJob>,
+        files: TreeRef,
+    ) -> Result<(Vec<Event>, Position), ApiError> {
+        let verified = self.storage.verify(&submission.user, files).await?;
+        let command = Command::SubmitJobWithFiles { submission, gc_epoch: verified.epoch };
+        self.replica.propose(command).await
+    }
 
     pub async fn act_on_job(&self, request: ActRequest) -> Result<Acted, ApiError> {
         let ActRequest { target, action, by, key } = request;
@@ -145,7 +150,7 @@ self.replica.propose(command).await
 
     pub async fn act_on_members(&self, action: MemberAction) -> Result<(), ApiError> {
         let raft = &self.replica.raft;
-let _storage_guard = self.storage.prepare_member_change(&action).await?;
+        let _storage_guard = self.storage.prepare_member_change(&action).await?;
         let done = match action {
             MemberAction::Add { id, address } => raft.add_learner(id, address).await,
             MemberAction::Promote { id } => raft.promote(id).await,

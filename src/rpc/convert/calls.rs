@@ -8,6 +8,7 @@ use prost::Message;
 
 use super::checks::{Checked, is_set, valid_name, valid_weight, within};
 use super::wire::{Malformed, Wire, invalid};
+use crate::api::services::{ServiceList, ServiceView};
 use crate::api::{
     ActRequest, Acted, ApiError, BlobFilter, BlobPage, BlobView, Call, ClusterView, Consistency,
     EndingView, ErrorKind, EventCursor, EventFilter, EventPage, EventView, GpuView, JobAction,
@@ -20,7 +21,6 @@ use crate::model::{
     BlobKind, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, TaskId, Usage,
     UsageBy, UserName, WaitReason,
 };
-use crate::api::services::{ServiceList, ServiceView};
 use crate::rpc::proto;
 use crate::state::Target;
 
@@ -107,6 +107,10 @@ bind! {
     ListBlobs(filter, consistency): ListBlobsRequest -> one BlobPage;
     DeleteBlobs(job, kind): DeleteBlobsRequest -> one Nothing;
     ListStorageUsage(consistency): ListRequest -> one StorageUsageList;
+    ListSecrets(owner, consistency): ListSecretsRequest -> one SecretList;
+    SetSecret(owner, name, value): SetSecretRequest -> one Nothing;
+    DeleteSecret(owner, name): DeleteSecretRequest -> one Nothing;
+    ResetSecretKey(): Nothing -> one Nothing;
     GetUsage(filter, consistency): UsageRequest -> one UsageReport;
     GetEvents(filter, consistency): EventsRequest -> one EventPage;
     GetStatus(consistency): ListRequest -> one StatusView;

@@ -5,13 +5,14 @@ use std::{collections::BTreeMap, fs, path::PathBuf};
 use uuid::Uuid;
 
 use super::{decode_batch, encode_commands, join_commands};
-use crate::model::{BlobChange, BlobCommit, BlobHash, BlobKind, Input, Remote, SecretChange, SecretId, Service, Setting, TreeRef, 
-    Array, AttemptId, Backend, Bytes, Capabilities, Checkpoint, ComputeCapability, Container,
-    Dependency, DependencyKind, Distribution, EndReason, Ending, Epoch, Files, Gpu, GpuGrant,
-    GpuHealth, GpuRequest, GpuUuid, Grant, IdempotencyKey, JobId, JobSpec, Launcher, Layout,
-    LostAfter, MilliCpus, Millis, Notice, Placement, Policy, Pull, Queue, QueueName, Request,
-    Reservation, Retry, RetryCause, Role, RuleChange, Slice, Stop, Tail, TaskId, Timestamp,
-    TokenChange, TokenHash, UserName, UserRule, WorkerId, WorkerName,
+use crate::model::{
+    Array, AttemptId, Backend, BlobChange, BlobCommit, BlobHash, BlobKind, Bytes, Capabilities,
+    Checkpoint, ComputeCapability, Container, Dependency, DependencyKind, Distribution, EndReason,
+    Ending, Epoch, Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUuid, Grant, IdempotencyKey,
+    Input, JobId, JobSpec, Launcher, Layout, LostAfter, MilliCpus, Millis, Notice, Placement,
+    Policy, Pull, Queue, QueueName, Remote, Request, Reservation, Retry, RetryCause, Role,
+    RuleChange, SecretChange, SecretId, Service, Setting, Slice, Stop, Tail, TaskId, Timestamp,
+    TokenChange, TokenHash, TreeRef, UserName, UserRule, WorkerId, WorkerName,
 };
 use crate::rpc::convert::Malformed;
 use crate::state::{Batch, Command, RegisterWorker, SubmitJob, Target};
@@ -40,7 +41,8 @@ fn every_command_has_a_sample() {
         assert!(file.starts_with(name), "{file} holds a {name}");
     }
     let mut kinds = named;
-kinds.sort_unstable();kinds.dedup();
+    kinds.sort_unstable();
+    kinds.dedup();
     assert_eq!(kinds.len(), 33, "a new command needs a sample, and a golden file");
 }
 
@@ -60,12 +62,21 @@ fn every_sample_submission_is_accepted() {
 /// Also brings the stored form of every remote job field into the recorded logs of `tests/releases`.
 #[test]
 fn every_sample_submission_with_stored_files_is_accepted() {
-let mut world = crate::state::testing::World::default();
-for line in ["level 9", "job source user ada artifacts array 0-2", "secret key k", "secret put ada HF_TOKEN k"] { world.run(line); }
-for epoch in 0..6 { world.run(&format!("blob gc {epoch}")); }
-let (_, command) = samples().into_iter().find(|it| it.0 == "submit_stored_files").unwrap();
-world.apply(command).unwrap();
-assert_eq!(world.run("cancel 2"), "job 2 finished: CANCELLED\n");
+    let mut world = crate::state::testing::World::default();
+    for line in [
+        "level 9",
+        "job source user ada artifacts array 0-2",
+        "secret key k",
+        "secret put ada HF_TOKEN k",
+    ] {
+        world.run(line);
+    }
+    for epoch in 0..6 {
+        world.run(&format!("blob gc {epoch}"));
+    }
+    let (_, command) = samples().into_iter().find(|it| it.0 == "submit_stored_files").unwrap();
+    world.apply(command).unwrap();
+    assert_eq!(world.run("cancel 2"), "job 2 finished: CANCELLED\n");
 }
 
 #[test]
@@ -99,7 +110,8 @@ fn samples() -> Vec<(&'static str, Command)> {
     let attempt = AttemptId { task, number: 2 };
     let (worker, epoch) = (WorkerId(7), Epoch(4));
     let ada = || UserName::from("ada");
-let mut samples = vec![("submit_job", submission(full_spec())),
+    let mut samples = vec![
+        ("submit_job", submission(full_spec())),
         ("submit_job_minimal", submission(JobSpec::default())),
         ("submit_job_torchrun", submission(torchrun())),
         ("submit_job_more_vram", submission(JobSpec { retry: more_vram(), ..JobSpec::default() })),
@@ -204,51 +216,76 @@ let mut samples = vec![("submit_job", submission(full_spec())),
             Command::BeginGeneration { adopted: Some("6f0c".to_owned()) },
         ),
         ("settle_worker", Command::SettleWorker { worker, epoch }),
-        ("raise_feature_level", Command::RaiseFeatureLevel { level: 2 }),];
-samples.extend(remote_samples(attempt, worker, epoch));
-samples
+        ("raise_feature_level", Command::RaiseFeatureLevel { level: 2 }),
+    ];
+    samples.extend(remote_samples(attempt, worker, epoch));
+    samples
 }
 
 /// Returns the commands for blobs, secrets, settings and worker capabilities.
-fn remote_samples(attempt: AttemptId, worker: WorkerId, epoch: Epoch) -> Vec<(&'static str, Command)> {
-let (job, kind, capabilities) = (attempt.task.job, BlobKind::Log, Capabilities::ALL);
-let tree = TreeRef { root: BlobHash([7; 32]), size: Bytes(8) };
-let commit = BlobCommit { attempt, worker, epoch, kind, tree, sequence: 5, complete: true, gc_epoch: 6 };
-let submission = Box::new(SubmitJob { spec: remote_spec(tree), user: "ada".into(), key: "key".into() });
-let id = SecretId { user: "ada".into(), name: "HF_TOKEN".into() };
-let put = SecretChange::Put { id: id.clone(), key_id: "new".into(), ciphertext: "c2VhbGVk".into() };
-let key = SecretChange::SetKey { id: "new".into(), replaces: Some("old".into()) };
-let quota = Setting::StorageQuota { user: Some("ada".into()), quota: Some(Bytes(9)) };
-let set = |setting| Command::ChangeRules(RuleChange::Set(setting));
-vec![
-("submit_stored_files", Command::SubmitJobWithFiles { submission, gc_epoch: 6 }),
-("register_worker_with_capabilities", Command::RegisterWorker(RegisterWorker { capabilities, ..registration() })),
-("set_capabilities", Command::SetCapabilities { worker, epoch, capabilities }),
-("change_blobs_commit", Command::ChangeBlobs(BlobChange::Commit(commit))),
-("change_blobs_delete", Command::ChangeBlobs(BlobChange::Delete { job, kind: Some(kind) })),
-("change_blobs_expire", Command::ChangeBlobs(BlobChange::Expire { job })),
-("change_blobs_gc", Command::ChangeBlobs(BlobChange::AdvanceGcEpoch { from: 6 })),
-("change_secrets_key", Command::ChangeSecrets(key)),
-("change_secrets_put", Command::ChangeSecrets(put)),
-("change_secrets_delete", Command::ChangeSecrets(SecretChange::Delete { id })),
-("change_rules_storage_quota", set(quota)),
-("change_rules_retention", set(Setting::Retention(Millis(10)))),
-("change_rules_max_files_size", set(Setting::MaxFilesSize(Bytes(11)))),
-("change_rules_private_jobs", set(Setting::PrivateJobs(true))),
-]
+fn remote_samples(
+    attempt: AttemptId,
+    worker: WorkerId,
+    epoch: Epoch,
+) -> Vec<(&'static str, Command)> {
+    let (job, kind, capabilities) = (attempt.task.job, BlobKind::Log, Capabilities::ALL);
+    let tree = TreeRef { root: BlobHash([7; 32]), size: Bytes(8) };
+    let commit =
+        BlobCommit { attempt, worker, epoch, kind, tree, sequence: 5, complete: true, gc_epoch: 6 };
+    let submission =
+        Box::new(SubmitJob { spec: remote_spec(tree), user: "ada".into(), key: "key".into() });
+    let id = SecretId { user: "ada".into(), name: "HF_TOKEN".into() };
+    let put =
+        SecretChange::Put { id: id.clone(), key_id: "new".into(), ciphertext: "c2VhbGVk".into() };
+    let key = SecretChange::SetKey { id: "new".into(), replaces: Some("old".into()) };
+    let quota = Setting::StorageQuota { user: Some("ada".into()), quota: Some(Bytes(9)) };
+    let set = |setting| Command::ChangeRules(RuleChange::Set(setting));
+    vec![
+        ("submit_stored_files", Command::SubmitJobWithFiles { submission, gc_epoch: 6 }),
+        (
+            "register_worker_with_capabilities",
+            Command::RegisterWorker(RegisterWorker { capabilities, ..registration() }),
+        ),
+        ("set_capabilities", Command::SetCapabilities { worker, epoch, capabilities }),
+        ("change_blobs_commit", Command::ChangeBlobs(BlobChange::Commit(commit))),
+        ("change_blobs_delete", Command::ChangeBlobs(BlobChange::Delete { job, kind: Some(kind) })),
+        ("change_blobs_expire", Command::ChangeBlobs(BlobChange::Expire { job })),
+        ("change_blobs_gc", Command::ChangeBlobs(BlobChange::AdvanceGcEpoch { from: 6 })),
+        ("change_secrets_key", Command::ChangeSecrets(key)),
+        ("change_secrets_put", Command::ChangeSecrets(put)),
+        ("change_secrets_delete", Command::ChangeSecrets(SecretChange::Delete { id })),
+        ("change_rules_storage_quota", set(quota)),
+        ("change_rules_retention", set(Setting::Retention(Millis(10)))),
+        ("change_rules_max_files_size", set(Setting::MaxFilesSize(Bytes(11)))),
+        ("change_rules_private_jobs", set(Setting::PrivateJobs(true))),
+    ]
 }
 
 fn remote_spec(files: TreeRef) -> JobSpec {
-let input = Input { job: JobId(1), task: Some(2), path: Some("out".into()), dest: Some("data".into()) };
-let service = Service { name: "chat".into(), ready_path: Some("/health".into()), shared: true };
-let remote = Remote { files: Some(files), artifacts: vec!["out".into()], inputs: vec![input], checkpoint_sync: true, secrets: vec!["HF_TOKEN".into()], ports: vec![8000, 6006], service: Some(service), interactive: true };
-JobSpec { remote: Some(Box::new(remote)), ..JobSpec::default() }
+    let input =
+        Input { job: JobId(1), task: Some(2), path: Some("out".into()), dest: Some("data".into()) };
+    let service = Service { name: "chat".into(), ready_path: Some("/health".into()), shared: true };
+    let remote = Remote {
+        files: Some(files),
+        artifacts: vec!["out".into()],
+        inputs: vec![input],
+        checkpoint_sync: true,
+        secrets: vec!["HF_TOKEN".into()],
+        ports: vec![8000, 6006],
+        service: Some(service),
+        interactive: true,
+    };
+    JobSpec { remote: Some(Box::new(remote)), ..JobSpec::default() }
 }
 
 /// Matches without a catch-all: a new command does not compile until it has a name here.
 fn name_of(command: &Command) -> &'static str {
     match command {
-        Command::SubmitJob(_) => "submit_job",Command::SubmitJobWithFiles { .. } => "submit_stored_files",Command::SetCapabilities { .. } => "set_capabilities",Command::ChangeBlobs(_) => "change_blobs",Command::ChangeSecrets(_) => "change_secrets",
+        Command::SubmitJob(_) => "submit_job",
+        Command::SubmitJobWithFiles { .. } => "submit_stored_files",
+        Command::SetCapabilities { .. } => "set_capabilities",
+        Command::ChangeBlobs(_) => "change_blobs",
+        Command::ChangeSecrets(_) => "change_secrets",
         Command::CancelTasks { .. } => "cancel_tasks",
         Command::CancelInStates { .. } => "cancel_in_states",
         Command::HoldJob { .. } => "hold_job",

@@ -12,6 +12,7 @@ mod failure;
 mod log;
 mod model;
 mod remote;
+mod secret;
 mod session;
 mod spec;
 mod wire;

@@ -14,15 +14,15 @@ use crate::api::{
     StatusView, SubmitRequest, Submitted, TaskCountsView, TaskFilter, TaskPage, TaskView,
     TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerView,
 };
-use crate::model::{Settings, 
+use crate::model::{
     Array, Assignment, AssignmentStamp, Assignments, AttemptId, Backend, Bytes, Capabilities,
     Checkpoint, ComputeCapability, Container, Dependency, DependencyKind, Distribution, EndReason,
     Ending, Epoch, Explanation, Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUsage, GpuUuid,
     Grant, IdempotencyKey, Isolation, JobId, JobSpec, Launcher, Layout, LostAfter, Master,
     MilliCpus, Millis, Notice, Policy, Pull, Queue, QueueName, Request, Reservation, Retry,
-    RetryCause, Role, Rules, Slice, Stop, Tail, TaskId, TaskState, Timestamp, TokenChange,
-    TokenHash, TokenName, Usage, UsageBy, UserName, UserRule, VramGuard, WaitReason, WorkerId,
-    WorkerName,
+    RetryCause, Role, Rules, Settings, Slice, Stop, Tail, TaskId, TaskState, Timestamp,
+    TokenChange, TokenHash, TokenName, Usage, UsageBy, UserName, UserRule, VramGuard, WaitReason,
+    WorkerId, WorkerName,
 };
 use crate::state::RegisterWorker;
 
@@ -313,7 +313,8 @@ pub fn worker() -> WorkerView {
         labels: map("zone", "b"),
         ephemeral: true,
         registered_at: Timestamp(7),
-        heard_ms_ago: Some(8),capabilities: Capabilities::ALL,
+        heard_ms_ago: Some(8),
+        capabilities: Capabilities::ALL,
         confinement: Some(confinement()),
     }
 }
@@ -511,7 +512,14 @@ pub fn rules() -> Rules {
     Rules {
         policy,
         users: BTreeMap::from([(UserName::from("bob"), UserRule { max_gpus: Some(2), weight: 3 })]),
-        bookings: BTreeMap::from([(String::from("demo"), booking)]),settings: Settings { storage_quota: Some(Bytes(7)), user_storage_quotas: BTreeMap::from([(UserName::from("bob"), Bytes(8))]), retention: Millis(9), max_files_size: Bytes(10), private_jobs: true },
+        bookings: BTreeMap::from([(String::from("demo"), booking)]),
+        settings: Settings {
+            storage_quota: Some(Bytes(7)),
+            user_storage_quotas: BTreeMap::from([(UserName::from("bob"), Bytes(8))]),
+            retention: Millis(9),
+            max_files_size: Bytes(10),
+            private_jobs: true,
+        },
     }
 }
 
@@ -530,7 +538,8 @@ pub fn registration() -> RegisterWorker {
         ephemeral: true,
         lease: None,
         topology: "NV2".parse().ok(),
-        leaves_at: Some(Timestamp(8)),capabilities: Capabilities::ALL,
+        leaves_at: Some(Timestamp(8)),
+        capabilities: Capabilities::ALL,
     }
 }
 

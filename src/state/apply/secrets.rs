@@ -13,7 +13,9 @@ impl State {
         match change {
             SecretChange::SetKey { id, replaces } => {
                 self.check_secret_key(replaces.as_ref())?;
-                self.counters.secret_key = Some(id);let unreadable: Vec<SecretId> = self.secrets.keys().cloned().collect(); unreadable.iter().for_each(|id| self.secrets.delete(id));
+                self.counters.secret_key = Some(id);
+                let unreadable: Vec<SecretId> = self.secrets.keys().cloned().collect();
+                unreadable.iter().for_each(|id| self.secrets.delete(id));
             }
             SecretChange::Put { id, key_id, ciphertext } => {
                 self.check_secret_key(Some(&key_id))?;

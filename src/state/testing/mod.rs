@@ -45,8 +45,10 @@ pub(crate) fn check(script: &str, expected: Expect) {
 
 /// Parses a script line that is a command.
 pub(crate) fn parse_command(line: &str, state: &State) -> Command {
-let Line::Command { command, .. } = parse::line(line, state, NOON) else { panic!("`{line}` is not a command") };
-*command
+    let Line::Command { command, .. } = parse::line(line, state, NOON) else {
+        panic!("`{line}` is not a command")
+    };
+    *command
 }
 
 /// Two replicas and a simulated store that all receive the same commands.
@@ -172,7 +174,10 @@ impl Stored {
         write(&mut rows.workers, &state.workers, changes.workers);
         write(&mut rows.queues, &state.queues, changes.queues);
         write(&mut rows.keys, &state.keys, changes.keys);
-        write(&mut rows.tokens, &state.tokens, changes.tokens);write(&mut rows.blobs, &state.blobs, changes.blobs);write(&mut rows.retained_jobs, &state.retained_jobs, changes.retained_jobs);write(&mut rows.secrets, &state.secrets, changes.secrets);
+        write(&mut rows.tokens, &state.tokens, changes.tokens);
+        write(&mut rows.blobs, &state.blobs, changes.blobs);
+        write(&mut rows.retained_jobs, &state.retained_jobs, changes.retained_jobs);
+        write(&mut rows.secrets, &state.secrets, changes.secrets);
         for (account, usage) in changes.usage {
             *self.usage.entry(account).or_default() += usage;
         }

@@ -9,11 +9,12 @@ use uuid::Uuid;
 
 use crate::{
     model::{
-        Array, AttemptId, Backend, Bytes,Capabilities, BlobChange, BlobCommit, BlobHash, BlobKind, Files, Input, SecretChange, SecretId, Setting, TreeRef, Dependency, DependencyKind, Distribution, EndReason,
-        Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuUuid, Grant, IdempotencyKey, JobId, JobSpec,
-        Layout, LostAfter, MilliCpus, Millis, Placement, Policy, Queue, QueueName, Reservation,
-        RetryCause, Role, RuleChange, Slice, TaskId, Timestamp, TokenChange, TokenHash, TokenName,
-        UserName, UserRule, WorkerId, WorkerName,
+        Array, AttemptId, Backend, BlobChange, BlobCommit, BlobHash, BlobKind, Bytes, Capabilities,
+        Dependency, DependencyKind, Distribution, EndReason, Ending, Epoch, Files, Gpu, GpuGrant,
+        GpuHealth, GpuUuid, Grant, IdempotencyKey, Input, JobId, JobSpec, Layout, LostAfter,
+        MilliCpus, Millis, Placement, Policy, Queue, QueueName, Reservation, RetryCause, Role,
+        RuleChange, SecretChange, SecretId, Setting, Slice, TaskId, Timestamp, TokenChange,
+        TokenHash, TokenName, TreeRef, UserName, UserRule, WorkerId, WorkerName,
     },
     state::{Command, RegisterWorker, State, SubmitJob, Target},
 };
@@ -64,10 +65,14 @@ impl<'a> Words<'a> {
         MilliCpus((self.parse::<f64>() * 1000.0) as u64)
     }
 
-/// Parses the name and size of a directory snapshot. Equal names give equal hashes.
-fn tree(&mut self) -> TreeRef { TreeRef { root: BlobHash::of(self.next().as_bytes()), size: self.bytes() } }
+    /// Parses the name and size of a directory snapshot. Equal names give equal hashes.
+    fn tree(&mut self) -> TreeRef {
+        TreeRef { root: BlobHash::of(self.next().as_bytes()), size: self.bytes() }
+    }
 
-fn secret_id(&mut self) -> SecretId { SecretId { user: self.next().into(), name: self.parse() } }
+    fn secret_id(&mut self) -> SecretId {
+        SecretId { user: self.next().into(), name: self.parse() }
+    }
 
     fn worker(&mut self, state: &State) -> WorkerId {
         let name = self.next();
@@ -186,11 +191,14 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let worker = words.worker(state);
             Command::SettleWorker { worker, epoch: epoch(&mut words, state, worker) }
         }
-"blob" => Command::ChangeBlobs(blob_change(&mut words, state)),
-"secret" => Command::ChangeSecrets(secret_change(&mut words)),
-"set" => Command::ChangeRules(RuleChange::Set(setting(&mut words))),
-"upgrade" => { let worker = words.worker(state); let epoch = epoch(&mut words, state, worker);
-Command::SetCapabilities { worker, epoch, capabilities: Capabilities::ALL } }
+        "blob" => Command::ChangeBlobs(blob_change(&mut words, state)),
+        "secret" => Command::ChangeSecrets(secret_change(&mut words)),
+        "set" => Command::ChangeRules(RuleChange::Set(setting(&mut words))),
+        "upgrade" => {
+            let worker = words.worker(state);
+            let epoch = epoch(&mut words, state, worker);
+            Command::SetCapabilities { worker, epoch, capabilities: Capabilities::ALL }
+        }
         "level" => Command::RaiseFeatureLevel { level: words.parse() },
         _ => panic!("unknown command `{line}`"),
     };
@@ -237,7 +245,7 @@ fn worker(words: &mut Words, state: &State) -> Command {
             "gpus" => registration.gpus.extend(gpus(words, name)),
             "label" => registration.labels.extend([label(words)]),
             "docker" => drop(registration.backends.insert(Backend::Docker)),
-"capable" => registration.capabilities = Capabilities::ALL,
+            "capable" => registration.capabilities = Capabilities::ALL,
             "ephemeral" => registration.ephemeral = true,
             // Rows of a lower triangular matrix, such as `NV2/SYS,PIX`.
             "topology" => {
@@ -290,19 +298,22 @@ fn job(words: &mut Words, state: &State) -> Command {
     let mut spec = JobSpec { name: name.to_owned(), ..JobSpec::default() };
     let mut user = UserName::from("ann");
     let mut key = format!("key-{}", state.counters.jobs_submitted + 1);
-let mut gc_epoch = state.counters.gc_epoch;
+    let mut gc_epoch = state.counters.gc_epoch;
     while words.rest.peek().is_some() {
         match words.next() {
             "user" => user = UserName::from(words.next()),
-"gc" => gc_epoch = words.parse(),
+            "gc" => gc_epoch = words.parse(),
             "key" => key = words.next().to_owned(),
             word => job_option(&mut spec, word, words),
         }
     }
     let key = IdempotencyKey::new(key);
     spec.depend_on_inputs();
-let submission = Box::new(SubmitJob { spec, user, key });
-match submission.spec.remote().files { Some(_) => Command::SubmitJobWithFiles { submission, gc_epoch }, None => Command::SubmitJob(submission), }
+    let submission = Box::new(SubmitJob { spec, user, key });
+    match submission.spec.remote().files {
+        Some(_) => Command::SubmitJobWithFiles { submission, gc_epoch },
+        None => Command::SubmitJob(submission),
+    }
 }
 
 fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
@@ -334,13 +345,17 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         "more-vram" => spec.retry.vram_percent = Some(words.parse()),
         "on" => drop(spec.retry.on.insert(cause(words.next()))),
         "begin" => spec.begin = Some(Timestamp(words.millis().0)),
-"inline" => spec.files = Some(Box::new(Files::new(vec![0; words.bytes().0 as usize].into()))),
-"files" => spec.remote_mut().files = Some(words.tree()),
-"artifacts" => spec.remote_mut().artifacts.push(String::from("out")),
-"input" => { let (job, task) = (words.parse(), words.take("task").then(|| words.parse()));
-spec.remote_mut().inputs.push(Input { job, task, path: None, dest: None }); }
-"secret" => spec.remote_mut().secrets.push(words.parse()),
-"service" => spec.remote_mut().service.get_or_insert_default().name = words.parse(),
+        "inline" => {
+            spec.files = Some(Box::new(Files::new(vec![0; words.bytes().0 as usize].into())))
+        }
+        "files" => spec.remote_mut().files = Some(words.tree()),
+        "artifacts" => spec.remote_mut().artifacts.push(String::from("out")),
+        "input" => {
+            let (job, task) = (words.parse(), words.take("task").then(|| words.parse()));
+            spec.remote_mut().inputs.push(Input { job, task, path: None, dest: None });
+        }
+        "secret" => spec.remote_mut().secrets.push(words.parse()),
+        "service" => spec.remote_mut().service.get_or_insert_default().name = words.parse(),
         "held" => spec.held = true,
         "preemptible" => spec.preemptible = true,
         "label" => spec.labels.extend([label(words)]),
@@ -552,33 +567,59 @@ fn target(words: &mut Words) -> Target {
 
 /// Parses `gc EPOCH`, `expire JOB`, `delete JOB KIND|all`, or `KIND ATTEMPT NAME SIZE [on WORKER] [epoch N] [seq N] [gc EPOCH]`.
 fn blob_change(words: &mut Words, state: &State) -> BlobChange {
-let kind = match words.next() {
-"gc" => return BlobChange::AdvanceGcEpoch { from: words.parse() },
-"expire" => return BlobChange::Expire { job: words.parse() },
-"delete" => return BlobChange::Delete { job: words.parse(), kind: BlobKind::from_name(words.next()) },
-kind => BlobKind::from_name(kind).expect("a kind of blob"),
-};
-let (attempt, tree) = (words.parse(), words.tree());
-let (worker, epoch) = part(words, state, attempt);
-let sequence = if words.take("seq") { words.parse() } else { 0 };
-let gc_epoch = if words.take("gc") { words.parse() } else { state.counters.gc_epoch };
-BlobChange::Commit(BlobCommit { attempt, worker, epoch, kind, tree, sequence, complete: false, gc_epoch })
+    let kind = match words.next() {
+        "gc" => return BlobChange::AdvanceGcEpoch { from: words.parse() },
+        "expire" => return BlobChange::Expire { job: words.parse() },
+        "delete" => {
+            return BlobChange::Delete {
+                job: words.parse(),
+                kind: BlobKind::from_name(words.next()),
+            };
+        }
+        kind => BlobKind::from_name(kind).expect("a kind of blob"),
+    };
+    let (attempt, tree) = (words.parse(), words.tree());
+    let (worker, epoch) = part(words, state, attempt);
+    let sequence = if words.take("seq") { words.parse() } else { 0 };
+    let gc_epoch = if words.take("gc") { words.parse() } else { state.counters.gc_epoch };
+    BlobChange::Commit(BlobCommit {
+        attempt,
+        worker,
+        epoch,
+        kind,
+        tree,
+        sequence,
+        complete: false,
+        gc_epoch,
+    })
 }
 
 /// Parses `key NEW [OLD]`, `put USER NAME KEY` or `delete USER NAME`.
 fn secret_change(words: &mut Words) -> SecretChange {
-match words.next() {
-"key" => SecretChange::SetKey { id: words.parse(), replaces: words.rest.next().map(str::to_owned) },
-"put" => SecretChange::Put { id: words.secret_id(), key_id: words.parse(), ciphertext: String::from("c2VhbGVk") },
-"delete" => SecretChange::Delete { id: words.secret_id() },
-word => panic!("unknown secret command `{word}`"),
-}}
+    match words.next() {
+        "key" => SecretChange::SetKey {
+            id: words.parse(),
+            replaces: words.rest.next().map(str::to_owned),
+        },
+        "put" => SecretChange::Put {
+            id: words.secret_id(),
+            key_id: words.parse(),
+            ciphertext: String::from("c2VhbGVk"),
+        },
+        "delete" => SecretChange::Delete { id: words.secret_id() },
+        word => panic!("unknown secret command `{word}`"),
+    }
+}
 
 fn setting(words: &mut Words) -> Setting {
-match words.next() {
-"quota" => Setting::StorageQuota { quota: (!words.take("none")).then(|| words.bytes()), user: words.rest.next().map(UserName::from) },
-"retention" => Setting::Retention(words.millis()),
-"files" => Setting::MaxFilesSize(words.bytes()),
-"private" => Setting::PrivateJobs(words.parse()),
-word => panic!("unknown setting `{word}`"),
-}}
+    match words.next() {
+        "quota" => Setting::StorageQuota {
+            quota: (!words.take("none")).then(|| words.bytes()),
+            user: words.rest.next().map(UserName::from),
+        },
+        "retention" => Setting::Retention(words.millis()),
+        "files" => Setting::MaxFilesSize(words.bytes()),
+        "private" => Setting::PrivateJobs(words.parse()),
+        word => panic!("unknown setting `{word}`"),
+    }
+}

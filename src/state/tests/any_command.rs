@@ -5,10 +5,10 @@ use uuid::Uuid;
 
 use crate::{
     model::{
-        Array, AttemptId, Backend, Bytes,Capabilities, Dependency, DependencyKind, EndReason, Ending, Epoch,
-        Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUuid, Grant, IndexSet, JobId, JobSpec, Layout,
-        MilliCpus, Millis, Placement, Queue, QueueName, Request, Retry, Slice, TaskId, Timestamp,
-        TokenChange, TokenHash, TokenName, WorkerId,
+        Array, AttemptId, Backend, Bytes, Capabilities, Dependency, DependencyKind, EndReason,
+        Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUuid, Grant, IndexSet, JobId,
+        JobSpec, Layout, MilliCpus, Millis, Placement, Queue, QueueName, Request, Retry, Slice,
+        TaskId, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     },
     scheduler::{Planner, View},
     state::{Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target, testing::World},
@@ -18,8 +18,8 @@ use crate::{
 enum Step {
     Command(Box<Command>),
     Wait(Millis),
-/// Runs a line of the test script language.
-Line(String),
+    /// Runs a line of the test script language.
+    Line(String),
     /// Applies the placements and recalls that the scheduler would propose now.
     Plan,
     /// A worker reports the start or end of an attempt.
@@ -304,7 +304,7 @@ fn run_step(world: &mut World, step: Step) {
     match step {
         Step::Command(command) => drop(world.apply(*command)),
         Step::Wait(length) => world.advance(world.now + length),
-Step::Line(line) => drop(world.run(&line)),
+        Step::Line(line) => drop(world.run(&line)),
         Step::Plan => apply_plan(world),
         Step::Report { index, ending } => report(world, index, ending),
     }

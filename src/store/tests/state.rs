@@ -14,7 +14,7 @@ use crate::blocking::BlockingExecutor;
 use crate::model::{
     Array, IdempotencyKey, IndexSet, JobId, JobSpec, TaskState, Timestamp, UserName,
 };
-use crate::state::{testing::parse_command, Batch, Command, State, SubmitJob, Target};
+use crate::state::{Batch, Command, State, SubmitJob, Target, testing::parse_command};
 use crate::store::{
     Applied, DataDir, Error, History, JobQuery, LogDb, Position, Progress, Rows, StateDb, TaskQuery,
 };
@@ -292,21 +292,21 @@ async fn history_returns_archived_jobs() {
 
 #[test]
 fn blobs_secrets_and_kept_files_survive_a_snapshot() {
-let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-let mut sender = Replica::open(from.path());
-let script = "level 9; set quota 1G ann; worker a capable; secret key k; secret put ann A k; secret put ann B k; \
+    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut sender = Replica::open(from.path());
+    let script = "level 9; set quota 1G ann; worker a capable; secret key k; secret put ann A k; secret put ann B k; \
                   secret delete ann B; job j files x 1M; place 1.0 on a; blob log 1.0.1 y 1M; end 1.0.1 ok; retire 1; \
                   blob delete 1 files; blob gc 0; job j inline 1K; cancel 2";
-for line in script.split("; ") {
-let commands = vec![parse_command(line, &sender.state)];
-sender.apply(&[Batch { at: Timestamp(5), commands }]);
-}
-let file = to.path().join("incoming-1.db");
-let mut receiver = Replica::open(to.path());
-sender.db.snapshots().take().unwrap().write_to(&file).unwrap();
-let mut state = receiver.db.install(&file, None).unwrap().state;
-assert!(state == sender.state);
-assert_eq!((state.blobs.len(), state.retained_jobs.len(), state.secrets.len()), (1, 1, 1));
-state.check_invariants();
-state.apply(Command::RequeueTasks { target: Target::Job(JobId(2)) }).unwrap();
+    for line in script.split("; ") {
+        let commands = vec![parse_command(line, &sender.state)];
+        sender.apply(&[Batch { at: Timestamp(5), commands }]);
+    }
+    let file = to.path().join("incoming-1.db");
+    let mut receiver = Replica::open(to.path());
+    sender.db.snapshots().take().unwrap().write_to(&file).unwrap();
+    let mut state = receiver.db.install(&file, None).unwrap().state;
+    assert!(state == sender.state);
+    assert_eq!((state.blobs.len(), state.retained_jobs.len(), state.secrets.len()), (1, 1, 1));
+    state.check_invariants();
+    state.apply(Command::RequeueTasks { target: Target::Job(JobId(2)) }).unwrap();
 }
