@@ -6,16 +6,17 @@ use tokio::time::Instant;
 
 use crate::api::{Answer, Api, ApiError, ErrorKind};
 use crate::controller::{
-    access::{Access, Caller},
+    access::{Caller, CredentialCheck},
     audit::AuditLog,
     authentication::Authentication,
+    principal::{Principal, Subject, not_a_user_token},
     rate_limiter::{Network, RateLimiter, network},
 };
 use crate::model::{Grant, Role, TokenHash, TokenName, UserName};
 use crate::raft::{Clock, Raft};
 use crate::rpc::{
     account::{account_name, is_root_or_self},
-    admit::{Admit, AdmitWorker, WorkerPrincipal},
+    admit::{Admit, AdmitWorker, Credentials, WorkerPrincipal},
     auth,
     peer::Peer,
 };
@@ -26,16 +27,10 @@ pub struct Admission {
     raft: Raft,
     clock: Clock,
     auth: Authentication,
+    audit: AuditLog,
     failures: RateLimiter<Network>,
     calls: RateLimiter<TokenName>,
     calls_by_uid: RateLimiter<u32>,
-}
-
-/// Authenticates client requests, and restricts each caller to the calls that its role allows.
-pub struct ClientAdmission {
-    pub admission: Admission,
-    pub router: Arc<dyn Api>,
-    pub audit: AuditLog,
 }
 
 /// Admits requests that another controller has authorized and forwarded.
@@ -62,11 +57,61 @@ const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admission {
     /// Creates the authenticator. `calls` is the rate limit for each token and uid in requests per second; 0 disables it.
-    pub fn new(raft: Raft, clock: Clock, auth: Authentication, calls: u32) -> Self {
+    pub fn new(
+        raft: Raft,
+        clock: Clock,
+        auth: Authentication,
+        audit: AuditLog,
+        calls: u32,
+    ) -> Self {
         let calls_by_uid = RateLimiter::per_second(calls);
         let (failures, calls) =
             (RateLimiter::per_second(FAILURES_PER_SECOND), RateLimiter::per_second(calls));
-        Admission { raft, clock, auth, failures, calls, calls_by_uid }
+        Admission { raft, clock, auth, audit, failures, calls, calls_by_uid }
+    }
+
+    /// Authenticates a user or a worker, and counts the call against its rate limit.
+    ///
+    /// # Errors
+    /// As [`Self::identify`]. A join token is denied.
+    pub async fn authenticate(&self, caller: &Credentials) -> Result<Principal, ApiError> {
+        self.principal(self.identify(caller.token.as_deref(), caller.peer).await?, caller).await
+    }
+
+    /// Authenticates a user or a worker without counting the call against its rate limit. Invalid tokens are still rate-limited.
+    pub async fn authenticate_unmetered(
+        &self,
+        caller: &Credentials,
+    ) -> Result<Principal, ApiError> {
+        let identity = self.identify_unmetered(caller.token.as_deref(), caller.peer).await?;
+        self.principal(identity, caller).await
+    }
+
+    async fn principal(
+        &self,
+        identity: Identity,
+        caller: &Credentials,
+    ) -> Result<Principal, ApiError> {
+        let check: CredentialCheck = match identity {
+            Identity::Token(..) => {
+                let (this, token) = (self.clone(), caller.token.clone());
+                Arc::new(move || this.revalidate(token.as_deref()))
+            }
+            Identity::Cluster | Identity::LocalUser { .. } => Arc::new(|| Ok(())),
+        };
+        let subject = match identity {
+            Identity::Cluster => Subject::Client(Caller::Cluster),
+            Identity::LocalUser { uid, role } => {
+                Subject::Client(Caller::LocalUser { uid, user: user_name(uid).await?, role })
+            }
+            Identity::Token(token, Grant::Person { user, role }) => {
+                Subject::Client(Caller::Person { token, user, role })
+            }
+            Identity::Token(_, Grant::Worker { uuid }) => Subject::Worker(uuid),
+            Identity::Token(name, Grant::Join { .. }) => return Err(not_a_user_token(&name)),
+        };
+        let (audit, raft) = (self.audit.clone(), self.raft.clone());
+        Ok(Principal { subject, from: caller.peer.address, check, audit, raft })
     }
 
     /// Identifies a caller by its token or uid, and counts the call against its rate limit.
@@ -78,7 +123,21 @@ impl Admission {
         credential: Option<&str>,
         peer: Peer,
     ) -> Result<Identity, ApiError> {
-        let identity = match self.identify_without_token(peer) {
+        let identity = self.identify_unmetered(credential, peer).await?;
+        match &identity {
+            Identity::Cluster => {}
+            Identity::Token(name, _) => count_call(&self.calls, name, "token")?,
+            Identity::LocalUser { uid, .. } => count_call(&self.calls_by_uid, uid, "uid")?,
+        }
+        Ok(identity)
+    }
+
+    async fn identify_unmetered(
+        &self,
+        credential: Option<&str>,
+        peer: Peer,
+    ) -> Result<Identity, ApiError> {
+        Ok(match self.identify_without_token(peer) {
             // A valid token overrides the uid. An invalid token, such as one for another cluster, is ignored.
             Some(fallback) => match credential {
                 Some(token) if self.auth.grants_full_access(token) => Identity::Cluster,
@@ -86,13 +145,7 @@ impl Admission {
                 None => fallback,
             },
             None => self.require_token(credential, network(peer.address)).await?,
-        };
-        match &identity {
-            Identity::Cluster => {}
-            Identity::Token(name, _) => count_call(&self.calls, name, "token")?,
-            Identity::LocalUser { uid, .. } => count_call(&self.calls_by_uid, uid, "uid")?,
-        }
-        Ok(identity)
+        })
     }
 
     /// Identifies a caller who sent no token, by its local uid. If authentication is disabled, the caller gets full access.
@@ -207,43 +260,9 @@ async fn user_name(uid: u32) -> Result<UserName, ApiError> {
     Ok(UserName::new(name))
 }
 
-impl fmt::Debug for ClientAdmission {
+impl fmt::Debug for Admission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Outer(…)")
-    }
-}
-
-impl Admit for ClientAdmission {
-    fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>> {
-        self.admit_peer(credential, from.into())
-    }
-
-    fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
-        let (admission, router) = (self.admission.clone(), self.router.clone());
-        let audit = self.audit.clone();
-        let credential = credential.map(str::to_owned);
-        Box::pin(async move {
-            let caller = match admission.identify(credential.as_deref(), peer).await? {
-                Identity::Cluster => Caller::Cluster,
-                Identity::LocalUser { uid, role } => {
-                    Caller::LocalUser { uid, user: user_name(uid).await?, role }
-                }
-                Identity::Token(token, Grant::Person { user, role }) => {
-                    Caller::Person { token, user, role }
-                }
-                Identity::Token(name, Grant::Join { .. } | Grant::Worker { .. }) => {
-                    let message = format!(
-                        "token `{name}` is a worker token and cannot call the client API; use a user token"
-                    );
-                    return Err(ApiError::new(ErrorKind::Denied, message));
-                }
-            };
-            let is_revocable = matches!(caller, Caller::Person { .. });
-            let check = Arc::new(move || {
-                if is_revocable { admission.revalidate(credential.as_deref()) } else { Ok(()) }
-            });
-            Ok(Arc::new(Access::new(router, caller, peer.address, audit, check)) as Arc<dyn Api>)
-        })
+        f.debug_struct("Admission").finish_non_exhaustive()
     }
 }
 

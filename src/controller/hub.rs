@@ -18,7 +18,8 @@ use uuid::Uuid;
 use crate::api::{Answer, Api};
 use crate::controller::{audit::audit, log_broker::LogBroker, meter::Meter, reconcile, term::Term};
 use crate::model::{
-    AssignmentStamp, Assignments, GpuUsage, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
+    AssignmentStamp, Assignments, Capabilities, GpuUsage, Timestamp, TokenChange, TokenHash,
+    TokenName, WorkerId,
     lineage::{Relation, relation},
 };
 use crate::raft::Raft;
@@ -125,6 +126,7 @@ impl Sessions {
             principal,
             clock,
             incarnation: hello.incarnation,
+            capabilities: hello.registration.capabilities,
             hub: self.clone(),
             term: term.clone(),
             outbound: outbound.clone(),
@@ -315,6 +317,7 @@ struct Session {
     principal: WorkerPrincipal,
     clock: ClockOffset,
     incarnation: Uuid,
+    capabilities: Capabilities,
     hub: Arc<Sessions>,
     term: Arc<Term>,
     outbound: mpsc::Sender<ControllerMessage>,
@@ -400,6 +403,7 @@ impl Session {
             let mut commands = Vec::from_iter(vacancy);
             commands.extend(reconcile::commands_for(state, self.worker, &report.attempts));
             commands.extend(reconcile::settle_command(state, self.worker, report.settled));
+            commands.extend(reconcile::capabilities_command(state, self.worker, self.capabilities));
             commands
         });
         self.clock.correct_end_times(&mut commands);

@@ -10,9 +10,14 @@ pub mod access;
 pub mod audit;
 
 mod admission;
+mod attempts;
 mod authentication;
+mod blob_admission;
+mod blobs;
+mod client_admission;
 mod config;
 mod events;
+mod gateway;
 mod history;
 mod http;
 mod hub;
@@ -25,7 +30,9 @@ mod metrics;
 mod offline;
 mod output;
 mod port;
+mod principal;
 mod rate_limiter;
+mod relay;
 mod replica;
 mod router;
 mod services;
@@ -47,16 +54,20 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+pub use self::blobs::{StorageArgs, StorageConfig};
 pub use self::config::{CALLS_PER_SECOND, Config, ControllerArgs};
+pub use self::gateway::address::GatewayArgs;
 pub use self::history::History;
 pub use self::offline::Tools as OfflineTools;
 pub use self::services::ControllerServices;
 use self::{
     authentication::Authentication,
+    gateway::start::Gateway,
     http::{HttpListener, HttpState},
     metrics::Metrics,
     port::Port,
     rate_limiter::RateLimiter,
+    services::Options,
 };
 use crate::raft::{self, Clock, Raft};
 use crate::rpc::{account::current_user, connector::Connector, peer::Peer, server};
@@ -91,15 +102,10 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let stopping = CancellationToken::new();
     let (connector, tls) = (Connector::from(config.tls.clone()), config.tls.clone());
     let (lease, calls) = (config.lease, config.calls_per_second);
-    let started = ControllerServices::start_with(
-        raft.clone(),
-        clock,
-        lease,
-        authentication,
-        calls,
-        connector,
-        &stopping,
-    );
+    let storage = Some(config.storage.clone());
+    let options = Options { lease, authentication, calls, connector, storage };
+    let started = ControllerServices::start_with(raft.clone(), clock, options, &stopping);
+    let gateway = Gateway::start(&config, &started, look_up_uids).await?;
     let services = started.services;
     let serving = tokio::spawn(server::serve(
         listener,
@@ -115,7 +121,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         limiter: RateLimiter::per_second(ANONYMOUS_CALLS_PER_SECOND),
         user: current_user(),
     };
-    let app = http::router(app).into_make_service_with_connect_info::<Peer>();
+    let app = gateway.with_sign_in(http::router(app)).into_make_service_with_connect_info::<Peer>();
     let web = axum::serve(HttpListener::new(http, tls, look_up_uids), app)
         .with_graceful_shutdown(stopping.clone().cancelled_owned());
     let web = tokio::spawn(web.into_future());
@@ -140,6 +146,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     }
     raft.leave();
     stopping.cancel();
+    drop(gateway);
     let tasks = [
         serving.abort_handle(),
         leading.abort_handle(),

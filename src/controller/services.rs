@@ -6,20 +6,25 @@ use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::controller::{
-    admission::{Admission, ClientAdmission, PeerAdmission},
+    admission::{Admission, PeerAdmission},
     audit::AuditLog,
     authentication::Authentication,
+    blob_admission,
+    blobs::{Storage, StorageConfig},
+    client_admission::ClientAdmission,
+    gateway::registry::Registry,
     hub::{Hub, Sessions},
     leader::{self, SharedPlanner},
     lease::Lease,
     local::LocalApi,
     metrics::Metrics,
+    relay::Relay,
     replica::Replica,
     router::Router,
     upgrade,
 };
 use crate::raft::{Clock, Raft};
-use crate::rpc::{connector::Connector, server::Services};
+use crate::rpc::{connector::Connector, dialer::Dialer, server::Services, stream};
 
 #[derive(Debug)]
 pub struct ControllerServices {
@@ -31,6 +36,20 @@ pub struct ControllerServices {
     pub(super) replica: Replica,
     pub(super) clients: Arc<ClientAdmission>,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) admission: Admission,
+    pub(super) relay: Relay,
+    pub(super) service_registry: Arc<Registry>,
+}
+
+/// The settings of a controller's services.
+pub(super) struct Options {
+    pub lease: Lease,
+    pub authentication: Authentication,
+    /// The rate limit for each token and uid in requests per second; 0 disables it.
+    pub calls: u32,
+    pub connector: Connector,
+    /// Where files and artifacts are stored. `None` disables them.
+    pub storage: Option<StorageConfig>,
 }
 
 impl ControllerServices {
@@ -48,27 +67,19 @@ impl ControllerServices {
         stopping: &CancellationToken,
     ) -> ControllerServices {
         let authentication = token.map_or(Authentication::Disabled, Authentication::Secret);
-        ControllerServices::start_with(
-            raft,
-            clock,
-            lease,
-            authentication,
-            calls,
-            connector,
-            stopping,
-        )
+        let options = Options { lease, authentication, calls, connector, storage: None };
+        ControllerServices::start_with(raft, clock, options, stopping)
     }
 
-    /// Starts the controller's services like [`Self::start`], but takes an authentication mode instead of an optional secret.
+    /// Starts the controller's services like [`Self::start`], with any authentication mode and with storage.
     pub(super) fn start_with(
         raft: Raft,
         clock: Clock,
-        lease: Lease,
-        authentication: Authentication,
-        calls: u32,
-        connector: Connector,
+        options: Options,
         stopping: &CancellationToken,
     ) -> ControllerServices {
+        let Options { lease, authentication, calls, connector, storage } = options;
+        let secret = authentication.secret();
         let metrics = Arc::new(Metrics::default());
         let (terms_sender, terms) = watch::channel(None);
         let planner = SharedPlanner::default();
@@ -78,20 +89,40 @@ impl ControllerServices {
             move || clock.now()
         });
         let replica = Replica { raft: raft.clone(), terms: terms.clone(), clock: clock.clone() };
-        let local =
-            LocalApi::new(replica.clone(), sessions.clone(), planner.clone(), audit.clone());
-        let router = Arc::new(Router::new(local.clone(), authentication.secret(), connector));
-        let admission = Admission::new(raft.clone(), clock.clone(), authentication.clone(), calls);
-        let clients = Arc::new(ClientAdmission {
-            admission: admission.clone(),
-            router: router.clone(),
-            audit,
-        });
+        let storage = Storage::start(
+            storage,
+            replica.clone(),
+            secret.clone(),
+            connector.clone(),
+            metrics.storage.clone(),
+            stopping,
+        );
+        let local = LocalApi::new(
+            replica.clone(),
+            sessions.clone(),
+            planner.clone(),
+            audit.clone(),
+            storage.clone(),
+        );
+        let service_registry = local.service_registry.clone();
+        let admission =
+            Admission::new(raft.clone(), clock.clone(), authentication.clone(), audit, calls);
+        let dialer = Dialer::new(connector.clone(), Vec::new(), secret.as_deref()).ok();
+        let relay = Relay::new(raft.clone(), admission.clone(), dialer);
+        let router = Arc::new(Router::new(local.clone(), secret, connector));
+        let clients = Arc::new(ClientAdmission::new(
+            admission.clone(),
+            router.clone(),
+            relay.clone(),
+            storage.clone(),
+        ));
         let peers = PeerAdmission { admission: admission.clone(), local: Arc::new(local) };
         let services = Services::new(authentication.uses_uids())
             .api(clients.clone(), Arc::new(peers))
-            .hub(Arc::new(Hub { sessions, router }), Arc::new(admission))
+            .hub(Arc::new(Hub { sessions, router }), Arc::new(admission.clone()))
+            .mount(stream::server::routes(relay.clone()))
             .merge(raft.peer_service());
+        let services = blob_admission::mount(services, admission.clone(), storage);
         let leading = tokio::spawn(leader::run(
             raft.clone(),
             lease,
@@ -102,6 +133,16 @@ impl ControllerServices {
             stopping.clone(),
         ));
         let upgrading = tokio::spawn(upgrade::run(raft, terms, stopping.clone()));
-        ControllerServices { services, leading, upgrading, replica, clients, metrics }
+        ControllerServices {
+            services,
+            leading,
+            upgrading,
+            replica,
+            clients,
+            metrics,
+            admission,
+            relay,
+            service_registry,
+        }
     }
 }

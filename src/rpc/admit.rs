@@ -8,6 +8,13 @@ use crate::api::{Answer, Api};
 use crate::model::TokenName;
 use crate::rpc::peer::Peer;
 
+/// What a caller presented to identify itself: its bearer token, and the address and uid of its connection.
+#[derive(Clone)]
+pub(crate) struct Credentials {
+    pub token: Option<String>,
+    pub peer: Peer,
+}
+
 /// Authenticates the caller of each client request.
 pub trait Admit: Send + Sync + 'static {
     /// Authenticates a client by its token, and returns an API handle for it. Calls that the client's role forbids fail with

@@ -18,9 +18,11 @@ use self::{log_reader::LogReader, route::Route, sender::Sender};
 use crate::api::{
     ActRequest, Acted, Answer, Api as _, ApiError, Call, ErrorKind, Handler, MAX_LONG_POLL,
     MemberAction, Reply, WaitAnswer,
+    blob::Blobs,
+    stream::{Duplex, StreamRequest},
 };
 use crate::model::JobId;
-use crate::rpc::{connector::Connector, transport};
+use crate::rpc::{blob, connector::Connector, dialer::Dialer, stream, transport};
 
 #[derive(Clone)]
 pub struct ClientConfig {
@@ -35,6 +37,7 @@ pub struct ClientConfig {
 #[derive(Clone)]
 pub struct Client {
     sender: Arc<Sender>,
+    dialer: Dialer,
 }
 
 /// Minimum interval between the polls of [`wait`], because a controller may return early.
@@ -77,9 +80,17 @@ impl Client {
     ) -> Result<Client, ApiError> {
         let ClientConfig { controllers, token, deadline } = config;
         let bearer = token.as_deref().map(transport::bearer).transpose()?;
+        let dialer = Dialer::new(connector.clone(), controllers.clone(), token.as_deref())?;
         let route = Route::new(controllers, connector)?;
         let listener = Mutex::new(None);
-        Ok(Client { sender: Arc::new(Sender { route, bearer, deadline, forwarding, listener }) })
+        let sender = Arc::new(Sender { route, bearer, deadline, forwarding, listener });
+        Ok(Client { sender, dialer: dialer.with_timeout(deadline) })
+    }
+
+    /// Returns a dialer for dedicated connections, with this client's token and all controllers that it knows.
+    pub(crate) fn dialer(&self) -> Dialer {
+        self.dialer.set_members(self.sender.route.members());
+        self.dialer.clone()
     }
 
     /// Registers a callback that runs once, with the remaining time, when a call has had no response for two seconds.
@@ -111,6 +122,14 @@ impl Handler for Client {
             }
             call => sender.handle(call),
         }
+    }
+
+    fn blob_service(&self) -> Blobs {
+        blob::over(self.dialer())
+    }
+
+    fn handle_stream(&self, request: StreamRequest) -> Answer<Duplex> {
+        stream::client::open(self.dialer(), request)
     }
 }
 

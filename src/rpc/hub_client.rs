@@ -1,6 +1,6 @@
 //! The worker's gRPC client: one session stream to a controller, and one upload stream for each requested log.
 
-use std::{fmt, future::Future, time::Duration};
+use std::{fmt, time::Duration};
 
 use futures::{
     Stream, StreamExt,
@@ -19,7 +19,8 @@ use crate::api::{ApiError, ErrorKind, LogChunk};
 use crate::model::TokenHash;
 use crate::rpc::{
     connector::{Connector, GrpcChannel, Simulated},
-    convert::{self, Decoder, Failure, Wire},
+    convert::{self, Decoder, Wire},
+    dialer::{status_error, with_timeout},
     proto::{self, log_upload},
     session::{ControllerMessage, WorkerMessage},
     transport::{self, MESSAGE_LIMIT, until_error},
@@ -115,7 +116,7 @@ impl HubClient {
         let opened = with_timeout(OPEN_TIMEOUT, &self.address, opening).await?;
         let (address, mut decoder) = (self.address.clone(), Decoder::default());
         let decoded = opened.into_inner().filter_map(move |message| {
-            let message = message.map_err(|status| api_error(&address, &status));
+            let message = message.map_err(|status| status_error(&address, &status));
             let decoded = message.and_then(|message| {
                 decoder.decode(message).map_err(|error| {
                     let message = format!("malformed message from controller {address}: {error}");
@@ -143,7 +144,7 @@ impl HubClient {
         )));
         call.metadata_mut().insert("authorization", transport::bearer(join_token)?);
         let enrolled = self.stub.clone().enrol(call).await;
-        enrolled.map(drop).map_err(|status| api_error(&self.address, &status))
+        enrolled.map(drop).map_err(|status| status_error(&self.address, &status))
     }
 
     /// Uploads job output that the controller requested, until the output ends or the controller closes the stream. A read error
@@ -162,7 +163,7 @@ impl HubClient {
         let (address, mut stub) = (self.address.clone(), self.stub.clone());
         Box::pin(async move {
             let sent = stub.upload_log(upload).await;
-            sent.map(drop).map_err(|status| api_error(&address, &status))
+            sent.map(drop).map_err(|status| status_error(&address, &status))
         })
     }
 
@@ -172,29 +173,6 @@ impl HubClient {
             request.metadata_mut().insert("authorization", bearer.clone());
         }
         request
-    }
-}
-
-async fn with_timeout<T>(
-    limit: Duration,
-    address: &str,
-    call: impl Future<Output = Result<T, Status>>,
-) -> Result<T, ApiError> {
-    match tokio::time::timeout(limit, call).await {
-        Ok(result) => result.map_err(|status| api_error(address, &status)),
-        Err(_) => Err(ApiError::new(
-            ErrorKind::Unavailable,
-            format!("controller {address} did not answer within {limit:?}"),
-        )),
-    }
-}
-
-fn api_error(address: &str, status: &Status) -> ApiError {
-    match convert::from_status(status) {
-        Failure::Answered(error) => error,
-        Failure::Broken(reason) => {
-            ApiError::new(ErrorKind::Unavailable, format!("controller {address}: {reason}"))
-        }
     }
 }
 

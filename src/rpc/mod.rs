@@ -13,9 +13,12 @@ pub mod hub_client;
 pub mod server;
 
 pub(crate) mod auth;
+pub(crate) mod blob;
 mod codec;
 pub(crate) mod convert;
+pub(crate) mod dialer;
 pub(crate) mod dns;
+pub(crate) mod stream;
 mod transport;
 
 /// Code generated from `proto/`. Only `rpc` and `raft` may use it.

@@ -1,6 +1,7 @@
 //! Where a request came from: the caller's IP address, its uid if it is local, and whether the request is cross-origin.
 
 mod socket_owner;
+pub(crate) mod socket_table;
 
 use std::net::IpAddr;
 

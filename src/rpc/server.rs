@@ -21,11 +21,14 @@ use self::{connection::Caller, hub::HubService, maybe_tls::Trust};
 use crate::api::{ApiError, ErrorKind};
 use crate::rpc::{
     account::is_root_or_self,
-    admit::{Admit, AdmitWorker},
-    convert,
+    admit::{Admit, AdmitWorker, Credentials},
+    auth, convert,
     proto::hub_server::HubServer,
     tls::Tls,
-    transport::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MESSAGE_LIMIT},
+    transport::{
+        CONNECTION_WINDOW, KEEPALIVE_INTERVAL, MAX_HTTP2_FRAME, MESSAGE_LIMIT, SLOW_LINK_TIMEOUT,
+        STREAM_WINDOW,
+    },
 };
 
 /// Builder for the gRPC services that share one port: the client API, the worker service and the Raft peer service.
@@ -64,6 +67,12 @@ impl Services {
         Services { routes: self.routes.add_service(service), ..self }
     }
 
+    /// Adds gRPC services that authenticate their callers themselves, from [`credentials`].
+    pub(crate) fn mount(self, routes: Routes) -> Services {
+        let added = routes.into_axum_router().reset_fallback();
+        Services { routes: self.routes.into_axum_router().merge(added).into(), ..self }
+    }
+
     /// Returns the gRPC services without listening on a port, so that a simulated network can serve them.
     pub fn into_routes(self) -> Routes {
         self.routes.prepare()
@@ -77,6 +86,19 @@ impl Services {
             peer_routes = peer_routes.route_layer(from_fn(root_or_self_only));
         }
         Services { routes: self.routes.into_axum_router().merge(peer_routes).into(), ..self }
+    }
+}
+
+/// Returns the token and the origin of a gRPC call.
+pub(crate) fn credentials<T>(call: &tonic::Request<T>) -> Credentials {
+    let token = auth::credential(call.metadata()).map(str::to_owned);
+    Credentials { token, peer: Caller::peer_of(call) }
+}
+
+/// Gives the connection of `call` a long keepalive timeout. Calls that move bulk data need this, because it delays pings.
+pub(crate) fn allow_slow_link<T>(call: &tonic::Request<T>) {
+    if let Some(caller) = Caller::of(call) {
+        caller.allow_slow_link();
     }
 }
 
@@ -145,7 +167,11 @@ pub async fn serve(
     // clients would hang.
     let serving = Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        // `Connection` applies a much shorter timeout to connections that carry no bulk data.
+        .http2_keepalive_timeout(Some(SLOW_LINK_TIMEOUT))
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_frame_size(MAX_HTTP2_FRAME)
         .max_concurrent_streams(MAX_STREAMS)
         // Clients cancel hundreds of calls at once when a leader fails, which must not count as a rapid reset attack.
         .http2_max_pending_accept_reset_streams(Some(MAX_STREAMS as usize))

@@ -16,6 +16,14 @@ pub(super) const MESSAGE_LIMIT: usize = 16 << 20;
 /// a peer that lost power would look alive for 15 minutes.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Keepalive timeout of connections that carry streams or files. Their pings can queue behind megabytes of data, and an interactive
+/// session should survive a short network outage.
+pub(super) const SLOW_LINK_TIMEOUT: Duration = Duration::from_secs(60);
+/// HTTP/2 flow control windows in bytes: the most unread data that a receiver buffers for one call, and for one connection.
+pub(super) const STREAM_WINDOW: u32 = 2 << 20;
+pub(super) const CONNECTION_WINDOW: u32 = 4 << 20;
+/// Maximum size of an HTTP/2 frame in bytes. The default of 16 KiB costs a system call for every 16 KiB of bulk data.
+pub(super) const MAX_HTTP2_FRAME: u32 = 256 << 10;
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Request header on a call that one controller forwards to another. The receiver must not forward the call again.
 pub(super) const FORWARDED_HEADER: &str = "drigs-passed-on";

@@ -130,6 +130,12 @@ impl Route {
         }
     }
 
+    /// Returns the controller addresses from the latest response.
+    pub(super) fn members(&self) -> Vec<String> {
+        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        members.split_terminator(',').map(str::to_owned).collect()
+    }
+
     /// Returns how many controller addresses the client was configured with.
     pub(super) fn names(&self) -> usize {
         self.names

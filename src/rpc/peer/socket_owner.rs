@@ -2,7 +2,6 @@
 //! asks sock_diag(7), and reads `/proc/net/tcp` where that interface is missing or forbidden.
 
 use std::{
-    fs,
     net::{IpAddr, SocketAddr},
     os::fd::AsRawFd as _,
 };
@@ -11,6 +10,8 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket,
 };
 use tokio::net::TcpStream;
+
+use super::socket_table;
 
 /// An entry of the kernel's TCP socket table.
 #[derive(Clone, Copy, Debug)]
@@ -93,32 +94,9 @@ fn padded_octets(address: IpAddr) -> [u8; 16] {
 }
 
 fn search_proc(client: SocketAddr, server: SocketAddr) -> Option<Entry> {
-    let parse_if_matching = |line: &str| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let [_, local, remote, _, _, _, _, uid, _, inode, ..] = fields[..] else { return None };
-        if parse_proc_address(local)? != client || parse_proc_address(remote)? != server {
-            return None;
-        }
-        Some(Entry { uid: uid.parse().ok()?, inode: inode.parse().ok()? })
-    };
-    ["/proc/self/net/tcp", "/proc/self/net/tcp6"]
-        .into_iter()
-        .find_map(|path| fs::read_to_string(path).ok()?.lines().find_map(parse_if_matching))
-}
-
-/// Parses a socket address from `/proc/net/tcp`, such as `0100007F:1F40` for 127.0.0.1:8000. The IP address is written as
-/// hexadecimal 32-bit words in host byte order.
-fn parse_proc_address(text: &str) -> Option<SocketAddr> {
-    let (words, port) = text.split_once(':')?;
-    let mut octets = Vec::new();
-    for start in (0..words.len()).step_by(8) {
-        octets.extend(u32::from_str_radix(words.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let address = match <[u8; 4]>::try_from(octets) {
-        Ok(octets) => IpAddr::from(octets),
-        Err(octets) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
-    };
-    Some(SocketAddr::new(address.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+    let sockets = socket_table::on_port("/proc/self".as_ref(), client.port()).ok()?;
+    let socket = sockets.iter().find(|socket| socket.local == client && socket.remote == server)?;
+    Some(Entry { uid: socket.uid, inode: socket.inode })
 }
 
 #[cfg(test)]

@@ -6,7 +6,10 @@ use std::{
     io,
     net::SocketAddr,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll},
     time::Duration,
 };
@@ -15,7 +18,7 @@ use futures::Stream;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
-    time::{Sleep, sleep},
+    time::{Instant, Sleep, sleep},
 };
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::{Request, transport::server::Connected};
@@ -25,6 +28,7 @@ use crate::rpc::{
     peer::Peer,
     server::maybe_tls::{MaybeTlsStream, Trust},
     tls::Tls,
+    transport::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT},
 };
 
 /// Delay after a failed `accept`, which usually means that the process is briefly out of file descriptors.
@@ -46,7 +50,7 @@ pub(crate) fn accept(
 ) -> impl Stream<Item = io::Result<Connection>> {
     let open = (listener, Box::pin(shutdown));
     futures::stream::unfold(Some(open), move |open| {
-        let (closed, abort, tls) = (closed.clone(), abort.clone(), tls.clone());
+        let (closed, abort, tls) = (closed.clone(), abort.child_token(), tls.clone());
         async move {
             let (listener, mut shutdown) = open?;
             let accepted = tokio::select! {
@@ -82,10 +86,10 @@ async fn next(listener: &TcpListener) -> TcpStream {
 pub(crate) struct Connection {
     wire: MaybeTlsStream,
     caller: Caller,
-    abort: CancellationToken,
     aborted: Pin<Box<WaitForCancellationFutureOwned>>,
     /// The deadline for the client's opening HTTP/2 bytes (the preface), and how many have arrived. `None` once all have.
     preface: Option<PendingPreface>,
+    keepalive: Keepalive,
 }
 
 /// The client end of a connection.
@@ -94,6 +98,43 @@ pub(crate) struct Caller {
     pub address: Option<SocketAddr>,
     peer: Peer,
     trust: Arc<OnceLock<Trust>>,
+    abort: CancellationToken,
+    is_slow_link: Arc<AtomicBool>,
+}
+
+/// Detects a peer that has stopped answering pings. The HTTP/2 server can do that too, but only with one timeout for all connections.
+struct Keepalive {
+    last_read: Instant,
+    timer: Pin<Box<Sleep>>,
+    /// Whether the peer has been silent for so long that a ping was due. The timer then runs for the reply.
+    awaits_reply: bool,
+}
+
+impl Keepalive {
+    fn new() -> Keepalive {
+        let timer = Box::pin(sleep(KEEPALIVE_INTERVAL));
+        Keepalive { last_read: Instant::now(), timer, awaits_reply: false }
+    }
+
+    fn record_read(&mut self) {
+        self.last_read = Instant::now();
+        self.awaits_reply = false;
+    }
+
+    /// Returns whether the peer has timed out. If not, wakes the task when it should check again.
+    fn has_expired(&mut self, cx: &mut Context<'_>) -> bool {
+        while self.timer.as_mut().poll(cx).is_ready() {
+            if self.awaits_reply {
+                return true;
+            }
+            let (now, ping_due) = (Instant::now(), self.last_read + KEEPALIVE_INTERVAL);
+            self.awaits_reply = now >= ping_due;
+            // The reply's time counts from now, so that a pause of this process does not disconnect its peers.
+            let next = if self.awaits_reply { now + KEEPALIVE_TIMEOUT } else { ping_due };
+            self.timer.as_mut().reset(next);
+        }
+        false
+    }
 }
 
 struct PendingPreface {
@@ -116,12 +157,13 @@ impl Connection {
         let aborted = Box::pin(abort.clone().cancelled_owned());
         let address = stream.peer_addr().ok();
         let wire = MaybeTlsStream::new(stream, tls.and_then(Tls::grpc));
-        let caller = Caller { address, peer, trust: wire.trust() };
-        Connection { wire, caller, aborted, abort, preface: Some(preface) }
+        let caller =
+            Caller { address, peer, trust: wire.trust(), abort, is_slow_link: Arc::default() };
+        Connection { wire, caller, aborted, preface: Some(preface), keepalive: Keepalive::new() }
     }
 
     fn check_aborted(&self) -> io::Result<()> {
-        if self.abort.is_cancelled() {
+        if self.caller.abort.is_cancelled() {
             Err(io::ErrorKind::ConnectionAborted.into())
         } else {
             Ok(())
@@ -140,6 +182,9 @@ impl AsyncRead for Connection {
         }
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.wire).poll_read(cx, buffer);
+        if polled.is_ready() {
+            self.keepalive.record_read();
+        }
         if let Some(preface) = &mut self.preface {
             preface.read += buffer.filled().len() - before;
             if preface.read >= PREFACE_BYTES {
@@ -147,6 +192,11 @@ impl AsyncRead for Connection {
             } else if preface.deadline.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
+        } else if polled.is_pending()
+            && !self.caller.is_slow_link.load(Ordering::Relaxed)
+            && self.keepalive.has_expired(cx)
+        {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         polled
     }
@@ -211,6 +261,16 @@ impl Caller {
         Peer { cross_origin: has_header("origin"), ..self.peer }.without_proxy_uid(has_header)
     }
 
+    /// Raises the connection's keepalive timeout from seconds to a minute.
+    pub fn allow_slow_link(&self) {
+        self.is_slow_link.store(true, Ordering::Relaxed);
+    }
+
+    /// Closes the connection, with all its calls.
+    pub fn disconnect(&self) {
+        self.abort.cancel();
+    }
+
     pub fn trust(&self) -> Trust {
         self.trust.get().copied().unwrap_or(Trust::Plain)
     }
@@ -224,7 +284,30 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn connections_time_out_only_before_the_preface() {
+    async fn a_silent_peer_is_disconnected_unless_its_link_may_be_slow() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let connect = async || {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            client.write_all(&[0; PREFACE_BYTES]).await.unwrap();
+            let (timeout, abort) = (Duration::from_secs(60), CancellationToken::new());
+            let mut server =
+                Connection::new(next(&listener).await, Peer::default(), None, timeout, abort);
+            server.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
+            (client, server)
+        };
+        let ((_slow_client, mut slow), (_client, mut normal)) = (connect().await, connect().await);
+        slow.caller.allow_slow_link();
+        tokio::select! {
+            biased;
+            read = slow.read_u8() => panic!("the slow link must stay open: {read:?}"),
+            read = normal.read_u8() => assert_eq!(read.unwrap_err().kind(), io::ErrorKind::TimedOut),
+        }
+        slow.caller.disconnect();
+        assert_eq!(slow.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+    }
+
+    #[tokio::test]
+    async fn the_preface_timeout_applies_only_before_the_preface() {
         let timeout = Duration::from_millis(200);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -1,0 +1,83 @@
+//! Finds the running attempt of a job, for commands that connect to it.
+
+use std::time::Duration;
+
+use crate::api::{Api, ApiError, Consistency, ErrorKind, TargetRef, TaskFilter};
+use crate::cli::{Failure, Session};
+use crate::model::{AttemptId, TaskId, TaskState};
+
+/// The state of a task, and its latest attempt.
+pub(super) struct Progress {
+    pub state: TaskState,
+    pub attempt: AttemptId,
+}
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Waits until `target` is running, and returns its attempt. A task that is already running is found without a leader.
+///
+/// # Errors
+/// The task does not exist or has finished, or `target` is an array with several tasks.
+pub(super) async fn wait_until_running(
+    session: &mut Session<'_>,
+    target: TargetRef,
+) -> Result<AttemptId, Failure> {
+    let (mut interval, mut has_noted) = (MIN_POLL_INTERVAL, false);
+    loop {
+        let Progress { state, attempt } = progress(session.api, target).await?;
+        if state == TaskState::Running {
+            return Ok(attempt);
+        }
+        if state.is_final() {
+            return Err(finished(target, state));
+        }
+        if interval == MAX_POLL_INTERVAL && !std::mem::replace(&mut has_noted, true) {
+            session.screen.note(format!("job {target} is {state}; waiting for it to run"));
+        }
+        tokio::time::sleep(interval).await;
+        interval = MAX_POLL_INTERVAL.min(interval * 2);
+    }
+}
+
+/// Returns the progress of `target`. Any controller may answer, but only the leader is believed that a task is missing or finished.
+pub(super) async fn progress(api: &dyn Api, target: TargetRef) -> Result<Progress, ApiError> {
+    match read(api, target, Consistency::Stale).await {
+        Ok(progress) if !progress.state.is_final() => Ok(progress),
+        Err(error) if error.kind != ErrorKind::NotFound => Err(error),
+        Ok(_) | Err(_) => read(api, target, Consistency::Linearizable).await,
+    }
+}
+
+/// Returns the error for a command that needs `target` to be running.
+pub(super) fn finished(target: TargetRef, state: TaskState) -> Failure {
+    let job = target.job();
+    Failure::failed(format!(
+        "job {target} is not running: it is {state}; see `drigs inspect {job}`"
+    ))
+}
+
+async fn read(
+    api: &dyn Api,
+    target: TargetRef,
+    consistency: Consistency,
+) -> Result<Progress, ApiError> {
+    let job = target.job();
+    let index = match target {
+        TargetRef::Job(_) => None,
+        TargetRef::Task(task) => Some(task.index),
+    };
+    let filter = TaskFilter { job, index, states: Vec::new(), limit: 2, after: None };
+    match &api.tasks(filter, consistency).await?.tasks[..] {
+        [] => Err(ApiError::new(ErrorKind::NotFound, format!("task {target} does not exist"))),
+        [view] => {
+            let task = TaskId { job, index: view.index };
+            Ok(Progress { state: view.status, attempt: AttemptId { task, number: view.attempt } })
+        }
+        [first, ..] => {
+            let index = first.index;
+            let message = format!("job {job} is an array: name one task, such as {job}.{index}");
+            Err(ApiError::new(ErrorKind::Invalid, message))
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Limits the number of streams that are open through one controller, and with it their buffer memory.
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use uuid::Uuid;
+
+use crate::api::{ApiError, ErrorKind};
+use crate::model::UserName;
+
+/// Counts the open streams. Clones share the counts.
+#[derive(Clone, Default)]
+pub struct Limits(Arc<Mutex<BTreeMap<Scope, usize>>>);
+
+/// Counts as one open stream until it is dropped.
+pub struct Permit {
+    limits: Limits,
+    scopes: Vec<Scope>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    User(UserName),
+    Worker(Uuid),
+    Controller,
+}
+
+const MAX_PER_USER: usize = 128;
+const MAX_PER_WORKER: usize = 512;
+const MAX_PER_CONTROLLER: usize = 2048;
+
+impl Limits {
+    /// Counts a new stream from `user` to `worker`.
+    ///
+    /// # Errors
+    /// `Overloaded` if the user, the worker or this controller is at its limit.
+    pub fn acquire(&self, user: Option<&UserName>, worker: Uuid) -> Result<Permit, ApiError> {
+        let user = user.cloned().map(Scope::User);
+        let scopes: Vec<Scope> =
+            user.into_iter().chain([Scope::Worker(worker), Scope::Controller]).collect();
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for scope in &scopes {
+            let (holder, limit) = match scope {
+                Scope::User(user) => (user.as_str(), MAX_PER_USER),
+                Scope::Worker(_) => ("the job's worker", MAX_PER_WORKER),
+                Scope::Controller => ("the controller", MAX_PER_CONTROLLER),
+            };
+            if counts.get(scope).is_some_and(|open| *open >= limit) {
+                let message = format!(
+                    "{holder} has reached the limit of {limit} open connections to jobs; close some and retry"
+                );
+                return Err(ApiError::new(ErrorKind::Overloaded, message));
+            }
+        }
+        for scope in &scopes {
+            *counts.entry(scope.clone()).or_default() += 1;
+        }
+        Ok(Permit { limits: self.clone(), scopes })
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut counts = self.limits.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for scope in self.scopes.drain(..) {
+            if let Entry::Occupied(open) = counts.entry(scope).and_modify(|open| *open -= 1)
+                && *open.get() == 0
+            {
+                open.remove();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_limit_applies_until_its_permits_are_dropped() {
+        let limits = Limits::default();
+        let fill = |user: Option<&UserName>, worker| -> Vec<Permit> {
+            std::iter::from_fn(|| limits.acquire(user, Uuid::from_u128(worker)).ok()).collect()
+        };
+        let ann = UserName::from("ann");
+        let mut held = vec![fill(Some(&ann), 1), fill(Some(&ann), 2)];
+        held.extend((1..=5).map(|worker| fill(None, worker)));
+        assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [128, 0, 384, 512, 512, 512, 0]);
+        drop(held);
+        assert!(limits.0.lock().unwrap().is_empty());
+    }
+}

@@ -1,0 +1,140 @@
+//! The workers that listen for stream offers from this controller, and the offers that await their answers.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use futures::{StreamExt as _, stream::BoxStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use uuid::Uuid;
+
+use crate::api::{
+    ApiError, ErrorKind,
+    stream::{Duplex, StreamRequest},
+};
+use crate::controller::principal::Principal;
+use crate::rpc::stream::Offer;
+
+/// The registry of listening workers. Clones share it.
+#[derive(Clone, Default)]
+pub struct Listeners(Arc<Mutex<Registry>>);
+
+/// The client's end of a stream, and the worker that accepted it.
+type Accepted = Result<(Duplex, Principal), ApiError>;
+
+#[derive(Default)]
+struct Registry {
+    /// Each worker's connections, oldest first. A worker that knows this controller by several addresses has one for each.
+    workers: BTreeMap<Uuid, VecDeque<mpsc::Sender<Offer>>>,
+    pending: BTreeMap<u64, (Uuid, oneshot::Sender<Accepted>)>,
+    /// The ids of this process's offers. The range starts at a random number, so that it overlaps with no other controller's.
+    issued: std::ops::Range<u64>,
+}
+
+/// Removes a worker's connection from the registry when dropped.
+struct Subscription {
+    listeners: Listeners,
+    worker: Uuid,
+    offers: ReceiverStream<Offer>,
+}
+
+/// Withdraws an offer when dropped.
+struct PendingOffer<'a> {
+    listeners: &'a Listeners,
+    id: u64,
+}
+
+const MAX_CONNECTIONS_PER_WORKER: usize = 8;
+const QUEUED_OFFERS: usize = 16;
+
+impl Listeners {
+    /// Registers a connection of `worker`, and returns the offers to send on it.
+    pub fn subscribe(&self, worker: Uuid) -> BoxStream<'static, Offer> {
+        let (sender, receiver) = mpsc::channel(QUEUED_OFFERS);
+        let mut registry = self.lock();
+        let connections = registry.workers.entry(worker).or_default();
+        if connections.len() == MAX_CONNECTIONS_PER_WORKER {
+            connections.pop_front();
+        }
+        connections.push_back(sender);
+        let subscription =
+            Subscription { listeners: self.clone(), worker, offers: receiver.into() };
+        let next = |mut it: Subscription| async { Some((it.offers.next().await?, it)) };
+        futures::stream::unfold(subscription, next).boxed()
+    }
+
+    /// Asks `worker` to open a stream, and waits for its answer. Returns `None` if the worker is not connected, or disconnects.
+    pub async fn offer(&self, worker: Uuid, request: StreamRequest) -> Option<Accepted> {
+        let (sender, answer) = oneshot::channel();
+        let (connection, pending) = {
+            let mut registry = self.lock();
+            let connection = registry.workers.get(&worker)?.back()?.clone();
+            let id = registry.next_id();
+            registry.pending.insert(id, (worker, sender));
+            (connection, PendingOffer { listeners: self, id })
+        };
+        connection.send(Offer { id: pending.id, request }).await.ok()?;
+        tokio::select! {
+            biased;
+            answer = answer => answer.ok(),
+            () = connection.closed() => None,
+        }
+    }
+
+    /// Delivers a worker's answer to the offer `id`.
+    ///
+    /// # Errors
+    /// `Denied` if the offer was for another worker, `Conflict` if it was withdrawn, `NotFound` if this controller did not make it.
+    pub fn answer(
+        &self,
+        caller: Principal,
+        id: u64,
+        answer: Result<Duplex, ApiError>,
+    ) -> Result<(), ApiError> {
+        let mut registry = self.lock();
+        if let Some((worker, _)) = registry.pending.get(&id) {
+            caller.require_acts_for(*worker)?;
+        }
+        let kind =
+            if registry.issued.contains(&id) { ErrorKind::Conflict } else { ErrorKind::NotFound };
+        let not_awaited = || ApiError::new(kind, "no client is waiting for this stream");
+        let (_, client) = registry.pending.remove(&id).ok_or_else(not_awaited)?;
+        client.send(answer.map(|stream| (stream, caller))).map_err(|_| not_awaited())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Registry> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Registry {
+    fn next_id(&mut self) -> u64 {
+        // Drawn on first use, so that the deterministic simulations, which open no streams, use no randomness here.
+        if self.issued.is_empty() {
+            let first = rand::random::<u64>() / 2;
+            self.issued = first..first;
+        }
+        self.issued.end += 1;
+        self.issued.end - 1
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.offers.close();
+        let mut registry = self.listeners.lock();
+        let Some(connections) = registry.workers.get_mut(&self.worker) else { return };
+        connections.retain(|connection| !connection.is_closed());
+        if connections.is_empty() {
+            registry.workers.remove(&self.worker);
+        }
+    }
+}
+
+impl Drop for PendingOffer<'_> {
+    fn drop(&mut self) {
+        self.listeners.lock().pending.remove(&self.id);
+    }
+}

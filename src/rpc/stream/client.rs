@@ -1,0 +1,126 @@
+//! Opens a stream to an attempt through any controller that can reach its worker.
+
+use std::{collections::VecDeque, time::Duration};
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::DropGuard;
+use tonic::metadata::MetadataValue;
+
+use super::frames::{self, Call, MAX_MESSAGE_BYTES};
+use crate::api::{
+    Answer, ApiError, ErrorKind,
+    stream::{Duplex, StreamRequest},
+};
+use crate::rpc::{
+    convert::Wire as _,
+    dialer::{Dialer, with_timeout},
+    proto::{stream_frame::Kind, streams_client::StreamsClient},
+    transport::FORWARDED_HEADER,
+};
+
+/// If a controller has not acknowledged a request after this time, the next controller is tried as well.
+const HEDGE_DELAY: Duration = Duration::from_millis(700);
+/// Pause after all controllers have failed, before they are tried again.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Time for a controller to connect an acknowledged request to the worker. Longer than the controller's own timeout.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+
+struct Opener {
+    dialer: Dialer,
+    request: StreamRequest,
+    forwarded: bool,
+}
+
+/// Opens a stream for a client. While the controllers or the worker are unavailable, retries until the dialer's timeout.
+pub fn open(dialer: Dialer, request: StreamRequest) -> Answer<Duplex> {
+    Box::pin(async move {
+        let deadline = Instant::now() + dialer.timeout();
+        let opener = Opener { dialer, request, forwarded: false };
+        loop {
+            match opener.try_each(deadline).await {
+                Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
+                    sleep(RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
+    })
+}
+
+/// Opens a stream for a controller that has authorized the request but has no connection to the worker. Tries each of the other
+/// controllers once, and they do not forward the request again.
+pub fn forward(dialer: Dialer, request: StreamRequest) -> Answer<Duplex> {
+    let deadline = Instant::now() + dialer.timeout();
+    Box::pin(async move { Opener { dialer, request, forwarded: true }.try_each(deadline).await })
+}
+
+impl Opener {
+    /// Tries the controllers in turn, until one opens the stream or gives an error that another would give too.
+    async fn try_each(&self, deadline: Instant) -> Result<Duplex, ApiError> {
+        let mut untried = VecDeque::from(self.dialer.addresses());
+        let mut answered = None;
+        loop {
+            let (address, mut call, connection) = match self.first_to_respond(&mut untried).await {
+                Ok(responded) => responded,
+                // An error from a live controller explains more than a failure to reach another.
+                Err(error) => return Err(answered.unwrap_or(error)),
+            };
+            match with_timeout(OPEN_TIMEOUT, &address, frames::next(&mut call.inbound)).await {
+                Ok(Some(Kind::Opened(_))) => {
+                    self.dialer.prefer(&address);
+                    return Ok(call.spawn(connection));
+                }
+                Ok(_) => {
+                    let message =
+                        format!("controller {address} closed the stream before opening it");
+                    answered = Some(ApiError::new(ErrorKind::Unavailable, message));
+                }
+                Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
+                    answered = Some(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns the call to the first controller that acknowledges the request. Removes that controller and those that failed from
+    /// `untried`, and cancels the other calls.
+    async fn first_to_respond(
+        &self,
+        untried: &mut VecDeque<String>,
+    ) -> Result<(String, Call, DropGuard), ApiError> {
+        let mut waiting = untried.clone();
+        let mut calls = FuturesUnordered::new();
+        let mut failure = ApiError::new(ErrorKind::Unavailable, "no controller address is known");
+        loop {
+            if let Some(address) = waiting.pop_front() {
+                calls.push(async move { (self.call(&address).await, address) });
+            }
+            let finished = tokio::select! {
+                finished = calls.next() => finished,
+                () = sleep(HEDGE_DELAY), if !waiting.is_empty() => continue,
+            };
+            let Some((result, address)) = finished else { return Err(failure) };
+            untried.retain(|other| *other != address);
+            match result {
+                Ok((call, connection)) => return Ok((address, call, connection)),
+                Err(error) if failure.kind == ErrorKind::Unavailable => failure = error,
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn call(&self, address: &str) -> Result<(Call, DropGuard), ApiError> {
+        let (channel, connection) = self.dialer.closable_channel(address)?;
+        let (outbound, messages) = frames::queue(Kind::Request(self.request.to_proto()));
+        let mut request = self.dialer.request(messages);
+        if self.forwarded {
+            request.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
+        }
+        let mut stub = StreamsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let response = with_timeout(self.dialer.timeout(), address, stub.open(request)).await?;
+        let peer = format!("controller {address}");
+        Ok((Call { inbound: response.into_inner(), outbound, peer }, connection))
+    }
+}

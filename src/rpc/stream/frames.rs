@@ -1,0 +1,171 @@
+//! The messages of a stream, and the task that copies between a gRPC call and a [`Duplex`].
+
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::DropGuard;
+use tonic::{Status, Streaming};
+
+use crate::api::{
+    ApiError, ErrorKind,
+    stream::{Duplex, MAX_FRAME_BYTES, StreamRequest, StreamTarget},
+};
+use crate::rpc::{
+    convert::{Malformed, Wire, root_cause},
+    proto::{self, StreamFrame, stream_frame::Kind, stream_request::Target},
+};
+
+/// A controller's request that a worker open a stream. The worker quotes `id` when it connects back.
+#[derive(Clone, Debug)]
+pub struct Offer {
+    pub id: u64,
+    pub request: StreamRequest,
+}
+
+/// Both directions of the gRPC call that carries one stream.
+pub(super) struct Call {
+    pub inbound: Streaming<StreamFrame>,
+    pub outbound: mpsc::Sender<StreamFrame>,
+    /// The other side of the call as named in errors, such as "the worker".
+    pub peer: String,
+}
+
+/// The peer did not acknowledge an abort in time, so its connection must be closed to free the unsent data.
+pub(super) struct Stalled;
+
+/// Maximum size of a gRPC message of the stream service: a full data frame and its header.
+pub(super) const MAX_MESSAGE_BYTES: usize = MAX_FRAME_BYTES + 16;
+/// Time for the peer of an aborted stream to read the remaining data and the error.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
+const QUEUED_FRAMES: usize = 4;
+/// Linux's `PATH_MAX`.
+const MAX_PATH_BYTES: usize = 4096;
+
+/// Returns a queue for outgoing frames, and the message stream for gRPC, which begins with `first`.
+pub(super) fn queue(first: Kind) -> (mpsc::Sender<StreamFrame>, ReceiverStream<StreamFrame>) {
+    let (sender, receiver) = mpsc::channel(QUEUED_FRAMES);
+    sender.try_send(first.into()).expect("a new queue is open and empty");
+    (sender, receiver.into())
+}
+
+/// Reads the next frame. Returns `None` at the end of the call, and for a frame of unknown type.
+pub(super) async fn next(inbound: &mut Streaming<StreamFrame>) -> Result<Option<Kind>, Status> {
+    Ok(inbound.message().await?.and_then(|frame| frame.kind))
+}
+
+impl Call {
+    /// Carries a new stream over the call in a background task, and returns its local end. The task ends with the stream, and then
+    /// closes the connection.
+    pub(super) fn spawn(self, connection: DropGuard) -> Duplex {
+        let (local, carried) = Duplex::pair();
+        tokio::spawn(async move {
+            let _ = self.carry(carried).await;
+            drop(connection);
+        });
+        local
+    }
+
+    /// Copies between the call and `local` until the peer ends the call. When the other end of `local` closes first, this ends the
+    /// outgoing direction and still waits for the peer, because closing the connection earlier could discard data in transit.
+    pub(super) async fn carry(self, local: Duplex) -> Result<(), Stalled> {
+        let Call { inbound, outbound, peer } = self;
+        let sending = async {
+            tokio::select! {
+                () = send(&local, &outbound) => {}
+                // Detects a lost connection even while the receiving direction is blocked by a slow local reader.
+                () = outbound.closed() => local.abort(lost(&peer, "it was closed")),
+            }
+            drop(outbound);
+            std::future::pending::<()>().await;
+        };
+        let stalled = async {
+            local.aborted().await;
+            tokio::time::sleep(ABORT_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            received = receive(inbound, &local, &peer) => {
+                if let Err(error) = received {
+                    local.abort(error);
+                }
+                Ok(())
+            }
+            _ = sending => Ok(()),
+            () = stalled => Err(Stalled),
+        }
+    }
+}
+
+/// Sends the data of `local` until its other end closes. Send errors are ignored, because the caller watches for a closed queue.
+async fn send(local: &Duplex, outbound: &mpsc::Sender<StreamFrame>) {
+    while let Ok(data) = local.recv().await {
+        let is_eof = data.is_none();
+        let _ = outbound.send(data.map_or(Kind::Eof(true), Kind::Data).into()).await;
+        if is_eof {
+            break;
+        }
+    }
+    local.closed().await;
+    if let Some(error) = local.error() {
+        let _ = outbound.send(Kind::Abort(error.to_proto()).into()).await;
+    }
+}
+
+async fn receive(
+    mut inbound: Streaming<StreamFrame>,
+    local: &Duplex,
+    peer: &str,
+) -> Result<(), ApiError> {
+    loop {
+        match next(&mut inbound).await.map_err(|status| lost(peer, &root_cause(&status)))? {
+            // Once the local reader has closed, data is discarded until the peer learns of that.
+            Some(Kind::Data(data)) => drop(local.send(data).await),
+            Some(Kind::Eof(_)) => local.finish(),
+            Some(Kind::Abort(failure)) => return Err(ApiError::from_proto(failure, "abort")?),
+            Some(Kind::Opened(_)) => {}
+            Some(Kind::Request(_) | Kind::Answer(_)) => {
+                let problem = "not allowed on an open stream";
+                return Err(Malformed::Invalid { field: "frame.kind", problem }.into());
+            }
+            None => return Ok(()),
+        }
+    }
+}
+
+fn lost(peer: &str, cause: &str) -> ApiError {
+    ApiError::new(ErrorKind::Unavailable, format!("lost the connection to {peer}: {cause}"))
+}
+
+impl From<Kind> for StreamFrame {
+    fn from(kind: Kind) -> StreamFrame {
+        StreamFrame { kind: Some(kind) }
+    }
+}
+
+impl Wire<proto::StreamRequest> for StreamRequest {
+    fn to_proto(&self) -> proto::StreamRequest {
+        let target = match &self.target {
+            StreamTarget::Port(port) => Target::Port((*port).into()),
+            StreamTarget::Exec => Target::Exec(true),
+            StreamTarget::Files(path) => Target::Files(path.clone()),
+        };
+        let attempt = Some(self.attempt.to_proto());
+        proto::StreamRequest { attempt, node: self.node, target: Some(target) }
+    }
+
+    fn from_proto(request: proto::StreamRequest, _: &'static str) -> Result<Self, Malformed> {
+        let attempt = request.attempt.ok_or(Malformed::Missing("request.attempt"))?;
+        let target = match request.target.ok_or(Malformed::Missing("request.target"))? {
+            Target::Port(port) => StreamTarget::Port(Wire::from_proto(port, "request.port")?),
+            Target::Exec(_) => StreamTarget::Exec,
+            Target::Files(path) if path.len() <= MAX_PATH_BYTES => StreamTarget::Files(path),
+            Target::Files(_) => {
+                let problem = "longer than 4096 bytes";
+                return Err(Malformed::Invalid { field: "request.files", problem });
+            }
+        };
+        let attempt = Wire::from_proto(attempt, "request.attempt")?;
+        Ok(StreamRequest { attempt, node: request.node, target })
+    }
+}

@@ -1,0 +1,65 @@
+//! The worker's side of streams: it listens for a controller's offers, and answers each on a new connection.
+
+use futures::{StreamExt as _, stream::BoxStream};
+use uuid::Uuid;
+
+use super::frames::{self, Call, MAX_MESSAGE_BYTES, Offer};
+use crate::api::{ApiError, ErrorKind, stream::Duplex};
+use crate::rpc::{
+    convert::{Malformed, Wire},
+    dialer::{Dialer, status_error, with_timeout},
+    proto::{self, stream_frame::Kind, streams_client::StreamsClient},
+};
+
+/// Number of connections on which a worker tries to answer one offer. Behind a load balancer, a connection may reach a controller
+/// other than the one that made the offer.
+const ANSWER_TRIES: usize = 16;
+
+/// Subscribes to the stream offers that the controller at `address` has for `worker`.
+///
+/// # Errors
+/// The controller is unreachable, has no streams, belongs to another cluster, or rejects the token.
+pub async fn listen(
+    dialer: &Dialer,
+    address: &str,
+    worker: Uuid,
+    cluster_id: String,
+) -> Result<BoxStream<'static, Result<Offer, ApiError>>, ApiError> {
+    let mut stub = StreamsClient::new(dialer.control_channel(address)?);
+    let request = dialer.request(proto::ListenRequest { worker: worker.to_proto(), cluster_id });
+    let offers = with_timeout(dialer.timeout(), address, stub.listen(request)).await?.into_inner();
+    let address = address.to_owned();
+    let decoded = offers.map(move |offer| {
+        let offer = offer.map_err(|status| status_error(&address, &status))?;
+        let request = offer.request.ok_or(Malformed::Missing("offer.request"))?;
+        Ok(Offer { id: offer.id, request: Wire::from_proto(request, "offer.request")? })
+    });
+    Ok(decoded.boxed())
+}
+
+/// Answers the offer `id`, and returns the worker's end of the stream. With a `refusal`, the client gets that error instead of a
+/// stream.
+///
+/// # Errors
+/// The controller is unreachable, or no longer waits for the answer.
+pub async fn answer(
+    dialer: &Dialer,
+    address: &str,
+    id: u64,
+    refusal: Option<&ApiError>,
+) -> Result<Duplex, ApiError> {
+    let answer = proto::StreamAnswer { id, refusal: refusal.map(|error| error.to_proto()) };
+    let mut tries = 1;
+    loop {
+        let (channel, connection) = dialer.closable_channel(address)?;
+        let (outbound, messages) = frames::queue(Kind::Answer(answer.clone()));
+        let mut stub = StreamsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        match with_timeout(dialer.timeout(), address, stub.accept(dialer.request(messages))).await {
+            Err(error) if error.kind == ErrorKind::NotFound && tries < ANSWER_TRIES => tries += 1,
+            response => {
+                let (inbound, peer) = (response?.into_inner(), format!("controller {address}"));
+                return Ok(Call { inbound, outbound, peer }.spawn(connection));
+            }
+        }
+    }
+}

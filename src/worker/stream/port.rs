@@ -1,0 +1,245 @@
+//! Connects to a TCP port of an attempt, and never to another service on the worker.
+//!
+//! Ownership is checked twice. Before connecting, every listener that could get the connection must be the attempt's. The port can
+//! change hands after that check, so the server's end of the connection itself is checked before any data passes.
+
+use std::{
+    fs::{self, File},
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream},
+    os::fd::AsFd as _,
+    path::PathBuf,
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use super::sockets::{OpenSockets, PortTable};
+use crate::api::{ApiError, ErrorKind};
+use crate::rpc::peer::socket_table::Socket;
+use crate::worker::{
+    account::Account,
+    attempt_dir::Launch,
+    driver::docker::Contained,
+    process::{Process, Stat, descendants},
+};
+
+/// Decides which sockets belong to an attempt.
+enum Owner {
+    /// The sockets of the descendants of the attempt's supervisor process (shim), which also adopts processes that daemonize.
+    ProcessTree { shim: Process, account: Option<Account> },
+    /// The sockets of the processes in the container with this id, which uses the host's network.
+    Container(String),
+    /// All sockets in the private network of the container that has this first process.
+    Network(Process),
+}
+
+/// A running container, as Docker describes it.
+struct Container {
+    id: String,
+    init: Process,
+    has_own_network: bool,
+    address: Option<IpAddr>,
+}
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to look for the process that accepted a connection. One scan can miss a socket that passes between processes.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);
+const VERIFY_INTERVAL: Duration = Duration::from_millis(20);
+const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+
+/// Connects to `port` of the attempt that `shim` supervises. Blocks the thread.
+///
+/// # Errors
+/// `NotFound` if the attempt does not listen on the port, or the connection fails.
+pub fn connect(launch: &Launch, shim: Process, port: u16) -> Result<TcpStream, ApiError> {
+    let connected = match &launch.container {
+        Some(container) => Container::inspect(container).and_then(|it| it.connect(port)),
+        None => Owner::ProcessTree { shim, account: launch.account.clone() }.connect(port, None),
+    };
+    connected.map_err(|error| {
+        let job = launch.attempt.task.job;
+        let message = format!("cannot connect to port {port} of job {job}: {error}");
+        ApiError::new(ErrorKind::NotFound, message)
+    })
+}
+
+impl Container {
+    fn inspect(container: &Contained) -> io::Result<Container> {
+        let format = "{{.Id}} {{.State.Pid}} {{.HostConfig.NetworkMode}} {{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}";
+        let text = container.inspect(format)?;
+        Container::parse(&text).ok_or_else(|| {
+            io::Error::other("its container is not running, or the worker cannot see its processes")
+        })
+    }
+
+    fn parse(text: &str) -> Option<Container> {
+        let mut words = text.split_whitespace();
+        let id = words.next()?.to_owned();
+        // Docker's pid means another process if the daemon runs in another pid namespace than the worker.
+        let init = Process::with_pid(words.next()?.parse().ok()?);
+        let init = init.filter(|init| is_in_container(*init, &id))?;
+        let has_own_network = matches!(words.next()?, "default" | "bridge" | "none");
+        Some(Container { id, init, has_own_network, address: words.find_map(|it| it.parse().ok()) })
+    }
+
+    fn connect(self, port: u16) -> io::Result<TcpStream> {
+        if !self.has_own_network {
+            return Owner::Container(self.id).connect(port, None);
+        }
+        let owner = Owner::Network(self.init);
+        let connect = move || match (enter_network(self.init), self.address) {
+            (Ok(()), _) => owner.connect(port, None),
+            (Err(_), Some(address)) => owner.connect(port, Some(address)),
+            (Err(_), None) => Err(io::Error::other(
+                "its container has no IP address, so only a worker that runs as root can reach it",
+            )),
+        };
+        // A thread of its own, because it stays in the container's network namespace.
+        let connecting = thread::Builder::new().spawn(connect)?;
+        connecting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}
+
+impl Owner {
+    /// Connects to a listener of the attempt. `only` is the one reachable address, if this thread is outside the attempt's network.
+    fn connect(&self, port: u16, only: Option<IpAddr>) -> io::Result<TcpStream> {
+        let (table, open) = (self.table(port)?, self.open_sockets());
+        let own = table.listeners().filter(|socket| self.owns(socket, &open));
+        let bound: Vec<IpAddr> = own.map(|socket| socket.local.ip()).collect();
+        let mut failure = io::Error::other(match (bound.is_empty(), only) {
+            (true, _) if open.is_incomplete && table.listeners().next().is_some() => {
+                "the worker cannot verify that the port is the job's, because it may not inspect some of the job's processes"
+            }
+            (true, _) => "no process of the job listens on that port",
+            (false, Some(_)) => {
+                "a worker that does not run as root cannot reach a container's loopback address; make the job listen on 0.0.0.0"
+            }
+            (false, None) => {
+                "the job shares the port with another process, or listens on an address that the worker does not have; use another port on 127.0.0.1"
+            }
+        });
+        let addresses = match only {
+            Some(address) => vec![address],
+            None => LOOPBACK.into_iter().chain(bound.into_iter().filter(is_other_local)).collect(),
+        };
+        for address in addresses {
+            let listeners = table.listeners_for(address);
+            if listeners.is_empty() || !listeners.iter().all(|socket| self.owns(socket, &open)) {
+                continue;
+            }
+            let server = SocketAddr::new(address, port);
+            match TcpStream::connect_timeout(&server, CONNECT_TIMEOUT) {
+                Ok(stream) => return self.verify(&stream, server, &listeners).map(|()| stream),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    /// Checks that the attempt received `stream`. `listeners` are its sockets that listened on `server` before the connection.
+    fn verify(
+        &self,
+        stream: &TcpStream,
+        server: SocketAddr,
+        listeners: &[Socket],
+    ) -> io::Result<()> {
+        let (client, deadline) = (stream.local_addr()?, Instant::now() + VERIFY_TIMEOUT);
+        loop {
+            let is_last_try = Instant::now() >= deadline;
+            let (table, open) = (self.table(server.port())?, self.open_sockets());
+            let current = table.listeners_for(server.ip());
+            let kept_port = !current.is_empty() && current.iter().all(|it| listeners.contains(it));
+            let is_verified = table.server_end(client, server).is_some_and(|end| {
+                // No process is seen to hold a connection that waits in the listener's backlog, was closed already, or was
+                // passed to a hidden process.
+                let is_hidden = open.is_incomplete && current.iter().any(|it| it.uid == end.uid);
+                self.owns(end, &open) || (kept_port && (end.inode == 0 || is_hidden))
+            });
+            if is_verified {
+                return Ok(());
+            }
+            if let Some(error) = stream.take_error()? {
+                return Err(error);
+            }
+            if is_last_try {
+                return Err(io::Error::other("no process of the job accepted the connection"));
+            }
+            thread::sleep(VERIFY_INTERVAL);
+        }
+    }
+
+    fn table(&self, port: u16) -> io::Result<PortTable> {
+        let process = match self {
+            Owner::Network(init) => init.proc_dir(),
+            Owner::ProcessTree { .. } | Owner::Container(_) => PathBuf::from("/proc/self"),
+        };
+        PortTable::read(&process, port)
+    }
+
+    fn open_sockets(&self) -> OpenSockets {
+        match self {
+            Owner::ProcessTree { shim, account } => {
+                let processes = descendants(&Stat::read_all(), &[*shim], Process::is_there);
+                OpenSockets::of(&processes, account.as_ref())
+            }
+            Owner::Container(id) => {
+                let all = Stat::read_all().into_iter().map(|stat| stat.process);
+                OpenSockets::of(&Vec::from_iter(all.filter(|it| is_in_container(*it, id))), None)
+            }
+            Owner::Network(_) => OpenSockets::default(),
+        }
+    }
+
+    fn owns(&self, socket: &Socket, open: &OpenSockets) -> bool {
+        match self {
+            // The worker's prolog also runs below the shim, but not as the job's user.
+            Owner::ProcessTree { account: Some(account), .. } if socket.uid != account.uid => false,
+            Owner::ProcessTree { .. } | Owner::Container(_) => open.inodes.contains(&socket.inode),
+            Owner::Network(init) => init.is_alive(),
+        }
+    }
+}
+
+/// Whether `address` belongs to this machine and is not 127.0.0.1 or ::1. With `IP_FREEBIND`, a job can listen on any address.
+fn is_other_local(address: &IpAddr) -> bool {
+    !address.is_unspecified()
+        && !LOOPBACK.contains(address)
+        && std::net::UdpSocket::bind((*address, 0)).is_ok()
+}
+
+/// Whether `process` runs in the container `id`. Docker names a container's cgroup after its id.
+fn is_in_container(process: Process, id: &str) -> bool {
+    fs::read_to_string(process.proc_dir().join("cgroup")).is_ok_and(|groups| groups.contains(id))
+}
+
+/// Moves the calling thread into the network namespace of `process`, which needs `CAP_SYS_ADMIN`.
+fn enter_network(process: Process) -> io::Result<()> {
+    let namespace = File::open(process.proc_dir().join("ns/net"))?;
+    Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    /// The test's own listener stands for a service that took the port between the first check and the connection.
+    #[test]
+    fn a_connection_that_another_process_received_is_rejected() {
+        let job = Owner::Container("a container without processes".into());
+        let listeners = |at: SocketAddr| job.table(at.port()).unwrap().listeners_for(at.ip());
+        let service = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = service.local_addr().unwrap();
+        let stream = TcpStream::connect(server).unwrap();
+        let unchanged = listeners(server);
+        let replaced = [Socket { inode: unchanged[0].inode + 1, ..unchanged[0] }];
+
+        assert!(job.verify(&stream, server, &unchanged).is_ok(), "in a checked listener's backlog");
+        assert!(job.verify(&stream, server, &replaced).is_err(), "in another listener's backlog");
+        let _accepted = service.accept().unwrap();
+        assert!(job.verify(&stream, server, &unchanged).is_err(), "accepted by another process");
+    }
+}

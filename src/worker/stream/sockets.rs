@@ -1,0 +1,92 @@
+//! Reads from `/proc` which TCP sockets use a port, and which sockets a set of processes has open.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+};
+
+use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
+
+use crate::rpc::peer::socket_table::{self, Socket};
+use crate::worker::{account::Account, process::Process};
+
+/// The TCP sockets of one network namespace that have a given local port.
+pub struct PortTable(Vec<Socket>);
+
+/// The sockets that a set of processes has open.
+#[derive(Default)]
+pub struct OpenSockets {
+    pub inodes: BTreeSet<u64>,
+    /// Whether the kernel hid the descriptors of a process, as it does for setuid programs.
+    pub is_incomplete: bool,
+}
+
+impl PortTable {
+    /// Reads the sockets on `port` in the network namespace of the process whose `/proc` directory is `process`.
+    pub fn read(process: &Path, port: u16) -> io::Result<PortTable> {
+        socket_table::on_port(process, port).map(PortTable)
+    }
+
+    pub fn listeners(&self) -> impl Iterator<Item = &Socket> {
+        self.0.iter().filter(|socket| socket.is_listening)
+    }
+
+    /// Returns every listener that could receive a connection to `address`. A listener on `::` may also accept IPv4.
+    pub fn listeners_for(&self, address: IpAddr) -> Vec<Socket> {
+        let covers = |bound: IpAddr| {
+            bound == address || (bound.is_unspecified() && (bound.is_ipv6() || address.is_ipv4()))
+        };
+        self.listeners().filter(|socket| covers(socket.local.ip())).copied().collect()
+    }
+
+    /// Returns the server's end of the connection from `client` to `server`.
+    pub fn server_end(&self, client: SocketAddr, server: SocketAddr) -> Option<&Socket> {
+        self.0.iter().find(|socket| socket.local == server && socket.remote == client)
+    }
+}
+
+impl OpenSockets {
+    /// Lists the sockets of `processes`, which run as `account` if that is set.
+    pub fn of(processes: &[Process], account: Option<&Account>) -> OpenSockets {
+        let found = OpenSockets::read(processes);
+        let Some(account) = account.filter(|_| found.is_incomplete) else { return found };
+        // In a container, root usually lacks CAP_SYS_PTRACE and can inspect only the processes of its file system uid. That uid is
+        // a property of the thread.
+        let (gid, uid) =
+            (setfsgid(Gid::from_raw(account.gid)), setfsuid(Uid::from_raw(account.uid)));
+        let found = OpenSockets::read(processes);
+        setfsuid(uid);
+        setfsgid(gid);
+        found
+    }
+
+    fn read(processes: &[Process]) -> OpenSockets {
+        let mut found = OpenSockets::default();
+        for process in processes {
+            match socket_inodes(*process) {
+                // The pid may have been reused while its descriptors were read.
+                _ if !process.is_alive() => {}
+                Ok(inodes) => found.inodes.extend(inodes),
+                Err(_) => found.is_incomplete = true,
+            }
+        }
+        found
+    }
+}
+
+fn socket_inodes(process: Process) -> io::Result<Vec<u64>> {
+    let inode = |target: &Path| -> Option<u64> {
+        target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+    };
+    let mut inodes = Vec::new();
+    for entry in fs::read_dir(process.proc_dir().join("fd"))? {
+        match fs::read_link(entry?.path()) {
+            Ok(target) => inodes.extend(inode(&target)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(inodes)
+}

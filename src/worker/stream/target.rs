@@ -1,0 +1,71 @@
+//! Connects a stream to its target in an attempt: a port, a new process or the attempt's files.
+
+use tokio::{net::TcpStream, sync::Semaphore};
+
+use super::port;
+use crate::api::{
+    ApiError, ErrorKind,
+    stream::{Duplex, StreamRequest, StreamTarget, api_error},
+};
+use crate::rpc::stream::ForwardedSocket;
+use crate::worker::{
+    attempt_dir::{AttemptDir, DataDir},
+    exec, files,
+};
+
+/// The target of a stream, in an attempt that was found to be running.
+pub enum Target {
+    Port(ForwardedSocket),
+    Exec(AttemptDir),
+    Files(AttemptDir, String),
+}
+
+/// Limits the threads that open targets, so that a burst of connections leaves threads for starting and stopping jobs.
+static OPENING: Semaphore = Semaphore::const_new(32);
+
+impl Target {
+    /// Checks that the requested attempt runs on this worker, and connects to the port if the target is one.
+    pub async fn open(dir: DataDir, request: StreamRequest) -> Result<Target, ApiError> {
+        let _permit = OPENING.acquire().await;
+        let opening = tokio::task::spawn_blocking(move || Target::open_blocking(&dir, request));
+        opening.await.map_err(|error| ApiError::new(ErrorKind::Internal, error.to_string()))?
+    }
+
+    /// Serves `stream` until it ends.
+    pub async fn serve(self, stream: Duplex) -> Result<(), ApiError> {
+        match self {
+            Target::Port(socket) => socket.splice(&stream).await,
+            Target::Exec(dir) => Box::pin(exec::serve(dir, stream)).await,
+            Target::Files(dir, path) => Box::pin(files::serve(dir, path, stream)).await,
+        }
+    }
+
+    fn open_blocking(data_dir: &DataDir, request: StreamRequest) -> Result<Target, ApiError> {
+        let id = request.attempt;
+        let ended = || ApiError::new(ErrorKind::Conflict, format!("attempt {id} has ended"));
+        let unreadable = |error| {
+            let message = format!("the worker cannot read its record of attempt {id}: {error}");
+            ApiError::new(ErrorKind::Internal, message)
+        };
+        // Clients retry `Unavailable`. A multi-node job counts as running before all of its nodes have started.
+        let not_started = || {
+            let message = format!("attempt {id} has not started on its worker yet");
+            ApiError::new(ErrorKind::Unavailable, message)
+        };
+        let dir = data_dir.find(id).ok_or_else(not_started)?;
+        let (claim, _) = dir.claimed().map_err(unreadable)?.ok_or_else(not_started)?;
+        let shim = claim.shim.filter(|shim| shim.is_alive() && dir.exit().is_none());
+        let shim = shim.ok_or_else(ended)?;
+        match request.target {
+            StreamTarget::Exec => Ok(Target::Exec(dir)),
+            StreamTarget::Files(path) => Ok(Target::Files(dir, path)),
+            StreamTarget::Port(port) => {
+                let socket =
+                    port::connect(&dir.prepared().map_err(unreadable)?.launch, shim, port)?;
+                socket.set_nonblocking(true).map_err(api_error)?;
+                let socket = TcpStream::from_std(socket).and_then(ForwardedSocket::new);
+                socket.map(Target::Port).map_err(api_error)
+            }
+        }
+    }
+}
