@@ -85,3 +85,9 @@ impl From<io::Error> for Failure {
         }
     }
 }
+
+impl From<crate::blob::Error> for Failure {
+    fn from(error: crate::blob::Error) -> Failure {
+        ApiError::from(error).into()
+    }
+}

@@ -27,6 +27,7 @@ mod run;
 mod running;
 mod screen;
 mod secret;
+mod secret_input;
 mod services;
 mod session;
 mod shell;

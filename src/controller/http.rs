@@ -28,7 +28,7 @@ use tokio::{
 
 use crate::api::{Answer, Api, ErrorKind};
 use crate::controller::{
-    admission::ClientAdmission,
+    client_admission::ClientAdmission,
     metrics,
     metrics::Metrics,
     rate_limiter::{Network, RateLimiter, network},

@@ -81,6 +81,7 @@ pub struct ResponseBody {
 #[derive(Debug)]
 struct Connection {
     sender: SendRequest<Body>,
+    stream: Duplex,
     _driver: AbortOnDropHandle<hyper::Result<()>>,
 }
 
@@ -211,10 +212,12 @@ impl Endpoint {
     }
 
     async fn connect(&self) -> Result<Connection, ApiError> {
-        let stream = TokioIo::new(self.open().await?);
-        let (sender, driver) = http1::handshake::<_, Body>(stream).await.map_err(unavailable)?;
+        let stream = self.open().await?;
+        let (sender, driver) =
+            http1::handshake::<_, Body>(TokioIo::new(stream.share())).await.map_err(unavailable)?;
         Ok(Connection {
             sender,
+            stream,
             _driver: AbortOnDropHandle::new(tokio::spawn(driver.with_upgrades())),
         })
     }
@@ -230,6 +233,15 @@ impl Endpoint {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         idle.retain(|(it, since)| !it.sender.is_closed() && since.elapsed() < IDLE_TIMEOUT);
         idle
+    }
+}
+
+impl Drop for Connection {
+    /// Closes an idle connection in order. One with a request in progress is reset, so that the task stops working on it.
+    fn drop(&mut self) {
+        if self.sender.is_ready() {
+            self.stream.finish();
+        }
     }
 }
 
@@ -259,7 +271,10 @@ impl Drop for ResponseBody {
     fn drop(&mut self) {
         let Some(connection) = self.connection.take() else { return };
         let mut idle = self.endpoint.unexpired_idle();
-        if self.is_end_stream() && idle.len() < MAX_IDLE_CONNECTIONS {
+        if self.is_end_stream()
+            && !connection.sender.is_closed()
+            && idle.len() < MAX_IDLE_CONNECTIONS
+        {
             idle.push((connection, Instant::now()));
         }
     }

@@ -1,0 +1,93 @@
+"""`drigs shell` and `drigs run`."""
+
+import signal
+from subprocess import PIPE
+
+from cluster import DRIGS, TIMEOUT, ClusterTest
+from terminal import Terminal
+
+
+class ShellAndRun(ClusterTest):
+    options = {"workers": 2, "tls": True}
+
+    def shell(self, *args):
+        terminal = Terminal(self.cluster, "shell", *args)
+        terminal.expect("# ")
+        return terminal, terminal.evaluate("$DRIGS_JOB_ID")
+
+    def test_shell_is_a_job_with_files_and_an_exit_code(self):
+        (self.cluster.cwd / "project").mkdir()
+        (self.cluster.cwd / "project/note").write_text("hello")
+        terminal, job = self.shell("--files", "project")
+        self.assertEqual(terminal.evaluate("$(cat note) $TERM $(stty size)"), "hello vt100 30 100")
+        self.assertEqual(self.cluster.drigs("exec", job, "cat", "note").stdout, "hello")
+        terminal.type("exit 5\n")
+        self.assertEqual(terminal.wait(), 5)
+        view = self.cluster.json("inspect", job)
+        self.assertEqual((view["name"], view["ended"]["exit_code"]), ("shell", 5))
+        self.assertEqual(self.cluster.drigs("logs", job).stdout, "")
+
+    def test_shell_reports_a_missing_program_and_a_cancellation(self):
+        terminal = Terminal(self.cluster, "shell", "--", "no-such-program")
+        terminal.expect("`no-such-program` was not found")
+        self.assertEqual(terminal.wait(), 127)
+        terminal, job = self.shell()
+        self.cluster.drigs("cancel", job)
+        terminal.expect("CANCELLED")
+        self.assertEqual(terminal.wait(), 129)
+
+    def test_shell_job_ends_with_its_client(self):
+        for number, state in (signal.SIGHUP, "CANCELLED"), (signal.SIGKILL, "FAILED"):
+            terminal, job = self.shell()
+            terminal.process.send_signal(number)
+            self.cluster.wait_for_state(job, state)
+
+    def test_shell_is_not_retried(self):
+        terminal, job = self.shell("--retry", 3)
+        self.cluster.drigs("requeue", job)
+        self.assertEqual(terminal.wait(), 129)
+        self.assertEqual(self.cluster.state(job), "CANCELLED")
+
+    def test_shell_can_be_interrupted_while_queued(self):
+        terminal = Terminal(self.cluster, "shell", "--hold")
+        job = terminal.expect(" is waiting").split()[-1]
+        terminal.type("\x03")
+        self.assertEqual((terminal.wait(), self.cluster.state(job)), (130, "CANCELLED"))
+
+    def test_shell_holds_several_nodes(self):
+        terminal, job = self.shell("--nodes", 2)
+        self.assertEqual(self.cluster.drigs("exec", job, "--node", 1, "printenv", "DRIGS_NODE").stdout, "1\n")
+        terminal.type("exit\n")
+        self.assertEqual(terminal.wait(), 0)
+        self.cluster.wait_for_state(job, "CANCELLED")
+
+    def test_shell_survives_restarts_of_agents_and_controllers(self):
+        terminal, job = self.shell()
+        pid = terminal.evaluate("$$")
+        for daemons in self.cluster.workers, self.cluster.controllers:
+            for daemon in daemons:
+                daemon.kill()
+            for daemon in daemons:
+                daemon.start()
+            terminal.expect("reconnected")
+            self.assertEqual(terminal.evaluate("$$"), pid)
+        terminal.type("exit\n")
+        self.assertEqual((terminal.wait(), self.cluster.state(job)), (0, "COMPLETED"))
+
+    def test_run_follows_retries_and_returns_the_last_exit_code(self):
+        script = "echo try $DRIGS_ATTEMPT; exit $((DRIGS_ATTEMPT + 2))"
+        done = self.cluster.drigs("run", "--chdir", "/", "--retry", 1, "--retry-on", "exit:3", "--", "sh", "-c", script, check=False)
+        self.assertEqual((done.stdout, done.returncode), ("try 1\ntry 2\n", 4))
+
+    def test_run_takes_a_script_with_arguments_and_an_array(self):
+        (self.cluster.cwd / "job.sh").write_text("#!/bin/sh\n#DRIGS --chdir /\necho $DRIGS_TASK_ID $1\n")
+        self.assertEqual(self.cluster.drigs("run", "-a", "1-2", "job.sh", "--fast").stdout, "1 --fast\n2 --fast\n")
+        self.assertIn("not found", self.cluster.error("run", "--", "no-such-program"))
+
+    def test_run_cancels_on_ctrl_c_and_shows_the_last_output(self):
+        script = "trap 'echo saved; exit' TERM; echo $DRIGS_JOB_ID; while :; do sleep 1; done"
+        client = self.cluster.spawn(DRIGS, "run", "--chdir", "/", "--", "sh", "-c", script, stdout=PIPE, stderr=PIPE)
+        job = int(client.stdout.readline())
+        client.send_signal(signal.SIGINT)
+        self.assertIn("saved", client.communicate(timeout=TIMEOUT)[0])
+        self.assertEqual((client.returncode, self.cluster.state(job)), (130, "CANCELLED"))
