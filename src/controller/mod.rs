@@ -31,10 +31,12 @@ mod offline;
 mod output;
 mod port;
 mod principal;
+mod privacy;
 mod rate_limiter;
 mod relay;
 mod replica;
 mod router;
+mod secrets;
 mod services;
 mod snapshots;
 mod spans;
@@ -70,7 +72,7 @@ use self::{
     services::Options,
 };
 use crate::raft::{self, Clock, Raft};
-use crate::rpc::{account::current_user, connector::Connector, peer::Peer, server};
+use crate::rpc::{account::current_user, connector::Connector, discovery, peer::Peer, server};
 use crate::telemetry::traces;
 
 /// How long a leader that shuts down waits for another to take over.
@@ -106,7 +108,9 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let options = Options { lease, authentication, calls, connector, storage };
     let started = ControllerServices::start_with(raft.clone(), clock, options, &stopping);
     let gateway = Gateway::start(&config, &started, look_up_uids).await?;
-    let services = started.services;
+    let services = started.secrets.start(started.services, started.admission.clone(), &stopping);
+    let services =
+        services.mount(discovery::routes(started.clients.clone(), config.listen, config.http));
     let serving = tokio::spawn(server::serve(
         listener,
         services,

@@ -21,6 +21,7 @@ use crate::controller::{
     relay::Relay,
     replica::Replica,
     router::Router,
+    secrets::Secrets,
     upgrade,
 };
 use crate::raft::{Clock, Raft};
@@ -38,6 +39,7 @@ pub struct ControllerServices {
     pub(super) metrics: Arc<Metrics>,
     pub(super) admission: Admission,
     pub(super) relay: Relay,
+    pub(super) secrets: Secrets,
     pub(super) service_registry: Arc<Registry>,
 }
 
@@ -97,12 +99,14 @@ impl ControllerServices {
             metrics.storage.clone(),
             stopping,
         );
+        let secrets = Secrets::new(replica.clone(), secret.clone(), connector.clone());
         let local = LocalApi::new(
             replica.clone(),
             sessions.clone(),
             planner.clone(),
             audit.clone(),
             storage.clone(),
+            secrets.clone(),
         );
         let service_registry = local.service_registry.clone();
         let admission =
@@ -142,6 +146,7 @@ impl ControllerServices {
             metrics,
             admission,
             relay,
+            secrets,
             service_registry,
         }
     }

@@ -3,6 +3,7 @@
 pub mod account;
 pub mod admit;
 pub mod peer;
+pub mod proxy;
 pub mod secret;
 pub mod session;
 pub mod tls;
@@ -17,7 +18,11 @@ pub(crate) mod blob;
 mod codec;
 pub(crate) mod convert;
 pub(crate) mod dialer;
+pub(crate) mod discovery;
 pub(crate) mod dns;
+pub(crate) mod join;
+pub(crate) mod pinned_ca;
+pub(crate) mod secret_service;
 pub(crate) mod stream;
 mod transport;
 

@@ -165,14 +165,22 @@ impl Search {
         }
         let unknown = || TryError::Unavailable(unresolved(&self.name, LookupError::Unknown));
         let address = self.addresses.pop_front().ok_or_else(unknown)?;
-        let endpoint = transport::endpoint(&address.to_string()).map_err(TryError::Final)?;
+        // A proxy resolves the controller's name itself.
+        let (target, address) = match self.connector.next_hop(&self.name) == self.name {
+            true => (address.to_string(), label(&self.name, address)),
+            false => {
+                self.addresses.clear();
+                (self.name.clone(), self.name.clone())
+            }
+        };
+        let endpoint = transport::endpoint(&target).map_err(TryError::Final)?;
         self.opened += 1;
         self.last_response = Arc::default();
         let stub =
             Stub::new(self.connector.open(&endpoint)).max_decoding_message_size(MESSAGE_LIMIT);
         Ok(Connection {
             number: self.opened,
-            address: label(&self.name, address),
+            address,
             stub,
             last_response: self.last_response.clone(),
         })
@@ -194,14 +202,15 @@ impl Search {
             (0..self.names.len() + others.len()).map(|_| self.next_name(&others)).collect();
         (self.turn, self.tried) = position;
         let mut outcome = Ok(());
-        for result in dns::resolve_first(&round).await {
+        let hops: Vec<_> = round.iter().map(|it| self.connector.next_hop(it).to_owned()).collect();
+        for result in dns::resolve_first(&hops).await {
             if let Err(previous) = outcome {
                 skipped(previous);
             }
             self.name = self.next_name(&others);
             outcome = result
                 .map(|addresses| self.addresses = addresses.into())
-                .map_err(|error| unresolved(&self.name, error));
+                .map_err(|error| unresolved(self.connector.next_hop(&self.name), error));
         }
         outcome.map_err(TryError::Unavailable)
     }
