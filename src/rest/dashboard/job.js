@@ -7,6 +7,7 @@ import { ago, bytes, capital, clockAndAge, count, duration, many, moment, now } 
 import { listShown } from "./jobs.js";
 import "./output.js";
 import { badge, hasFailed, howItEnded, isOver, place, rowLink, section, table, whyItWaits } from "./parts.js";
+import { artifactsSection, readArtifacts, readService, serviceSection } from "./remote.js";
 import { yaml } from "./yaml.js";
 
 const TASKS = 50;
@@ -30,10 +31,12 @@ export async function read(visit, signal) {
   // The output shown is that of the task asked for, or of the first that has any; then it stays with that one.
   const chosen = asked[0] ?? [...job.task_list, ...tasks.items].find((it) => it.started_at || it.ended);
   visit.task = chosen?.index;
-  return { job, explanation, tasks: tasks.items, next: tasks.next, chosen };
+  const [artifacts, service] = await Promise.all([readArtifacts(job, chosen, visit.artifacts, signal), readService(job, signal)]);
+  visit.artifacts = artifacts;
+  return { job, explanation, tasks: tasks.items, next: tasks.next, chosen, artifacts, service };
 }
 
-export function draw({ job, explanation, tasks, next, chosen }, { query }, refresh) {
+export function draw({ job, explanation, tasks, next, chosen, artifacts, service }, { query }, refresh) {
   const hasLeft = chosen || job.is_array;
   const jobFile = section("Job file", h("pre.spec", { tabindex: 0 }, yaml(jobFileOf(job.spec))));
   return [
@@ -43,9 +46,10 @@ export function draw({ job, explanation, tasks, next, chosen }, { query }, refre
     h("div.beside", {},
       h("div", {},
         chosen && outputOf(job, chosen, query),
+        artifacts && artifactsSection(job, artifacts),
         job.is_array && tasksOf(job, tasks, next, chosen, query),
         !hasLeft && jobFile),
-      h("div", {}, section("About", about(job)), hasLeft && jobFile)),
+      h("div", {}, service && serviceSection(service), section("About", about(job)), hasLeft && jobFile)),
   ];
 }
 

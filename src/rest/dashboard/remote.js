@@ -1,0 +1,116 @@
+// The job page's sections for a job's artifacts and its service.
+
+import { Refusal, ask, get, post } from "./api.js";
+import { say } from "./dialog.js";
+import { h } from "./dom.js";
+import { bytes, capital, many } from "./format.js";
+import { isOver, section, table } from "./parts.js";
+
+/** @typedef {{ job_id: string, status: string, is_array: boolean, nodes: number, spec: { artifacts?: string[], service?: { name: string } } }} Job */
+/** @typedef {{ index: number, attempt: number, status: string }} Task */
+/** @typedef {{ path: string, type: string, size_bytes: number, attempt: number, node: number }} Artifact */
+/** @typedef {{ key: string, target: string, files: Artifact[], more?: boolean, note?: string }} Listing */
+/** @typedef {{ name: string, user: string, ready: number, running: number, problem: string | null, urls: string[] }} Service */
+
+const MAX_ENTRIES = 100;
+/** A plain link cannot carry the access token, so the browser buffers each download. Larger ones are left to `drigs cp`. */
+const MAX_DOWNLOAD_BYTES = 2 ** 30;
+/** Time that the browser gets to start saving a buffered download before its memory is released. */
+const SAVE_TIMEOUT_MS = 60_000;
+
+/**
+ * Lists a task's artifacts. The page refreshes at every change in the cluster, so `previous` is reused until the task changes.
+ * @param {Job} job
+ * @param {Task | undefined} task
+ * @param {Listing | null | undefined} previous
+ * @param {AbortSignal} signal
+ * @returns {Promise<Listing | null>}
+ */
+export async function readArtifacts(job, task, previous, signal) {
+  if (!job.spec.artifacts || !task) return null;
+  const target = job.is_array ? `${job.job_id}.${task.index}` : job.job_id;
+  const key = `${target} ${task.attempt} ${task.status}`;
+  if (previous?.key === key) return previous;
+  if (!isOver(task.status)) return { key, target, files: [], note: "Artifacts are stored when the task ends." };
+  try {
+    /** @type {{ artifacts: Artifact[], next_offset: number | null }} */
+    const page = await get(`v1/jobs/${target}/artifacts?limit=${MAX_ENTRIES}`, signal);
+    return { key, target, files: page.artifacts.filter(({ type }) => type === "file"), more: page.next_offset !== null };
+  } catch (error) {
+    if (!(error instanceof Refusal)) throw error;
+    const isTemporary = error.status === 429 || error.status >= 500;
+    return { key: isTemporary ? "" : key, target, files: [], note: capital(error.message) };
+  }
+}
+
+/**
+ * Returns the URLs and readiness of the job's service, unless the job has none or has finished.
+ * @param {Job} job
+ * @param {AbortSignal} signal
+ */
+export async function readService({ spec: { service }, status }, signal) {
+  if (!service || isOver(status)) return undefined;
+  /** @type {Service[]} */
+  const services = await get("v1/services", signal);
+  return services.find(({ name }) => name === service.name);
+}
+
+/**
+ * @param {Job} job
+ * @param {Listing} listing
+ */
+export function artifactsSection(job, { target, files, more, note }) {
+  if (!files.length && !more) return section("Artifacts", h("p.quiet", {}, note ?? "The task stored no files."));
+  const rows = files.map(({ path, size_bytes: size, attempt, node }) => {
+    const query = new URLSearchParams({ path, attempt: String(attempt), node: String(node) });
+    const name = path.slice(path.lastIndexOf("/") + 1);
+    const isTooLarge = size > MAX_DOWNLOAD_BYTES;
+    return h("tr", { key: `${node} ${path}` },
+      h("td.path", {},
+        isTooLarge ? path : downloadLink(path, `v1/jobs/${target}/artifacts/download?${query}`, name),
+        isTooLarge && h("span.under", {}, "Too large for the browser; use drigs cp."),
+        job.nodes > 1 && h("span.under", {}, `Node ${node}`)),
+      h("td.number", {}, bytes(size)));
+  });
+  return section("Artifacts",
+    h("p.quiet", {}, more ? "Only the first files are listed. " : "", "Download all with ", h("code", {}, `drigs cp ${target}:. DIR`)),
+    table("Artifacts", [["File"], ["Size", "number"]], rows));
+}
+
+/** @param {Service} service */
+export function serviceSection({ name, user, ready, running, problem, urls }) {
+  const signInAndOpen = async (/** @type {Event} */ event) => {
+    event.preventDefault();
+    const { url } = await post(`v1/services/${encodeURIComponent(user)}/${name}/session`);
+    window.open(url, "_blank", "noopener");
+  };
+  return section("Service",
+    h("dl.facts", {},
+      h("dt", {}, "Name"),
+      h("dd", {}, urls.length > 0 ? h("a.service", { href: urls[0], rel: "noopener", onclick: signInAndOpen }, name) : name),
+      h("dt", {}, "Ready"),
+      h("dd", {}, `${ready} of ${many(running, "running task")}`, problem && h("span.under", {}, capital(problem))),
+      h("dt", {}, "URL"),
+      h("dd", {}, urls.length > 0 ? urls.map((url) => h("div.path", {}, url)) : "No controller runs a service gateway.")));
+}
+
+/**
+ * Returns a link that fetches `href` with the access token and saves the response as the file `name`.
+ * @param {string} text
+ * @param {string} href
+ * @param {string} name
+ */
+function downloadLink(text, href, name) {
+  const download = async (/** @type {Event} */ event) => {
+    event.preventDefault();
+    say(`Downloading ${name}`);
+    try {
+      const url = URL.createObjectURL(await (await ask(href)).blob());
+      h("a", { href: url, download: name }).click();
+      setTimeout(() => URL.revokeObjectURL(url), SAVE_TIMEOUT_MS);
+    } catch (error) {
+      say(error instanceof Refusal ? error.message : `The download of ${name} was interrupted. Try again, or use drigs cp.`);
+    }
+  };
+  return h("a", { href, download: name, onclick: download }, text);
+}
