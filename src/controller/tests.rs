@@ -18,8 +18,8 @@ use crate::api::{
     LogRequest, SubmitRequest, TargetRef, WorkerAction,
 };
 use crate::controller::{
-    audit::AuditLog, hub::Sessions, leader, lease::Lease, local::LocalApi, replica::Replica,
-    term::Term, watchdog,
+    audit::AuditLog, blobs::Storage, hub::Sessions, leader, lease::Lease, local::LocalApi,
+    replica::Replica, secrets::Secrets, term::Term, watchdog,
 };
 use crate::model::{
     AttemptId, Backend, Bytes, Capabilities, EndReason, Ending, Epoch, IdempotencyKey, JobId,
@@ -59,7 +59,10 @@ impl TestNode {
         let (sender, terms) = watch::channel(None);
         let sessions = Sessions::new(raft.clone(), terms.clone());
         let audit = AuditLog::new(|| Timestamp(7));
-        let local = LocalApi::new(Replica { raft, terms, clock }, sessions, Arc::default(), audit);
+        let replica = Replica { raft, terms, clock };
+        let secrets = Secrets::new(replica.clone(), None, Default::default());
+        let local =
+            LocalApi::new(replica, sessions, Arc::default(), audit, Storage::default(), secrets);
         TestNode { local, terms: sender, _dir: dir }
     }
 

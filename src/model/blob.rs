@@ -100,8 +100,8 @@ pub enum BlobChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Downloads {
     pub inputs: Vec<InputTree>,
-    /// The task's newest checkpoint from the same node, or from node 0 if that node has uploaded none.
-    pub checkpoint: Option<TreeRef>,
+    /// The newest checkpoint that each of the task's nodes has uploaded, sorted by node.
+    pub checkpoints: Vec<TreeRef>,
 }
 
 /// Artifacts from one task and node of another job, to be downloaded as an input.

@@ -104,6 +104,15 @@ pub fn capture(env: &mut Variables, shell: &Variables, export: Export) {
     *env = context;
 }
 
+/// Removes the job's variables that have the name of one of its secrets. `--export ALL` would otherwise store the submitter's
+/// copy of a secret unencrypted.
+pub(crate) fn remove_secret_values(spec: &mut JobSpec) {
+    for name in spec.remote.iter().flat_map(|remote| &remote.secrets) {
+        spec.env.remove(name);
+        spec.env.remove(&format!("{CAPTURED_PREFIX}{name}"));
+    }
+}
+
 fn active_environments(shell: &Variables) -> impl Iterator<Item = (String, String)> {
     let root = |name: &str| shell.get(name).filter(|root| root.starts_with('/'));
     let (venv, conda) = (root("VIRTUAL_ENV"), root("CONDA_PREFIX"));

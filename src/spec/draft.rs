@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use crate::model::{
-    Backend, Files, JobSpec, Launcher, Layout, Timestamp, submit_context::SUBMIT_DIR,
+    Backend, Files, JobSpec, Launcher, Layout, Timestamp,
+    submit_context::{self, SUBMIT_DIR},
 };
 use crate::spec::{Draft, InputError, Span, builder::Merge, fields::FIELDS, files, remote};
 
@@ -67,8 +68,7 @@ impl Draft {
             spec.env = Merge::merge(spec.env, variables);
         }
         spec.depend_on_inputs();
-        // `--export ALL` may have copied a variable that is also a secret. Its value must not be stored in the clear.
-        spec.env.retain(|name, _| !self.remote.secrets.contains(name));
+        submit_context::remove_secret_values(&mut spec);
         spec.check().map_err(|error| self.error(error.field, error.message))?;
         Ok(spec)
     }

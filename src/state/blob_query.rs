@@ -1,6 +1,6 @@
 //! Read-only queries about the uploads in the blob store.
 
-use std::ops::RangeInclusive;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use crate::model::{
     AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, JobId, TaskId,
@@ -76,12 +76,12 @@ impl State {
         self.indexes.consumers.get(&job)?.first().copied()
     }
 
-    /// Returns the inputs and the checkpoint that `worker` must download before it starts `attempt`.
+    /// Returns the inputs and the checkpoints that `worker` must download before it starts `attempt`.
     ///
     /// # Errors
     /// The attempt is not assigned to the worker, or its inputs are missing or too many.
     pub fn downloads(&self, attempt: AttemptId, worker: WorkerId) -> Result<Downloads, Rejection> {
-        let (node, job) =
+        let (_, job) =
             self.assigned_node(attempt, worker).ok_or(Rejection::StaleAttempt(attempt))?;
         let mut inputs = Vec::new();
         for input in &job.spec.remote().inputs {
@@ -96,11 +96,10 @@ impl State {
                 directory: input.directory(key, blob),
             }));
         }
-        let newest = |node: u32| {
-            self.task_blobs(attempt.task, BlobKind::Checkpoint).rfind(|(key, _)| key.node == node)
-        };
-        let checkpoint = newest(node).or_else(|| newest(0)).map(|(_, blob)| blob.tree);
-        Ok(Downloads { inputs, checkpoint })
+        let checkpoints = self.task_blobs(attempt.task, BlobKind::Checkpoint);
+        let by_node: BTreeMap<u32, TreeRef> =
+            checkpoints.map(|(key, blob)| (key.node, blob.tree)).collect();
+        Ok(Downloads { inputs, checkpoints: by_node.into_values().collect() })
     }
 
     /// Returns the stored artifacts that an input selects. Fails if there are none.

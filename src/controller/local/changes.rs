@@ -13,11 +13,11 @@ use crate::controller::{
     spans,
 };
 use crate::model::{
-    Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange, TreeRef, UserName,
-    Worker, WorkerId, check_queue, check_token, check_user, submit_context,
+    JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange, TreeRef,
+    UserName, Worker, WorkerId, check_queue, check_token, check_user, submit_context,
 };
 use crate::scheduler;
-use crate::state::{Command, Event, State, SubmitJob};
+use crate::state::{Command, Event, REMOTE_LEVEL, State, SubmitJob};
 
 #[derive(Debug)]
 pub struct Changes {
@@ -31,7 +31,11 @@ impl Changes {
         let SubmitRequest { mut spec, user, key, strict, dry_run, user_is_meant: _ } = request;
         check_user(user.as_str()).map_err(invalid)?;
         spec.depend_on_inputs();
+        submit_context::remove_secret_values(&mut spec);
         spec.check().map_err(invalid)?;
+        if spec.remote.is_some() {
+            self.replica.require_level(REMOTE_LEVEL).await?;
+        }
         if strict || dry_run {
             self.replica.read_barrier().await?;
         }
@@ -43,8 +47,11 @@ impl Changes {
         if let (true, Some(why)) = (strict, &infeasible) {
             return Err(invalid(format!("job not submitted, because it could never start: {why}")));
         }
-        let warnings =
-            infeasible.into_iter().chain(submit_context::override_warnings(&spec)).collect();
+        let warnings = infeasible
+            .into_iter()
+            .chain(submit_context::override_warnings(&spec))
+            .chain(port_warning(&spec))
+            .collect();
         if dry_run {
             self.replica.raft.read(|state| state.check_job(&spec, &user))?;
             return Ok(Submitted { job_id: None, tasks, warnings, at: None });
@@ -161,6 +168,15 @@ impl Changes {
         };
         done.map_err(ApiError::from)
     }
+}
+
+/// Warns about a fixed port in a job array, because the scheduler may place several of its tasks on one worker.
+fn port_warning(spec: &JobSpec) -> Option<String> {
+    let port =
+        spec.remote().ports.first().filter(|_| spec.tasks() > 1 && !spec.uses_container())?;
+    Some(format!(
+        "tasks that share a worker cannot all listen on port {port}; for a service, omit --port and listen on $DRIGS_SERVICE_PORT"
+    ))
 }
 
 /// Returns the state machine command for a job action such as cancel or hold.

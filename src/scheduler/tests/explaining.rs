@@ -446,3 +446,23 @@ fn running_starting_and_finished_tasks() {
         "#]],
     );
 }
+
+#[test]
+fn job_waits_for_a_worker_that_supports_its_features() {
+    check(
+        "level 9
+         worker old
+         job filler cpus 8 preemptible
+         follow
+         job train artifacts service chat prio 9
+         plan
+         explain 2
+         worker idle
+         worker new capable
+         drain new repair
+         explain 2
+         upgrade idle
+         plan",
+        expect![""],
+    );
+}

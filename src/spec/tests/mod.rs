@@ -1,4 +1,5 @@
 mod errors;
+mod remote;
 
 use expect_test::{Expect, expect};
 use serde_json::Value;

@@ -90,6 +90,9 @@ fn each_node_keeps_its_newest_checkpoint() {
     accept(&mut world, "end 1.0.1 NODE_LOST; end 1.0.1 NODE_LOST; place 1.0 on b on a");
     accept(&mut world, "blob checkpoint 1.0.2 z 3M on b");
     assert_eq!(stored(&world), "checkpoint 1.0.1/1 2M, checkpoint 1.0.2/0 3M");
+    let sizes: Vec<Bytes> =
+        downloads(&world, "1.0.2").checkpoints.iter().map(|it| it.size).collect();
+    assert_eq!(sizes, [3, 2].map(Bytes::from_mib));
 }
 
 #[test]
