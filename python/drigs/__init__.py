@@ -4,6 +4,7 @@ from drigs import original as _original  # noqa: F401  # Makes the import paths 
 from drigs.aio import AsyncClient
 from drigs.client import Client
 from drigs.controller import LocalController
+from drigs.download import Artifact
 from drigs.errors import ApiError, Conflict, Denied, DrigsError, Invalid, JobFailed, NotFound, Unavailable, Unreachable
 from drigs.execution import DistributedBackend, DockerBackend, ExecutionBackend, NativeProcessBackend
 from drigs.executor import Executor
@@ -32,12 +33,15 @@ from drigs.scheduler import (
     Scheduler,
     TopologyAwareScheduler,
 )
+from drigs.services import Service
+from drigs.upload import Files
 
 __version__ = "0.2.0"
 
 __all__ = [
     "AdmissionController",
     "ApiError",
+    "Artifact",
     "AsyncClient",
     "BestFitScheduler",
     "BinPackScheduler",
@@ -55,6 +59,7 @@ __all__ = [
     "ExecutionBackend",
     "Executor",
     "FIFOScheduler",
+    "Files",
     "FirstFitScheduler",
     "GangScheduler",
     "HardwareBackend",
@@ -72,6 +77,7 @@ __all__ = [
     "ResourceManager",
     "ResourceRequirements",
     "Scheduler",
+    "Service",
     "TopologyAwareScheduler",
     "Unavailable",
     "Unreachable",

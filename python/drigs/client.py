@@ -9,20 +9,26 @@ import time
 import uuid
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, cast
 from urllib.parse import quote
 
 from drigs.context import with_context
-from drigs.errors import JobFailed, Unavailable, Unreachable
+from drigs.download import Artifact, extract, reporting_interruption
+from drigs.errors import JobFailed, NotFound, Unavailable, Unreachable
+from drigs.login import saved_login
 from drigs.models import ComputeDevice, Job, JobStatus, WorkerInfo, read
+from drigs.services import Service
 from drigs.spec import Work, command_words, job_file
 from drigs.transport import EVENTS, QUIET, Transport, events
+from drigs.upload import Archive, Files, Paths, StrPath, path_list
 
 DEFAULT_URL = "http://127.0.0.1:8000"
 #: Seconds that one call waits for a job's end. The server allows 60.
 LONG_POLL = 30
 #: Seconds between looks at what can only be looked at.
 POLL = 0.2
+TAR = "application/x-tar"
 
 
 class Client:
@@ -31,6 +37,8 @@ class Client:
     `url` may name several: a list, or a text with commas. Without it DRIGS_URL says where, without `token` DRIGS_API_KEY or
     DRIGS_TOKEN. `ca` is a file with the authority's certificate by which `https` controllers are known, or DRIGS_TLS_CA. While no
     controller answers, each call retries for `timeout` seconds (default 30). `patience` is the older name of `timeout`.
+
+    Without any URL, the client uses the settings of `drigs login`. DRIGS_PROXY names an HTTP CONNECT proxy.
     """
 
     #: With what `Executor` runs functions on the workers.
@@ -45,11 +53,16 @@ class Client:
         timeout: float | None = None,
         patience: float = 30.0,
     ) -> None:
-        url = url or os.environ.get("DRIGS_URL") or DEFAULT_URL
-        token = token or os.environ.get("DRIGS_API_KEY") or os.environ.get("DRIGS_TOKEN")
-        ca = ca or os.environ.get("DRIGS_TLS_CA")
+        url = url or os.environ.get("DRIGS_URL")
+        # The saved token must never go to another cluster's URL.
+        login = {} if url else saved_login()
+        url = url or login.get("url") or DEFAULT_URL
+        token = token or os.environ.get("DRIGS_API_KEY") or os.environ.get("DRIGS_TOKEN") or login.get("token")
+        ca = ca or os.environ.get("DRIGS_TLS_CA") or login.get("tls_ca")
+        proxy = os.environ.get("DRIGS_PROXY", login.get("proxy"))
         self._access_token = token
-        self._transport = Transport(url.split(",") if isinstance(url, str) else url, token, ca, patience if timeout is None else timeout)
+        urls = url.split(",") if isinstance(url, str) else url
+        self._transport = Transport(urls, token, ca, patience if timeout is None else timeout, proxy)
 
     def submit(
         self,
@@ -72,6 +85,12 @@ class Client:
         idempotency_key: str | None = None,
         key: str | None = None,
         export: str | None = None,
+        files: Files | Paths | None = None,
+        artifacts: Paths | None = None,
+        inputs: str | Job | Iterable[str | Job] | None = None,
+        secrets: str | Iterable[str] | None = None,
+        service: str | Mapping[str, Any] | None = None,
+        port: int | None = None,
     ) -> str:
         """Returns the job's id, once the cluster will not lose it any more.
 
@@ -81,6 +100,9 @@ class Client:
 
         The job gets this process's umask and its venv or conda environment. `export="NONE"` leaves the environment out, and
         `export="ALL"` passes all variables.
+
+        `files`, `artifacts`, `inputs`, `secrets`, `service` and `port` work like the flags of `drigs submit`. `files` also takes the
+        result of `upload`, and `service` also takes `{"name": "chat", "ready_path": "/health", "shared": True}`.
         """
         said = {
             "name": name,
@@ -94,12 +116,20 @@ class Client:
             "container": container,
             "priority": priority,
             "queue": queue,
+            "files": files,
+            "artifacts": None if artifacts is None else path_list(artifacts),
+            "inputs": _texts(inputs),
+            "secrets": _texts(secrets),
+            "service": service,
+            "ports": None if port is None else [port],
             **(more or {}),
             **(extra or {}),
         }
         headers = {"Idempotency-Key": idempotency_key or key or str(uuid.uuid4())}
         job = job_file(work, {name: it for name, it in said.items() if it is not None})
         job["execution"]["env"] = with_context(job["execution"]["env"], export, self._access_token)
+        if files := job.pop("files", None):
+            job["files_handle"] = (files if isinstance(files, Files) else self.upload(files)).handle
         answer = self._json("POST", "/v1/jobs", body=job, headers=headers, query={"strict": strict or None, "default_user": present_user()})
         for warning in answer.get("warnings", ()):
             warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=2)
@@ -297,6 +327,72 @@ class Client:
         query = {"job": job and str(job), "worker": worker, "user": user, "since": since, "limit": limit}
         return cast("list[dict[str, Any]]", self._json("GET", "/v1/events", query=query))
 
+    def upload(self, paths: Paths) -> Files:
+        """Uploads files and directories for `submit(files=…)`, except those that Git ignores. Sends all of their bytes each time."""
+        query, headers = {"user": present_user()}, {"Content-Type": TAR}
+        return read(Files, self._json("POST", "/v1/files", content=Archive(paths), query=query, headers=headers, silence=QUIET))
+
+    def artifacts(
+        self, job: str | Job, path: StrPath = "", *, checkpoint: bool = False, attempt: int | None = None, node: int | None = None
+    ) -> Iterator[Artifact]:
+        """Lists the artifacts of a job or task at and below `path`, or with `checkpoint` the files of its synced checkpoint."""
+        query = {**_stored(path, checkpoint, attempt, node), "limit": 10_000, "offset": 0}
+        while query["offset"] is not None:
+            page = self._json("GET", _path(job, "artifacts"), query=query, silence=QUIET)
+            yield from (read(Artifact, it) for it in page["artifacts"])
+            query["offset"] = page["next_offset"]
+
+    def read_artifact(
+        self, job: str | Job, path: StrPath, *, checkpoint: bool = False, attempt: int | None = None, node: int | None = None
+    ) -> bytes:
+        """Returns the contents of one stored file. For an array, `job` must name a task."""
+        query = _stored(path, checkpoint, attempt, node)
+        with self._transport.open("GET", _path(job, "artifacts", "download"), query=query, silence=QUIET) as response:
+            if response.headers.get_content_type() == TAR:
+                raise IsADirectoryError(f"{job}:{path} is a directory, or is in several tasks; use download(), or name a task")
+            with reporting_interruption():
+                return response.read()
+
+    def download(
+        self,
+        job: str | Job,
+        path: StrPath = "",
+        directory: StrPath = ".",
+        *,
+        checkpoint: bool = False,
+        attempt: int | None = None,
+        node: int | None = None,
+    ) -> None:
+        """Copies a stored file or directory, by default all artifacts, into `directory`. Each task of an array gets a subdirectory."""
+        query = {**_stored(path, checkpoint, attempt, node), "format": "tar"}
+        with self._transport.open("GET", _path(job, "artifacts", "download"), query=query, silence=QUIET) as response:
+            extract(response, Path(directory))
+
+    def set_secret(self, name: str, value: str) -> None:
+        """Stores a secret. A job that lists it in `secrets` gets it as an environment variable."""
+        self._json("PUT", f"/v1/secrets/{quote(name, safe='')}", body={"value": value}, query={"default_user": present_user()})
+
+    def secrets(self) -> list[str]:
+        """Returns the names of your secrets. Their values cannot be read back."""
+        return [it["name"] for it in self._json("GET", "/v1/secrets", query={"default_user": present_user()})["secrets"]]
+
+    def delete_secret(self, name: str) -> None:
+        self._json("DELETE", f"/v1/secrets/{quote(name, safe='')}", query={"default_user": present_user()})
+
+    def services(self) -> list[Service]:
+        return [read(Service, it) for it in self._json("GET", "/v1/services")]
+
+    def wait_for_service(self, name: str, timeout: float = 600) -> Service:
+        """Returns a service once one of its tasks is ready. Raises `NotFound` if all of its jobs have ended, or `TimeoutError`."""
+        deadline = time.monotonic() + timeout
+        while service := next((it for it in self.services() if it.name == name), None):
+            if service.ready:
+                return service
+            if time.monotonic() >= deadline:
+                raise TimeoutError(f"service {name} is not ready after {timeout:g} s: {service.problem or 'no task is running'}")
+            time.sleep(POLL)
+        raise NotFound(404, f"no unfinished job provides the service {name}; check the name, and the job's logs")
+
     def _next_attempt(self, job: str | Job, shown: int) -> int | None:
         """The one after `shown`, once it has begun; `None` where the task is over without another."""
         while True:
@@ -325,6 +421,17 @@ class Client:
 def _path(job: str | Job, *more: str) -> str:
     """Of a job or a task. Whatever the caller takes for an id stays one."""
     return "/".join(("/v1/jobs", quote(str(job), safe=""), *more))
+
+
+def _texts(values: str | Job | Iterable[str | Job] | None) -> list[str] | None:
+    if values is None:
+        return None
+    return [str(values)] if isinstance(values, (str, Job)) else [str(it) for it in values]
+
+
+def _stored(path: StrPath, checkpoint: bool, attempt: int | None, node: int | None) -> dict[str, str | int | None]:
+    """Returns the query parameters that select stored files."""
+    return {"path": os.fspath(path), "kind": "checkpoint" if checkpoint else None, "attempt": attempt, "node": node}
 
 
 def present_user() -> str | None:

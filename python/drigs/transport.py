@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import ssl
@@ -10,7 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlencode, urlsplit
 
-from drigs.errors import Unavailable, Unreachable, of_status
+from drigs.errors import DrigsError, Unavailable, Unreachable, of_status
+from drigs.proxy import Proxy, is_direct
 from drigs.resolver import HEAD_START, LookupPending, connect, resolve
 
 Query = Mapping[str, str | int | bool | None]
@@ -42,7 +44,8 @@ class Answer(NamedTuple):
 
 
 class Transport:
-    def __init__(self, urls: Iterable[str], token: str | None, ca: str | None, patience: float) -> None:
+    def __init__(self, urls: Iterable[str], token: str | None, ca: str | None, patience: float, proxy: str | None = None) -> None:
+        self._proxy = Proxy(proxy) if proxy else None
         self.urls = [_checked(url) for url in urls]
         self.token = token
         self.patience = patience
@@ -65,6 +68,7 @@ class Transport:
         *,
         query: Query | None = None,
         body: object = None,
+        content: bytes | Iterable[bytes] | None = None,
         headers: Mapping[str, str] | None = None,
         twice: bool = True,
         silence: float = SILENCE,
@@ -77,7 +81,6 @@ class Transport:
         said = _said(query or {})
         target = path + (f"?{urlencode(said)}" if said else "")
         headers = {"Accept": "application/json", "Connection": "close", **self._identity(), **(headers or {})}
-        content = None
         if body is not None:
             headers["Content-Type"] = "application/json"
             content = json.dumps(body).encode()
@@ -117,14 +120,17 @@ class Transport:
         url: str,
         method: str,
         target: str,
-        content: bytes | None,
+        content: bytes | Iterable[bytes] | None,
         headers: Mapping[str, str],
         silence: float,
     ) -> T:
         connection = self._connection(url)
         try:
-            addresses = resolve((connection.host, connection.port), HEAD_START if len(self.urls) > 1 else LOOKUP_TIMEOUT)
-            connection.sock = connect(addresses, CONNECT)
+            if self._proxy and not is_direct(connection.host):
+                connection.sock = self._proxy.connect(connection.host, connection.port)
+            else:
+                addresses = resolve((connection.host, connection.port), HEAD_START if len(self.urls) > 1 else LOOKUP_TIMEOUT)
+                connection.sock = connect(addresses, CONNECT)
             if isinstance(connection, http.client.HTTPSConnection):
                 trust = self._trust or ssl.create_default_context()
                 connection.sock = trust.wrap_socket(connection.sock, server_hostname=connection.host)
@@ -134,7 +140,9 @@ class Transport:
             raise NotSent(f"cannot connect to {url}: {error}") from error
         try:
             connection.sock.settimeout(silence)
-            connection.request(method, urlsplit(url).path.rstrip("/") + target, content, dict(headers))
+            # A server that refuses an upload responds and closes the connection before the body is complete.
+            with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
+                connection.request(method, urlsplit(url).path.rstrip("/") + target, content, dict(headers))
             answer = connection.getresponse()
             if answer.status < 400:
                 return take(answer)
@@ -142,6 +150,9 @@ class Transport:
         except (OSError, http.client.HTTPException) as error:
             connection.close()
             raise Unreachable(f"lost the connection to {url}: {error}") from error
+        except DrigsError:
+            connection.close()
+            raise
         raise of_status(answer.status, detail, float(answer.headers.get("Retry-After") or 0))
 
     def _connection(self, url: str) -> http.client.HTTPConnection:
@@ -175,7 +186,7 @@ def _whole(answer: http.client.HTTPResponse) -> Answer:
     with answer:
         text = answer.read()
     try:
-        return Answer(json.loads(text), answer.headers.get("X-Next-Cursor"))
+        return Answer(None if answer.status == 204 else json.loads(text), answer.headers.get("X-Next-Cursor"))
     except ValueError as error:
         raise http.client.HTTPException(f"the response is not valid JSON: {error}") from error
 

@@ -18,7 +18,7 @@ README = Path(__file__).parents[1] / "README.md"
 class Readme(unittest.TestCase):
     def test_examples(self) -> None:
         examples = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
-        self.assertEqual(len(examples), 3)
+        self.assertEqual(len(examples), 4)
         env = {**os.environ, **controller().environment, "PYTHONPATH": str(README.parent)}
         with tempfile.TemporaryDirectory() as directory:
             Path(directory, "train.py").write_text("import sys\nprint('trained', *sys.argv[1:])\n")
