@@ -377,6 +377,14 @@ impl fmt::Display for TargetRef {
 }
 
 impl TargetRef {
+    /// Returns the task's index, or `None` for a whole job.
+    pub(crate) fn index(self) -> Option<u32> {
+        match self {
+            TargetRef::Job(_) => None,
+            TargetRef::Task(task) => Some(task.index),
+        }
+    }
+
     pub fn job(self) -> JobId {
         match self {
             TargetRef::Job(job) => job,

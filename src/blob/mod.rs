@@ -31,7 +31,7 @@ pub(crate) use self::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents
 pub(crate) use self::error::{Error, Result};
 pub(crate) use self::extract::Extractor;
 pub(crate) use self::format::{Listed, Summary};
-pub(crate) use self::live::{receive_files, serve_files};
+pub(crate) use self::live::serve_files;
 pub(crate) use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub(crate) use self::thread::{blocking_reader, on_thread, run_with, written_stream};
 pub(crate) use self::tree::{Selection, Store, Tree};

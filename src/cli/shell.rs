@@ -83,6 +83,9 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
     }
     let user = session.user.clone();
     let submitted = job.submit(session, |spec| request(spec, &user)).await?;
+    for warning in &submitted.warnings {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
     let id =
         submitted.job_id.ok_or_else(|| Failure::failed("the controller returned no job ID"))?;
 

@@ -35,7 +35,7 @@ class State(ClusterTest):
 
     def test_dry_run_and_inspect_show_the_settings(self):
         source = self.cluster.submit("--artifacts", "out", "--", "true")
-        flags = ["--artifacts", "results", "--input", f"{source}:out=data", "--service", "api", "--port", 8123, "--array", "0-1", "--", "true"]
+        flags = ["--artifacts", "results", "--input", f"{source}:out=data", "--service", "api", "--port", 8123, "-a", "0-1", "--", "true"]
         dry_run = self.cluster.drigs("submit", "--dry-run", *flags)
         self.assertIn("cannot all listen on port 8123", dry_run.stderr)
         for shown in (dry_run.stdout, self.cluster.drigs("inspect", self.cluster.submit(*flags)).stdout):

@@ -1,1 +1,5 @@
 //! Tests of trees, archives and directories.
+
+mod directories;
+mod support;
+mod trees;
