@@ -63,6 +63,38 @@ pub async fn run(args: LogsArgs, session: &mut Session<'_>) -> Result<(), Failur
     Err(Failure::quiet(code::INTERRUPTED))
 }
 
+/// Prints the output of all of a task's attempts, from the first, until the task finishes.
+pub async fn follow(task: TaskId, session: &mut Session<'_>) -> Result<(), Failure> {
+    let spec = session.api.job(task.job, session.consistency).await?.spec;
+    let parts = Some(parts(&spec)).filter(|(_, count)| *count > 1);
+    let mut shown = 0;
+    loop {
+        let latest = match attempts::next(task, shown, session).await? {
+            Some(number) => number,
+            None => session.task(task).await?.map_or(0, |view| view.attempt),
+        };
+        if latest <= shown {
+            return Ok(());
+        }
+        for number in shown + 1..=latest {
+            let request =
+                LogRequest { attempt: Some(number), follow: true, ..LogRequest::new(task) };
+            match read(request, parts, session).await {
+                // An attempt that never started has no output.
+                Ok(_) | Err(Failure { kind: Some(ErrorKind::Conflict), .. }) => {}
+                Err(failure @ Failure { kind: Some(_), .. })
+                    if number < latest
+                        || attempts::is_superseded(task, Some(number), session).await =>
+                {
+                    session.screen.note(format!("({})", failure.message));
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        shown = latest;
+    }
+}
+
 async fn show(args: LogsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let (task, spec) = task(&args, session).await?;
     let all = spec.as_ref().filter(|_| args.all && matches!(args.target, TargetRef::Job(_)));

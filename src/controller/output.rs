@@ -1,13 +1,16 @@
-//! Finds the worker that has a task's output, and streams the output from it.
+//! Finds the worker that has a task's output, and streams the output from it or from the blob store.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
 
 use crate::api::{ApiError, ErrorKind, LogChunk, LogRequest, LogStream, TargetRef};
-use crate::controller::{history::History, hub::Sessions, log_tail, replica::store_error};
+use crate::controller::{
+    blobs::Storage, history::History, hub::Sessions, log_tail, replica::store_error,
+    stored_log::StoredLog,
+};
 use crate::model::{
-    Attempt, AttemptId, ClusterEvent, EndReason, EventKind, Part, PartStatus, Task, TaskId,
+    Attempt, AttemptId, ClusterEvent, EndReason, EventKind, Part, PartStatus, Tail, Task, TaskId,
     TaskStatus, WorkerId, WorkerName,
 };
 use crate::raft::Raft;
@@ -16,6 +19,8 @@ use crate::state::Rejection;
 
 /// Time allowed for a worker to open a requested log stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for a worker to open a log stream if the blob store has most of that output too.
+const STORED_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of workers to ask at once when it is not known which of them has an attempt's output.
 const SEARCH_CONCURRENCY: usize = 32;
 
@@ -23,6 +28,7 @@ const SEARCH_CONCURRENCY: usize = 32;
 pub struct OutputReader {
     pub raft: Raft,
     pub sessions: Arc<Sessions>,
+    pub storage: Storage,
 }
 
 impl OutputReader {
@@ -60,8 +66,8 @@ impl OutputReader {
         }
     }
 
-    /// Opens the latest attempt's output. If the worker is gone or has deleted the output, serves the last lines that the
-    /// controller stored.
+    /// Opens the latest attempt's output. If the worker is gone or has deleted the output, serves the uploaded log, or else
+    /// the last lines that were reported with the result.
     async fn open_latest(
         &self,
         latest: &Attempt,
@@ -70,7 +76,22 @@ impl OutputReader {
         let attempt = AttemptId { task: request.task, number: latest.number };
         let part = part_with_output(request.task, latest, request)?;
         let ending = part.ending();
-        let opened = self.open_logs_on(part.slice.worker, request).await.map(|opened| opened.1);
+        let node = (0..)
+            .zip(&latest.parts)
+            .find(|(_, it)| it.slice.worker == part.slice.worker)
+            .map(|(node, _)| node);
+        let stored = self
+            .raft
+            .read(|state| StoredLog::find(state, request, latest.number..=latest.number, node));
+        // Without a number, a worker that has deleted this attempt's output would send an earlier one's.
+        let exact = LogRequest {
+            attempt: stored.as_ref().map(|_| latest.number).or(request.attempt),
+            ..request.clone()
+        };
+        let opened = self
+            .open_logs_on(part.slice.worker, &exact, stored.is_some())
+            .await
+            .map(|opened| opened.1);
         if let Some(start_error) = ending.and_then(|ending| log_tail::start_error(attempt, ending))
         {
             let printed = match opened {
@@ -81,24 +102,75 @@ impl OutputReader {
                 single_chunk(log_tail::to_chunk(&start_error, attempt, request, ""))
             }));
         }
-        opened.or_else(|error| {
-            let error = match error.kind {
-                ErrorKind::NotFound => self.absent_error(attempt, latest, part),
-                _ => error,
-            };
-            let tail = ending.and_then(|ending| ending.tail.as_deref());
-            let tail = tail.ok_or_else(|| error.clone())?;
-            Ok(single_chunk(log_tail::to_chunk(tail, attempt, request, &error.message)))
+        let error = match opened {
+            Ok(output) => return Ok(output),
+            Err(error) if error.kind == ErrorKind::NotFound => {
+                self.absent_error(attempt, latest, part)
+            }
+            Err(error) => error,
+        };
+        let tail = ending.and_then(|ending| ending.tail.as_deref());
+        let is_whole = tail.is_some_and(|tail| tail.is_whole() && tail.rank.is_none());
+        let opened = match stored.filter(|it| it.is_complete() || !is_whole) {
+            // The worker may return with more output, so the client must keep trying.
+            Some(stored) if request.follow && part.is_live() && !stored.is_complete() => {
+                if request.attempt.is_some() && request.from > 0 {
+                    return Err(error);
+                }
+                let output = stored.open(&self.storage, request, String::new()).await?;
+                return Ok(output.chain(stream::iter([Err(error)])).boxed());
+            }
+            Some(stored) => {
+                stored.open(&self.storage, request, unfinished_note(&error, tail, request)).await
+            }
+            None => Err(error.clone()),
+        };
+        opened.or_else(|cause| {
+            Ok(single_chunk(log_tail::to_chunk(
+                tail.ok_or(cause)?,
+                attempt,
+                request,
+                &error.message,
+            )))
         })
     }
 
-    /// Asks all connected workers for the output of an earlier attempt, because the cluster state no longer records where it ran.
-    /// `latest` is the highest attempt number to expect.
+    /// Opens the output of an earlier attempt. `latest` is the highest attempt number to expect.
     async fn find_output(&self, request: &LogRequest, latest: u32) -> Result<LogStream, ApiError> {
-        let open = |worker| async move { (worker, self.open_logs_on(worker, request).await) };
+        let attempts = request.attempt.map_or(1..=latest, |wanted| wanted..=wanted);
+        let (wanted, node) = (*attempts.end(), request.rank.is_none().then_some(request.node));
+        let stored = self.raft.read(|state| StoredLog::find(state, request, attempts, node));
+        if let Some(stored) =
+            stored.as_ref().filter(|it| it.attempt.number == wanted && it.is_complete())
+            && let Ok(output) = stored.open(&self.storage, request, String::new()).await
+        {
+            return Ok(output);
+        }
+        let found = self.ask_workers(request, wanted, stored.is_some()).await;
+        let Some(stored) = stored else { return found.map(|(_, output)| output) };
+        let error = match found {
+            Ok((number, output)) if number >= stored.attempt.number => return Ok(output),
+            Err(error) if stored.attempt.number == wanted => error,
+            Ok(_) | Err(_) => not_found(format!(
+                "no connected worker has the output of attempt {}",
+                stored.attempt
+            )),
+        };
+        stored.open(&self.storage, request, unfinished_note(&error, None, request)).await
+    }
+
+    /// Asks all connected workers for the output of an earlier attempt, because the cluster state no longer records where it ran.
+    /// Returns the number and the output of the attempt `wanted`, or else of the newest that matches the request.
+    async fn ask_workers(
+        &self,
+        request: &LogRequest,
+        wanted: u32,
+        is_stored: bool,
+    ) -> Result<(u32, LogStream), ApiError> {
+        let open =
+            |worker| async move { (worker, self.open_logs_on(worker, request, is_stored).await) };
         let workers = stream::iter(self.sessions.connected());
         let mut results = workers.map(open).buffer_unordered(SEARCH_CONCURRENCY);
-        let wanted = request.attempt.unwrap_or(latest);
         let mut best: Option<(u32, LogStream)> = None;
         let mut without = BTreeSet::new();
         while let Some((worker, result)) = results.next().await {
@@ -117,7 +189,7 @@ impl OutputReader {
             }
         }
         let attempt = AttemptId { task: request.task, number: wanted };
-        best.map(|(_, output)| output).ok_or_else(|| self.search_error(attempt, &without))
+        best.ok_or_else(|| self.search_error(attempt, &without))
     }
 
     /// Asks `worker` to stream a task's output. Returns the stream and the number of the attempt that wrote it.
@@ -125,6 +197,7 @@ impl OutputReader {
         &self,
         worker: WorkerId,
         request: &LogRequest,
+        is_stored: bool,
     ) -> Result<(u32, LogStream), ApiError> {
         let (pending, mut chunks) = self.sessions.logs.register(worker);
         let (stream, request) = (pending.stream, request.clone());
@@ -135,7 +208,8 @@ impl OutputReader {
         if !self.sessions.send(worker, ControllerMessage::OpenLog { stream, request }) {
             return Err(unavailable("has the output but is not connected"));
         }
-        let first = tokio::time::timeout(OPEN_TIMEOUT, chunks.recv()).await;
+        let timeout = if is_stored { STORED_TIMEOUT } else { OPEN_TIMEOUT };
+        let first = tokio::time::timeout(timeout, chunks.recv()).await;
         let first = first.ok().flatten();
         let first = first.ok_or_else(|| unavailable("did not send the output in time"))??;
         let number = first.attempt.number;
@@ -256,6 +330,15 @@ fn not_started(task: TaskId) -> ApiError {
         "task {task} has not started yet, so it has no output; `drigs explain {task}` shows why it is waiting"
     );
     ApiError::new(ErrorKind::Conflict, message)
+}
+
+/// Returns the text that follows a stored log whose last batch is missing. `error` says why the worker cannot send the rest.
+fn unfinished_note(error: &ApiError, tail: Option<&Tail>, request: &LogRequest) -> String {
+    let note = format!("drigs: {}; any later output was not uploaded", error.message);
+    match tail.filter(|tail| tail.rank.is_none() || tail.rank == request.rank) {
+        Some(tail) => format!("{note}, except for these last lines\n{}", tail.text),
+        None => note + "\n",
+    }
 }
 
 fn single_chunk(chunk: LogChunk) -> LogStream {

@@ -25,8 +25,9 @@ use tracing::{info, warn};
 use uuid::Uuid;
 
 use self::{membership::Membership, runner::Runner};
-use crate::model::Assignments;
+use crate::model::{Assignments, Capabilities};
 use crate::rpc::{
+    dialer::Dialer,
     hub_client::Session,
     session::{ControllerMessage, Hello, RegisterWorker, WorkerMessage},
 };
@@ -38,12 +39,16 @@ use crate::worker::{
     identity::Identity,
     link::{ControllerPicker, Joined, Link, SessionEnd},
     logs,
+    staging::Connection,
+    stream::Listener,
     supervisor::Supervisor,
 };
 
 struct Agent {
     config: Arc<Config>,
     credential: Credential,
+    dialer: Dialer,
+    streams: Listener,
     /// Random id of this process, with which the controllers tell apart two processes that claim to be the same worker.
     incarnation: Uuid,
     membership: Membership,
@@ -80,8 +85,12 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     }
     let identity = Identity::load(&root, &boot_id)?;
     let (token, connector) = (config.token.clone(), config.ways.clone());
+    let credential = Credential::load(&root, identity.uuid, token, connector)?;
+    let dialer = credential.dialer(config.join.clone())?;
     let mut agent = Agent {
-        credential: Credential::load(&root, identity.uuid, token, connector)?,
+        streams: Listener::start(supervisor.dir().clone(), dialer.clone(), &identity),
+        credential,
+        dialer,
         runner: Runner::open(&config, &identity, supervisor, events, &found).await?,
         membership: Membership::new(root, identity),
         incarnation: Uuid::new_v4(),
@@ -103,7 +112,7 @@ impl Agent {
         let mut logged: BTreeMap<String, String> = BTreeMap::new();
         while !self.runner.has_terminated() {
             let members = self.membership.identity().controllers.clone();
-            let controller = picker.next(&members);
+            let controller = picker.next(&members, &self.config.ways);
             let gpus = ReportedGpus::new(self.runner.offered_gpus());
             let link = Link {
                 address: &controller,
@@ -122,7 +131,9 @@ impl Agent {
                     leaderless = false;
                     logged.clear();
                     picker.connected();
+                    self.dialer.prefer(&controller);
                     let end = self.run_session(joined, gpus).await;
+                    self.runner.transfers.set_connection(None);
                     end.unwrap_or_else(|error| SessionEnd::Failed(format!("{error:#}")))
                 }
                 Err(end) => end,
@@ -183,6 +194,7 @@ impl Agent {
                 lease: None,
                 topology: config.topology.as_ref().or(snapshot.topology.as_ref()).cloned(),
                 leaves_at: config.leaves_at,
+                capabilities: Capabilities::ALL,
             },
             incarnation: self.incarnation,
             cluster_id: identity.cluster_id.clone(),
@@ -201,8 +213,10 @@ impl Agent {
         info!(worker = %welcome.worker, cluster = welcome.cluster_id, term = welcome.term, "joined the cluster");
         // Accept no assignments until the cluster id is on disk. A failed write is retried in the next session.
         let is_new_cluster = self.membership.join(&welcome.cluster_id)?;
-        self.membership.set_controllers(welcome.controllers);
-        self.runner.attempts.begin_session(is_new_cluster);
+        self.set_controllers(welcome.controllers);
+        self.runner.begin_session(is_new_cluster);
+        let connection = Connection::new(self.membership.identity().uuid, self.dialer.clone());
+        self.runner.transfers.set_connection(Some(connection));
         self.runner.builder.begin_session(own_address, welcome.lease);
         let lease = welcome.lease.to_duration();
         let mut heartbeat = tokio::time::interval(lease / REPORTS_PER_LEASE);
@@ -234,11 +248,15 @@ impl Agent {
                         ControllerMessage::OpenLog { stream, request } => logs::send(runner.dir().clone(), hub.clone(), stream, request),
                         ControllerMessage::Redirect { leader } => return Ok(SessionEnd::Redirect(leader)),
                         ControllerMessage::Refused { reason, retry } => return Ok(SessionEnd::Refused { reason, retry }),
-                        ControllerMessage::Welcome(update) => self.membership.set_controllers(update.controllers),
+                        ControllerMessage::Welcome(update) => self.set_controllers(update.controllers),
                     }
                 }
                 Some(event) = runner.events.next() => {
                     runner.on_event(event);
+                    runner.start_waiting().await;
+                }
+                (attempt, event) = runner.transfers.next() => {
+                    runner.on_transfer(attempt, event);
                     runner.start_waiting().await;
                 }
                 left = runner.termination.next_notice() => runner.vacate(left).await,
@@ -265,6 +283,11 @@ impl Agent {
                 _ = prune.tick() => runner.prune(),
             }
         }
+    }
+
+    fn set_controllers(&mut self, controllers: Vec<String>) {
+        self.membership.set_controllers(controllers);
+        self.streams.update(self.membership.identity());
     }
 
     /// Applies a new list of assignments from the leader. The message also acknowledges this worker's status reports up to number

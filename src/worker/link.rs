@@ -6,6 +6,7 @@ use futures::StreamExt;
 use rand::RngExt;
 
 use crate::rpc::{
+    connector::Connector,
     dns::{self, LookupError},
     hub_client::{HubClient, Session},
     session::{ControllerMessage, Hello, Welcome, WorkerMessage},
@@ -76,12 +77,14 @@ impl Link<'_> {
     async fn join(self) -> Result<Joined, SessionEnd> {
         let Link { address, members, credential, own_address, mut hello } = self;
         let failed = SessionEnd::Failed;
-        if dns::resolve(address, LOOKUP_TIMEOUT).await == Err(LookupError::Pending) {
-            return Err(failed(format!("the DNS lookup of {address} is still pending")));
+        let hop = credential.connector().next_hop(address);
+        if dns::resolve(hop, LOOKUP_TIMEOUT).await == Err(LookupError::Pending) {
+            return Err(failed(format!("the DNS lookup of {hop} is still pending")));
         }
         let opened = credential.open(address).await;
         let (hub, mut stream) = opened.map_err(|error| failed(error.to_string()))?;
-        let all: Vec<_> = [address].into_iter().chain(members.iter().map(String::as_str)).collect();
+        let others = members.iter().map(|member| credential.connector().next_hop(member));
+        let all: Vec<_> = [hop].into_iter().chain(others).collect();
         let own_address = match own_address {
             Some(address) => address,
             None => address_towards(&all).await,
@@ -114,8 +117,8 @@ impl ControllerPicker {
 
     /// Returns the controller address to try next: the leader's if known, otherwise each `--join` address and known controller in
     /// turn. Skips names whose DNS lookup is pending, unless there are no others.
-    pub fn next(&mut self, members: &[String]) -> String {
-        self.next_preferring(members, dns::is_answered)
+    pub fn next(&mut self, members: &[String], connector: &Connector) -> String {
+        self.next_preferring(members, |name| dns::is_answered(connector.next_hop(name)))
     }
 
     fn next_preferring(

@@ -32,7 +32,19 @@ struct Entry {
     shim: Option<Process>,
     running: bool,
     stopping: bool,
+    stage: Stage,
     outcome: Option<Ending>,
+}
+
+/// The progress of an attempt that has no outcome yet. It holds its resources in every stage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Stage {
+    /// The job's data is being downloaded, or is ready and waits for a leader to confirm the assignment.
+    Downloading,
+    #[default]
+    Executing,
+    /// The job has exited, and its results are being uploaded.
+    Uploading,
 }
 
 impl Attempts {
@@ -49,8 +61,8 @@ impl Attempts {
                 FoundState::Running { shim, main } => {
                     (entry.shim, entry.running) = (Some(*shim), main.is_some());
                 }
-                FoundState::SupervisorLost { .. } => {}
-                FoundState::Ended(exit) => attempts.finish(*attempt, exit.to_ending()),
+                // The caller finishes an attempt that has ended, after its uploads.
+                FoundState::SupervisorLost { .. } | FoundState::Ended(_) => {}
                 FoundState::NeverStarted => {
                     let message = "the worker restarted before the attempt started";
                     attempts.finish(*attempt, outcome_now(EndReason::NodeLost, message));
@@ -121,7 +133,10 @@ impl Attempts {
     }
 
     pub fn tenant(&self, Assignment { attempt, slice, .. }: &Assignment) -> Option<Tenant> {
-        let entry = self.entries.get(attempt).filter(|entry| entry.outcome.is_none())?;
+        let entry = self
+            .entries
+            .get(attempt)
+            .filter(|it| it.outcome.is_none() && it.stage == Stage::Executing)?;
         let gpus = slice.gpus.clone();
         Some(Tenant { attempt: *attempt, gpus, nonce: entry.nonce.clone(), shim: entry.shim })
     }
@@ -136,6 +151,30 @@ impl Attempts {
 
     pub fn insert(&mut self, launch: &Launch) {
         self.entries.insert(launch.attempt, Entry::new(launch));
+    }
+
+    /// Reserves the resources of an attempt whose data is about to be downloaded.
+    pub fn insert_downloading(&mut self, Assignment { attempt, slice, .. }: &Assignment) {
+        let gpus = slice.gpus.iter().map(|grant| grant.gpu.clone()).collect();
+        let held = Held { epoch: slice.epoch, cpus: slice.cpus, memory: slice.memory, gpus };
+        self.entries
+            .insert(*attempt, Entry { held, stage: Stage::Downloading, ..Entry::default() });
+    }
+
+    /// Reports an attempt as running until its results are uploaded. It can be stopped again, which cancels the upload.
+    pub fn set_uploading(&mut self, attempt: AttemptId) {
+        if let Some(entry) = self.entries.get_mut(&attempt) {
+            (entry.stage, entry.running, entry.stopping) = (Stage::Uploading, true, false);
+        }
+    }
+
+    pub fn stage(&self, attempt: AttemptId) -> Stage {
+        self.entries.get(&attempt).map(|entry| entry.stage).unwrap_or_default()
+    }
+
+    /// Whether the leader has sent its assignments in this session.
+    pub fn is_current(&self) -> bool {
+        self.is_current
     }
 
     pub fn set_running(&mut self, attempt: AttemptId, shim: Process) {

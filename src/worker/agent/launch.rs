@@ -3,14 +3,18 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use super::{health::Health, startup::find_cgroups};
-use crate::model::{Assignment, Backend, EndReason, Ending, LostAfter, Millis};
+use crate::model::{Assignment, Backend, EndReason, Ending, Files, LostAfter, Millis};
 use crate::worker::{
-    account::{Accounts, Refusal},
+    account::{Account, Accounts, Refusal},
     attempt_dir::{DataDir, Launch, outcome_now},
     cgroup::Groups,
     config::Config,
-    driver::{Limits, Work, checkpoints::Checkpoints, docker, gang, gpu_env::Visibility, native},
+    driver::{
+        Limits, Work, checkpoints::Checkpoints, docker, env::INTERACTIVE, gang,
+        gpu_env::Visibility, native,
+    },
     gpu::{Gpus, guard::Mode},
+    staging::Staged,
 };
 
 pub struct LaunchBuilder {
@@ -59,21 +63,19 @@ impl LaunchBuilder {
     pub async fn build(
         &mut self,
         assignment: &Assignment,
+        staged: Option<&Staged>,
         gpus: &Gpus,
         health: &mut Health,
     ) -> Result<Launch, Ending> {
-        let Assignment { attempt, spec, slice, user, .. } = assignment;
+        let Assignment { attempt, spec, slice, .. } = assignment;
         if let Some(gpu) = gpus.removed(&slice.gpus) {
             return Err(outcome_now(EndReason::NodeLost, &format!("{gpu} was removed")));
         }
-        let mut work = match self.accounts.of(user.as_ref()).await {
-            Ok(account) => Work { account, ..self.work(assignment) },
-            Err(Refusal::Never(error)) => return Err(outcome_now(EndReason::StartFailed, &error)),
-            Err(Refusal::NotNow(error)) => {
-                health.start_failed(*attempt, &error);
-                return Err(outcome_now(EndReason::NodeLost, &error));
-            }
-        };
+        let mut work = self.work(assignment);
+        match staged {
+            Some(staged) => self.use_staged(&mut work, staged),
+            None => work.account = self.account(assignment, health).await?,
+        }
         if let Some(outcome) = gang::obstacle(assignment, work.gang.as_ref()) {
             return Err(outcome);
         }
@@ -88,18 +90,63 @@ impl LaunchBuilder {
 
         let no_docker =
             || outcome_now(EndReason::NodeLost, "Docker is not responding on the worker");
-        let launch = match spec.container.as_ref().filter(|_| spec.uses_container()) {
+        let mut launch = match spec.container.as_ref().filter(|_| spec.uses_container()) {
             Some(container) => {
-                self.docker.current().ok_or_else(no_docker)?.launch(&work, container)
+                let mut container = container.clone();
+                container
+                    .volumes
+                    .extend(staged.iter().flat_map(|it| it.directories.volumes.clone()));
+                self.docker.current().ok_or_else(no_docker)?.launch(&work, &container)
             }
             None => native::launch(&work),
         };
+        if let Some(checkpoints) = &mut launch.checkpoints
+            && let Some(dir) = staged.and_then(|it| it.plan.checkpoint_dir.as_ref())
+        {
+            checkpoints.outside = Some(dir.to_string_lossy().into_owned());
+        }
+        if spec.remote().interactive {
+            launch.env.insert(INTERACTIVE.to_owned(), String::from("1"));
+        }
         Ok(self.groups.confine(Launch { hooks: self.config.hooks.clone(), ..launch }))
+    }
+
+    /// Looks up the account that a job runs as. If that fails, returns the outcome to report.
+    pub async fn account(
+        &mut self,
+        assignment: &Assignment,
+        health: &mut Health,
+    ) -> Result<Option<Account>, Ending> {
+        self.accounts.of(assignment.user.as_ref()).await.map_err(|refusal| match refusal {
+            Refusal::Never(error) => outcome_now(EndReason::StartFailed, &error),
+            Refusal::NotNow(error) => {
+                health.start_failed(assignment.attempt, &error);
+                outcome_now(EndReason::NodeLost, &error)
+            }
+        })
+    }
+
+    /// Points a job to the directories into which its data was downloaded.
+    fn use_staged(&self, work: &mut Work, Staged { plan, directories, .. }: &Staged) {
+        work.account.clone_from(&plan.account);
+        if directories.is_private {
+            work.working_dir =
+                Some(self.dir.attempt(work.attempt).files().to_string_lossy().into_owned());
+            // Files without an archive make a container mount the directory, and leave nothing to unpack.
+            work.files = Some(Files { packed: None, ..Files::new(bytes::Bytes::new()) });
+        }
+        if let Some(checkpoints) = &mut work.checkpoints
+            && directories.checkpoint_dir.is_some()
+        {
+            checkpoints.dir.clone_from(&directories.checkpoint_dir);
+        }
     }
 
     fn work(&self, assignment: &Assignment) -> Work {
         let Assignment { spec, slice, .. } = assignment;
-        let dir = self.dir.attempt(assignment.attempt);
+        let mut env = spec.env.clone();
+        let port = spec.remote().service_port(assignment.attempt);
+        env.extend(port.map(|port| (String::from("DRIGS_SERVICE_PORT"), port.to_string())));
         Work {
             attempt: assignment.attempt,
             epoch: slice.epoch,
@@ -107,12 +154,9 @@ impl LaunchBuilder {
             user: assignment.user.as_ref().map(ToString::to_string),
             account: None,
             argv: spec.command.clone(),
-            env: spec.env.clone(),
-            working_dir: match &spec.files {
-                Some(_) => Some(dir.files().to_string_lossy().into_owned()),
-                None => spec.working_dir.clone(),
-            },
-            files: spec.files.as_deref().cloned(),
+            env,
+            working_dir: spec.working_dir.clone(),
+            files: None,
             gpus: slice.gpus.iter().map(|grant| grant.gpu.to_string()).collect(),
             gpu_indices: None,
             vram: slice.gpus.iter().find_map(|grant| grant.share),

@@ -1,6 +1,6 @@
 //! Starts and stops the worker's attempts according to its assignments and local events. Does not talk to the controllers.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use anyhow::Context as _;
 use futures::FutureExt;
@@ -8,22 +8,29 @@ use tokio::task::{spawn_blocking, unconstrained};
 use tracing::{error, info, warn};
 
 use super::{
-    attempts::Attempts, cleanup::Cleaner, health::Health, launch::LaunchBuilder, startup,
+    attempts::{Attempts, Stage},
+    cleanup::Cleaner,
+    health::Health,
+    launch::LaunchBuilder,
+    startup,
     termination::Termination,
 };
-use crate::model::{AttemptId, EndReason, LostAfter, Millis, StopReason};
+use crate::model::{
+    Assignment, AttemptId, EndReason, Ending, Epoch, LostAfter, Millis, StopReason,
+};
 use crate::rpc::session::Report;
 use crate::worker::{
-    attempt_dir::{DataDir, Ended, Found, Intent, Launch, outcome_now},
+    attempt_dir::{DataDir, Ended, Exit, Found, FoundState, Intent, Launch, outcome_now},
     cgroup,
-    clock::BootTime,
+    clock::{BootTime, wall_clock},
     config::Config,
     contact::Contact,
-    driver::docker,
+    driver::{docker, secrets::SecretEnv},
     gpu::{GpuSnapshot, Gpus, ReportedGpus, guard::Verdict},
     identity::Identity,
     logind,
     reconcile::{Action, Capacity, StopCause},
+    staging::{self, Staged, Transfers, needs_staging},
     supervisor::{Event, Events, Supervisor},
 };
 
@@ -33,6 +40,10 @@ pub struct Runner {
     pub events: Events,
     pub gpus: Gpus,
     pub termination: Termination,
+    pub transfers: Transfers,
+    /// The attempts whose data is downloaded, and that have not started.
+    staged: BTreeMap<AttemptId, Box<Staged>>,
+    boot_id: String,
     config: Arc<Config>,
     supervisor: Supervisor,
     contact: Contact,
@@ -63,7 +74,10 @@ impl Runner {
         startup::restore_limits(found);
         let run_as = config.run_as.clone();
         spawn_blocking(move || logind::warn_about_remove_ipc(&run_as)).await?;
-        Ok(Runner {
+        let mut runner = Runner {
+            transfers: Transfers::new(config, dir.clone()),
+            staged: BTreeMap::new(),
+            boot_id: boot_id.clone(),
             attempts: Attempts::adopt(found, *epoch),
             builder,
             events,
@@ -74,7 +88,42 @@ impl Runner {
             contact,
             health: Health::default(),
             cleaner: Cleaner::default(),
-        })
+        };
+        found.iter().for_each(|found| runner.resume_uploads(found, *epoch));
+        Ok(runner)
+    }
+
+    /// Continues the uploads of an attempt that an earlier agent started. `epoch` is the worker's current boot count.
+    fn resume_uploads(&mut self, Found { attempt, launch, state }: &Found, epoch: Epoch) {
+        match state {
+            FoundState::NeverStarted => {}
+            FoundState::Running { .. } | FoundState::SupervisorLost { .. } => {
+                self.transfers.adopt(*attempt)
+            }
+            FoundState::Ended(exit) => {
+                let mut outcome = exit.to_ending();
+                if launch.as_ref().is_some_and(|it| it.held.epoch < epoch) {
+                    self.transfers.after_reboot(*attempt, &mut outcome);
+                } else if has_run(exit) {
+                    self.transfers.adopt(*attempt);
+                }
+                self.finish(*attempt, outcome);
+            }
+        }
+    }
+
+    /// Begins a session with a leader. In another cluster, an attempt's id may name another job, so downloads begin again.
+    pub fn begin_session(&mut self, is_new_cluster: bool) {
+        self.attempts.begin_session(is_new_cluster);
+        let live = self.attempts.live().map(|(id, _)| id);
+        let outdated: Vec<_> = live
+            .filter(|id| is_new_cluster && self.attempts.stage(*id) == Stage::Downloading)
+            .collect();
+        for attempt in &outdated {
+            self.transfers.cancel(*attempt);
+            self.staged.remove(attempt);
+        }
+        self.attempts.remove(&outdated);
     }
 
     /// Shuts down without stopping any job. Removes the worker's cgroups if no job needs them.
@@ -97,6 +146,7 @@ impl Runner {
             tokio::select! {
                 done = &mut work => return done,
                 Some(event) = self.events.next() => self.on_event(event),
+                (attempt, event) = self.transfers.next() => self.on_transfer(attempt, event),
                 () = self.gpus.changed() => self.guard_vram().await,
                 left = self.termination.next_notice() => self.vacate(left).await,
             }
@@ -145,6 +195,7 @@ impl Runner {
     }
 
     pub fn prune(&mut self) {
+        self.transfers.trim_cache();
         self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, self.config.retention);
     }
 
@@ -181,13 +232,16 @@ impl Runner {
                     self.health.start_failed(attempt, message);
                     self.builder.docker.recheck();
                 }
+                if !has_run(&exit) {
+                    self.transfers.cancel(attempt);
+                }
                 let assignment = self.attempts.assignment(attempt);
                 let outcome = match assignment.and_then(|it| self.attempts.tenant(it)) {
                     Some(tenant) => self.gpus.release(tenant, &exit),
                     None => Some(exit.to_ending()),
                 };
                 if let Some(outcome) = outcome {
-                    self.attempts.finish(attempt, outcome);
+                    self.finish(attempt, outcome);
                 }
             }
             Event::ShimLost { attempt } => {
@@ -197,12 +251,40 @@ impl Runner {
         self.attempts.needs_report = true;
     }
 
+    pub fn on_transfer(&mut self, attempt: AttemptId, event: staging::Event) {
+        match event {
+            staging::Event::Downloaded(staged) => _ = self.staged.insert(attempt, staged),
+            staging::Event::DownloadFailed(ended) => self.fail_start(attempt, ended),
+            staging::Event::Uploaded(outcome) => self.attempts.finish(attempt, outcome),
+        }
+    }
+
+    fn fail_start(&mut self, attempt: AttemptId, ended: Ended) {
+        if let Ended::WorkerFailed { message } = &ended {
+            self.health.start_failed(attempt, message);
+            self.prune();
+        }
+        self.attempts.finish(attempt, Exit::at_once(ended, wall_clock()).to_ending());
+    }
+
+    /// Reports the outcome of an attempt that has exited, once its results are uploaded.
+    fn finish(&mut self, attempt: AttemptId, outcome: Ending) {
+        let assignment = self.attempts.assignment(attempt);
+        if assignment.is_none() && self.attempts.is_current() {
+            self.transfers.cancel(attempt);
+        }
+        match self.transfers.finish(attempt, outcome, assignment) {
+            Some(outcome) => self.attempts.finish(attempt, outcome),
+            None => self.attempts.set_uploading(attempt),
+        }
+    }
+
     /// Records the final outcomes of failed GPU attempts, then starts waiting attempts. Such an outcome is held back until a poll
     /// of the driver shows whether a GPU fault caused the failure.
     pub async fn collect_gpu_outcomes(&mut self) {
         let outcomes = self.gpus.take_outcomes();
         if !outcomes.is_empty() {
-            outcomes.into_iter().for_each(|(id, outcome)| self.attempts.finish(id, outcome));
+            outcomes.into_iter().for_each(|(id, outcome)| self.finish(id, outcome));
             self.start_waiting().await;
         }
     }
@@ -212,7 +294,7 @@ impl Runner {
         while let Some(Some(event)) = unconstrained(self.events.next()).now_or_never() {
             self.on_event(event);
         }
-        if self.attempts.waiting().next().is_some() {
+        if self.attempts.waiting().next().is_some() || !self.staged.is_empty() {
             self.reconcile().await;
         }
     }
@@ -226,7 +308,7 @@ impl Runner {
         for action in self.attempts.plan(capacity) {
             match action {
                 Action::Start(id) => match &blocker {
-                    None => launches.extend(self.prepare(id).await),
+                    None => launches.extend(self.prepare(id).await.map(|it| (it, None))),
                     // The attempt was placed before the controllers knew of the problem. The task can restart elsewhere at once.
                     Some(why) => self.attempts.skip(id, outcome_now(EndReason::NodeLost, why)),
                 },
@@ -244,8 +326,11 @@ impl Runner {
                 Action::Forget(id) => committed.push(id),
             }
         }
+        for (attempt, staged) in std::mem::take(&mut self.staged) {
+            launches.extend(self.prepare_staged(attempt, staged).await);
+        }
         if !launches.is_empty()
-            && let Err(error) = self.supervisor.start(launches).await
+            && let Err(error) = self.supervisor.start_with_secrets(launches).await
         {
             error!(%error, "cannot start new attempts: the worker's process supervisor is unavailable");
         }
@@ -254,17 +339,57 @@ impl Runner {
         }
     }
 
+    /// Returns how to start an attempt now. If it needs data first, begins the download instead.
     async fn prepare(&mut self, attempt: AttemptId) -> Option<Launch> {
-        let assignment = self.attempts.assignment(attempt)?;
-        // After a delayed message or a long wait, the lost-contact limit may have passed, and the task may be running elsewhere.
-        let silence = BootTime::now().since(self.contact.last());
-        if matches!(assignment.lost_after, LostAfter::After(limit) if silence >= limit) {
+        let assignment = self.attempts.assignment(attempt).filter(|it| self.is_leased(it))?;
+        if needs_staging(&assignment.spec) {
+            let assignment = assignment.clone();
+            let account = self.builder.account(&assignment, &mut self.health).await;
+            let account = account.map_err(|outcome| self.attempts.skip(attempt, outcome)).ok()?;
+            self.attempts.insert_downloading(&assignment);
+            self.transfers.download(assignment, account);
             return None;
         }
-        let built = self.builder.build(assignment, &self.gpus, &mut self.health).await;
+        let built = self.builder.build(assignment, None, &self.gpus, &mut self.health).await;
         let launch = built.map_err(|outcome| self.attempts.skip(attempt, outcome)).ok()?;
         self.attempts.insert(&launch);
+        self.transfers.watch(attempt, false);
         Some(launch)
+    }
+
+    /// Returns how to start an attempt whose data is downloaded. If its assignment may be outdated, it keeps waiting.
+    async fn prepare_staged(
+        &mut self,
+        attempt: AttemptId,
+        staged: Box<Staged>,
+    ) -> Option<(Launch, Option<SecretEnv>)> {
+        let is_valid = |it: &&Assignment| self.attempts.is_current() && self.is_leased(it);
+        let Some(assignment) = self.attempts.assignment(attempt).filter(is_valid) else {
+            self.staged.insert(attempt, staged);
+            return None;
+        };
+        let built =
+            self.builder.build(assignment, Some(&staged), &self.gpus, &mut self.health).await;
+        let launch = built.map_err(|outcome| self.attempts.finish(attempt, outcome)).ok()?;
+        let Staged { plan, secrets, draft, .. } = *staged;
+        let (dir, record, boot_id) =
+            (self.dir().attempt(attempt), launch.clone(), self.boot_id.clone());
+        let created = spawn_blocking(move || dir.create_from(draft.path(), record, &boot_id)).await;
+        if let Err(error) = created.map_err(io::Error::from).flatten() {
+            let message = format!("cannot write to {}: {error}", self.dir().attempts().display());
+            self.fail_start(attempt, Ended::WorkerFailed { message });
+            return None;
+        }
+        self.attempts.insert(&launch);
+        self.transfers.watch(attempt, plan.has_results());
+        Some((launch, secrets))
+    }
+
+    /// Whether the attempt is still within its limit for running without a leader. After a delayed message or a long wait, the
+    /// task may be running elsewhere.
+    fn is_leased(&self, assignment: &Assignment) -> bool {
+        let silence = BootTime::now().since(self.contact.last());
+        !matches!(assignment.lost_after, LostAfter::After(limit) if silence >= limit)
     }
 
     /// Moves the directories of finished attempts to `finished/` in the background. If that fails, the worker reports those
@@ -302,6 +427,18 @@ impl Runner {
             StopCause::Ordered(reason) => (end_reason(reason), "the controllers"),
             StopCause::NotOurs => (EndReason::NodeLost, "the worker, which lost the assignment"),
         };
+        match self.attempts.stage(attempt) {
+            Stage::Executing => {}
+            // The results of a cancelled or preempted job are uploaded too.
+            Stage::Uploading if cause != StopCause::NotOurs => return,
+            Stage::Downloading | Stage::Uploading => {
+                self.staged.remove(&attempt);
+                let unstarted =
+                    || outcome_now(reason, "the attempt was stopped while its data was downloaded");
+                let outcome = self.transfers.cancel(attempt).unwrap_or_else(unstarted);
+                return self.attempts.finish(attempt, outcome);
+            }
+        }
         let mut intent = Intent { reason, by: by.to_owned(), notice: Millis(0), grace: Millis(0) };
         // An unassigned attempt is killed at once, and only a preempted one gets time for a checkpoint.
         if cause != StopCause::NotOurs
@@ -309,7 +446,8 @@ impl Runner {
         {
             let notice = launch.checkpoints.and_then(|it| it.notice).filter(|_| is_preempted);
             let notice = notice.map_or(Millis(0), |notice| notice.before);
-            (intent.notice, intent.grace) = self.termination.fit(notice, launch.grace);
+            (intent.notice, intent.grace) =
+                self.termination.fit(notice, launch.grace, self.transfers.has_results(attempt));
         }
         self.send_stop(attempt, intent).await;
     }
@@ -351,6 +489,19 @@ impl Runner {
         if let Err(error) = self.dir().attempt(attempt).append_notice(text) {
             warn!(%attempt, %error, "cannot append a notice to the job's output");
         }
+    }
+}
+
+/// Whether the job's command may have run, and so may have results.
+fn has_run(exit: &Exit) -> bool {
+    match exit.ended {
+        Ended::StartFailed { .. } | Ended::NeverStarted => false,
+        Ended::WorkerFailed { .. } => exit.ran_for > Millis(0),
+        Ended::Exit(_)
+        | Ended::Signal(_)
+        | Ended::Stuck
+        | Ended::SupervisorLost
+        | Ended::Rebooted => true,
     }
 }
 

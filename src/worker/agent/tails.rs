@@ -3,43 +3,30 @@
 
 use crate::{
     model::{EndReason, Ending, Millis},
-    worker::clock::BootTime,
+    worker::{clock::BootTime, token_bucket::TokenBucket},
 };
 
 /// Limits the log tails of failed and successful attempts separately, so that successes cannot crowd out failures.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct TailLimiter {
-    failures: Bucket,
-    successes: Bucket,
+    failures: TokenBucket,
+    successes: TokenBucket,
 }
 
-/// A token-bucket rate limiter. It stores only the time at which the bucket will be full again (the GCRA algorithm).
-#[derive(Debug, Default)]
-struct Bucket(BootTime);
+/// Allows 30 tails at once, and then one every 10 seconds.
+const ALLOWANCE: TokenBucket = TokenBucket::new(Millis::from_secs(10), 30);
 
-/// Rate limit on sending job output to the controllers: on average, one finished attempt every 10 seconds may send its last
-/// lines.
-const INTERVAL: Millis = Millis::from_secs(10);
-/// Time that the rate limit on job output takes to recover fully from a burst. After 300 quiet seconds, 30 finished attempts may
-/// send their last lines of output at once.
-const BURST_WINDOW: Millis = Millis::from_secs(300);
+impl Default for TailLimiter {
+    fn default() -> Self {
+        TailLimiter { failures: ALLOWANCE, successes: ALLOWANCE }
+    }
+}
 
 impl TailLimiter {
     pub fn apply(&mut self, outcome: &mut Ending, now: BootTime) {
         let has_failed = outcome.reason != EndReason::Success;
         let bucket = if has_failed { &mut self.failures } else { &mut self.successes };
         outcome.tail.take_if(|_| !bucket.try_acquire(now));
-    }
-}
-
-impl Bucket {
-    fn try_acquire(&mut self, now: BootTime) -> bool {
-        let full_at = self.0.max(now) + INTERVAL;
-        let is_granted = full_at.since(now) <= BURST_WINDOW;
-        if is_granted {
-            self.0 = full_at;
-        }
-        is_granted
     }
 }
 

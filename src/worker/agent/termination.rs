@@ -91,10 +91,11 @@ impl Termination {
     }
 
     /// Returns the time that a job gets to checkpoint and the time that it gets to exit. Both are shortened if the machine would
-    /// terminate first.
-    pub fn fit(&self, notice: Millis, grace: Millis) -> (Millis, Millis) {
+    /// terminate first. If the job `has_results` to upload afterwards, it gets only half of the remaining time.
+    pub fn fit(&self, notice: Millis, grace: Millis, has_results: bool) -> (Millis, Millis) {
         let Some(period) = &self.period else { return (notice, grace) };
-        fit(period.end.since(BootTime::now()), notice, grace)
+        let left = period.end.since(BootTime::now());
+        fit(if has_results { Millis(left.0 / 2) } else { left }, notice, grace)
     }
 }
 

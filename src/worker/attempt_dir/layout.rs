@@ -130,6 +130,11 @@ impl DataDir {
         self.root.join("attempts")
     }
 
+    /// Returns the place where attempts' directories are built while their data is downloaded.
+    pub(crate) fn staging(&self) -> PathBuf {
+        self.root.join("staging")
+    }
+
     pub fn finished(&self) -> PathBuf {
         self.root.join("finished")
     }
@@ -257,6 +262,19 @@ impl AttemptDir {
                 Err(error)
             }
         }
+    }
+
+    /// Like [`create`](Self::create), but moves the directory `draft` into place. Fails if the attempt already has a record.
+    pub(crate) fn create_from(
+        &self,
+        draft: &Path,
+        launch: Launch,
+        boot_id: &str,
+    ) -> io::Result<()> {
+        let prepared =
+            Prepared { boot_id: boot_id.to_owned(), prepared_at: BootTime::now(), launch };
+        new_file(&draft.join("launch.json"))?.write_all(&to_json(&prepared))?;
+        fs::rename(draft, &self.path)
     }
 
     fn unpack(&self, job_files: &JobFiles) -> io::Result<()> {

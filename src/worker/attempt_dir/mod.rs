@@ -6,6 +6,8 @@
 //!   contact                 time of the last contact with a leader
 //!   agent.sock              notifications from shims to the agent
 //!   launcher.sock .log      socket and log of the process that forks shims
+//!   cache/                  downloaded chunks
+//!   staging/12.0.1-…/       an attempt's directory while its data is downloaded
 //!   attempts/12.0.1/        one per attempt whose result is not committed yet
 //!     launch.json           by the agent, before the start: what to run
 //!     shim.json             by the shim: its own pid, then the job's pids; on a full disk, also the records
@@ -13,6 +15,9 @@
 //!     intent.json           by the agent, before it signals the shim: the stop reason and grace period
 //!     files/                by the agent: the submitted files, used as the working directory
 //!     output                by the shim: the job's stdout and stderr; output-3 for rank 3 of a distributed job
+//!     checkpoints/          by the agent: the default directory of `--checkpoint-sync`
+//!     staging.json          by the agent, before the start: what to upload
+//!     uploaded, keep        by the agent, empty: all artifacts are stored; some results exist only here
 //!     output.head           by the shim: the beginning of an output that exceeded its limit
 //!     exit.json             by the shim: the exit status and any remaining processes
 //!   finished/12.0.1/        result committed; kept until the output expires
@@ -28,7 +33,6 @@ mod record;
 mod retention;
 mod scan;
 
-pub(crate) use self::record::outcome_now;
 pub use self::{
     files::JobFiles,
     layout::{
@@ -41,6 +45,7 @@ pub use self::{
     retention::{Retention, prune},
     scan::{Found, FoundState, scan},
 };
+pub(crate) use self::{files::allow_traversal, record::outcome_now, retention::KEEP};
 
 deprecated_aliases! { JobFiles as Brought }
 

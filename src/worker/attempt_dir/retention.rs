@@ -26,6 +26,8 @@ impl Default for Retention {
     }
 }
 
+/// An empty file that marks an attempt whose results could not be uploaded. Only the age limit applies to such an attempt.
+pub const KEEP: &str = "keep";
 /// Old output is removed to keep one twentieth of the disk free, or `MAX_RESERVED_BYTES` if that is less.
 const RESERVE_DIVISOR: u64 = 20;
 const MAX_RESERVED_BYTES: u64 = 1 << 30;
@@ -40,6 +42,9 @@ pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
     let (mut kept, mut bytes, mut removed) = (Vec::new(), 0, 0);
     for archived in archived {
         let age = now.duration_since(archived.at).unwrap_or_default();
+        if age <= retention.age && archived.path.join(KEEP).exists() {
+            continue;
+        }
         let too_many = kept.len() >= retention.count || bytes + archived.bytes > retention.bytes;
         if too_many || age > retention.age {
             remove(&archived.path)?;

@@ -1,0 +1,171 @@
+//! A size-bounded disk cache of downloaded chunks, in `cache/OWNER/CHUNK`; both names are hashes. Each user has a directory, so
+//! that naming another user's chunk finds nothing. A cache error only causes a download.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    io::{self, Read as _, Write as _},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+    time::SystemTime,
+};
+
+use bytes::Bytes;
+use rustix::fs::statvfs;
+use tokio::task::spawn_blocking;
+
+use crate::api::{
+    Answer,
+    blob::{ChunkStore, MAX_CHUNK_SIZE},
+};
+use crate::model::BlobHash;
+use crate::worker::attempt_dir::create_private;
+
+/// The cache takes at most one of this many parts of the space that would be free without it.
+const DISK_DIVISOR: u64 = 4;
+const BLOCK_SIZE: u64 = 4096;
+
+pub struct Cache {
+    root: PathBuf,
+    limit: u64,
+    /// Disk usage in bytes; `None` until it has been measured.
+    used: Mutex<Option<u64>>,
+}
+
+struct CachedStore {
+    cache: Arc<Cache>,
+    dir: PathBuf,
+    source: Arc<dyn ChunkStore>,
+}
+
+impl Cache {
+    pub fn new(data_dir: &Path, limit: u64) -> Arc<Cache> {
+        Arc::new(Cache { root: data_dir.join("cache"), limit, used: Mutex::new(None) })
+    }
+
+    /// Returns a store that reads `owner`'s chunks from the cache, or else from `source`.
+    pub fn wrap(self: &Arc<Self>, owner: &str, source: Arc<dyn ChunkStore>) -> Arc<dyn ChunkStore> {
+        let dir = self.root.join(BlobHash::of(owner.as_bytes()).to_string());
+        Arc::new(CachedStore { cache: self.clone(), dir, source })
+    }
+
+    /// Shrinks the cache if it exceeds its limit or jobs have filled the disk. Blocks.
+    pub fn trim(&self) {
+        let _ = self.reserve(0);
+    }
+
+    /// Empties the cache. Blocks.
+    pub fn clear(&self) {
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        *used = Some(self.evict(0));
+    }
+
+    fn insert(&self, dir: &Path, hash: BlobHash, chunk: &[u8]) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        if self.reserve((chunk.len() as u64).next_multiple_of(BLOCK_SIZE))? {
+            // Readers verify the hash, so a partial file is harmless.
+            create_private(&dir.join(hash.to_string()))?.write_all(chunk)?;
+        }
+        Ok(())
+    }
+
+    /// Makes space for `size` bytes, and returns whether they fit.
+    fn reserve(&self, size: u64) -> io::Result<bool> {
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let disk = statvfs(&self.root)?;
+        let used = used.get_or_insert_with(|| self.evict(u64::MAX));
+        let limit = self.limit.min((disk.f_bavail * disk.f_frsize + *used) / DISK_DIVISOR);
+        if *used + size > limit {
+            // Each eviction lists the whole cache, so free more than is needed.
+            *used = self.evict((limit / 4 * 3).saturating_sub(size));
+        }
+        let fits = *used + size <= limit;
+        *used += if fits { size } else { 0 };
+        Ok(fits)
+    }
+
+    /// Removes the least recently used chunks until at most `target` bytes remain. Returns the remaining size.
+    fn evict(&self, target: u64) -> u64 {
+        let list = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
+        let files = list(self.root.clone()).flat_map(|owner| list(owner.path()));
+        let describe = |file: fs::DirEntry| {
+            let metadata = file.metadata().ok()?;
+            Some((
+                metadata.modified().ok()?,
+                metadata.len().next_multiple_of(BLOCK_SIZE),
+                file.path(),
+            ))
+        };
+        let mut chunks: Vec<_> = files.filter_map(describe).collect();
+        chunks.sort_unstable();
+        let mut used = chunks.iter().map(|(_, size, _)| size).sum();
+        for (_, size, path) in chunks {
+            if used > target && fs::remove_file(path).is_ok() {
+                used -= size;
+            }
+        }
+        used
+    }
+}
+
+impl ChunkStore for CachedStore {
+    fn missing(&self, hashes: Vec<BlobHash>) -> Answer<Vec<BlobHash>> {
+        self.source.missing(hashes)
+    }
+
+    fn put(&self, chunks: Vec<Bytes>) -> Answer<()> {
+        self.source.put(chunks)
+    }
+
+    fn get(&self, hash: BlobHash) -> Answer<Bytes> {
+        let (cache, dir, source) = (self.cache.clone(), self.dir.clone(), self.source.clone());
+        Box::pin(async move {
+            let path = dir.join(hash.to_string());
+            if let Ok(Some(chunk)) = spawn_blocking(move || read_verified(&path, hash)).await {
+                return Ok(chunk);
+            }
+            let chunk = source.get(hash).await?;
+            let copy = chunk.clone();
+            let _ = spawn_blocking(move || cache.insert(&dir, hash, &copy)).await;
+            Ok(chunk)
+        })
+    }
+}
+
+/// Reads a cached chunk, and marks it as recently used.
+fn read_verified(path: &Path, hash: BlobHash) -> Option<Bytes> {
+    let file = File::open(path).ok()?;
+    let mut chunk = Vec::new();
+    (&file).take(MAX_CHUNK_SIZE as u64).read_to_end(&mut chunk).ok()?;
+    let _ = file.set_modified(SystemTime::now());
+    (BlobHash::of(&chunk) == hash).then(|| chunk.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::blob::MemoryStore;
+
+    #[tokio::test]
+    async fn chunks_are_private_verified_and_bounded() {
+        let root = tempfile::tempdir().unwrap();
+        let cache = Cache::new(root.path(), 8 * BLOCK_SIZE);
+        let chunks: Vec<Bytes> = (0..30).map(|byte| vec![byte; 4000].into()).collect();
+        let source = Arc::new(MemoryStore::default());
+        source.put(chunks.clone()).await.unwrap();
+        let online = cache.wrap("ann", source);
+        for chunk in &chunks {
+            assert_eq!(online.get(BlobHash::of(chunk)).await.unwrap(), chunk);
+            assert!(cache.evict(u64::MAX) <= 8 * BLOCK_SIZE);
+        }
+        let last = BlobHash::of(&chunks[29]);
+        let offline = |owner| cache.wrap(owner, Arc::new(MemoryStore::default())).get(last);
+        assert_eq!(offline("ann").await.unwrap(), chunks[29]);
+        assert!(offline("bob").await.is_err());
+
+        fs::write(cache.root.join(format!("{}/{last}", BlobHash::of(b"ann"))), "corrupt").unwrap();
+        assert!(offline("ann").await.is_err());
+        assert_eq!(online.get(last).await.unwrap(), chunks[29]);
+        assert_eq!(offline("ann").await.unwrap(), chunks[29]);
+    }
+}

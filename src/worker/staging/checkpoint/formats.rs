@@ -1,0 +1,117 @@
+//! Recognizes truncated checkpoint files without reading them in full.
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::{self, ErrorKind},
+    os::unix::fs::FileExt as _,
+    path::Path,
+};
+
+use serde::Deserialize;
+
+/// The file that Hugging Face's `Trainer` writes last into a checkpoint.
+pub const TRAINER_STATE: &str = "trainer_state.json";
+const WEIGHT_EXTENSIONS: [&str; 10] =
+    ["bin", "ckpt", "distcp", "h5", "keras", "npz", "pkl", "pt", "pth", "safetensors"];
+/// Size of a ZIP archive's end record without its comment (PKWARE APPNOTE, section 4.3.16).
+const ZIP_END_BYTES: usize = 22;
+const MAX_HEADER_BYTES: u64 = 16 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Integrity {
+    Truncated,
+    /// The format does not show whether the writer has finished.
+    Unknown,
+    Complete,
+}
+
+/// Whether the file's name is typical of saved tensors.
+pub fn is_weights(path: &Path) -> bool {
+    path.extension().is_some_and(|it| WEIGHT_EXTENSIONS.iter().any(|known| it == *known))
+}
+
+pub fn check(path: &Path, file: &File, size: u64) -> Integrity {
+    match is_complete(path, file, size) {
+        Ok(Some(true)) => Integrity::Complete,
+        Ok(Some(false)) => Integrity::Truncated,
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Integrity::Truncated,
+        Ok(None) | Err(_) => Integrity::Unknown,
+    }
+}
+
+fn is_complete(path: &Path, file: &File, size: u64) -> io::Result<Option<bool>> {
+    let last = |count: u64| read(file, size.saturating_sub(count), count.min(size));
+    if path.ends_with(TRAINER_STATE) {
+        let end = last(16)?;
+        let end = end.trim_ascii_end();
+        // The file is indented, so only its last brace has no space before it.
+        return Ok(Some(end.ends_with(b"}") && !end.ends_with(b" }")));
+    }
+    if path.extension().is_some_and(|it| it == "safetensors") {
+        return is_complete_safetensors(file, size);
+    }
+    // `torch.save`, `numpy.savez` and Keras write ZIP archives.
+    if read(file, 0, size.min(4))? == b"PK\x03\x04" {
+        let end = last(ZIP_END_BYTES as u64 + u64::from(u16::MAX))?;
+        let is_end_record = |(comment, record): (usize, &[u8])| {
+            record.starts_with(b"PK\x05\x06") && record.ends_with(&(comment as u16).to_le_bytes())
+        };
+        return Ok(Some(end.windows(ZIP_END_BYTES).rev().enumerate().any(is_end_record)));
+    }
+    // A rank that has nothing to save writes an empty `.distcp` file.
+    let needs_data = is_weights(path) && path.extension().is_some_and(|it| it != "distcp");
+    Ok((size == 0 && needs_data).then_some(false))
+}
+
+/// A safetensors file is the length of a JSON header, the header, and the byte ranges that the header lists.
+fn is_complete_safetensors(file: &File, size: u64) -> io::Result<Option<bool>> {
+    #[derive(Deserialize)]
+    struct Tensor {
+        #[serde(default)]
+        data_offsets: (u64, u64),
+    }
+    let mut length = [0; 8];
+    file.read_exact_at(&mut length, 0)?;
+    let length = u64::from_le_bytes(length);
+    if length > MAX_HEADER_BYTES {
+        return Ok(None);
+    }
+    let tensors: BTreeMap<String, Tensor> = serde_json::from_slice(&read(file, 8, length)?)?;
+    let end = tensors.values().map(|tensor| tensor.data_offsets.1).max().unwrap_or(0);
+    Ok(Some(end.saturating_add(8 + length) <= size))
+}
+
+fn read(file: &File, offset: u64, count: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; count as usize];
+    file.read_exact_at(&mut bytes, offset)?;
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_prefix_of_a_file_counts_as_complete() {
+        let header = br#"{"__metadata__":{"format":"pt"},"w":{"dtype":"U8","shape":[3],"data_offsets":[0,3]}}"#;
+        let files = [
+            (
+                "model.safetensors",
+                [&(header.len() as u64).to_le_bytes()[..], header, b"abc"].concat(),
+            ),
+            ("model.pt", [&b"PK\x03\x04 data PK\x05\x06"[..], &[0; 16], b"\x02\x00hi"].concat()),
+            (TRAINER_STATE, b"{\n  \"a\": {\n    \"b\": 1\n  }\n}".to_vec()),
+        ];
+        for (name, bytes) in files {
+            let (path, size) = (Path::new(name), bytes.len() as u64);
+            let file = tempfile::tempfile().unwrap();
+            file.write_all_at(&bytes, 0).unwrap();
+            assert_eq!(check(path, &file, size), Integrity::Complete, "{name}");
+            for size in (4..size).rev().chain([0]) {
+                file.set_len(size).unwrap();
+                assert_eq!(check(path, &file, size), Integrity::Truncated, "{name}: {size}");
+            }
+        }
+    }
+}

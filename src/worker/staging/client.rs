@@ -1,0 +1,136 @@
+//! Calls the controllers on behalf of one attempt, and retries through elections and outages.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+use tracing::debug;
+use uuid::Uuid;
+
+use crate::api::{
+    Answer, ApiError, ErrorKind, SecretValue,
+    blob::{Blobs, ChunkStore, Commit, Scope},
+};
+use crate::model::{AttemptId, BlobHash, BlobKind, Downloads};
+use crate::rpc::{self, dialer::Dialer};
+use crate::worker::clock::BootTime;
+
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+
+/// The way to the controllers during one session with a leader.
+pub struct Connection {
+    worker: Uuid,
+    dialer: Dialer,
+    blobs: Blobs,
+}
+
+#[derive(Clone)]
+pub struct Client {
+    pub attempt: AttemptId,
+    /// `None` while the worker has no session with a leader.
+    pub connection: watch::Receiver<Option<Arc<Connection>>>,
+    /// How long a call is retried within one session. Without a session, calls wait until their task is cancelled, because the
+    /// worker could not report a failure either.
+    pub retry_for: Duration,
+}
+
+impl Connection {
+    pub fn new(worker: Uuid, dialer: Dialer) -> Connection {
+        Connection { worker, blobs: rpc::blob::over(dialer.clone()), dialer }
+    }
+
+    fn chunks(&self, attempt: AttemptId) -> Arc<dyn ChunkStore> {
+        self.blobs.chunks(Scope::Attempt { worker: self.worker, attempt })
+    }
+}
+
+impl Client {
+    pub fn store(&self) -> Arc<dyn ChunkStore> {
+        Arc::new(self.clone())
+    }
+
+    pub fn downloads(&self) -> Answer<Downloads> {
+        self.retry(|it, attempt| it.blobs.downloads(it.worker, attempt))
+    }
+
+    pub fn secrets(&self) -> Answer<BTreeMap<String, SecretValue>> {
+        self.retry(|it, attempt| {
+            let dialer = it.dialer.clone();
+            Box::pin(async move { rpc::secret_service::fetch(&dialer, attempt).await })
+        })
+    }
+
+    /// Records an uploaded tree in the cluster's state. `complete` says that the attempt will not replace it.
+    pub fn commit(&self, kind: BlobKind, root: BlobHash, complete: bool) -> Answer<()> {
+        // The time since boot orders an attempt's commits, also across agent restarts.
+        let sequence = BootTime::now().0;
+        self.retry(move |it, attempt| {
+            let worker = it.worker;
+            it.blobs.commit(Commit { worker, attempt, kind, root, sequence, complete })
+        })
+    }
+
+    /// Completes when the worker has had one session with a leader for `length`.
+    pub async fn connected_for(&self, length: Duration) {
+        let mut connection = self.connection.clone();
+        while connection.wait_for(Option::is_some).await.is_ok() {
+            if tokio::time::timeout(length, connection.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn retry<T: Send + 'static>(
+        &self,
+        mut call: impl FnMut(&Connection, AttemptId) -> Answer<T> + Send + 'static,
+    ) -> Answer<T> {
+        let Client { attempt, mut connection, retry_for } = self.clone();
+        Box::pin(async move {
+            let (mut backoff, mut failing_since) = (MIN_BACKOFF, None);
+            loop {
+                let current =
+                    connection.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+                let Some(current) = current else {
+                    return Err(ApiError::new(
+                        ErrorKind::Unavailable,
+                        "the worker is shutting down",
+                    ));
+                };
+                let error = match call(&current, attempt).await {
+                    Err(error) if is_transient(&error) => error,
+                    result => return result,
+                };
+                debug!(%attempt, %error, "a transfer of job data failed; retrying");
+                sleep(backoff).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
+                if connection.has_changed().unwrap_or(true) {
+                    failing_since = None;
+                } else if failing_since.get_or_insert_with(Instant::now).elapsed() >= retry_for {
+                    return Err(error);
+                }
+            }
+        })
+    }
+}
+
+impl ChunkStore for Client {
+    fn missing(&self, hashes: Vec<BlobHash>) -> Answer<Vec<BlobHash>> {
+        self.retry(move |it, attempt| it.chunks(attempt).missing(hashes.clone()))
+    }
+
+    fn put(&self, chunks: Vec<Bytes>) -> Answer<()> {
+        self.retry(move |it, attempt| it.chunks(attempt).put(chunks.clone()))
+    }
+
+    fn get(&self, hash: BlobHash) -> Answer<Bytes> {
+        self.retry(move |it, attempt| it.chunks(attempt).get(hash))
+    }
+}
+
+fn is_transient(error: &ApiError) -> bool {
+    matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overloaded)
+}

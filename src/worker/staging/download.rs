@@ -1,0 +1,281 @@
+//! Fetches everything that an attempt needs before it starts: files, inputs, checkpoint and secrets.
+//!
+//! The attempt's directory is built in `staging/`, and moves to `attempts/` when the job starts. So an interrupted download
+//! leaves no attempt behind, and a restarted agent simply begins it again.
+
+use std::{
+    fs::{self, DirBuilder, Permissions},
+    io::{self, Write as _},
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::Context as _;
+use rustix::fs::fstatvfs;
+use tokio::{sync::oneshot, task::spawn_blocking};
+
+use super::{
+    cache::Cache,
+    checkpoint,
+    client::Client,
+    plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan},
+    user::{self, io_error},
+};
+use crate::api::blob::ChunkStore;
+use crate::blob::{self, Dir, Extractor, Limits, Tree};
+use crate::model::{Assignment, Bytes, Downloads, TreeRef, submit_context::SUBMIT_DIR};
+use crate::worker::{
+    account::Account,
+    attempt_dir::{self, AttemptDir, DataDir, Ended, create_private, is_full},
+    driver::secrets::SecretEnv,
+};
+
+/// Maximum unpacked size of files that were submitted as an archive inside the job.
+const MAX_INLINE_SIZE: Bytes = Bytes::from_gib(16);
+
+/// An attempt whose data is on this worker.
+pub struct Staged {
+    pub plan: Plan,
+    pub directories: Directories,
+    pub secrets: Option<SecretEnv>,
+    pub draft: Arc<Draft>,
+}
+
+/// The future directory of an attempt. Dropping it removes the directory, unless that has been moved.
+pub struct Draft {
+    path: PathBuf,
+    target: AttemptDir,
+    account: Option<Account>,
+    _in_use: oneshot::Sender<()>,
+}
+
+pub struct Download {
+    pub assignment: Assignment,
+    pub account: Option<Account>,
+    pub dir: DataDir,
+    pub client: Client,
+    pub cache: Arc<Cache>,
+}
+
+impl Download {
+    /// Returns the staged attempt, or the way in which it has failed.
+    pub async fn run(self) -> Result<Staged, Ended> {
+        let cached = match &self.assignment.user {
+            Some(owner) => self.cache.wrap(owner.as_str(), self.client.store()),
+            None => self.client.store(),
+        };
+        let mut result = self.stage(&cached).await;
+        if result.as_ref().is_err_and(|error| io_cause(error).is_some_and(is_full)) {
+            let cache = self.cache.clone();
+            let _ = spawn_blocking(move || cache.clear()).await;
+            result = self.stage(&self.client.store()).await;
+        }
+        result.map_err(|error| classify(&error))
+    }
+
+    async fn stage(&self, cached: &Arc<dyn ChunkStore>) -> anyhow::Result<Staged> {
+        let Assignment { attempt, spec, .. } = &self.assignment;
+        let (remote, account) = (spec.remote(), self.account.as_ref());
+        let target = self.dir.attempt(*attempt);
+        let submit_dir = spec.env.get(SUBMIT_DIR).filter(|_| !spec.has_files()).map(PathBuf::from);
+        // The final `.` makes the lookup require the permission to enter.
+        let can_enter = move || Ok(submit_dir.is_some_and(|dir| dir.join(".").is_dir()));
+        let has_submit_dir = user::run(account, can_enter).await?;
+        let (plan, directories) =
+            Plan::new(&self.assignment, account.cloned(), &target, has_submit_dir)
+                .map_err(anyhow::Error::msg)?;
+        let path = self.dir.staging().join(format!("{attempt}-{:x}", rand::random::<u64>()));
+        let (draft, saved) = (Draft::new(path, target, account.cloned()), plan.clone());
+        let created =
+            spawn_blocking(move || draft.create(&saved).map(|()| Arc::new(draft))).await?;
+        let draft =
+            created.with_context(|| format!("cannot write to {}", self.dir.root().display()))?;
+
+        let secrets = self.secrets().await.context("cannot fetch the job's secrets")?;
+        if let Some(packed) = spec.files.as_ref().and_then(|files| files.packed.clone()) {
+            let draft = draft.clone();
+            let unpacked =
+                blob::on_thread(move || unpack(&packed, &draft.enter(&draft.target.files())?));
+            unpacked.await.context("cannot unpack the job's files")?;
+        }
+        if let Some(files) = remote.files {
+            let extracted = extract(cached, files, "", &draft, (draft.target.files(), "."));
+            extracted.await.context("cannot download the job's files")?;
+        }
+        if !remote.inputs.is_empty() || remote.checkpoint_sync {
+            self.fetch_earlier_results(&plan, &draft, cached).await?;
+        }
+        Ok(Staged { plan, directories, secrets, draft })
+    }
+
+    async fn secrets(&self) -> blob::Result<Option<SecretEnv>> {
+        if self.assignment.spec.remote().secrets.is_empty() {
+            return Ok(None);
+        }
+        let values = self.client.secrets().await?;
+        let variables = values.iter().map(|(name, value)| (name.as_str(), value.0.as_slice()));
+        let context = String::from("cannot keep them in memory");
+        SecretEnv::new(variables).map(Some).map_err(|source| blob::Error::Io { context, source })
+    }
+
+    /// Downloads the artifacts of other jobs, and the checkpoint of an earlier attempt.
+    async fn fetch_earlier_results(
+        &self,
+        plan: &Plan,
+        draft: &Arc<Draft>,
+        cached: &Arc<dyn ChunkStore>,
+    ) -> anyhow::Result<()> {
+        let listed = self.client.downloads().await.map_err(blob::Error::from);
+        let Downloads { inputs, checkpoints } =
+            listed.context("cannot find the job's inputs and checkpoints")?;
+        // The nodes of a gang share one destination, and only one of them needs to have the requested path.
+        for nodes in
+            inputs.chunk_by(|a, b| (a.job, &a.path, &a.directory) == (b.job, &b.path, &b.directory))
+        {
+            let mut missing = 0;
+            // Node 0 comes last, so that its files replace those of the others.
+            for input in nodes.iter().rev() {
+                let into = (plan.working_dir.clone().unwrap_or_default(), input.directory.as_str());
+                match extract(cached, input.tree, input.path.as_deref().unwrap_or(""), draft, into)
+                    .await
+                {
+                    Err(blob::Error::NotFound(_)) if missing + 1 < nodes.len() => missing += 1,
+                    result => result.with_context(|| {
+                        format!("cannot download the artifacts of job {}", input.job)
+                    })?,
+                }
+            }
+        }
+        let Some(path) = plan.checkpoint_dir.clone() else { return Ok(()) };
+        let is_new = path.starts_with(draft.target.path());
+        let draft = draft.clone();
+        let enter = Arc::new(move || {
+            if !is_new {
+                user::switch_thread(draft.account.as_ref())?;
+                fs::create_dir_all(&path).map_err(io_error("create", &path))?;
+                return user::open_dir(&path);
+            }
+            draft.enter(&path)
+        });
+        let restored = checkpoint::restore(&self.client.store(), &checkpoints, enter, is_new).await;
+        restored.context("cannot restore the job's checkpoint directory")
+    }
+}
+
+impl Draft {
+    fn new(path: PathBuf, target: AttemptDir, account: Option<Account>) -> Draft {
+        // A task removes the directory, because the last owner may be a thread with the job user's rights.
+        let ((_in_use, dropped), unused) = (oneshot::channel(), path.clone());
+        tokio::spawn(async move {
+            let _ = dropped.await;
+            let _ = tokio::fs::remove_dir_all(unused).await;
+        });
+        Draft { path, target, account, _in_use }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn create(&self, plan: &Plan) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
+        let mut file = create_private(&self.path.join(PLAN_FILE))?;
+        file.write_all(&serde_json::to_vec(plan)?)?;
+        if plan.has_results() {
+            file.sync_all()?;
+        }
+        let used = [&plan.working_dir, &plan.checkpoint_dir];
+        for dir in [self.target.files(), self.target.path().join(CHECKPOINTS)] {
+            if !used.iter().any(|it| it.as_ref() == Some(&dir)) {
+                continue;
+            }
+            let dir = self.path.join(dir.file_name().unwrap_or_default());
+            fs::create_dir(&dir)?;
+            if let Some(account) = &self.account {
+                fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
+                chown(&dir, Some(account.uid), Some(account.gid))?;
+                // The job must traverse the attempt's directory, `attempts/` and the data directory.
+                let parents = self.target.path().ancestors().skip(1).take(2);
+                parents.chain([self.path()]).try_for_each(attempt_dir::allow_traversal)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Switches the calling thread to the job's user, and opens the directory that will be at `path` when the job runs.
+    fn enter(&self, path: &Path) -> blob::Result<Dir> {
+        let own = user::open_dir(&self.path)?;
+        user::switch_thread(self.account.as_ref())?;
+        match path.strip_prefix(self.target.path()) {
+            Ok(below) => user::create_below(&own, below),
+            Err(_) => user::open_dir(path),
+        }
+    }
+}
+
+/// Writes `part` of a tree, or all of it if `part` is empty, to the directory `below` inside `base`.
+async fn extract(
+    store: &Arc<dyn ChunkStore>,
+    tree: TreeRef,
+    part: &str,
+    draft: &Arc<Draft>,
+    (base, below): (PathBuf, &str),
+) -> blob::Result<()> {
+    let (draft, below, is_whole) = (draft.clone(), PathBuf::from(below), part.is_empty());
+    let write = move |download: blob::Download| {
+        let dir = user::create_below(&draft.enter(&base)?, &below)?;
+        if is_whole {
+            ensure_space(&dir, tree.size)?;
+        }
+        download.extract(&dir, Limits::with_size(tree.size.0))
+    };
+    Tree::open(store, tree.root).await?.download(Path::new(part), write).await
+}
+
+/// Refuses a download that would fill the disk under the running jobs.
+fn ensure_space(dir: &Dir, size: Bytes) -> blob::Result<()> {
+    // Some file systems report no size at all.
+    let disk = fstatvfs(dir).ok().filter(|disk| disk.f_blocks > 0);
+    match disk.map(|disk| Bytes(disk.f_bavail * disk.f_frsize)) {
+        Some(free) if free < size => Err(blob::Error::Io {
+            context: format!("they take {size}, and the worker's disk has {free} free"),
+            source: io::ErrorKind::StorageFull.into(),
+        }),
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn unpack(packed: &[u8], dir: &Dir) -> blob::Result<()> {
+    let limits = Limits::with_size(MAX_INLINE_SIZE.0);
+    let mut archive = zstd::Decoder::new(packed).map_err(io_error("decompress", "--files"))?;
+    let mut extractor = Extractor::new(dir, limits)?.allow_external_links();
+    blob::read_tar(&mut archive, limits, &mut extractor)?;
+    extractor.finish()
+}
+
+fn io_cause(error: &anyhow::Error) -> Option<&io::Error> {
+    match error.downcast_ref() {
+        Some(blob::Error::Io { source, .. }) => Some(source),
+        Some(_) | None => error.downcast_ref(),
+    }
+}
+
+/// Decides whether a failure is the job's. Any other failure lets the task run again without using a retry.
+fn classify(error: &anyhow::Error) -> Ended {
+    let message = error.chain().take(2).map(ToString::to_string).collect::<Vec<_>>().join(": ");
+    let machine_errors =
+        [libc::EIO, libc::EAGAIN, libc::ENOMEM, libc::ENFILE, libc::EMFILE, libc::ESTALE];
+    let is_clusters_fault = match error.downcast_ref() {
+        Some(blob::Error::Io { source, .. }) => {
+            is_full(source) || source.raw_os_error().is_some_and(|it| machine_errors.contains(&it))
+        }
+        Some(blob::Error::Store(error)) if error.kind == crate::api::ErrorKind::Internal => true,
+        Some(error) => error.is_transient(),
+        None => error.is::<io::Error>(),
+    };
+    match is_clusters_fault {
+        true => Ended::WorkerFailed { message },
+        false => Ended::StartFailed { message, errno: None },
+    }
+}

@@ -1,0 +1,222 @@
+//! Uploads an attempt's output in batches. Each batch is appended to the stored log, and costs one Raft entry.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+use tracing::{debug, warn};
+
+use super::{client::Client, user::io_error};
+use crate::api::{ApiError, ErrorKind, blob::is_full};
+use crate::blob::{
+    self, Summary,
+    log::{self, Header, Record},
+};
+use crate::model::{BlobKind, Millis};
+use crate::worker::{
+    attempt_dir::AttemptDir,
+    clock::{BootTime, wall_clock},
+    shim::{output, times},
+    token_bucket::TokenBucket,
+};
+
+/// The time until a job's first batch. Later ones follow after a tenth of the job's age, if that is longer.
+pub const MIN_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_INTERVAL: Duration = Duration::from_secs(300);
+const MAX_EPHEMERAL_INTERVAL: Duration = Duration::from_secs(60);
+/// The amount of output that is read into memory for one append.
+const APPEND_BYTES: usize = 1 << 20;
+/// Timeout of one append or commit.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time by which the last batch delays a job's result.
+const FINAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the results of short jobs do not wait for the store after it has timed out.
+const OUTAGE_PAUSE: Millis = Millis::from_secs(120);
+
+/// The limits that all log uploads of a worker share.
+pub struct Budget {
+    max_interval: Duration,
+    batches: Mutex<TokenBucket>,
+    short_jobs: Mutex<TokenBucket>,
+}
+
+pub struct Uploader {
+    client: Client,
+    dir: AttemptDir,
+    budget: Arc<Budget>,
+    stored: Option<Summary>,
+    /// For each rank, the offset up to which its output is in `stored`.
+    offsets: Offsets,
+    is_committed: bool,
+}
+
+type Offsets = BTreeMap<Option<u32>, u64>;
+
+impl Budget {
+    pub fn new(is_ephemeral: bool) -> Arc<Budget> {
+        Arc::new(Budget {
+            max_interval: if is_ephemeral { MAX_EPHEMERAL_INTERVAL } else { MAX_INTERVAL },
+            batches: Mutex::new(TokenBucket::new(Millis(1000), 16)),
+            short_jobs: Mutex::new(TokenBucket::new(Millis(500), 100)),
+        })
+    }
+
+    /// Whether a job that ended before its first batch may upload its output now.
+    pub fn admits_short_job(&self) -> bool {
+        self.short_jobs.lock().unwrap_or_else(PoisonError::into_inner).try_acquire(BootTime::now())
+    }
+}
+
+impl Uploader {
+    pub fn new(client: Client, dir: AttemptDir, budget: Arc<Budget>) -> Uploader {
+        Uploader { client, dir, budget, stored: None, offsets: Offsets::new(), is_committed: true }
+    }
+
+    /// Uploads batches until it is cancelled.
+    pub async fn run(&mut self) {
+        let began = Instant::now();
+        loop {
+            sleep((began.elapsed() / 10).clamp(MIN_INTERVAL, self.budget.max_interval)).await;
+            if let Err(error) = Box::pin(self.upload(false)).await {
+                debug!(attempt = %self.client.attempt, %error, "cannot store a batch of a job's output");
+            }
+        }
+    }
+
+    /// Uploads the rest of the output of a job that has exited.
+    pub async fn finish(&mut self) {
+        let client = self.client.clone();
+        let Err(error) = within(&client, FINAL_TIMEOUT, Box::pin(self.upload(true))).await else {
+            return;
+        };
+        if error.is_transient() {
+            let mut short_jobs =
+                self.budget.short_jobs.lock().unwrap_or_else(PoisonError::into_inner);
+            short_jobs.pause_until(BootTime::now() + OUTAGE_PAUSE);
+        }
+        match &error {
+            // The controllers are not all upgraded yet, or the attempt is no longer assigned here.
+            blob::Error::Store(error) if error.kind == ErrorKind::Conflict && !is_full(error) => {}
+            _ => {
+                warn!(attempt = %client.attempt, %error, "cannot store a job's output; it remains on this worker")
+            }
+        }
+    }
+
+    /// Uploads the output that exists now. Cancel safe.
+    async fn upload(&mut self, is_last: bool) -> blob::Result<()> {
+        let (header, ends, limit) = self.read(describe).await?;
+        // Starting again drops the middle of a long output, as the worker has.
+        if self.stored.is_some_and(|it| it.size / 2 > limit) && self.is_behind(&ends) {
+            (self.stored, self.offsets) = (None, Offsets::new());
+        }
+        if !is_last && (self.is_behind(&ends) || !self.is_committed) {
+            let wait = self
+                .budget
+                .batches
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .reserve(BootTime::now());
+            sleep(wait.to_duration()).await;
+        }
+        let result = self.send(header, ends, is_last).await;
+        if result.as_ref().is_err_and(is_lost) {
+            (self.stored, self.offsets) = (None, Offsets::new());
+        }
+        result
+    }
+
+    async fn send(&mut self, header: Header, ends: Offsets, is_last: bool) -> blob::Result<()> {
+        let store = self.client.store();
+        while self.is_behind(&ends) {
+            let start = if self.stored.is_none() { header.encode() } else { Vec::new() };
+            let (offsets, ends) = (self.offsets.clone(), ends.clone());
+            let (data, offsets) = self.read(move |dir| encode(dir, start, offsets, &ends)).await?;
+            let append =
+                blob::append(&store, self.stored.map(|it| it.root), log::FILE, data.into());
+            self.stored = Some(within(&self.client, CALL_TIMEOUT, append).await?);
+            (self.offsets, self.is_committed) = (offsets, false);
+        }
+        if let Some(stored) = self.stored.filter(|_| is_last || !self.is_committed) {
+            let commit = self.client.commit(BlobKind::Log, stored.root, is_last);
+            within(&self.client, CALL_TIMEOUT, async { Ok(commit.await?) }).await?;
+            self.is_committed = true;
+        }
+        Ok(())
+    }
+
+    fn is_behind(&self, ends: &Offsets) -> bool {
+        ends.iter().any(|(rank, end)| self.offsets.get(rank).unwrap_or(&0) < end)
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&AttemptDir) -> io::Result<T> + Send + 'static,
+    ) -> blob::Result<T> {
+        let dir = self.dir.clone();
+        let result = spawn_blocking(move || work(&dir)).await.map_err(io::Error::from).flatten();
+        result.map_err(io_error("read the output in", self.dir.path()))
+    }
+}
+
+/// Whether the store lacks earlier batches, as after a restore from a backup.
+fn is_lost(error: &blob::Error) -> bool {
+    !error.is_transient() && !matches!(error, blob::Error::Store(error) if is_full(error))
+}
+
+/// Runs `work` with a timeout that passes only while the worker has a session with a leader.
+async fn within<T>(
+    client: &Client,
+    timeout: Duration,
+    work: impl Future<Output = blob::Result<T>>,
+) -> blob::Result<T> {
+    tokio::select! {
+        result = work => result,
+        () = client.connected_for(timeout) => Err(ApiError::new(ErrorKind::Unavailable, "the upload timed out").into()),
+    }
+}
+
+/// Returns the log's header, the current size of each rank's output, and the worker's limit on their sum.
+fn describe(dir: &AttemptDir) -> io::Result<(Header, Offsets, u64)> {
+    let launch = dir.prepared()?.launch;
+    let per_rank = !dir.output().exists() && !launch.ranks.is_empty();
+    let ranks = match per_rank {
+        true => launch.ranks.iter().map(|it| Some(it.rank)).collect(),
+        false => vec![None],
+    };
+    let end = |rank| Ok((rank, output::read_of(dir, rank, u64::MAX, 0)?.end));
+    let ends = ranks.into_iter().map(end).collect::<io::Result<_>>()?;
+    let (first_rank, ranks) = launch.portion.map_or((0, 1), |it| (it.first_rank, it.ranks));
+    Ok((Header { first_rank, ranks, per_rank }, ends, launch.log_limit))
+}
+
+/// Appends records with the output between `offsets` and `ends` to `data`, until it is full. Also returns the new offsets.
+fn encode(
+    dir: &AttemptDir,
+    mut data: Vec<u8>,
+    mut offsets: Offsets,
+    ends: &Offsets,
+) -> io::Result<(Vec<u8>, Offsets)> {
+    let now = dir.exit().map_or_else(wall_clock, |exit| exit.ended_at);
+    for (&rank, &end) in ends {
+        let next = offsets.entry(rank).or_default();
+        while *next < end && data.len() < APPEND_BYTES {
+            let output::Chunk { offset, bytes, .. } =
+                output::read_with_head(dir, rank, *next, log::MAX_OUTPUT_BYTES)?;
+            if bytes.is_empty() {
+                return Err(io::Error::other("the output was truncated"));
+            }
+            *next = offset + bytes.len() as u64;
+            let times = times::of(&dir.output_of(rank), offset, *next, now);
+            Record { rank, offset, times, bytes }.encode(&mut data);
+        }
+    }
+    Ok((data, offsets))
+}

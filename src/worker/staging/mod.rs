@@ -1,0 +1,20 @@
+//! Moves job data between the cluster's store and this worker. Each attempt has one background task at a time: a download
+//! before it starts, and then an upload, which holds back its result until its artifacts are stored.
+
+mod cache;
+mod checkpoint;
+mod client;
+mod download;
+pub mod files_stream;
+mod log;
+mod plan;
+mod transfers;
+mod upload;
+mod user;
+
+pub use self::{
+    client::Connection,
+    download::Staged,
+    plan::needs_staging,
+    transfers::{Event, Transfers},
+};

@@ -1,0 +1,211 @@
+//! Owns the download and upload tasks of a worker's attempts.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use tokio::{
+    sync::{Mutex, oneshot, watch},
+    task::{AbortHandle, JoinSet, spawn_blocking},
+};
+use tracing::info;
+
+use super::{
+    cache::Cache,
+    client::{Client, Connection},
+    download::{Download, Staged},
+    log,
+    plan::Plan,
+    upload::{self, UPLOADED, Upload},
+};
+use crate::model::{Assignment, AttemptId, EndReason, Ending, JobId};
+use crate::worker::{
+    account::Account,
+    attempt_dir::{DataDir, Ended},
+    config::Config,
+};
+
+/// How long a failing store is retried before a job's start. The task can start again later at no cost.
+const DOWNLOAD_RETRY: Duration = Duration::from_secs(120);
+/// How long a failing store is retried for a job's results, which cost a whole run to make again.
+const UPLOAD_RETRY: Duration = Duration::from_secs(1800);
+
+/// Dropping this value cancels all transfers.
+pub struct Transfers {
+    dir: DataDir,
+    worker: String,
+    cache: Arc<Cache>,
+    budget: Arc<log::Budget>,
+    connection: watch::Sender<Option<Arc<Connection>>>,
+    tasks: JoinSet<Option<(AttemptId, Event)>>,
+    active: BTreeMap<AttemptId, (AbortHandle, Phase)>,
+    /// The tasks of one array download in turn, so that all but the first find their chunks in the cache.
+    turns: BTreeMap<JobId, Weak<Mutex<()>>>,
+}
+
+pub enum Event {
+    Downloaded(Box<Staged>),
+    DownloadFailed(Ended),
+    /// The attempt's outcome can be reported.
+    Uploaded(Ending),
+}
+
+enum Phase {
+    Downloading,
+    Running { exit: oneshot::Sender<(Ending, bool)>, has_results: bool },
+    Uploading(Ending),
+}
+
+impl Transfers {
+    pub fn new(config: &Config, dir: DataDir) -> Transfers {
+        // An earlier agent's downloads have other names than the new ones, so their removal can run in the background.
+        let drafts: Vec<_> = fs::read_dir(dir.staging()).into_iter().flatten().flatten().collect();
+        spawn_blocking(move || drafts.iter().for_each(|it| _ = fs::remove_dir_all(it.path())));
+        Transfers {
+            worker: config.name.to_string(),
+            cache: Cache::new(dir.root(), config.cache_size.0),
+            budget: log::Budget::new(config.ephemeral),
+            connection: watch::Sender::new(None),
+            tasks: JoinSet::new(),
+            active: BTreeMap::new(),
+            turns: BTreeMap::new(),
+            dir,
+        }
+    }
+
+    /// Sets the way to the controllers. With `None`, transfers wait.
+    pub fn set_connection(&self, connection: Option<Connection>) {
+        self.connection.send_replace(connection.map(Arc::new));
+    }
+
+    pub fn trim_cache(&self) {
+        let cache = self.cache.clone();
+        spawn_blocking(move || cache.trim());
+    }
+
+    pub fn download(&mut self, assignment: Assignment, account: Option<Account>) {
+        let attempt = assignment.attempt;
+        info!(%attempt, "staging the job's data");
+        self.turns.retain(|_, turn| turn.strong_count() > 0);
+        let turn = self.turns.get(&attempt.task.job).and_then(Weak::upgrade).unwrap_or_default();
+        self.turns.insert(attempt.task.job, Arc::downgrade(&turn));
+        let (dir, cache) = (self.dir.clone(), self.cache.clone());
+        let client = self.client(attempt, DOWNLOAD_RETRY);
+        let download = Box::pin(Download { assignment, account, dir, client, cache }.run());
+        let task = self.tasks.spawn(async move {
+            let _turn = turn.lock().await;
+            let staged = download.await.map(Box::new);
+            Some((attempt, staged.map_or_else(Event::DownloadFailed, Event::Downloaded)))
+        });
+        self.active.insert(attempt, (task, Phase::Downloading));
+    }
+
+    /// Begins the uploads of an attempt that is starting. `has_results` says that it has artifacts or checkpoints.
+    pub fn watch(&mut self, attempt: AttemptId, has_results: bool) {
+        let upload = Upload {
+            data_dir: self.dir.clone(),
+            worker: self.worker.clone(),
+            client: self.client(attempt, UPLOAD_RETRY),
+            budget: self.budget.clone(),
+            has_results,
+        };
+        let (exit, exited) = oneshot::channel();
+        let task = self
+            .tasks
+            .spawn(async move { Some((attempt, Event::Uploaded(upload.run(exited).await?))) });
+        self.active.insert(attempt, (task, Phase::Running { exit, has_results }));
+    }
+
+    /// Resumes the uploads of an attempt that an earlier agent started.
+    pub fn adopt(&mut self, attempt: AttemptId) {
+        let plan = Plan::read(&self.dir.attempt(attempt));
+        self.watch(attempt, plan.map_or(true, |plan| plan.is_some_and(|it| it.has_results())));
+    }
+
+    /// Corrects the outcome of an attempt from before a reboot, for which the controllers accept no more uploads.
+    pub fn after_reboot(&self, attempt: AttemptId, outcome: &mut Ending) {
+        let dir = self.dir.attempt(attempt);
+        let has_artifacts =
+            Plan::read(&dir).is_ok_and(|plan| plan.is_some_and(|it| !it.artifacts.is_empty()));
+        if has_artifacts && !dir.path().join(UPLOADED).exists() {
+            upload::fail(outcome, true, "the machine restarted before the artifacts were uploaded");
+        }
+    }
+
+    /// Begins the last uploads of an attempt that has exited; [`Event::Uploaded`] follows. If there is nothing to upload, returns
+    /// the outcome instead.
+    pub fn finish(
+        &mut self,
+        attempt: AttemptId,
+        outcome: Ending,
+        assignment: Option<&Assignment>,
+    ) -> Option<Ending> {
+        let Some((task, Phase::Running { exit, has_results })) = self.active.remove(&attempt)
+        else {
+            return Some(outcome);
+        };
+        let is_short = outcome.ran_for.is_none_or(|it| it.to_duration() < log::MIN_INTERVAL);
+        let stores_log =
+            !is_short || (!tail_suffices(&outcome, assignment) && self.budget.admits_short_job());
+        if !has_results && !stores_log {
+            return Some(outcome);
+        }
+        exit.send((outcome.clone(), stores_log)).expect("an upload task runs until its job exits");
+        self.active.insert(attempt, (task, Phase::Uploading(outcome)));
+        None
+    }
+
+    /// Cancels an attempt's transfers. Returns the outcome that was waiting for them, if any.
+    pub fn cancel(&mut self, attempt: AttemptId) -> Option<Ending> {
+        let (task, phase) = self.active.remove(&attempt)?;
+        task.abort();
+        match phase {
+            Phase::Uploading(outcome) => Some(outcome),
+            Phase::Downloading | Phase::Running { .. } => None,
+        }
+    }
+
+    /// Whether a running attempt has artifacts or checkpoints to upload when it exits.
+    pub fn has_results(&self, attempt: AttemptId) -> bool {
+        matches!(self.active.get(&attempt), Some((_, Phase::Running { has_results: true, .. })))
+    }
+
+    /// Waits until a download or the last upload of an attempt ends. Cancel safe.
+    pub async fn next(&mut self) -> (AttemptId, Event) {
+        while let Some(joined) = self.tasks.join_next_with_id().await {
+            match joined {
+                // A task may have completed just before it was cancelled.
+                Ok((id, Some((attempt, event))))
+                    if self.active.get(&attempt).is_some_and(|it| it.0.id() == id) =>
+                {
+                    self.active.remove(&attempt);
+                    return (attempt, event);
+                }
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn client(&self, attempt: AttemptId, retry_for: Duration) -> Client {
+        Client { attempt, connection: self.connection.subscribe(), retry_for }
+    }
+}
+
+/// Whether the last lines that are reported with `outcome` preserve all of the attempt's output.
+fn tail_suffices(outcome: &Ending, assignment: Option<&Assignment>) -> bool {
+    if outcome.reason == EndReason::SupervisorLost
+        || assignment.is_some_and(|it| it.slice.ranks > 1)
+    {
+        return false;
+    }
+    // The controllers keep only the last attempt's tail.
+    let has_failed = !matches!(outcome.reason, EndReason::Success | EndReason::User);
+    let may_restart = outcome.is_clusters_fault()
+        || (has_failed && assignment.is_none_or(|it| it.spec.retry.max > 0));
+    outcome.tail.as_ref().is_none_or(|tail| tail.is_whole() && !may_restart)
+}
