@@ -137,6 +137,7 @@ fn register(store: &mut Store<'_>) -> anyhow::Result<WorkerId> {
         lease: None,
         topology: None,
         leaves_at: None,
+        capabilities: drigs::model::Capabilities::NONE,
     })])?;
     let [Event::WorkerRegistered(worker)] = events[..] else {
         bail!("unexpected events after registering a worker: {events:?}");

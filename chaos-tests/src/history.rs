@@ -164,6 +164,40 @@ pub struct End {
     pub jobs: Vec<JobSeen>,
     /// Processes of jobs that were still there after every job had ended: `pid command`.
     pub left_over: Vec<String>,
+    /// `None` if the run used `--no-blobs`.
+    #[serde(default)]
+    pub blobs: Option<BlobRecord>,
+}
+
+/// The results of the client that uploads files and reads artifacts.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct BlobRecord {
+    /// Every job whose submission was acknowledged.
+    pub jobs: Vec<BlobJob>,
+    /// The number of chunk files that garbage collection deleted from the controllers' disks.
+    pub collected_chunks: u64,
+}
+
+/// A job that turns its uploaded files into an artifact.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct BlobJob {
+    pub job: u64,
+    pub completed: bool,
+    /// Whether the client asked the cluster to delete the job's data.
+    pub deleted: bool,
+    /// The download of the artifact when the job completed, possibly during a fault.
+    pub first_read: Option<BlobRead>,
+    /// The download of the artifact after all faults were healed.
+    pub final_read: Option<BlobRead>,
+}
+
+/// The result of downloading an artifact and comparing it with the expected contents.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BlobRead {
+    Correct,
+    Different,
+    Failed { message: String },
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -59,7 +59,7 @@ impl Facts<'_> {
             if entry.payload.is_null() {
                 continue;
             }
-            match serde_json::from_value::<Batch>(entry.payload.clone()) {
+            match Batch::parse(entry.payload.clone()) {
                 Ok(batch) => drop(batches.insert(*index, batch)),
                 Err(error) => {
                     let message = format!("the model cannot parse entry {index}: {error}");

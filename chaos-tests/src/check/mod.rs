@@ -1,6 +1,7 @@
 //! Checks a run using only its record. Each checker is a pure function from the record to a list of violations.
 
 mod attempts;
+mod blobs;
 mod coverage;
 mod facts;
 mod linearizable;
@@ -40,7 +41,7 @@ pub struct CheckArgs {
 type Checker = fn(&Facts, &Minimums) -> Vec<Violation>;
 
 /// All checkers, in report order.
-const CHECKERS: [(&str, Checker); 12] = [
+const CHECKERS: [(&str, Checker); 13] = [
     ("replicas", replicas::check),
     ("replay", replay::check),
     ("real time", real_time::check),
@@ -51,6 +52,7 @@ const CHECKERS: [(&str, Checker); 12] = [
     ("fencing", attempts::fencing),
     ("GPUs", attempts::gpus),
     ("running work", attempts::running_work),
+    ("blobs", blobs::check),
     ("liveness", liveness::check),
     ("coverage", coverage::check),
 ];

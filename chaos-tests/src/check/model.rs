@@ -12,12 +12,30 @@ pub struct Batch {
     pub commands: Vec<Command>,
 }
 
+impl Batch {
+    /// Parses a log entry. A submission with uploaded files becomes a `SubmitJob` with a `gc_epoch`.
+    pub fn parse(mut payload: Value) -> serde_json::Result<Batch> {
+        for command in
+            payload.get_mut("commands").and_then(Value::as_array_mut).into_iter().flatten()
+        {
+            if let Some(with_files) = command.get("SubmitJobWithFiles") {
+                let mut submission = with_files["submission"].clone();
+                submission["gc_epoch"] = with_files["gc_epoch"].clone();
+                *command = serde_json::json!({ "SubmitJob": submission });
+            }
+        }
+        serde_json::from_value(payload)
+    }
+}
+
 #[derive(Clone, Debug, Deserialize)]
 pub enum Command {
     SubmitJob {
         spec: Value,
         user: String,
         key: String,
+        /// The garbage collection epoch in which the leader verified the uploaded files, if the job has any.
+        gc_epoch: Option<u64>,
     },
     CancelTasks {
         target: Target,
@@ -81,6 +99,8 @@ pub enum Command {
         jobs: BTreeSet<u64>,
     },
     RaiseFeatureLevel {},
+    SetCapabilities {},
+    ChangeBlobs(Value),
 }
 
 impl Command {
@@ -235,6 +255,7 @@ pub struct Model {
     /// Idempotency keys of the job actions already applied.
     done: BTreeSet<String>,
     registered: u64,
+    gc_epoch: u64,
     now: u64,
     index: u64,
 }
@@ -253,13 +274,23 @@ impl Model {
 
     fn apply_command(&mut self, command: &Command) -> CommandResult {
         match command {
-            Command::SubmitJob { spec, user, key } => {
+            Command::SubmitJob { spec, user, key, gc_epoch } => {
+                if gc_epoch.is_some_and(|epoch| epoch != self.gc_epoch) {
+                    return Err(String::from("the files were verified in an earlier epoch"));
+                }
                 return self.submit(spec, user, key).map(Some);
             }
             Command::CancelTasks { target } => self.cancel(*target)?,
             Command::HoldJob { job } => self.unfinished(*job)?.held = true,
             Command::ReleaseJob { job } => self.unfinished(*job)?.held = false,
-            Command::SetPriority {} | Command::RaiseFeatureLevel {} => {}
+            Command::SetPriority {}
+            | Command::RaiseFeatureLevel {}
+            | Command::SetCapabilities {} => {}
+            Command::ChangeBlobs(change) => {
+                if change["AdvanceGcEpoch"]["from"] == self.gc_epoch {
+                    self.gc_epoch += 1;
+                }
+            }
             Command::Once { key, command } => {
                 if !self.done.contains(key) {
                     self.apply_command(command)?;

@@ -354,7 +354,7 @@ pub fn tasks(counts: &TaskCountsView) -> std::collections::BTreeMap<String, u64>
         running,
         recovering,
         completed,
-        failed: classify_error,
+        failed,
         cancelled,
     } = *counts;
     [
@@ -364,7 +364,7 @@ pub fn tasks(counts: &TaskCountsView) -> std::collections::BTreeMap<String, u64>
         ("RUNNING", running),
         ("RECOVERING", recovering),
         ("COMPLETED", completed),
-        ("FAILED", classify_error),
+        ("FAILED", failed),
         ("CANCELLED", cancelled),
     ]
     .into_iter()

@@ -77,6 +77,9 @@ struct Member {
 
 pub const PORT: u16 = 7070;
 const HTTP_PORT: u16 = 8000;
+/// Makes garbage collection run many times in a short run. Unlike flags, variables do not stop an older `--other-binary`.
+const STORAGE_SETTINGS: [(&str, &str); 2] =
+    [("DRIGS_STORAGE_GC_INTERVAL", "2s"), ("DRIGS_STORAGE_UPLOAD_GRACE", "4s")];
 /// Time allowed for a process to exit.
 pub const EXIT_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -106,10 +109,11 @@ impl Cluster {
                 Host::Worker(number) => (0, paths.dir.join("workers").join(format!("w{number}"))),
                 Host::Clients => unreachable!("the client host runs no cluster process"),
             };
-            let env = match (injectors.get(&host), preload) {
+            let mut env = match (injectors.get(&host), preload) {
                 (Some(injector), Some(library)) => injector.env(library, &data_dir),
                 (Some(_) | None, _) => Vec::new(),
             };
+            env.extend(STORAGE_SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())));
             (
                 host,
                 Member { id, data_dir, process: None, env, exit_expected: false, is_other: false },
@@ -387,6 +391,7 @@ impl Cluster {
     pub fn run_drigs(&self, args: &[&str]) -> anyhow::Result<String> {
         let output = self.hosts.on(Host::Clients, || {
             let mut command = std::process::Command::new(&self.paths.drigs);
+            command.current_dir(self.paths.dir.join("logs"));
             command.args(args).env("DRIGS_CONTROLLERS", self.addresses());
             command.env("DRIGS_TOKEN", &self.token).output().context("cannot run drigs")
         })?;

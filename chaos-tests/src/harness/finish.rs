@@ -23,7 +23,7 @@ use super::{
     process::{describe, find_by_args},
     world::World,
 };
-use crate::history::{Committed, End, HistoryEvent, JobSeen, Replica};
+use crate::history::{BlobRecord, Committed, End, HistoryEvent, JobSeen, Replica};
 
 /// Time allowed for the processes of finished jobs to exit.
 const JOB_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -67,11 +67,11 @@ pub async fn wait_for_jobs(world: &World, timeout: Duration) -> anyhow::Result<(
 ///
 /// # Errors
 /// Fails if the replicas are unreachable or do not converge.
-pub async fn collect(world: &World) -> anyhow::Result<End> {
+pub async fn collect(world: &World, blobs: Option<BlobRecord>) -> anyhow::Result<End> {
     let jobs = all_jobs(world).await?;
     let left_over = left_over(&world.cluster).await;
     let replicas = wait_for_convergence(world).await?;
-    Ok(End { replicas, jobs, left_over })
+    Ok(End { replicas, jobs, left_over, blobs })
 }
 
 async fn all_jobs(world: &World) -> anyhow::Result<Vec<JobSeen>> {

@@ -1,5 +1,6 @@
 //! Runs a cluster of real processes under load, injects faults, and records what clients and jobs observe.
 
+mod blobs;
 mod catalog;
 mod clients;
 mod cluster;
@@ -33,6 +34,7 @@ use tokio::{
 
 pub use self::options::RunArgs;
 use self::{
+    blobs::BlobClient,
     catalog::{Lane, Nemesis},
     clients::ClientTask,
     cluster::{Cluster, ClusterConfig, Paths},
@@ -134,6 +136,8 @@ impl Harness {
                 ClientTask::new(world.clone(), number, self.args.seed, self.args.workload())?;
             clients.spawn(client.run());
         }
+        let blob_client = (!self.args.no_blobs)
+            .then(|| tokio::spawn(BlobClient::new(world.clone(), self.args.seed).run()));
         let mut lanes = JoinSet::new();
         for lane in Lane::ALL {
             let schedule = Schedule::new(self.args.seed, lane, &self.nemeses, self.args.is_long());
@@ -151,10 +155,22 @@ impl Harness {
         if tokio::time::timeout(CLIENTS_TIMEOUT, all_clients).await.is_err() {
             world.fail(String::from("the clients did not finish in time"));
         }
+        let blob_client = match blob_client {
+            Some(task) => Some(
+                tokio::time::timeout(JOBS_TIMEOUT, task)
+                    .await
+                    .context("the blob client did not finish in time")???,
+            ),
+            None => None,
+        };
         if let Err(error) = finish::wait_for_jobs(world, JOBS_TIMEOUT).await {
             world.fail(format!("{error:#}"));
         }
-        let end = finish::collect(world).await?;
+        let blobs = match blob_client {
+            Some(client) => Some(client.finish().await),
+            None => None,
+        };
+        let end = finish::collect(world, blobs).await?;
         finish::write_end(&world.cluster.paths.dir, &end)?;
         world.closing.store(true, Ordering::Relaxed);
         watch.await.context("the health monitor panicked")?;

@@ -37,6 +37,9 @@ pub struct RunArgs {
     /// Use loopback even if network namespaces are available
     #[arg(long)]
     pub loopback: bool,
+    /// Do not upload files and artifacts, for a `drigs` that has no blob store
+    #[arg(long)]
+    pub no_blobs: bool,
     /// Path of the drigs executable [default: next to this program]
     #[arg(long)]
     pub drigs: Option<PathBuf>,

@@ -1,7 +1,7 @@
 //! Invalid histories. Each case has the checker that must detect it, a name, and a change to the valid sample.
 
 use super::{Change, sample::*};
-use crate::history::{Answer, HistoryEvent, Op, Outcome, Record, WitnessEvent};
+use crate::history::{Answer, BlobRead, HistoryEvent, Op, Outcome, Record, WitnessEvent};
 
 #[rustfmt::skip]
 pub const ALL: &[(&str, &str, Change)] = &[
@@ -19,6 +19,12 @@ pub const ALL: &[(&str, &str, Change)] = &[
     ("replicas", "entry terms decrease", |run| for node in 1..=3 { entry(run, node, 20).term = 1; }),
     ("replicas", "applied index beyond the log", |run| drop(run.logs.get_mut(&3).unwrap().pop())),
     ("replicas", "a log is missing", |run| drop(run.logs.remove(&3))),
+    // Blobs.
+    ("blobs", "a job could not get its files", |run| blobs(run).jobs[0].completed = false),
+    ("blobs", "wrong contents during a fault", |run| blobs(run).jobs[0].first_read = Some(BlobRead::Different)),
+    ("blobs", "a lost artifact", |run| blobs(run).jobs[0].final_read = Some(BlobRead::Failed { message: "gone".into() })),
+    ("blobs", "nothing was read", |run| blobs(run).jobs.clear()),
+    ("blobs", "nothing was collected", |run| blobs(run).collected_chunks = 0),
     // Replay.
     ("replay", "a read of another phase", |run| set_read(run, 101, false, &[("QUEUED", 1)])),
     ("replay", "a stale read of a state that never existed", |run| set_read(run, 107, false, &[("QUEUED", 2)])),

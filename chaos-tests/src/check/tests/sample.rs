@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use crate::{
     check::Run,
     history::{
-        Answer, Committed, HistoryEvent, JobSeen, Micros, Node, Op, Outcome, Position, Record,
-        Replica, WitnessEvent, WitnessRecord,
+        Answer, BlobJob, BlobRead, BlobRecord, Committed, HistoryEvent, JobSeen, Micros, Node, Op,
+        Outcome, Position, Record, Replica, WitnessEvent, WitnessRecord,
     },
 };
 
@@ -48,6 +48,10 @@ pub fn valid() -> Run {
     calls(&mut run);
     add_faults(&mut run);
     run.history.push(Record { at: time(32), what: HistoryEvent::AllHealed });
+    let first_read = Some(BlobRead::Failed { message: String::from("no leader") });
+    let final_read = Some(BlobRead::Correct);
+    let job = BlobJob { job: 1, completed: true, deleted: false, first_read, final_read };
+    run.end.blobs = Some(BlobRecord { jobs: vec![job], collected_chunks: 3 });
     run.history.sort_by_key(|record| record.at);
     witnesses(&mut run);
     let ended: [&[(&str, u64)]; 6] = [
@@ -329,4 +333,8 @@ pub fn read(
 
 pub fn phases(pairs: &[(&str, u64)]) -> BTreeMap<String, u64> {
     seen(0, false, pairs).tasks
+}
+
+pub fn blobs(run: &mut Run) -> &mut BlobRecord {
+    run.end.blobs.as_mut().unwrap()
 }
