@@ -142,6 +142,7 @@ impl ServerArgs {
             log_limit: String::from("64M"),
             keep_output: String::from("7d"),
             keep_output_size: String::from("10G"),
+            cache_size: String::from("10G"),
             limits: true,
             run_as: self.run_as,
             prolog: None,

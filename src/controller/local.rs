@@ -70,7 +70,11 @@ impl LocalApi {
                 storage: storage.clone(),
             },
             jobs: JobQueries { replica: replica.clone(), planner },
-            output: OutputReader { raft: replica.raft.clone(), sessions: sessions.clone() },
+            output: OutputReader {
+                storage: storage.clone(),
+                raft: replica.raft.clone(),
+                sessions: sessions.clone(),
+            },
             events: EventFeed { raft: replica.raft.clone(), audit },
             replica,
             storage,

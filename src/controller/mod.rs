@@ -40,6 +40,7 @@ mod secrets;
 mod services;
 mod snapshots;
 mod spans;
+mod stored_log;
 mod term;
 mod upgrade;
 mod usage;

@@ -100,7 +100,7 @@ pub enum BlobChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Downloads {
     pub inputs: Vec<InputTree>,
-    /// The newest checkpoint that each of the task's nodes has uploaded, sorted by node.
+    /// The newest checkpoint that each of the task's nodes has uploaded: the downloading node's first, then the others in order.
     pub checkpoints: Vec<TreeRef>,
 }
 

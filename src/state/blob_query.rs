@@ -1,6 +1,6 @@
 //! Read-only queries about the uploads in the blob store.
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::ops::RangeInclusive;
 
 use crate::model::{
     AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, JobId, TaskId,
@@ -68,7 +68,7 @@ impl State {
         let retention = self.settings().retention;
         let expired =
             self.blob_index.retained.iter().take_while(move |(at, _)| now.since(*at) >= retention);
-        expired.map(|(_, job)| *job).filter(|job| self.consumer_of(*job).is_none())
+        expired.map(|(node, job)| *job).filter(|job| self.consumer_of(*job).is_none())
     }
 
     /// Returns an unfinished job that takes the artifacts of `job` as input.
@@ -96,10 +96,12 @@ impl State {
                 directory: input.directory(key, blob),
             }));
         }
-        let checkpoints = self.task_blobs(attempt.task, BlobKind::Checkpoint);
-        let by_node: BTreeMap<u32, TreeRef> =
-            checkpoints.map(|(key, blob)| (key.node, blob.tree)).collect();
-        Ok(Downloads { inputs, checkpoints: by_node.into_values().collect() })
+        let mut checkpoints: Vec<_> = self.task_blobs(attempt.task, BlobKind::Checkpoint).collect();
+        checkpoints.sort_by_key(|(key, _)| (key.node != node, key.node));
+        Ok(Downloads {
+            inputs,
+            checkpoints: checkpoints.iter().map(|(_, blob)| blob.tree).collect(),
+        })
     }
 
     /// Returns the stored artifacts that an input selects. Fails if there are none.

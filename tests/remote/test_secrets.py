@@ -140,11 +140,9 @@ class Secrets(ClusterTest):
         cluster, word = self.cluster, "confidential"
         failing = ["-e", f"WORD={word}", "--", "sh", "-c", f"echo MemoryError: {word} | tee result; exit 1"]
         job = cluster.submit("--artifacts", "result", *failing, token=self.ann)
-        retried = cluster.submit("--retries", 1, "--backoff", "1h", *failing, token=self.ann)
         cluster.wait_for_state(job, "FAILED")
-        wait_for("the first attempt to fail", lambda: word in cluster.drigs("explain", retried).stdout)
         commands = [f"{verb} {job}" for verb in ("inspect", "--stale inspect", "explain", "wait")]
-        commands += [f"inspect {job}.0", f"explain {retried}", "jobs -a", "events"]
+        commands += [f"inspect {job}.0", "jobs -a", "events"]
         commands = [f"{command} -o json" for command in commands] + [f"logs {job}"]
         paths = [f"jobs/{job}{it}" for it in ("", "/tasks", "/explain", "/diagnose", "/logs", "/wait")] + ["jobs", "events"]
 
@@ -167,6 +165,16 @@ class Secrets(ClusterTest):
             self.assertEqual(request(cluster, token, f"jobs/{job}/artifacts/download?path=result")[0], 403)
         for token in (self.ann, cluster.token("operator", "admin")):
             self.assertEqual(revealing(token), commands + paths)
+
+        retried = cluster.submit("--retry", 20, *failing, token=self.ann)
+        self.addCleanup(cluster.drigs, "cancel", retried)
+
+        def explain_backoff(token):
+            explanation = cluster.json("explain", retried, token=token)
+            return explanation["reason"] == "BACKOFF" and " ".join(explanation["lines"])
+
+        self.assertIn(word, wait_for("a retry", lambda: explain_backoff(self.ann)))
+        self.assertNotIn(word, wait_for("a retry", lambda: explain_backoff(self.bob)))
 
 
 class Key(unittest.TestCase):

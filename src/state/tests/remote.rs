@@ -92,7 +92,7 @@ fn each_node_keeps_its_newest_checkpoint() {
     assert_eq!(stored(&world), "checkpoint 1.0.1/1 2M, checkpoint 1.0.2/0 3M");
     let sizes: Vec<Bytes> =
         downloads(&world, "1.0.2").checkpoints.iter().map(|it| it.size).collect();
-    assert_eq!(sizes, [3, 2].map(Bytes::from_mib));
+    assert_eq!(sizes, [2, 3].map(Bytes::from_mib));
 }
 
 #[test]

@@ -10,7 +10,8 @@ use crate::api::{
 use crate::rpc::stream::ForwardedSocket;
 use crate::worker::{
     attempt_dir::{AttemptDir, DataDir},
-    exec, files,
+    exec,
+    staging::files_stream,
 };
 
 /// The target of a stream, in an attempt that was found to be running.
@@ -36,7 +37,7 @@ impl Target {
         match self {
             Target::Port(socket) => socket.splice(&stream).await,
             Target::Exec(dir) => Box::pin(exec::serve(dir, stream)).await,
-            Target::Files(dir, path) => Box::pin(files::serve(dir, path, stream)).await,
+            Target::Files(dir, path) => Box::pin(files_stream::serve(dir, path, stream)).await,
         }
     }
 
