@@ -21,8 +21,8 @@ pub struct Checkpoints {
 /// The environment variables that are set only if a checkpoint exists.
 pub const RESTORE: [&str; 2] = ["DRIGS_RESTORE_CHECKPOINT", "DRIGS_RESTORE_STEP"];
 /// A symbolic link or text file that names the checkpoint to restore, as DeepSpeed writes it.
-const LATEST: &str = "latest";
-const MAX_NAME_BYTES: u64 = 4096;
+pub(crate) const LATEST: &str = "latest";
+pub(crate) const MAX_NAME_BYTES: u64 = 4096;
 
 impl Checkpoints {
     pub fn of(assignment: &Assignment) -> Option<Checkpoints> {
@@ -108,7 +108,7 @@ fn latest(dir: &Path) -> Option<String> {
 
 /// Whether a file name looks like a finished checkpoint. Hidden and temporary names do not, so a job that writes and then renames
 /// never restores a partial checkpoint.
-fn is_complete(name: &str) -> bool {
+pub(crate) fn is_complete(name: &str) -> bool {
     !name.starts_with('.') && !name.contains("tmp") && name != LATEST
 }
 

@@ -3,6 +3,8 @@
 
 /// The variable that marks a job of `drigs shell`, whose command runs on a terminal once the client has connected.
 pub const INTERACTIVE: &str = "DRIGS_INTERACTIVE";
+/// The variable that tells a service's job on which port to listen.
+pub const SERVICE_PORT: &str = "DRIGS_SERVICE_PORT";
 /// The search path of a job that has no `PATH`.
 pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// The agent's environment variables that jobs inherit, in addition to `LC_*`. The allowlist keeps out secrets, loader settings

@@ -1,7 +1,7 @@
 //! Adapts the script and environment captured at submission to a job that runs in a container, where host paths are not valid.
 
 use crate::model::submit_context::{self, SCRIPT, SUBMIT_DIR, Variables, script::ScriptCommand};
-use crate::worker::driver::env::{affects_client, is_inherited, is_proxy};
+use crate::worker::driver::env::{SERVICE_PORT, affects_client, is_inherited, is_proxy};
 use crate::worker::{driver::Work, shim::script::original_path};
 
 /// Shell code that starts a submitted script inside a container. It runs the original file if the container has it with the same
@@ -29,7 +29,8 @@ pub fn adapt(work: &Work) -> Work {
             && !HOST_SOFTWARE.iter().any(|it| name.starts_with(it))
     };
     let captured = submit_context::captured(&work.env).filter(|(name, _)| is_portable(name));
-    let env: Variables = captured.chain(submit_context::explicit(&work.env)).collect();
+    let mut env: Variables = captured.chain(submit_context::explicit(&work.env)).collect();
+    env.extend(work.env.get(SERVICE_PORT).map(|port| (SERVICE_PORT.to_owned(), port.clone())));
     let argv = script_command(work).unwrap_or_else(|| work.argv.clone());
     Work { env, argv, ..work.clone() }
 }
@@ -73,6 +74,12 @@ mod tests {
 
     fn variables(pairs: &[(&str, &str)]) -> Variables {
         pairs.iter().map(|(name, value)| env_var((name, (*value).to_owned()))).collect()
+    }
+
+    #[test]
+    fn a_service_gets_its_port() {
+        let work = Work { env: variables(&[(SERVICE_PORT, "8080")]), ..work() };
+        assert_eq!(launch_in_container(&work).env[SERVICE_PORT], "8080");
     }
 
     #[test]
