@@ -82,6 +82,7 @@ class LocalController(Client):
         #: With these, `drigs jobs` and other programs find it.
         self.environment = {"DRIGS_CONTROLLERS": grpc, "DRIGS_URL": f"http://{http}", "DRIGS_TOKEN": token}
         super().__init__(f"http://{http}", token)
+        self._transport.proxy = None
         server = [drigs, "server", "--data-dir", str(home), "--listen", grpc, "--http", http, "--gpus", self._gpus]
         self._worker = home / "worker"
         env = {**_surroundings(), "DRIGS_TOKEN": token, "WORKER": str(self._worker), "REMOVE": "" if self.data_dir else str(home)}

@@ -42,9 +42,9 @@ class Proxy:
 
 
 def is_direct(host: str) -> bool:
-    """Whether `host` is this machine, or matches a domain or network in NO_PROXY."""
+    """Whether `host` matches a domain or network in NO_PROXY."""
     rules = os.environ.get("NO_PROXY") or os.environ.get("no_proxy") or ""
-    return any(_matches(host, rule.strip()) for rule in f"localhost,127.0.0.0/8,::1,{rules}".split(",") if rule.strip())
+    return any(_matches(host, rule.strip()) for rule in rules.split(",") if rule.strip())
 
 
 def _matches(host: str, rule: str) -> bool:

@@ -45,7 +45,7 @@ class Answer(NamedTuple):
 
 class Transport:
     def __init__(self, urls: Iterable[str], token: str | None, ca: str | None, patience: float, proxy: str | None = None) -> None:
-        self._proxy = Proxy(proxy) if proxy else None
+        self.proxy = Proxy(proxy) if proxy else None
         self.urls = [_checked(url) for url in urls]
         self.token = token
         self.patience = patience
@@ -126,8 +126,8 @@ class Transport:
     ) -> T:
         connection = self._connection(url)
         try:
-            if self._proxy and not is_direct(connection.host):
-                connection.sock = self._proxy.connect(connection.host, connection.port)
+            if self.proxy and not is_direct(connection.host):
+                connection.sock = self.proxy.connect(connection.host, connection.port)
             else:
                 addresses = resolve((connection.host, connection.port), HEAD_START if len(self.urls) > 1 else LOOKUP_TIMEOUT)
                 connection.sock = connect(addresses, CONNECT)

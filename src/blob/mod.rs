@@ -15,6 +15,7 @@ mod error;
 mod extract;
 mod format;
 mod live;
+pub(crate) mod log;
 mod pack;
 mod stored;
 mod thread;

@@ -68,7 +68,7 @@ impl State {
         let retention = self.settings().retention;
         let expired =
             self.blob_index.retained.iter().take_while(move |(at, _)| now.since(*at) >= retention);
-        expired.map(|(node, job)| *job).filter(|job| self.consumer_of(*job).is_none())
+        expired.map(|(_, job)| *job).filter(|job| self.consumer_of(*job).is_none())
     }
 
     /// Returns an unfinished job that takes the artifacts of `job` as input.
@@ -81,7 +81,7 @@ impl State {
     /// # Errors
     /// The attempt is not assigned to the worker, or its inputs are missing or too many.
     pub fn downloads(&self, attempt: AttemptId, worker: WorkerId) -> Result<Downloads, Rejection> {
-        let (_, job) =
+        let (node, job) =
             self.assigned_node(attempt, worker).ok_or(Rejection::StaleAttempt(attempt))?;
         let mut inputs = Vec::new();
         for input in &job.spec.remote().inputs {

@@ -4,7 +4,7 @@ use std::fs;
 
 use drigs::model::TaskState;
 
-use crate::lab::{Lab, text};
+use crate::lab::Lab;
 
 /// Between submission and start, the files exist only on the controllers' disks.
 #[test]
@@ -30,10 +30,9 @@ fn a_job_runs_in_a_copy_of_its_uploaded_files() {
     assert!(printed.contains(&format!("/attempts/{id}.0.1/files")), "{printed}");
     assert_eq!(fs::read_to_string(project.join("word")).expect("the entry exists"), "edited\n");
 
-    let again = lab.drigs(&["requeue", &id]);
-    assert!(
-        text(&again).contains("were deleted when it finished; submit the job again"),
-        "{}",
-        text(&again)
-    );
+    lab.run_ok(&["requeue", &id]);
+    lab.run_ok(&["wait", &id]);
+    let printed = lab.run_ok(&["logs", &id]);
+    assert!(printed.starts_with("as it was\n/"), "{printed}");
+    assert!(printed.contains(&format!("/attempts/{id}.0.2/files")), "{printed}");
 }

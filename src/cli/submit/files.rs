@@ -71,15 +71,17 @@ impl Upload {
         session: &mut Session<'_>,
     ) -> Result<(), Failure> {
         let (api, consistency) = (session.api, session.consistency);
-        let (cluster, rules, workers) =
-            futures::try_join!(api.cluster(), api.rules(consistency), api.workers(consistency))?;
+        let (rules, workers) =
+            futures::try_join!(api.rules(consistency), api.workers(consistency))?;
         let limit = rules.settings.max_files_size;
         if self.size > limit {
             return Err(self.too_large(&format!("the limit is {limit}")));
         }
-        let is_old_cluster = cluster.feature_level < BLOB_STORE_LEVEL;
-        let has_old_worker =
-            workers.iter().any(|it| !it.capabilities.contains(Capabilities::BLOBS));
+        let capable =
+            workers.iter().filter(|it| it.capabilities.contains(Capabilities::BLOBS)).count();
+        let has_old_worker = capable < workers.len();
+        // Only an upgraded cluster records capabilities. Asking for the level is slower, because that call probes every controller.
+        let is_old_cluster = capable == 0 && api.cluster().await?.feature_level < BLOB_STORE_LEVEL;
         if (is_old_cluster || has_old_worker) && self.inline(&mut request.spec)? {
             return Ok(());
         }

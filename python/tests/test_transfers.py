@@ -1,0 +1,70 @@
+"""Downloads from a faulty controller, and connections through a proxy."""
+
+from __future__ import annotations
+
+import io
+import os
+import socket
+import tarfile
+import tempfile
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from unittest import mock
+
+import drigs
+from drigs.download import extract
+from drigs.proxy import is_direct
+
+
+def member(name: str, link: str = "", size: int = 0) -> bytes:
+    header = tarfile.TarInfo(name)
+    header.type, header.linkname, header.size = tarfile.SYMTYPE if link else tarfile.REGTYPE, link, size
+    return header.tobuf()
+
+
+class Transfers(unittest.TestCase):
+    def test_a_refused_download_changes_nothing(self) -> None:
+        with tempfile.TemporaryDirectory() as root:
+            dest = Path(root, "dest")
+            dest.mkdir()
+            (dest / "keep").write_text("old")
+            (dest / "up").symlink_to("..")
+            for bad in [
+                member("../../escaped"),
+                member(f"{root}/escaped"),
+                member("a", root),
+                member("a/b", "../.."),
+                member("a", ".") + member("b", "a/.."),
+                member("a", ".") + member("a/b", ".."),
+                member("up/escaped"),
+                member("truncated", size=5000),
+            ]:
+                with self.assertRaises((drigs.DrigsError, FileExistsError)):
+                    extract(io.BytesIO(member("keep") + bad + bytes(1024)), dest)
+                self.assertEqual((os.listdir(root), sorted(os.listdir(dest))), (["dest"], ["keep", "up"]))
+                self.assertEqual((dest / "keep").read_text(), "old")
+
+    def test_requests_go_through_the_proxy(self) -> None:
+        def serve(listener: socket.socket) -> list[bytes]:
+            requests = []
+            with listener.accept()[0] as stream, stream.makefile("rb") as lines:
+                for body in b"", b"[]":
+                    requests.append(b"".join(iter(lambda: lines.readline() or b"\r\n", b"\r\n")))
+                    stream.sendall(b"HTTP/1.0 200 OK\r\n\r\n" + body)
+            return requests
+
+        with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+            listener.settimeout(60)
+            address = f"127.0.0.1:{listener.getsockname()[1]}"
+            served = pool.submit(serve, listener)
+            with mock.patch.dict(os.environ, {"DRIGS_PROXY": f"http://a:b%40@{address}"}, clear=True):
+                self.assertEqual(drigs.Client(address, "token").services(), [])
+            connect, request = (text.decode() for text in served.result())
+        self.assertEqual(connect, f"CONNECT {address} HTTP/1.1\r\nHost: {address}\r\nProxy-Authorization: Basic YTpiQA==\r\n")
+        self.assertRegex(request, "(?s)^GET /v1/services .*Bearer token")
+
+    def test_no_proxy_matches_domains_and_networks(self) -> None:
+        with mock.patch.dict(os.environ, {"NO_PROXY": ".lab.example, 10.0.0.0/8"}):
+            hosts = ["a.lab.example", "10.1.2.3", "slab.example", "192.0.2.1"]
+            self.assertEqual([is_direct(host) for host in hosts], [True, True, False, False])

@@ -1,0 +1,156 @@
+"""`--files`, `drigs cp` and `drigs artifacts`."""
+
+import io
+import os
+import random
+import re
+import signal
+import subprocess
+import tarfile
+import tempfile
+from pathlib import Path
+
+from cluster import DRIGS, TIMEOUT, ClusterTest, wait_for
+
+RESULTS = r"mkdir -p out/empty; echo model >out/model; ln -s model out/latest; echo x >out/$(printf '\377'); chmod 4755 out/model"
+
+
+class Files(ClusterTest):
+    options = {"workers": 2}
+
+    def setUp(self):
+        self.dir = self.cluster.cwd = Path(tempfile.mkdtemp(dir=self.cluster.dir))
+        self.drigs, self.error = self.cluster.drigs, self.cluster.error
+
+    def finish(self, script, *flags):
+        return self.cluster.submit("--wait", *flags, "--", "sh", "-ec", script)
+
+    def start(self, script, *flags):
+        job = self.cluster.submit("--artifacts", "out", *flags, "--", "sh", "-ec", f"{script}; echo ready; exec sleep 600")
+        self.addCleanup(self.drigs, "cancel", job, check=False)
+        self.cluster.wait_for_output(job, "ready")
+        self.cluster.wait_for_state(job, "RUNNING")
+        return job
+
+    def sent(self):
+        """Submits the working directory, and returns the number of bytes that the client reports as sent."""
+        number, unit = re.search(r"sent ([\d.]+)(.)", self.drigs("submit", "--hold", "--files", ".", "--", "true").stderr).groups()
+        return float(number) * 1024 ** "BKM".index(unit)
+
+    def test_git_selects_the_files_for_the_flag_and_the_job_file(self):
+        script = "git init -q; mkdir lib empty; touch lib/a lib/b.log; echo '*.log' >.gitignore; ln -s lib/a link; mkfifo pipe"
+        subprocess.run(["sh", "-ec", script], cwd=self.dir, check=True)
+        listed = self.drigs("run", "--files", ".", "--", "find", "-mindepth", "1", "-printf", "%P:%y\n").stdout
+        self.assertEqual(sorted(listed.split()), [".gitignore:f", "lib/a:f", "lib:d", "link:l"])
+        (self.dir / "job.yaml").write_text("files: [lib, lib/a, lib/b.log]\nexecution: {entrypoint: ls lib}\n")
+        self.assertEqual(self.drigs("run", "job.yaml").stdout.split(), ["a", "b.log"])
+
+    def test_an_interrupted_upload_resumes_and_an_edit_sends_little(self):
+        data = random.Random(1).randbytes(48 << 20)
+        (self.dir / "data").write_bytes(data)
+
+        def chunks():
+            return sum(len(names) for it in self.cluster.controllers for _, _, names in os.walk(it.data / "blobs"))
+
+        before = chunks()
+        client = self.cluster.spawn(DRIGS, "submit", "--hold", "--files", ".", "--", "true", stdout=subprocess.DEVNULL)
+        wait_for("a part of the upload", lambda: chunks() > before + 200)
+        client.kill()
+        self.assertLess(self.sent(), 46 << 20)
+        edited = data[: 20 << 20] + b"one more line\n" + data[20 << 20 :]
+        (self.dir / "data").write_bytes(edited)
+        self.assertLess(self.sent(), 700_000)
+        job = self.finish("true", "--files", ".", "--artifacts", "data")
+        self.assertTrue(self.drigs("cp", f"{job}:data", "-", text=False).stdout == edited)
+
+    def test_a_refusal_names_the_cause(self):
+        submit = ["submit", "--files", ".", "--", "true"]
+        self.assertIn("does not exist", self.error("submit", "--files", "none", "--", "true"))
+        (self.dir / "outside").symlink_to("../client")
+        self.assertRegex(self.drigs(*submit).stderr, "warning: .*`outside` -> `../client` leaves the directory")
+        (self.dir / "data").write_bytes(os.urandom(5 << 20))
+        self.assertIn("leaves the directory", self.error(*submit))
+        os.truncate(self.dir / "data", 3 << 30)
+        self.assertRegex(self.error(*submit), r"the limit is 2G.*Largest files: data \(3G\)")
+
+    def test_destinations_work_as_in_cp_for_running_and_finished_jobs(self):
+        for job in self.start(RESULTS), self.finish(RESULTS, "--artifacts", "out"):
+            self.setUp()
+            for source, dest, expected in [
+                ("out/model", ".", "model"),
+                ("out/latest", "renamed", "renamed"),
+                ("out/model", "renamed", "renamed"),
+                ("out/model", "new/", "new/model"),
+                ("out", "copy", "copy/model"),
+                ("./out/", "copy", "copy/out/latest"),
+                ("out/.", "new", "new/latest"),
+                ("", "all", "all/out/model"),
+            ]:
+                self.drigs("cp", f"{job}:{source}", dest)
+                self.assertEqual((self.dir / expected).read_text(), "model\n")
+            self.assertEqual(sorted(os.listdir(self.dir)), ["all", "copy", "model", "new", "renamed"])
+            self.assertEqual(sorted(os.listdir(bytes(self.dir / "all/out"))), [b"empty", b"latest", b"model", b"\xff"])
+            self.assertEqual((self.dir / "model").stat().st_mode & 0o7100, 0o100)
+            self.assertEqual(self.drigs("cp", f"{job}:out/model", "-").stdout, "model\n")
+            with tarfile.open(fileobj=io.BytesIO(self.drigs("cp", f"{job}:out", "-", text=False).stdout)) as archive:
+                self.assertEqual(archive.getnames()[:4], ["out", "out/empty", "out/latest", "out/model"])
+            self.assertEqual(self.drigs("cp", f"{job}:out/none", "model", check=False).returncode, 3)
+            self.assertIn("is not a directory", self.error("cp", f"{job}:out", "model"))
+            self.assertIn("leaves the directory", self.error("cp", f"{job}:../launch.json", "model"))
+            stranger = self.cluster.token(f"stranger{job}")
+            self.assertEqual(self.drigs("cp", f"{job}:out/model", "-", token=stranger, check=False).returncode, 5)
+            self.assertEqual((self.dir / "model").read_text(), "model\n")
+        self.assertRegex(self.drigs("artifacts", job).stdout, r"out/latest -> model\n *6B +out/model\n")
+        self.assertEqual(self.drigs("artifacts", job, token=stranger, check=False).returncode, 5)
+
+    def test_links_that_leave_and_special_files_are_not_copied(self):
+        job = self.start("mkdir out; touch top out/kept; ln -s .. up; ln -s ../top out/link; mkfifo out/pipe")
+        self.assertIn("leaves the directory", self.error("cp", f"{job}:up/launch.json", "."))
+        self.assertIn("FIFO", self.error("cp", f"{job}:out/pipe", "."))
+        self.assertRegex(self.error("cp", f"{job}:out", "."), "(?s)FIFO.*some files were not copied.*`link`")
+        self.assertEqual(sorted(path.name for path in self.dir.rglob("*")), ["kept", "out"])
+
+    def test_an_interrupted_copy_leaves_the_destination(self):
+        job = self.start("mkdir out; truncate -s 100G huge")
+        (self.dir / "huge").write_text("old")
+        client = self.cluster.spawn(DRIGS, "cp", f"{job}:huge", ".")
+        wait_for("the copy to start", lambda: any(self.dir.glob(".drigs-partial-*/huge")))
+        client.send_signal(signal.SIGINT)
+        self.assertEqual(client.wait(TIMEOUT), 130)
+        self.assertEqual([path.read_text() for path in self.dir.iterdir()], ["old"])
+
+    def test_a_chunk_that_is_corrupt_everywhere_leaves_the_destination(self):
+        job = self.finish("head -c 9000 /dev/urandom >out", "--artifacts", "out")
+        data = self.drigs("cp", f"{job}:out", "-", text=False).stdout
+
+        def replicas():
+            chunks = self.cluster.dir.glob("controller-*/data/blobs/*/??/" + "?" * 64)
+            return [path for path in chunks if path.stat().st_size < 10_000 and data in path.read_bytes()]
+
+        wait_for("three replicas", lambda: len(replicas()) == 3)
+        for path in replicas():
+            path.write_bytes(path.read_bytes()[::-1])
+        (self.dir / "out").write_text("old")
+        self.assertIn("chunk", self.error("cp", f"{job}:out", "."))
+        self.assertEqual([path.read_text() for path in self.dir.iterdir()], ["old"])
+
+    def test_each_task_of_an_array_gets_a_directory(self):
+        job = self.finish("mkdir out; [ $DRIGS_TASK_ID = 2 ] || echo $DRIGS_TASK_ID >out/id", "--array", "1-3", "--artifacts", "out")
+        self.assertIn(f"not in the artifacts of job {job}.2", self.drigs("cp", f"{job}:out/id", "sweep").stderr)
+        self.assertEqual({path.parent.name: path.read_text() for path in self.dir.glob("sweep/*/id")}, {"1": "1\n", "3": "3\n"})
+        self.assertEqual(self.drigs("cp", f"{job}.3:out/id", "-").stdout, "3\n")
+        self.assertEqual([it["task"] for it in self.cluster.json("artifacts", job, "out/id")], [1, 3])
+
+    def test_the_nodes_of_a_job_are_merged(self):
+        script = "mkdir out; echo $NODE_RANK | tee out/rank >out/shard$NODE_RANK"
+        for job in self.start(script, "--nodes", 2), self.finish(script, "--nodes", 2, "--artifacts", "out"):
+            self.setUp()
+            wait_for("node 1", lambda job=job: self.drigs("cp", f"{job}:out/shard1", "-", check=False).stdout == "1\n")
+            self.assertIn("several nodes have `out/rank`", self.drigs("cp", f"{job}:out", ".").stderr)
+            self.assertEqual({it.name: it.read_text() for it in self.dir.glob("out/*")}, {"rank": "0\n", "shard0": "0\n", "shard1": "1\n"})
+            self.assertEqual(self.drigs("cp", "--node", 1, f"{job}:out/rank", "-").stdout, "1\n")
+
+    def test_the_synced_checkpoint_can_be_copied(self):
+        job = self.finish('echo saved >"$DRIGS_CHECKPOINT_DIR/step-1.pt"', "--checkpoint-sync")
+        self.assertEqual(self.drigs("cp", "--checkpoint", f"{job}:step-1.pt", "-").stdout, "saved\n")
+        self.assertIn("--artifacts PATH", self.error("cp", f"{job}:out", "."))
