@@ -32,8 +32,6 @@ pub const RESOLVED_AT_START: [&str; 3] = [VIRTUAL_ENV, CONDA_PREFIX, SCRIPT];
 pub const REDACTED: &str = "<redacted>";
 
 const RESERVED_PREFIX: &str = "DRIGS_";
-/// The port on which a service must listen. The worker adds it to the job's variables.
-pub(crate) const SERVICE_PORT: &str = "DRIGS_SERVICE_PORT";
 const CAPTURED_PREFIX: &str = "DRIGS_EXPORT_";
 const TOKEN_VARIABLES: [&str; 2] = ["DRIGS_TOKEN", "DRIGS_API_KEY"];
 /// Minimum length of an access token that is searched for inside environment values. Variables that contain the submitter's token
@@ -177,13 +175,10 @@ pub fn captured(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ 
     })
 }
 
-/// Returns the environment variables that the user set by name, plus the submission directory and the service port.
+/// Returns the environment variables that the user set by name, plus the one that holds the submission directory.
 pub fn explicit(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ {
     env.iter()
-        .filter(|(name, _)| {
-            !name.starts_with(RESERVED_PREFIX)
-                || [SUBMIT_DIR, SERVICE_PORT].contains(&name.as_str())
-        })
+        .filter(|(name, _)| !name.starts_with(RESERVED_PREFIX) || *name == SUBMIT_DIR)
         .map(|(name, value)| (name.clone(), value.clone()))
 }
 

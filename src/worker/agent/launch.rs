@@ -10,8 +10,13 @@ use crate::worker::{
     cgroup::Groups,
     config::Config,
     driver::{
-        Limits, Work, checkpoints::Checkpoints, docker, env::INTERACTIVE, gang,
-        gpu_env::Visibility, native,
+        Limits, Work,
+        checkpoints::Checkpoints,
+        docker,
+        env::{INTERACTIVE, SERVICE_PORT},
+        gang,
+        gpu_env::Visibility,
+        native,
     },
     gpu::{Gpus, guard::Mode},
     staging::Staged,
@@ -146,7 +151,7 @@ impl LaunchBuilder {
         let Assignment { spec, slice, .. } = assignment;
         let mut env = spec.env.clone();
         let port = spec.remote().service_port(assignment.attempt);
-        env.extend(port.map(|port| (String::from("DRIGS_SERVICE_PORT"), port.to_string())));
+        env.extend(port.map(|port| (SERVICE_PORT.to_owned(), port.to_string())));
         Work {
             attempt: assignment.attempt,
             epoch: slice.epoch,

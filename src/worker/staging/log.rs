@@ -148,6 +148,7 @@ impl Uploader {
             let commit = self.client.commit(BlobKind::Log, stored.root, is_last);
             within(&self.client, CALL_TIMEOUT, async { Ok(commit.await?) }).await?;
             self.is_committed = true;
+            debug!(attempt = %self.client.attempt, bytes = self.offsets.values().sum::<u64>(), "output uploaded");
         }
         Ok(())
     }

@@ -133,7 +133,12 @@ impl Uploader {
             Ok(before.next(&dir, listing, writer, depth))
         };
         self.seen = user::run(self.plan.account.as_ref(), observe).await?;
-        let chosen = &self.seen.chosen;
+        let mut chosen = self.seen.chosen.clone();
+        // Another node's restored copy of a file such as `model.pt` must not replace the first node's newer one.
+        chosen.entries.retain(|it| {
+            self.plan.node == 0 || self.seen.is_written_by_job(it) || parse(&it.name).1.is_some()
+        });
+        let chosen = &chosen;
         // A job that deletes its old checkpoint before it writes the next must not empty the stored one.
         let is_news =
             |it: &Entry| self.seen.is_written_by_job(it) && !self.uploaded.entries.contains(it);

@@ -1,0 +1,99 @@
+"""Jobs resume on another worker from their uploaded checkpoints."""
+
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+from cluster import ClusterTest, wait_for
+
+PYTHON = "/usr/bin/python3"
+
+
+class CheckpointSync(ClusterTest):
+    options = {"controllers": 1, "workers": 0, "run_as": "daemon"}
+
+    def add_worker(self):
+        return self.cluster.add_worker(["--label", f"test={self._testMethodName}"], env={"DRIGS_LOG": "info,drigs::worker::staging=debug"})
+
+    def submit(self, *args):
+        return self.cluster.submit("--checkpoint-sync", "-l", f"test={self._testMethodName}", *args)
+
+    def wait_for_checkpoint(self, job, name):
+        wait_for(f"checkpoint {name}", lambda: name in self.cluster.drigs("artifacts", "--checkpoint", job, check=False).stdout)
+
+    def logs(self, *args):
+        return self.cluster.drigs("logs", *args).stdout
+
+    def test_training_survives_the_loss_of_its_worker(self):
+        if subprocess.run([PYTHON, "-c", "import importlib.util as it; assert it.find_spec('torch')"]).returncode:
+            self.skipTest("needs PyTorch: apt-get install python3-torch")
+        cluster, worker = self.cluster, self.add_worker()
+        shutil.copy(Path(__file__).with_name("resumable_training.py"), cluster.cwd / "train.py")
+        command = ["--files", "train.py", "--artifacts", "model.pt", "--lost-after", "5s", "--", PYTHON, "train.py"]
+        reference, job = self.submit(*command), self.submit(*command, "hang")
+        cluster.wait_for_state(reference, "COMPLETED")
+        self.wait_for_checkpoint(job, "step-150.pt")
+        cluster.wait_for_output(job, "step 200 ")
+        size = len(self.logs(job))
+        wait_for("the output to be stored", lambda: f"output uploaded attempt={job}.0.1 bytes={size}" in worker.log.read_text())
+        worker.destroy()
+        self.add_worker()
+        cluster.wait_for_state(job, "COMPLETED")
+
+        expected, resumed = (cluster.drigs("cp", f"{it}:model.pt", "-", text=False).stdout for it in (reference, job))
+        self.assertGreater(len(expected), 2000)
+        self.assertEqual(resumed, expected)
+        steps = self.logs(reference).splitlines()
+        self.assertEqual(len(steps), 300)
+        *earlier, note = self.logs(job, "--attempt", 1).splitlines()
+        self.assertEqual(earlier, steps[:200])
+        self.assertRegex(note, f"^drigs: .*{worker.name}.*not uploaded")
+        self.assertEqual(self.logs(job).splitlines(), steps[150:])
+
+    def test_an_array_saves_when_its_machine_terminates(self):
+        worker = self.add_worker()
+        script = """if [ $DRIGS_ATTEMPT != 1 ]; then cat $DRIGS_RESTORE_CHECKPOINT saved/*/latest; exit; fi
+            cd $DRIGS_CHECKPOINT_DIR; trap 'echo task $DRIGS_TASK_ID >step-7; echo step-7 >latest; exit' USR1
+            echo ready; while :; do sleep 0.1; done"""
+        job = self.submit("--array", "0-1", "--checkpoint-dir", "saved", "--checkpoint-signal", "USR1@60", "--", "sh", "-c", script)
+        for task in range(2):
+            self.cluster.wait_for_output(f"{job}.{task}", "ready")
+        worker.process.send_signal(signal.SIGUSR1)
+        self.add_worker()
+        self.cluster.wait_for_state(job, "COMPLETED")
+        worker.destroy()
+        for task in range(2):
+            self.assertEqual(self.logs(f"{job}.{task}"), f"task {task}\nstep-7\n")
+            self.assertEqual(self.logs(f"{job}.{task}", "--attempt", 1), "ready\n")
+
+    def test_a_gang_resumes_from_a_step_with_all_shards(self):
+        self.add_worker()
+        self.add_worker()
+        script = """if [ $DRIGS_ATTEMPT != 1 ]; then cat $DRIGS_RESTORE_CHECKPOINT/*; [ $DRIGS_NODE = 1 ] || touch out; exit; fi
+            cd $DRIGS_CHECKPOINT_DIR
+            for step in $(seq $((3 - DRIGS_NODE))); do mkdir step-$step; echo $step.$DRIGS_NODE >step-$step/shard-$DRIGS_NODE; done
+            sleep 600"""
+        job = self.submit("--nodes", 2, "--artifacts", "out", "--", "sh", "-ec", script)
+        self.wait_for_checkpoint(job, "step-3/shard-0")
+        self.wait_for_checkpoint(job, "step-2/shard-1")
+        self.cluster.drigs("requeue", job)
+        self.cluster.wait_for_state(job, "COMPLETED")
+        for node in range(2):
+            self.assertEqual(self.logs(job, "--node", node), "2.0\n2.1\n")
+
+    def test_a_lasting_directory_keeps_newer_checkpoints_but_not_torn_ones(self):
+        saved = self.add_worker().dir / "saved"
+        saved.mkdir()
+        shutil.chown(saved, "daemon")
+        script = f"if [ $DRIGS_ATTEMPT = 1 ]; then echo one >{saved}/step-1.pt; sleep 600; fi; cat $DRIGS_RESTORE_CHECKPOINT"
+        job = self.submit("--checkpoint-dir", saved, "--", "sh", "-c", script)
+        self.wait_for_checkpoint(job, "step-1.pt")
+        self.cluster.drigs("cancel", job)
+        self.cluster.wait_for_state(job, "CANCELLED")
+        (saved / "step-1.pt").unlink()
+        (saved / "step-2.pt").write_text("two\n")
+        (saved / "step-3.pt").write_bytes(b"PK\3\4")
+        self.cluster.drigs("requeue", job)
+        self.cluster.wait_for_state(job, "COMPLETED")
+        self.assertEqual(self.logs(job), "two\n")
