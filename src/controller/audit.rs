@@ -133,8 +133,8 @@ impl AuditRecord {
 
 impl fmt::Display for AuditRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A caller without a user name holds the cluster secret, or the cluster has no secret.
-        let who = if self.user.is_some() { &self.who } else { "an operator" };
+        // The caller `cluster` holds the cluster secret, or the cluster has no secret.
+        let who = if self.who == "cluster" { "an operator" } else { &self.who };
         write!(f, "{who} asked to {}", self.what)?;
         if !self.on.is_empty() {
             write!(f, ": {}", self.on)?;

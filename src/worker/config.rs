@@ -101,6 +101,9 @@ pub struct WorkerArgs {
     /// Maximum output stored per attempt
     #[arg(long, env = "DRIGS_LOG_LIMIT", default_value = "64M", value_name = "SIZE", help_heading = OUTPUT)]
     pub log_limit: String,
+    /// Maximum size of the cache of downloaded job files and inputs
+    #[arg(long, env = "DRIGS_CACHE_SIZE", default_value = "10G", value_name = "SIZE", help_heading = OUTPUT)]
+    pub cache_size: String,
     /// Maximum time to keep the output of finished jobs
     #[arg(long, env = "DRIGS_KEEP_OUTPUT", value_name = "TIME", default_value = "7d", help_heading = OUTPUT)]
     pub keep_output: String,
@@ -171,6 +174,7 @@ pub struct Config {
     pub notice_file: Option<PathBuf>,
     pub ephemeral: bool,
     pub log_limit: Bytes,
+    pub cache_size: Bytes,
     pub retention: Retention,
     pub limits: bool,
     pub run_as: RunAs,
@@ -230,6 +234,7 @@ impl WorkerArgs {
             notice_file: self.notice_file,
             ephemeral: self.ephemeral,
             log_limit,
+            cache_size: Bytes::parse(&self.cache_size, Bytes::from_mib(1)).context("--cache-size")?,
             retention: Retention { age: age.to_duration(), bytes: kept.0, ..Retention::default() },
             limits: self.limits,
             run_as: RunAs::parse(self.run_as.as_deref()).context("--run-as")?,
