@@ -37,8 +37,10 @@ pub async fn find(raft: &Raft, id: AttemptId) -> Result<LiveAttempt, ApiError> {
     if let Ok(Some(result)) = tokio::time::timeout(REPLICATION_TIMEOUT, waiting).await {
         return result;
     }
-    if raft.leadership().borrow().is_me && !raft.lacks_quorum() {
-        return Err(ApiError::new(ErrorKind::NotFound, format!("attempt {id} does not exist")));
+    // Only a leader that has applied all committed entries can tell that an attempt does not exist.
+    if let Ok(Ok(())) = tokio::time::timeout(REPLICATION_TIMEOUT, raft.linearize()).await {
+        let missing = ApiError::new(ErrorKind::NotFound, format!("attempt {id} does not exist"));
+        return raft.read(|state| look_up(state, id)).unwrap_or(Err(missing));
     }
     let message = format!("controller {} does not know attempt {id} yet", raft.id());
     Err(ApiError::new(ErrorKind::Unavailable, message))

@@ -54,9 +54,9 @@ pub fn mount(services: Services, handler: Arc<dyn SecretHandler>) -> Services {
 /// Fetches the secrets of an attempt that is assigned to this worker. Tries each controller once.
 ///
 /// # Errors
-/// `Unavailable` or `Overloaded` if a retry may help. Any other error means that the attempt cannot start.
+/// `Unavailable` if a retry may help. Any other error means that the attempt cannot start.
 pub async fn fetch(dialer: &Dialer, attempt: AttemptId) -> Result<SecretValues, ApiError> {
-    let mut failure = ApiError::new(ErrorKind::Unavailable, "no controller address is known");
+    let (mut refusal, mut cause) = (None, String::from("no controller address is known"));
     for address in dialer.addresses() {
         let stub = JobSecretsClient::new(dialer.channel(&address)?);
         let mut stub = stub.max_decoding_message_size(MESSAGE_LIMIT);
@@ -67,15 +67,14 @@ pub async fn fetch(dialer: &Dialer, attempt: AttemptId) -> Result<SecretValues, 
                 let values = reply.values.into_iter();
                 return Ok(values.map(|(name, value)| (name, SecretValue(value.into()))).collect());
             }
+            // Even after a definite refusal, ask the others: this controller's state may lag behind.
             Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Conflict) => {
-                return Err(error);
+                refusal = Some(error)
             }
-            // A controller that is still catching up may not know this worker's token yet.
-            Err(error) if error.kind == ErrorKind::Denied => failure.message = error.message,
-            Err(error) => failure = error,
+            Err(error) => cause = error.message,
         }
     }
-    Err(failure)
+    Err(refusal.unwrap_or_else(|| ApiError::new(ErrorKind::Unavailable, cause)))
 }
 
 /// Asks another controller for an encryption key. Fails with `NotFound` if it does not have the key.

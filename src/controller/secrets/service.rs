@@ -70,7 +70,7 @@ impl SecretService {
         let secret = self.keyring.raft.read(|state| state.secrets.get(id).cloned());
         let secret = secret.ok_or_else(|| error(ErrorKind::NotFound, "was deleted"))?;
         let value = self.keyring.get(&secret.key_id).await?.decrypt(id, &secret.ciphertext);
-        value.ok_or_else(|| error(ErrorKind::Internal, "is damaged"))
+        value.ok_or_else(|| error(ErrorKind::Conflict, "is damaged"))
     }
 
     async fn require_controller(&self, caller: &Credentials) -> Result<(), ApiError> {

@@ -5,9 +5,10 @@ use std::{
     fs, io,
     net::{IpAddr, SocketAddr},
     path::Path,
+    thread,
 };
 
-use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
+use rustix::thread::{Gid, Uid, set_thread_res_gid, set_thread_res_uid};
 
 use crate::rpc::peer::socket_table::{self, Socket};
 use crate::worker::{account::Account, process::Process};
@@ -52,14 +53,17 @@ impl OpenSockets {
     pub fn of(processes: &[Process], account: Option<&Account>) -> OpenSockets {
         let found = OpenSockets::read(processes);
         let Some(account) = account.filter(|_| found.is_incomplete) else { return found };
-        // In a container, root usually lacks CAP_SYS_PTRACE and can inspect only the processes of its file system uid. That uid is
-        // a property of the thread.
-        let (gid, uid) =
-            (setfsgid(Gid::from_raw(account.gid)), setfsuid(Uid::from_raw(account.uid)));
-        let found = OpenSockets::read(processes);
-        setfsuid(uid);
-        setfsgid(gid);
-        found
+        // In a container, root usually lacks CAP_SYS_PTRACE and cannot inspect other users' processes. A temporary thread takes the
+        // job's effective ids instead.
+        let as_job_user = || {
+            set_thread_res_gid(None, Gid::from_raw(account.gid), None).ok()?;
+            set_thread_res_uid(None, Uid::from_raw(account.uid), None).ok()?;
+            Some(OpenSockets::read(processes))
+        };
+        thread::scope(|scope| {
+            thread::Builder::new().spawn_scoped(scope, as_job_user).ok()?.join().ok()?
+        })
+        .unwrap_or(found)
     }
 
     fn read(processes: &[Process]) -> OpenSockets {
