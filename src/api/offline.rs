@@ -1,11 +1,18 @@
 //! The interface of `drigs cluster backup|restore|recover`, which work on files that no controller is using. The `controller`
 //! module implements it.
 
-use std::path::{Path, PathBuf};
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+};
 
+use futures::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 
-use crate::api::ApiError;
+use crate::api::{
+    ApiError,
+    blob::{Blobs, unsupported},
+};
 use crate::model::Timestamp;
 
 /// Backup and recovery operations on local files. They need no running cluster, and each error is one line for the user.
@@ -35,6 +42,39 @@ pub trait Offline: Sync {
     /// Recovers from quorum loss by making this controller the only member of its cluster. `cluster_id` must be the id that
     /// [`Offline::survey`] reports.
     fn recover(&self, data_dir: &Path, cluster_id: &str) -> Result<RecoveredView, ApiError>;
+
+    /// Copies the backup file `state` to `out`, and adds the files, artifacts, checkpoints and logs that it refers to. Returns how
+    /// many of those are incomplete in `source`.
+    fn add_job_data<'a>(
+        &self,
+        _state: &'a Path,
+        _source: ChunkSource,
+        _out: &'a mut dyn Write,
+    ) -> LocalBoxFuture<'a, Result<u64, ApiError>> {
+        Box::pin(std::future::ready(Err(unsupported())))
+    }
+
+    /// Summarizes the job data in a verified backup. Returns `None` if the backup has only the state.
+    fn job_data(&self, _file: &Path) -> Result<Option<JobDataView>, ApiError> {
+        Ok(None)
+    }
+}
+
+/// Where a backup reads stored job data from.
+#[derive(Clone, Debug)]
+pub enum ChunkSource {
+    Cluster(Blobs),
+    /// The data directory of a stopped controller.
+    DataDir(PathBuf),
+}
+
+/// The files, artifacts, checkpoints and logs in a backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct JobDataView {
+    pub chunks: u64,
+    pub bytes: u64,
+    /// Number of uploads that lacked a chunk when the backup was made.
+    pub incomplete_uploads: u64,
 }
 
 /// The verified summary of a backup file.

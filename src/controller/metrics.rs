@@ -12,6 +12,7 @@ use prometheus_client::{
 };
 
 use crate::api::{GpuView, StatusView};
+use crate::controller::blobs::StorageMetrics;
 use crate::raft::Raft;
 
 /// Prometheus metrics that are recorded as things happen, because they cannot be computed from the cluster state at scrape time.
@@ -20,6 +21,7 @@ pub struct Metrics {
     /// Duration of the leader's scheduling rounds, in seconds.
     pub scheduling_latency: Histogram,
     pub leader_changes: Counter,
+    pub storage: StorageMetrics,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -33,6 +35,7 @@ impl Default for Metrics {
         Metrics {
             scheduling_latency: Histogram::new(exponential_buckets(0.000_05, 2.0, 18)),
             leader_changes: Counter::default(),
+            storage: StorageMetrics::default(),
         }
     }
 }
@@ -65,6 +68,7 @@ pub fn render(metrics: &Metrics, status: &StatusView, gpus: &[GpuView], raft: &R
     }
     register_gpus(&mut registry, gpus);
     register_raft(&mut registry, raft);
+    metrics.storage.register(&mut registry);
     let latency = metrics.scheduling_latency.clone();
     registry.register("scheduling_latency_seconds", "Duration of a scheduling round", latency);
     let changes = metrics.leader_changes.clone();

@@ -1,12 +1,22 @@
 //! File operations of `drigs cluster backup|restore|recover`, which run without a controller.
 
-use std::path::{Path, PathBuf};
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+};
+
+use futures::{TryFutureExt as _, future::LocalBoxFuture};
 
 use crate::api::{
     ApiError, ErrorKind,
-    offline::{BackupView, Offline, RecoveredView, RestoreRequest, RestoredView, SurvivorView},
+    offline::{
+        BackupView, ChunkSource, JobDataView, Offline, RecoveredView, RestoreRequest, RestoredView,
+        SurvivorView,
+    },
 };
+use crate::controller::blobs::backup;
 use crate::raft::offline;
+use crate::store::backup_blobs;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Tools;
@@ -38,6 +48,27 @@ impl Offline for Tools {
 
     fn recover(&self, data_dir: &Path, cluster_id: &str) -> Result<RecoveredView, ApiError> {
         offline::recover(data_dir, cluster_id).map_err(conflict)
+    }
+
+    fn add_job_data<'a>(
+        &self,
+        state: &'a Path,
+        source: ChunkSource,
+        out: &'a mut dyn Write,
+    ) -> LocalBoxFuture<'a, Result<u64, ApiError>> {
+        Box::pin(
+            backup::write(state, source, out)
+                .map_err(|error| error.downcast().unwrap_or_else(conflict)),
+        )
+    }
+
+    fn job_data(&self, file: &Path) -> Result<Option<JobDataView>, ApiError> {
+        let totals = backup_blobs::totals(file).map_err(|error| conflict(error.into()))?;
+        Ok(totals.map(|it| JobDataView {
+            chunks: it.chunks,
+            bytes: it.bytes,
+            incomplete_uploads: it.incomplete_trees,
+        }))
     }
 }
 

@@ -30,6 +30,7 @@ use crate::state::{Batch, Command};
 use crate::store::{
     DataDir, Error, LogContents, LogDb, Position, Record, Recovery, StateDb, Vote,
     backup::{self, Header, Origin},
+    backup_blobs,
 };
 
 /// Number of bytes loaded from the end of the Raft log. Recovery searches them for the latest list of members and the time of the
@@ -165,7 +166,8 @@ fn restore_into(
     adopt_workers: bool,
 ) -> anyhow::Result<(String, Header)> {
     let database = dir.path().join("state-1.db");
-    let header = backup::unpack(file, &database)?;
+    let header = backup::unpack_with_blobs(file, &database, Some(dir.path()))?;
+    backup_blobs::add_former_id(dir.path(), &header.contents.cluster_id)?;
     let cluster_id = Uuid::new_v4().to_string();
     backup::rename_cluster(&database, &cluster_id)?;
     let (db, _) = StateDb::open(dir, &BlockingExecutor::Threads)?;
@@ -215,6 +217,7 @@ pub fn recover(data_dir: &Path, cluster_id: &str) -> anyhow::Result<RecoveredVie
                 cluster_id: lineage::next_generation(cluster_id, rand::random()),
                 term: lineage::first_term_after(end.term.max(voted)),
             };
+            backup_blobs::add_former_id(data_dir, cluster_id)?;
             dir.begin_recovery(&recovery)?;
             recovery
         }

@@ -7,7 +7,7 @@
 //! 0 (u32), length of the database (u64), its BLAKE3 (32 bytes)
 //! BLAKE3 of everything before (32 bytes)
 //! ```
-//! Numbers are little-endian.
+//! Numbers are little-endian. `backup_blobs` wraps this format to add stored job data.
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +19,10 @@ use std::{
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
+use crate::blocking::BlockingExecutor;
+use crate::model::{BlobHash, UserName};
 use crate::store::{
-    Error, Position, Snapshot,
+    Error, Position, Snapshot, backup_blobs,
     chunk::{CHUNK_BYTES, ChunkReader, ChunkWriter},
     disk, load,
     sqlite::{self, STATE},
@@ -127,10 +129,33 @@ pub fn inspect(file: &Path, scratch: &Path) -> Result<Header, Error> {
 
 /// Verifies the backup in `file` and durably extracts its database to `database`.
 pub fn unpack(file: &Path, database: &Path) -> Result<Header, Error> {
+    unpack_with_blobs(file, database, None)
+}
+
+/// Returns the owner and root chunk of each stored tree that the backup in `file` refers to.
+pub(crate) fn blob_roots(file: &Path) -> Result<Vec<(UserName, BlobHash)>, Error> {
+    let scratch = TempFile(with_suffix(file, "database"));
+    unpack(file, &scratch.0)?;
+    let connection = sqlite::open_reader(&scratch.0)?;
+    let state = load::load(&connection, &scratch.0, &BlockingExecutor::Threads)?.state;
+    Ok(state.blob_roots().map(|(owner, tree)| (owner.clone(), tree.root)).collect())
+}
+
+/// Extracts a backup like [`unpack`]. With `data_dir`, also extracts the stored job data there.
+pub(crate) fn unpack_with_blobs(
+    file: &Path,
+    database: &Path,
+    data_dir: Option<&Path>,
+) -> Result<Header, Error> {
+    if let (Some(dir), Ok(Some(_)), Ok(metadata)) =
+        (data_dir, backup_blobs::totals(file), file.metadata())
+    {
+        disk::check_free_space(dir, metadata.len())?;
+    }
     let invalid = |problem: String| Error::Backup { path: file.to_owned(), problem };
     let source = File::open(file).map_err(Error::io("open", file))?;
     let mut source = Hashing::new(BufReader::new(source));
-    let header = decode(&mut source, database).map_err(|fault| match fault.kind() {
+    let header = decode(&mut source, database, data_dir).map_err(|fault| match fault.kind() {
         io::ErrorKind::UnexpectedEof => invalid(String::from("the file is truncated")),
         io::ErrorKind::InvalidData => invalid(fault.to_string()),
         _ => Error::io("unpack", file)(fault),
@@ -228,10 +253,19 @@ fn encode(header: &Header, database: &Path, out: &mut Hashing<impl Write>) -> io
     out.inner.flush()
 }
 
-fn decode(source: &mut Hashing<impl Read>, database: &Path) -> io::Result<Header> {
+fn decode(
+    source: &mut Hashing<impl Read>,
+    database: &Path,
+    data_dir: Option<&Path>,
+) -> io::Result<Header> {
     let invalid = |problem: &str| io::Error::new(io::ErrorKind::InvalidData, problem);
     let mut magic = [0; MAGIC.len()];
     source.read_exact(&mut magic)?;
+    let has_blobs = magic == backup_blobs::MAGIC;
+    if has_blobs {
+        source.hasher.reset();
+        source.read_exact(&mut magic)?;
+    }
     if magic != MAGIC {
         return Err(invalid("the file is not a DRIGS backup, or has a newer format"));
     }
@@ -255,6 +289,9 @@ fn decode(source: &mut Hashing<impl Read>, database: &Path) -> io::Result<Header
     let file_hash = source.hash();
     let mut stored_hash = [0; 32];
     source.inner.read_exact(&mut stored_hash)?;
+    if has_blobs && file_hash == stored_hash {
+        backup_blobs::read(&mut source.inner, data_dir)?;
+    }
     let at_eof = source.inner.read(&mut [0])? == 0;
     if file_hash != stored_hash || !at_eof {
         return Err(invalid("the file checksum does not match"));

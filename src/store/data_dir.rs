@@ -20,7 +20,7 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 
 use crate::store::{
-    Error,
+    Error, backup_blobs,
     sqlite::{self, sync_dir},
 };
 
@@ -334,7 +334,9 @@ fn check_empty(path: &Path) -> Result<(), Error> {
 
 /// Whether `name` is one of the files that restoring a backup creates.
 fn is_restore_file(name: &str) -> bool {
-    [IDENTITY, LOG, STATE, "state-", CLEAN].iter().any(|own| name.starts_with(own))
+    [IDENTITY, LOG, STATE, "state-", CLEAN, backup_blobs::DIRECTORY]
+        .iter()
+        .any(|own| name.starts_with(own))
 }
 
 /// Removes the files that restoring a backup created. `node.json` goes last, because it marks the others as leftovers if this
@@ -343,9 +345,11 @@ fn clear(path: &Path) -> Result<(), Error> {
     let mut own: Vec<String> =
         names(path)?.into_iter().filter(|name| is_restore_file(name)).collect();
     own.sort_by_key(|name| name == IDENTITY);
-    own.iter()
-        .map(|name| path.join(name))
-        .try_for_each(|file| fs::remove_file(&file).map_err(Error::io("remove", &file)))
+    own.iter().map(|name| path.join(name)).try_for_each(|file| {
+        let removed =
+            if file.is_dir() { fs::remove_dir_all(&file) } else { fs::remove_file(&file) };
+        removed.map_err(Error::io("remove", &file))
+    })
 }
 
 fn lock(path: &Path) -> Result<File, Error> {

@@ -2,20 +2,26 @@
 
 use std::{
     fs::{self, File},
-    io::Write as _,
+    io::Write,
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
+    pin::pin,
 };
 
 use clap::Args;
 use futures::StreamExt as _;
+use serde::Serialize;
+use tempfile::NamedTempFile;
 
 use crate::api::{
-    ApiError,
-    offline::{BackupView, LostMember, RestoreRequest, RestoredView},
+    Api, ApiError, BackupStream,
+    blob::{Blobs, MAX_PAUSE, unsupported},
+    offline::{
+        BackupView, ChunkSource, JobDataView, LostMember, Offline, RestoreRequest, RestoredView,
+    },
 };
-use crate::cli::{Failure, Screen, Session, cluster::recover};
-use crate::model::counted;
+use crate::cli::{Failure, Screen, Session, cluster::recover, screen::Format};
+use crate::model::{Bytes, counted};
 
 #[derive(Args, Clone, Debug)]
 pub struct BackupArgs {
@@ -24,6 +30,9 @@ pub struct BackupArgs {
     /// Back up a stopped controller from its data directory
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// Leave out stored files, artifacts, checkpoints and logs
+    #[arg(long)]
+    state_only: bool,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -48,63 +57,167 @@ pub struct RestoreArgs {
     abandon_majority: bool,
 }
 
+/// The summary of a backup in JSON and YAML.
+#[derive(Serialize)]
+struct Summary<'a> {
+    #[serde(flatten)]
+    state: &'a BackupView,
+    job_data: JobDataView,
+}
+
 pub async fn backup(args: BackupArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let to_stdout = args.file.as_os_str() == "-";
-    match args.data_dir {
-        Some(_) if to_stdout => Err(Failure::usage(
-            "--data-dir needs an output file, because a backup on stdout cannot be verified",
-        )),
-        Some(data_dir) => {
-            let view = session.offline.backup(&data_dir, &args.file)?;
-            show(&view, session)
+    let BackupArgs { file, data_dir, state_only } = args;
+    let to_stdout = file.as_os_str() == "-";
+    let view = match data_dir {
+        Some(_) if to_stdout => {
+            return Err(Failure::usage(
+                "--data-dir needs an output file, because a backup on stdout cannot be verified",
+            ));
+        }
+        Some(dir) if state_only || !dir.join("blobs").exists() => {
+            session.offline.backup(&dir, &file)?
+        }
+        Some(dir) => {
+            let draft = Draft::create(&file, session.offline)?;
+            let state = temporary_file(file.parent())?;
+            let entries_beyond = session.offline.backup(&dir, state.path())?.entries_beyond;
+            let source = ChunkSource::DataDir(dir);
+            let incomplete =
+                session.offline.add_job_data(state.path(), source, &mut &draft.file).await?;
+            warn_if_incomplete(incomplete, session);
+            BackupView { entries_beyond, ..draft.keep(&file, session.offline)? }
         }
         None if to_stdout => {
-            let mut chunks = session.api.backup().await?;
-            while let Some(chunk) = chunks.next().await {
-                session.screen.write(&chunk?)?;
-            }
+            let download =
+                Download { api: session.api, offline: session.offline, target: None, state_only };
+            let incomplete = download.write(session.screen.out).await?;
+            session.screen.out.flush()?;
+            warn_if_incomplete(incomplete, session);
             session.screen.note(
                 "backup complete; verify the saved file with `drigs cluster inspect-backup FILE`",
             );
-            Ok(())
+            return Ok(());
         }
         None => {
-            let view = fetch(&args.file, session).await?;
-            show(&view, session)
+            let draft = Draft::create(&file, session.offline)?;
+            let download = Download {
+                api: session.api,
+                offline: session.offline,
+                target: Some(&file),
+                state_only,
+            };
+            warn_if_incomplete(download.write(&mut &draft.file).await?, session);
+            draft.keep(&file, session.offline)?
         }
-    }
+    };
+    show(&view, &file, session)
 }
 
 pub fn inspect(file: &Path, session: &mut Session<'_>) -> Result<(), Failure> {
     let view = session.offline.inspect(file)?;
-    show(&view, session)
+    show(&view, file, session)
 }
 
-/// Downloads a backup to a temporary file, which replaces `file` only after it has been verified.
-async fn fetch(file: &Path, session: &Session<'_>) -> Result<BackupView, Failure> {
-    let temp = session.offline.draft_of(file)?;
-    let fetched = fetch_into(&temp, file, session).await;
-    if fetched.is_err() {
-        let _ = fs::remove_file(&temp);
-    }
-    fetched
+/// A backup file that is being written. It is removed on drop, unless it has been verified and renamed.
+struct Draft {
+    file: File,
+    path: PathBuf,
 }
 
-async fn fetch_into(
-    temp: &Path,
-    file: &Path,
-    session: &Session<'_>,
-) -> Result<BackupView, Failure> {
-    let to_failure = |error| Failure::cannot_write(file, error);
-    // Mode 0600, because job commands and environment variables can contain secrets.
-    let private = File::options().write(true).create(true).truncate(true).mode(0o600).open(temp);
-    let mut out = private.map_err(to_failure)?;
-    let mut chunks = session.api.backup().await?;
-    while let Some(chunk) = chunks.next().await {
-        out.write_all(&chunk.map_err(interrupted)?).map_err(to_failure)?;
+impl Draft {
+    fn create(target: &Path, offline: &dyn Offline) -> Result<Draft, Failure> {
+        let path = offline.draft_of(target)?;
+        // Mode 0600, because job commands and environment variables can contain secrets.
+        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        Ok(Draft { file: file.map_err(|error| Failure::cannot_write(target, error))?, path })
     }
-    out.sync_all().map_err(to_failure)?;
-    Ok(session.offline.keep(temp, file)?)
+
+    fn keep(self, target: &Path, offline: &dyn Offline) -> Result<BackupView, Failure> {
+        self.file.sync_all().map_err(|error| Failure::cannot_write(target, error))?;
+        Ok(offline.keep(&self.path, target)?)
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// A backup of a running cluster.
+struct Download<'a> {
+    api: &'a dyn Api,
+    offline: &'a dyn Offline,
+    /// The output file, or `None` for stdout.
+    target: Option<&'a Path>,
+    state_only: bool,
+}
+
+impl Download<'_> {
+    /// Writes the backup with garbage collection paused. Returns the number of incomplete uploads in it.
+    async fn write(&self, out: &mut dyn Write) -> Result<u64, Failure> {
+        let (blobs, id) = (self.api.blobs(), rand::random());
+        let state = self.api.backup();
+        if self.state_only || !pause_collection(&blobs, id).await? {
+            return copy(state.await?, out, self.target).await.map(|()| 0);
+        }
+        let mut writing = pin!(async {
+            let file = temporary_file(self.target.and_then(Path::parent))?;
+            copy(state.await?, &mut file.as_file(), self.target.or(Some(file.path()))).await?;
+            let source = ChunkSource::Cluster(blobs.clone());
+            self.offline.add_job_data(file.path(), source, out).await.map_err(|error| {
+                let message =
+                    format!("cannot back up the stored job data (--state-only skips it): {error}");
+                Failure::from(ApiError::new(error.kind, message))
+            })
+        });
+        loop {
+            let finished = tokio::time::timeout(MAX_PAUSE / 20, &mut writing).await;
+            // If this fails, the pause ends by itself, and any chunk that is then deleted is reported.
+            let _ = blobs.pause_collection(id, finished.is_err()).await;
+            if let Ok(result) = finished {
+                return result;
+            }
+        }
+    }
+}
+
+/// Pauses garbage collection. Returns false if the cluster is too old to store job data.
+async fn pause_collection(blobs: &Blobs, id: u64) -> Result<bool, ApiError> {
+    match blobs.pause_collection(id, true).await {
+        Err(error) if error == unsupported() => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
+/// Writes the state's backup to `out`, which is the file `path` or stdout.
+async fn copy(
+    mut state: BackupStream,
+    out: &mut dyn Write,
+    path: Option<&Path>,
+) -> Result<(), Failure> {
+    while let Some(chunk) = state.next().await {
+        out.write_all(&chunk.map_err(interrupted)?).map_err(|error| match path {
+            Some(path) => Failure::cannot_write(path, error),
+            None => error.into(),
+        })?;
+    }
+    Ok(())
+}
+
+fn temporary_file(dir: Option<&Path>) -> Result<NamedTempFile, Failure> {
+    let dir = dir.map_or_else(std::env::temp_dir, Path::to_owned);
+    NamedTempFile::with_prefix_in(".drigs-backup-", &dir)
+        .map_err(|error| Failure::cannot_write(&dir, error))
+}
+
+fn warn_if_incomplete(uploads: u64, session: &mut Session<'_>) {
+    if uploads > 0 {
+        session.screen.note(format!(
+            "warning: the backup lacks data of {} (files, artifacts, checkpoints or logs); see `drigs storage status`",
+            counted(uploads, "upload")
+        ));
+    }
 }
 
 fn interrupted(error: ApiError) -> Failure {
@@ -112,8 +225,21 @@ fn interrupted(error: ApiError) -> Failure {
         .into()
 }
 
-fn show(view: &BackupView, session: &mut Session<'_>) -> Result<(), Failure> {
-    session.screen.show(view, |screen| text(view, screen))
+fn show(view: &BackupView, file: &Path, session: &mut Session<'_>) -> Result<(), Failure> {
+    // Scripts rely on the positions of the CSV columns.
+    let Some(job_data) =
+        session.offline.job_data(file)?.filter(|_| session.screen.format != Format::Csv)
+    else {
+        return session.screen.show(view, |screen| text(view, screen));
+    };
+    let incomplete = match job_data.incomplete_uploads {
+        0 => String::new(),
+        count => format!("; {} incomplete", counted(count, "upload")),
+    };
+    let (size, chunks) = (Bytes(job_data.bytes), counted(job_data.chunks, "chunk"));
+    session.screen.show(&Summary { state: view, job_data }, |screen| {
+        format!("{}Job data     {size} in {chunks}{incomplete}\n", text(view, screen))
+    })
 }
 
 fn text(view: &BackupView, screen: &Screen<'_>) -> String {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::api::{MemberAction, MemberView};
+use crate::api::{MemberAction, MemberView, blob::is_copying};
 use crate::cli::{Failure, Session};
 use crate::model::Millis;
 use crate::spec;
@@ -25,6 +25,8 @@ pub struct NewMember {
 
 /// A new controller (a Raft learner) counts as caught up when it is at most this many log entries behind the leader.
 const MAX_LAG: u64 = 128;
+/// How long a removal waits for stored job data to reach the remaining controllers.
+const REMOVE_TIMEOUT: Millis = Millis::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -54,15 +56,35 @@ impl std::str::FromStr for NewMember {
 pub async fn add(new: NewMember, wait: CatchUp, session: &mut Session<'_>) -> Result<(), Failure> {
     let NewMember { id, address } = &new;
     add_learner(&new, wait, session).await?;
-    session.api.act_on_members(MemberAction::Promote { id: *id }).await?;
+    change_voters(MemberAction::Promote { id: *id }, wait.wait, session).await?;
     session.screen.note(format!("added controller {id} at {address} as a voter"));
     Ok(())
 }
 
 pub async fn remove(id: u64, session: &mut Session<'_>) -> Result<(), Failure> {
-    session.api.act_on_members(MemberAction::Remove { id }).await?;
+    change_voters(MemberAction::Remove { id }, REMOVE_TIMEOUT, session).await?;
     session.screen.note(format!("removed controller {id}"));
     Ok(())
+}
+
+/// Changes the set of voters, waiting up to `wait` while the leader copies stored job data to them.
+async fn change_voters(
+    action: MemberAction,
+    wait: Millis,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let deadline = Instant::now() + wait.to_duration();
+    loop {
+        match session.api.act_on_members(action.clone()).await {
+            Err(error) if is_copying(&error) && Instant::now() < deadline => {
+                session
+                    .screen
+                    .note("copying stored job data; `drigs storage status` shows the progress");
+                sleep(POLL_INTERVAL).await;
+            }
+            result => return Ok(result?),
+        }
+    }
 }
 
 async fn add_learner(
@@ -102,7 +124,7 @@ pub async fn replace(
     }
     add_learner(&new, wait, session).await?;
     let NewMember { id, address } = new;
-    session.api.act_on_members(MemberAction::Replace { old, new: id }).await?;
+    change_voters(MemberAction::Replace { old, new: id }, wait.wait, session).await?;
     session.screen.note(format!("added controller {id} at {address} as a voter"));
     session.screen.note(format!("removed controller {old}"));
     Ok(())

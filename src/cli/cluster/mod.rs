@@ -96,7 +96,7 @@ enum Action {
         #[arg(value_parser = members::address)]
         address: String,
     },
-    /// Back up the cluster state without downtime
+    /// Back up the cluster state and stored job data without downtime
     #[command(after_help = BACKUP_EXAMPLES)]
     Backup(BackupArgs),
     /// Verify a backup and summarize its contents

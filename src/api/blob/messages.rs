@@ -1,0 +1,193 @@
+//! The requests, responses and errors of blob storage.
+
+use std::{fmt::Display, time::Duration};
+
+use serde::Serialize;
+use uuid::Uuid;
+
+use crate::api::error::{ApiError, ErrorKind};
+use crate::model::{AttemptId, BlobHash, BlobKind, Bytes, Downloads, JobId, UserName};
+
+/// Maximum size of a chunk, in bytes.
+pub const MAX_CHUNK_SIZE: usize = 1 << 20;
+/// Maximum total size of the chunks in one request, in bytes.
+pub const MAX_BATCH_BYTES: usize = 4 << 20;
+/// Maximum number of chunks or hashes in one request.
+pub const MAX_BATCH_CHUNKS: usize = 4096;
+/// Time after which a pause of garbage collection ends unless it is renewed.
+pub const MAX_PAUSE: Duration = Duration::from_secs(600);
+
+// Released clients reject unknown error kinds, so these phrases identify the errors on which callers branch.
+const FULL: &str = "storage is full";
+const INCOMPLETE: &str = "the upload is incomplete";
+const COPYING: &str = "stored job data is still being copied";
+
+/// Selects whose chunks a request is about. Each user has a separate namespace, so another user's hash gives no access.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// The caller's own chunks. An admin may name another user; for other callers the name is ignored.
+    User(Option<UserName>),
+    /// The chunks of a job's owner, read-only, for that owner or an admin.
+    Job(JobId),
+    /// The chunks of an attempt's owner, for a worker to which the attempt is assigned.
+    Attempt { worker: Uuid, attempt: AttemptId },
+}
+
+/// A worker's request to record an uploaded directory tree as an attempt's artifacts, checkpoint or log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Commit {
+    pub worker: Uuid,
+    pub attempt: AttemptId,
+    pub kind: BlobKind,
+    pub root: BlobHash,
+    /// Orders an attempt's commits of one kind, so that a delayed request cannot replace a newer tree.
+    pub sequence: u64,
+    /// Whether a log has all of the attempt's output.
+    pub complete: bool,
+}
+
+/// The state of blob storage on one controller. Only the leader reports the contents of an S3 bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct StorageStatus {
+    pub controller: u64,
+    /// The controller's `--storage`; empty if it did not answer.
+    pub location: String,
+    pub used_bytes: Bytes,
+    /// Space left for uploads; `None` if unlimited or unknown.
+    pub available_bytes: Option<Bytes>,
+    pub chunks: u64,
+    /// Number of chunks that the latest repair could not restore; `None` until one has finished.
+    pub missing_chunks: Option<u64>,
+    /// Up to 20 of the jobs to which the missing chunks belong.
+    pub damaged_jobs: Vec<JobId>,
+    pub error: Option<String>,
+}
+
+/// A request from a user or worker.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Request {
+    Missing { scope: Scope, hashes: Vec<BlobHash> },
+    Put { scope: Scope, chunks: Vec<bytes::Bytes> },
+    Get { scope: Scope, hash: BlobHash },
+    Commit(Commit),
+    Downloads { worker: Uuid, attempt: AttemptId },
+    Status,
+    Collect { discard_uploads: bool },
+    Pause { id: u64, paused: bool },
+}
+
+/// A request from one controller to another.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PeerRequest {
+    pub cluster_id: String,
+    /// ID of the intended receiver, whose address another controller may have taken over.
+    pub to: u64,
+    /// The sender's `--storage`.
+    pub location: String,
+    pub operation: Operation,
+}
+
+/// What one controller asks of another.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Operation {
+    /// Protects chunks from garbage collection, and returns those that the receiver lacks.
+    Hold {
+        owner: UserName,
+        hashes: Vec<BlobHash>,
+        hold: ChunkHold,
+    },
+    /// Stores chunks on the receiver. A repair is exempt from the owner's quota.
+    Put {
+        owner: UserName,
+        chunks: Vec<bytes::Bytes>,
+        is_repair: bool,
+    },
+    Get {
+        owner: UserName,
+        hash: BlobHash,
+    },
+    Commit(Commit),
+    Status,
+    Collect {
+        discard_uploads: bool,
+    },
+    Pause {
+        id: u64,
+        paused: bool,
+    },
+    /// Asks the leader for a log index that includes every acknowledged write.
+    ReadIndex,
+    /// Asks the leader to start a new garbage collection epoch, and returns that command's log index.
+    AdvanceEpoch,
+    /// Fails unless the receiver has the sender's `--storage`.
+    CheckLocation,
+}
+
+/// How an unreferenced chunk is protected from garbage collection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChunkHold {
+    /// Keeps the chunk for the upload grace period.
+    Upload,
+    /// Keeps the chunk through the collection in progress, because a reference to it is about to commit.
+    Commit,
+    /// Ends the chunk's upload grace period, because the upload is complete.
+    Release,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Response {
+    Done,
+    Missing { hashes: Vec<BlobHash> },
+    Chunk(bytes::Bytes),
+    Downloads(Downloads),
+    Status { controllers: Vec<StorageStatus> },
+    LogIndex(u64),
+}
+
+/// Whether an upload was refused because of a quota, the size limit or the disk's reserve.
+pub fn is_full(error: &ApiError) -> bool {
+    error.kind == ErrorKind::Conflict && error.message.contains(FULL)
+}
+
+/// Whether a commit or submission failed because chunks are missing. Uploading again repairs that.
+pub fn is_incomplete(error: &ApiError) -> bool {
+    error.kind == ErrorKind::Conflict && error.message.contains(INCOMPLETE)
+}
+
+/// Whether a membership change must be repeated, because the new voters do not have all chunks yet.
+pub fn is_copying(error: &ApiError) -> bool {
+    error.message.contains(COPYING)
+}
+
+pub fn full(cause: impl Display) -> ApiError {
+    let remedy = "To free space, run `drigs storage delete JOB`";
+    ApiError::new(ErrorKind::Conflict, format!("{FULL}: {cause}. {remedy}"))
+}
+
+pub fn incomplete(owner: &UserName, hash: BlobHash) -> ApiError {
+    let message =
+        format!("{INCOMPLETE}: {owner} has no stored chunk {hash}; upload the files again");
+    ApiError::new(ErrorKind::Conflict, message)
+}
+
+pub fn still_copying() -> ApiError {
+    let message =
+        format!("{COPYING} between the controllers; `drigs storage status` shows the progress");
+    ApiError::new(ErrorKind::Unavailable, message)
+}
+
+pub fn no_such_chunk(hash: BlobHash) -> ApiError {
+    let message = format!(
+        "chunk {hash} is not stored: it was deleted, or every copy is lost or corrupt; see `drigs storage status`"
+    );
+    ApiError::new(ErrorKind::NotFound, message)
+}
+
+pub fn unsupported() -> ApiError {
+    let message = "storing job data needs feature level 9: upgrade all controllers";
+    ApiError::new(ErrorKind::Conflict, message)
+}
+
+pub fn unexpected_response() -> ApiError {
+    ApiError::new(ErrorKind::Internal, "bug: blob storage sent the wrong type of response")
+}

@@ -1,0 +1,18 @@
+//! The interface of blob storage, which holds uploaded files, artifacts, checkpoints and logs as content-addressed chunks.
+
+mod handle;
+#[cfg(test)]
+mod memory;
+mod messages;
+
+pub use self::handle::{Blobs, ChunkStore};
+#[cfg(test)]
+pub(crate) use self::memory::MemoryStore;
+pub(crate) use self::messages::{
+    ChunkHold, MAX_PAUSE, Operation, PeerRequest, Request, Response, full, incomplete, is_copying,
+    no_such_chunk, still_copying, unexpected_response, unsupported,
+};
+pub use self::messages::{
+    Commit, MAX_BATCH_BYTES, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE, Scope, StorageStatus, is_full,
+    is_incomplete,
+};

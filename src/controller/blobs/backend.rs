@@ -1,0 +1,152 @@
+//! Reads and writes chunks as objects: files on this controller's disk, or keys in an S3 bucket.
+
+use std::{fmt::Display, io, path::PathBuf, sync::Arc};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use object_store::{
+    ObjectMeta, ObjectStore, ObjectStoreExt as _,
+    list::{PaginatedListOptions, PaginatedListStore as _},
+    local::LocalFileSystem,
+    path::Path,
+};
+
+use super::{config::Bucket, directory::Directory};
+use crate::api::{ApiError, ErrorKind, blob::MAX_CHUNK_SIZE};
+use crate::model::BlobHash;
+use crate::store::backup_blobs::Namespace;
+
+/// Identifies a chunk.
+pub type Key = (Namespace, BlobHash);
+
+/// One stored copy of a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Object {
+    pub key: Key,
+    /// 0 on disk. In a bucket, each write gets a random version, so that a delayed deletion can never hit a later upload.
+    pub version: u64,
+}
+
+#[derive(Clone)]
+pub struct Backend {
+    store: Arc<dyn ObjectStore>,
+    prefix: String,
+    /// `None` for a bucket.
+    pub directory: Option<Arc<Directory>>,
+}
+
+impl Backend {
+    pub async fn disk(path: PathBuf) -> Result<Backend, ApiError> {
+        blocking(move || {
+            let directory = Directory::open(std::path::absolute(path)?)?;
+            // Without `with_fsync`, nothing is synced. With it, a file is synced before its rename, and its directory after.
+            let store = LocalFileSystem::new_with_prefix(&directory.path)?.with_fsync(true);
+            Ok(Backend {
+                store: Arc::new(store),
+                prefix: String::new(),
+                directory: Some(Arc::new(directory)),
+            })
+        })
+        .await
+    }
+
+    /// Returns the part of a bucket that belongs to one cluster.
+    pub fn bucket(store: Arc<dyn ObjectStore>, prefix: &Path, cluster_id: &str) -> Backend {
+        Backend { store, prefix: format!("{prefix}/{cluster_id}"), directory: None }
+    }
+
+    /// Lists all chunks with their sizes. Other files and keys are ignored.
+    pub fn list(&self) -> BoxStream<'static, Result<(Object, u32), ApiError>> {
+        let this = self.clone();
+        let listing = self.store.list(Some(&Path::from(self.prefix.as_str()))).map_err(failed);
+        listing.try_filter_map(move |meta| std::future::ready(Ok(this.parse(&meta)))).boxed()
+    }
+
+    /// Returns a chunk, or `None` if the object is absent or corrupt.
+    pub async fn read(&self, object: Object) -> Result<Option<Bytes>, ApiError> {
+        let found = match self.store.get(&self.path(object)).await {
+            Err(object_store::Error::NotFound { .. }) => return Ok(None),
+            result => result.map_err(failed)?,
+        };
+        if found.meta.size > MAX_CHUNK_SIZE as u64 {
+            return Ok(None);
+        }
+        let chunk = found.bytes().await.map_err(failed)?;
+        Ok((BlobHash::of(&chunk) == object.key.1).then_some(chunk))
+    }
+
+    /// Stores a chunk durably.
+    pub async fn write(&self, key: Key, chunk: Bytes) -> Result<Object, ApiError> {
+        let version = match self.directory.clone() {
+            Some(directory) => {
+                blocking(move || directory.create_parents(&key.0.path(key.1))).await?;
+                0
+            }
+            None => rand::random(),
+        };
+        let object = Object { key, version };
+        self.store.put(&self.path(object), chunk.into()).await.map_err(failed)?;
+        Ok(object)
+    }
+
+    /// Deletes objects. Even after an error, it returns only when no deletion is still running on the disk.
+    pub async fn delete(&self, objects: &[Object]) -> Result<(), ApiError> {
+        let paths: Vec<_> = objects.iter().map(|object| Ok(self.path(*object))).collect();
+        let results: Vec<_> = self.store.delete_stream(stream::iter(paths).boxed()).collect().await;
+        results.into_iter().try_for_each(|result| match result {
+            Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(failed(error)),
+        })
+    }
+
+    fn path(&self, Object { key: (namespace, hash), version }: Object) -> Path {
+        Path::from(match self.directory {
+            Some(_) => namespace.path(hash),
+            None => format!("{}/{}.{version:016x}", self.prefix, namespace.path(hash)),
+        })
+    }
+
+    fn parse(&self, meta: &ObjectMeta) -> Option<(Object, u32)> {
+        let mut parts = meta.location.as_ref().rsplit('/');
+        let name = parts.next()?;
+        let (hash, version) = name.split_once('.').unwrap_or((name, "0"));
+        let namespace = Namespace(u128::from_str_radix(parts.nth(1)?, 16).ok()?);
+        let version = u64::from_str_radix(version, 16).ok()?;
+        let object = Object { key: (namespace, hash.parse().ok()?), version };
+        (self.path(object) == meta.location).then_some((object, meta.size.try_into().ok()?))
+    }
+}
+
+/// Reads a chunk from a cluster's part of a bucket without an index, at the cost of a LIST request.
+pub async fn search(
+    bucket: &Bucket,
+    cluster_id: &str,
+    key: Key,
+) -> Result<Option<Bytes>, ApiError> {
+    let backend = Backend::bucket(bucket.client.clone(), &bucket.prefix, cluster_id);
+    let prefix = Path::from(format!("{}/{}", backend.prefix, key.0.path(key.1)));
+    let page = bucket.client.list_paginated(Some(prefix.as_ref()), PaginatedListOptions::default());
+    for meta in page.await.map_err(failed)?.result.objects {
+        if let Some((object, _)) = backend.parse(&meta)
+            && let Some(chunk) = backend.read(Object { key, ..object }).await?
+        {
+            return Ok(Some(chunk));
+        }
+    }
+    Ok(None)
+}
+
+/// Runs file system calls or hashing off the async runtime's threads.
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::task::spawn_blocking(work).await.map_err(failed)?.map_err(failed)
+}
+
+pub fn failed(cause: impl Display) -> ApiError {
+    let cause = cause.to_string().replace('\n', " ");
+    ApiError::new(
+        ErrorKind::Unavailable,
+        format!("cannot access the controller's --storage: {cause}"),
+    )
+}

@@ -1,0 +1,197 @@
+//! The in-memory list of a repository's chunks. It tracks usage and decides which chunks are garbage, and does no I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    time::{Duration, Instant},
+};
+
+use super::backend::{Key, Object};
+use crate::api::blob::ChunkHold;
+use crate::store::backup_blobs::Namespace;
+
+/// The chunks that the cluster state refers to.
+#[derive(Debug, Default)]
+pub struct Marks {
+    pub chunks: BTreeSet<Key>,
+    /// Users with a tree whose chunks could not be listed. None of their chunks may be deleted.
+    pub uncertain: BTreeSet<Namespace>,
+}
+
+#[derive(Debug, Default)]
+pub struct Index {
+    entries: BTreeMap<Key, Entry>,
+    /// Bytes stored or being written, by user.
+    usage: BTreeMap<Namespace, u64>,
+    /// For each user who ran out of space, when that first happened.
+    refused: BTreeMap<Namespace, Instant>,
+    /// The number of garbage collections that have begun.
+    collection: u32,
+}
+
+#[derive(Debug)]
+struct Entry {
+    size: u32,
+    versions: Vec<u64>,
+    condition: Condition,
+    /// The latest garbage collection during which the chunk was written or held. That collection must keep it.
+    held_in: u32,
+    /// When an unfinished upload last used the chunk.
+    uploaded_at: Option<Instant>,
+    /// Whether that upload found the chunk already stored. A reference to the chunk then does not show that it has finished.
+    is_reused: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    Intact,
+    /// Found in a bucket and not known to be referenced, so a former leader may still delete it.
+    Inherited,
+    /// Corrupt or gone. The next write replaces it.
+    Damaged,
+}
+
+/// Decides which unfinished uploads have been abandoned.
+#[derive(Clone, Copy, Debug)]
+pub struct Expiry {
+    pub now: Instant,
+    pub grace: Duration,
+}
+
+/// How long an upload is kept after it was refused for lack of space. It would otherwise block other uploads for hours.
+pub const REFUSED_GRACE: Duration = Duration::from_secs(30);
+const BLOCK_SIZE: u64 = 4096;
+/// Number of chunks handled per lock of the index during a scan.
+const PAGE_SIZE: usize = 512;
+
+/// Returns the space that a chunk of `size` bytes counts for: whole disk blocks.
+pub fn footprint(size: u32) -> u64 {
+    u64::from(size).next_multiple_of(BLOCK_SIZE)
+}
+
+impl Index {
+    pub fn count(&self) -> u64 {
+        self.entries.len() as u64
+    }
+
+    pub fn used(&self) -> u64 {
+        self.usage.values().sum()
+    }
+
+    pub fn used_by(&self, namespace: Namespace) -> u64 {
+        self.usage.get(&namespace).copied().unwrap_or(0)
+    }
+
+    pub fn add_usage(&mut self, namespace: Namespace, bytes: u64) {
+        *self.usage.entry(namespace).or_default() += bytes;
+    }
+
+    pub fn remove_usage(&mut self, namespace: Namespace, bytes: u64) {
+        self.usage.entry(namespace).and_modify(|used| *used -= bytes);
+    }
+
+    pub fn size_of(&self, key: Key) -> Option<u32> {
+        self.entries.get(&key).map(|entry| entry.size)
+    }
+
+    /// Returns the stored copies of a chunk, newest first.
+    pub fn objects(&self, key: Key) -> Vec<Object> {
+        let versions = self.entries.get(&key).into_iter().flat_map(|entry| &entry.versions);
+        versions.rev().map(|&version| Object { key, version }).collect()
+    }
+
+    /// Records an object. `uploaded_at` starts the grace period for unfinished uploads.
+    pub fn insert(
+        &mut self,
+        object: Object,
+        size: u32,
+        condition: Condition,
+        mut uploaded_at: Option<Instant>,
+    ) {
+        let mut versions = Vec::with_capacity(1);
+        if let Some(old) = self.entries.remove(&object.key) {
+            self.remove_usage(object.key.0, footprint(old.size));
+            (versions, uploaded_at) = (old.versions, uploaded_at.or(old.uploaded_at));
+        }
+        if !versions.contains(&object.version) {
+            versions.push(object.version);
+        }
+        self.add_usage(object.key.0, footprint(size));
+        let held_in = self.collection;
+        self.entries.insert(
+            object.key,
+            Entry { size, versions, condition, held_in, uploaded_at, is_reused: false },
+        );
+    }
+
+    /// Protects a chunk from garbage collection. Returns false if it has to be written first.
+    pub fn hold(&mut self, key: Key, hold: ChunkHold, now: Instant) -> bool {
+        let Some(entry) = self.entries.get_mut(&key) else { return false };
+        entry.held_in = self.collection;
+        match hold {
+            ChunkHold::Upload => (entry.uploaded_at, entry.is_reused) = (Some(now), true),
+            ChunkHold::Commit => {}
+            ChunkHold::Release => entry.uploaded_at = None,
+        }
+        match entry.condition {
+            Condition::Intact => true,
+            Condition::Inherited => hold == ChunkHold::Upload,
+            Condition::Damaged => false,
+        }
+    }
+
+    /// Records that the cluster state refers to a chunk. Returns false if the chunk needs repair.
+    pub fn mark_referenced(&mut self, key: Key) -> bool {
+        let Some(entry) = self.entries.get_mut(&key) else { return false };
+        entry.uploaded_at = entry.uploaded_at.filter(|_| entry.is_reused);
+        if entry.condition == Condition::Inherited {
+            entry.condition = Condition::Intact;
+        }
+        entry.condition == Condition::Intact
+    }
+
+    /// Records that a chunk is corrupt or gone. Returns whether it was thought to be readable.
+    pub fn mark_damaged(&mut self, key: Key) -> bool {
+        let Some(entry) = self.entries.get_mut(&key) else { return false };
+        std::mem::replace(&mut entry.condition, Condition::Damaged) != Condition::Damaged
+    }
+
+    pub fn record_refusal(&mut self, namespace: Namespace, now: Instant) {
+        self.refused.entry(namespace).or_insert(now);
+    }
+
+    /// Forgets old refusals after a garbage collection at `now`. Writes that were in flight at the refusal have expired by then.
+    pub fn forget_refusals(&mut self, now: Instant) {
+        self.refused.retain(|_, at| now < *at + 2 * REFUSED_GRACE);
+    }
+
+    /// Starts a garbage collection, which keeps every chunk that is written or held from now on.
+    pub fn begin_collection(&mut self) {
+        self.collection = self.collection.wrapping_add(1);
+    }
+
+    /// Returns the next few chunks in key order.
+    pub fn page(&self, after: Option<Key>) -> Vec<Key> {
+        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.entries.range(range).map(|(key, _)| *key).take(PAGE_SIZE).collect()
+    }
+
+    pub fn is_garbage(&self, key: Key, marks: &Marks, Expiry { now, grace }: Expiry) -> bool {
+        let was_refused = |at: Instant| {
+            self.refused.get(&key.0).is_some_and(|refused| at.max(*refused) + REFUSED_GRACE <= now)
+        };
+        let is_unused = |entry: &Entry| {
+            entry.held_in != self.collection
+                && entry.uploaded_at.is_none_or(|at| at + grace <= now || was_refused(at))
+        };
+        !marks.chunks.contains(&key)
+            && !marks.uncertain.contains(&key.0)
+            && self.entries.get(&key).is_some_and(is_unused)
+    }
+
+    pub fn remove(&mut self, key: Key) {
+        if let Some(entry) = self.entries.remove(&key) {
+            self.remove_usage(key.0, footprint(entry.size));
+        }
+    }
+}

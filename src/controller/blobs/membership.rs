@@ -1,0 +1,147 @@
+//! Delays a membership change until a majority of the new voters has every referenced chunk.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use tokio::{
+    sync::{Mutex, OwnedRwLockWriteGuard},
+    time::{Instant, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{
+    node::Node,
+    peers::COMMITS_TIMEOUT,
+    quorum::Quorum,
+    verify,
+    walk::{self, Root},
+};
+use crate::api::{
+    ApiError, MemberAction,
+    blob::{ChunkHold, is_incomplete, still_copying},
+};
+use crate::controller::replica::unavailable;
+use crate::raft::NodeId;
+
+/// The copy in progress. It continues between the client's retries of the membership change.
+#[derive(Default)]
+pub struct Handover(Mutex<Option<Transfer>>);
+
+struct Transfer {
+    voters: BTreeSet<NodeId>,
+    requested_at: Instant,
+    task: AbortOnDropHandle<Result<BTreeSet<Root>, ApiError>>,
+}
+
+/// How long one request waits for the copy.
+const WAIT: Duration = Duration::from_secs(1);
+/// A copy that nobody has asked about for this long starts again, because its result may be outdated.
+const MAX_IDLE: Duration = Duration::from_secs(60);
+const CONCURRENT_TREES: usize = 8;
+
+impl Handover {
+    /// Copies chunks to the voters that `action` leaves. Returns a guard that blocks commits until the change is made.
+    pub async fn prepare(
+        &self,
+        node: &Arc<Node>,
+        action: &MemberAction,
+    ) -> Result<Option<OwnedRwLockWriteGuard<()>>, ApiError> {
+        let peers = &node.peers;
+        let voters = voters_after(peers.voters(), action);
+        if voters == peers.voters() || !peers.supports_blobs() || !is_viable(node, &voters).await {
+            return Ok(None);
+        }
+        peers.replica.read_barrier().await?;
+        let mut slot = timeout(WAIT, self.0.lock()).await.map_err(|_| still_copying())?;
+        slot.take_if(|it| it.voters != voters || it.requested_at.elapsed() > MAX_IDLE);
+        let transfer = slot.get_or_insert_with(|| Transfer::start(node, &voters, BTreeSet::new()));
+        transfer.requested_at = Instant::now();
+        let copied = finish(&mut slot).await?;
+
+        // Copy the trees that were committed meanwhile, with commits blocked.
+        let guard = timeout(COMMITS_TIMEOUT, peers.commits.clone().write_owned()).await;
+        if guard.is_ok() {
+            peers.advance_epoch().await?;
+        }
+        *slot = Some(Transfer::start(node, &voters, copied));
+        let guard = guard.map_err(|_| still_copying())?;
+        finish(&mut slot).await?;
+        if voters != voters_after(peers.voters(), action) {
+            return Err(still_copying());
+        }
+        Ok(Some(guard))
+    }
+}
+
+impl Transfer {
+    /// Starts to copy the referenced trees that are not in `copied`.
+    fn start(node: &Arc<Node>, voters: &BTreeSet<NodeId>, copied: BTreeSet<Root>) -> Transfer {
+        let (node, targets) = (node.clone(), voters.clone());
+        let task = tokio::spawn(async move {
+            let roots = BTreeSet::from_iter(node.peers.replica.raft.read(walk::roots));
+            let copies = stream::iter(&roots - &copied)
+                .map(|root| copy_tree(node.clone(), targets.clone(), root).boxed());
+            copies.buffer_unordered(CONCURRENT_TREES).try_collect::<()>().await?;
+            Ok(roots)
+        });
+        Transfer {
+            voters: voters.clone(),
+            requested_at: Instant::now(),
+            task: AbortOnDropHandle::new(task),
+        }
+    }
+}
+
+/// Waits briefly for the copy in `slot`, and returns the trees that it has copied.
+async fn finish(slot: &mut Option<Transfer>) -> Result<BTreeSet<Root>, ApiError> {
+    let transfer = slot.as_mut().ok_or_else(still_copying)?;
+    let result = timeout(WAIT, &mut transfer.task).await.map_err(|_| still_copying())?;
+    *slot = None;
+    result.map_err(unavailable)?.map_err(|error| {
+        ApiError::new(
+            error.kind,
+            format!("cannot copy job data to the new set of controllers: {error}"),
+        )
+    })
+}
+
+/// Copies a tree to a majority of `voters`. Chunks that are already lost must not block the replacement of a controller.
+async fn copy_tree(
+    node: Arc<Node>,
+    voters: BTreeSet<NodeId>,
+    (owner, root): Root,
+) -> Result<(), ApiError> {
+    let quorum = Quorum::new(&node, owner, voters)?;
+    let mut batches = walk::chunks_at(verify::reader(&quorum), root);
+    while let Some(batch) = batches.next().await {
+        let missing = quorum.hold(unless_lost(batch)?, ChunkHold::Commit).await?;
+        verify::replicate(&quorum, missing).map(unless_lost).try_collect::<()>().await?;
+    }
+    Ok(())
+}
+
+fn unless_lost<T: Default>(result: Result<T, ApiError>) -> Result<T, ApiError> {
+    result.or_else(|error| if is_incomplete(&error) { Ok(T::default()) } else { Err(error) })
+}
+
+fn voters_after(mut voters: BTreeSet<NodeId>, action: &MemberAction) -> BTreeSet<NodeId> {
+    let (removed, added) = match action {
+        MemberAction::Promote { id } => (None, Some(id)),
+        MemberAction::Remove { id } => (Some(id), None),
+        MemberAction::Replace { old, new } => (Some(old), Some(new)),
+        MemberAction::Add { .. }
+        | MemberAction::Move { .. }
+        | MemberAction::TransferLeader { .. } => (None, None),
+    };
+    voters.retain(|id| Some(id) != removed);
+    voters.extend(added);
+    voters
+}
+
+/// Whether a majority of `voters` is reachable. If not, Raft refuses the change with a more precise error.
+async fn is_viable(node: &Node, voters: &BTreeSet<NodeId>) -> bool {
+    let members = node.peers.replica.raft.cluster_view().await.members;
+    let reachable =
+        members.iter().filter(|it| it.reachable == Some(true) && voters.contains(&it.id));
+    2 * reachable.count() > voters.len()
+}

@@ -1,0 +1,42 @@
+//! Prometheus metrics of blob storage on this controller.
+
+use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge},
+    registry::Registry,
+};
+
+/// Clones share their values.
+#[derive(Clone, Debug, Default)]
+pub struct StorageMetrics {
+    pub(super) used_bytes: Gauge,
+    pub(super) missing_chunks: Gauge,
+    pub(super) written_bytes: Counter,
+    pub(super) read_bytes: Counter,
+    pub(super) collected_chunks: Counter,
+    pub(super) repaired_chunks: Counter,
+    pub(super) damaged_chunks: Counter,
+    pub(super) refused_writes: Counter,
+}
+
+impl StorageMetrics {
+    pub fn register(&self, registry: &mut Registry) {
+        let registry = registry.sub_registry_with_prefix("storage");
+        registry.register("used_bytes", "Size of the stored job data", self.used_bytes.clone());
+        registry.register(
+            "missing_chunks",
+            "Chunks that repair could not restore",
+            self.missing_chunks.clone(),
+        );
+        let counters = [
+            ("written_bytes", "Job data written", &self.written_bytes),
+            ("read_bytes", "Job data read", &self.read_bytes),
+            ("collected_chunks", "Chunks deleted by garbage collection", &self.collected_chunks),
+            ("repaired_chunks", "Chunks restored from another copy", &self.repaired_chunks),
+            ("damaged_chunks", "Stored chunks found corrupt or gone", &self.damaged_chunks),
+            ("refused_writes", "Writes refused for lack of space or quota", &self.refused_writes),
+        ];
+        for (name, help, counter) in counters {
+            registry.register(name, help, counter.clone());
+        }
+    }
+}

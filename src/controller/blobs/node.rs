@@ -1,0 +1,214 @@
+//! This controller's part of blob storage: the chunks on its disk and, while it leads, those in the bucket.
+
+use std::{
+    future::ready,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, future::Shared, stream::FuturesUnordered};
+use tokio::sync::{Notify, watch};
+
+use super::{
+    backend::{self, Backend, Key, blocking},
+    config::{Bucket, StorageConfig},
+    metrics::StorageMetrics,
+    peers::Peers,
+    repository::{Options, Purpose, Repository},
+};
+use crate::api::{
+    Answer, ApiError,
+    blob::{ChunkHold, Operation, Response, is_full, no_such_chunk},
+};
+use crate::controller::replica::unavailable;
+use crate::model::{BlobHash, UserName};
+use crate::store::backup_blobs::{self, Namespace};
+
+pub struct Node {
+    pub peers: Arc<Peers>,
+    pub config: StorageConfig,
+    pub options: Options,
+    /// Notified when an upload does not fit, to start a garbage collection.
+    pub space_needed: Notify,
+    /// The time at which the latest finished garbage collection began.
+    pub collected: watch::Sender<Instant>,
+    disk: LazyRepository,
+    bucket: LazyRepository,
+}
+
+/// A repository that opens on first use, and again after a failure or in another Raft term. Opening survives cancelled requests.
+#[derive(Default)]
+struct LazyRepository(Mutex<Option<(u64, Opening)>>);
+
+type Opening = Shared<Answer<Arc<Repository>>>;
+
+/// How long an upload that does not fit waits for garbage collection.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Node {
+    pub fn new(peers: Peers, config: StorageConfig, metrics: StorageMetrics) -> Node {
+        let StorageConfig { max_size, reserve, .. } = config;
+        Node {
+            peers: Arc::new(peers),
+            config,
+            options: Options { max_size, reserve, metrics, repair_needed: Arc::default() },
+            space_needed: Notify::new(),
+            collected: watch::Sender::new(Instant::now()),
+            disk: LazyRepository::default(),
+            bucket: LazyRepository::default(),
+        }
+    }
+
+    pub async fn disk(&self) -> Result<Arc<Repository>, ApiError> {
+        let opening = self.disk.get(0, || {
+            let path = self.peers.replica.raft.dir().join(backup_blobs::DIRECTORY);
+            let options = self.options.clone();
+            Box::pin(async { Repository::open(Backend::disk(path).await?, options).await })
+        });
+        opening.await
+    }
+
+    /// Returns the repository that receives uploads. With S3, it fails unless this controller leads.
+    pub async fn primary(&self) -> Result<Arc<Repository>, ApiError> {
+        let Some(bucket) = &self.config.bucket else { return self.disk().await };
+        let term = self.peers.own_term()?;
+        let open = || open_bucket(self.peers.clone(), bucket.clone(), self.options.clone()).boxed();
+        self.bucket.get(term, open).await
+    }
+
+    /// Frees the bucket's index after this controller has lost its leadership.
+    pub fn close_bucket(&self) {
+        let term = self.peers.own_term().ok();
+        self.bucket.lock().take_if(|(opened_in, _)| Some(*opened_in) != term);
+    }
+
+    pub async fn hold(
+        &self,
+        owner: &UserName,
+        hashes: Vec<BlobHash>,
+        hold: ChunkHold,
+    ) -> Result<Response, ApiError> {
+        let hashes = self.primary().await?.hold(Namespace::of(owner), hashes, hold).await?;
+        if hold == ChunkHold::Release && !hashes.is_empty() {
+            self.options.repair_needed.notify_one();
+        }
+        Ok(Response::Missing { hashes })
+    }
+
+    pub async fn put(
+        &self,
+        owner: &UserName,
+        chunks: Vec<Bytes>,
+        is_repair: bool,
+    ) -> Result<Response, ApiError> {
+        let repository = self.primary().await?;
+        let purpose = || match is_repair {
+            true => Purpose::Repair,
+            false => Purpose::Upload {
+                quota: self.peers.replica.raft.read(|it| it.settings().quota_of(owner)),
+            },
+        };
+        let mut result = repository.put(owner, chunks.clone(), purpose()).await;
+        if result.as_ref().is_err_and(is_full) {
+            self.wait_for_collection().await;
+            result = repository.put(owner, chunks, purpose()).await;
+        }
+        if !is_repair && result.as_ref().is_err_and(is_full) {
+            repository.index().record_refusal(Namespace::of(owner), Instant::now());
+        }
+        self.options.metrics.used_bytes.set(repository.index().used() as i64);
+        result.map(|()| Response::Done)
+    }
+
+    /// Reads a chunk from this controller's disk or from the bucket.
+    pub async fn get(&self, owner: &UserName, hash: BlobHash) -> Result<Response, ApiError> {
+        let key = (Namespace::of(owner), hash);
+        let mut chunk = self.disk().await?.get(key).await?;
+        if let (None, Some(bucket)) = (&chunk, &self.config.bucket) {
+            chunk = Box::pin(self.get_from_bucket(bucket, key)).await?;
+        }
+        chunk.map(Response::Chunk).ok_or_else(|| no_such_chunk(hash))
+    }
+
+    async fn get_from_bucket(&self, bucket: &Bucket, key: Key) -> Result<Option<Bytes>, ApiError> {
+        if let Some(repository) = self.bucket.opened()
+            && let Some(chunk) = repository.get(key).await?
+        {
+            return Ok(Some(chunk));
+        }
+        let raft = &self.peers.replica.raft;
+        let dir = raft.dir().to_owned();
+        let mut clusters = blocking(move || backup_blobs::former_ids(&dir)).await?;
+        clusters.insert(0, raft.cluster_id());
+        for cluster_id in clusters {
+            if let Some(chunk) = backend::search(bucket, &cluster_id, key).await? {
+                return Ok(Some(chunk));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn wait_for_collection(&self) {
+        let (now, mut collected) = (Instant::now(), self.collected.subscribe());
+        self.space_needed.notify_one();
+        let _ =
+            tokio::time::timeout(SPACE_TIMEOUT, collected.wait_for(|began| *began >= now)).await;
+    }
+}
+
+impl LazyRepository {
+    fn get(
+        &self,
+        term: u64,
+        open: impl FnOnce() -> Answer<Arc<Repository>>,
+    ) -> Answer<Arc<Repository>> {
+        let mut slot = self.lock();
+        slot.take_if(|(known, opening)| *known < term || matches!(opening.peek(), Some(Err(_))));
+        match slot.get_or_insert_with(|| (term, open().shared())) {
+            (known, opening) if *known == term => opening.clone().boxed(),
+            _ => ready(Err(unavailable("the leader has changed; retry"))).boxed(),
+        }
+    }
+
+    fn opened(&self) -> Option<Arc<Repository>> {
+        self.lock().as_ref()?.1.peek()?.clone().ok()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<(u64, Opening)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Takes over the bucket for one term of leadership.
+async fn open_bucket(
+    peers: Arc<Peers>,
+    bucket: Bucket,
+    options: Options,
+) -> Result<Arc<Repository>, ApiError> {
+    check_agreement(&peers).await?;
+    // After this, no tree that was verified in an earlier term can commit, so the listing has every referenced chunk.
+    peers.replica.read_barrier().await?;
+    peers.advance_epoch().await?;
+    let backend = Backend::bucket(bucket.client, &bucket.prefix, &peers.replica.raft.cluster_id());
+    Repository::open(backend, options).await
+}
+
+/// Checks that a majority of the voters have this controller's `--storage`, so that the data stays readable without it.
+async fn check_agreement(peers: &Peers) -> Result<(), ApiError> {
+    let mut voters = peers.voters();
+    let mut needed = voters.len() / 2;
+    voters.remove(&peers.id());
+    let mut replies: FuturesUnordered<_> =
+        voters.into_iter().map(|id| peers.send(id, Operation::CheckLocation)).collect();
+    while needed > 0
+        && let Some(reply) = replies.next().await
+    {
+        match reply {
+            Ok(_) => needed -= 1,
+            Err(error) if replies.len() < needed => return Err(error),
+            Err(_) => {}
+        }
+    }
+    Ok(())
+}

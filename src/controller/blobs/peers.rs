@@ -1,0 +1,138 @@
+//! Blob requests to other controllers, and the Raft operations that order commits and garbage collections.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use tokio::{sync::RwLock, time::timeout};
+
+use crate::api::{
+    ApiError,
+    blob::{Operation, PeerRequest, Response, unexpected_response, unsupported},
+};
+use crate::controller::replica::{Replica, unavailable};
+use crate::model::BlobChange;
+use crate::raft::NodeId;
+use crate::rpc::blob::PeerClient;
+use crate::state::{Command, REMOTE_LEVEL};
+
+pub struct Peers {
+    pub replica: Replica,
+    pub client: PeerClient,
+    /// This controller's `--storage`.
+    pub location: String,
+    /// On the leader, commits share this lock and a new garbage collection epoch waits for it, so that commits rarely have to be
+    /// repeated. The safety of garbage collection does not depend on it.
+    pub commits: Arc<RwLock<()>>,
+}
+
+/// How long a garbage collection or membership change waits for the commits in progress. New commits wait meanwhile.
+pub const COMMITS_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Peers {
+    pub fn id(&self) -> NodeId {
+        self.replica.raft.id()
+    }
+
+    pub fn leader(&self) -> Result<NodeId, ApiError> {
+        let leader = self.replica.raft.leadership().borrow().leader;
+        leader.ok_or_else(|| {
+            unavailable("no leader: a majority of the controllers cannot reach each other")
+        })
+    }
+
+    /// Returns the Raft term if this controller leads.
+    pub fn own_term(&self) -> Result<u64, ApiError> {
+        let leadership = self.replica.raft.leadership().borrow().clone();
+        leadership.is_me.then_some(leadership.term).ok_or_else(leader_changed)
+    }
+
+    pub fn check_term(&self, term: u64) -> Result<(), ApiError> {
+        if self.own_term()? == term { Ok(()) } else { Err(leader_changed()) }
+    }
+
+    pub fn voters(&self) -> BTreeSet<NodeId> {
+        self.replica.raft.status().members.iter().filter(|it| it.voter).map(|it| it.id).collect()
+    }
+
+    /// Returns all controllers, with those last whose connection has failed.
+    pub fn members(&self) -> Vec<NodeId> {
+        let mut members: Vec<_> =
+            self.replica.raft.members().borrow().clone().into_iter().collect();
+        members.sort_by_cached_key(|(_, address)| self.client.has_failed(address));
+        members.into_iter().map(|(id, _)| id).collect()
+    }
+
+    pub fn supports_blobs(&self) -> bool {
+        self.replica.raft.read(|state| state.counters.feature_level) >= REMOTE_LEVEL
+    }
+
+    /// Fails if the cluster's feature level is too low for blob storage.
+    pub async fn require_support(&self) -> Result<(), ApiError> {
+        if !self.supports_blobs() {
+            self.catch_up().await?;
+        }
+        if self.supports_blobs() { Ok(()) } else { Err(unsupported()) }
+    }
+
+    pub async fn send(&self, to: NodeId, operation: Operation) -> Result<Response, ApiError> {
+        let raft = &self.replica.raft;
+        let address = raft.members().borrow().get(&to).cloned();
+        let address = address.ok_or_else(|| unavailable(format!("there is no controller {to}")))?;
+        let request = PeerRequest {
+            cluster_id: raft.cluster_id(),
+            to,
+            location: self.location.clone(),
+            operation,
+        };
+        Box::pin(self.client.call(&address, request)).await
+    }
+
+    /// Waits until this controller's state includes every write that was acknowledged before the call.
+    pub async fn catch_up(&self) -> Result<(), ApiError> {
+        match self.leader()? {
+            leader if leader == self.id() => self.replica.read_barrier().await,
+            leader => self.follow(leader, Operation::ReadIndex).await,
+        }
+    }
+
+    /// Has the leader start a new garbage collection epoch, and waits until this controller has applied that. A tree that was
+    /// verified before the call is then either in this controller's state, or must be verified again.
+    pub async fn fence(&self) -> Result<(), ApiError> {
+        match self.leader()? {
+            leader if leader == self.id() => self.advance_epoch_between_commits().await.map(drop),
+            leader => self.follow(leader, Operation::AdvanceEpoch).await,
+        }
+    }
+
+    pub async fn advance_epoch_between_commits(&self) -> Result<u64, ApiError> {
+        let guard = timeout(COMMITS_TIMEOUT, self.commits.write()).await;
+        let _guard =
+            guard.map_err(|_| unavailable("the leader is verifying an upload; retry later"))?;
+        self.advance_epoch().await
+    }
+
+    /// Starts a new garbage collection epoch, and returns the command's log index. Fails unless this controller leads.
+    pub async fn advance_epoch(&self) -> Result<u64, ApiError> {
+        let from = self.replica.raft.read(|state| state.counters.gc_epoch);
+        let command = Command::ChangeBlobs(BlobChange::AdvanceGcEpoch { from });
+        Ok(self.replica.propose(command).await?.1.index)
+    }
+
+    /// Asks the leader for a log index, and waits until this controller has applied it.
+    async fn follow(&self, leader: NodeId, operation: Operation) -> Result<(), ApiError> {
+        let Response::LogIndex(index) = self.send(leader, operation).await? else {
+            return Err(unexpected_response());
+        };
+        let mut applied = self.replica.raft.applied();
+        match timeout(CATCH_UP_TIMEOUT, applied.wait_for(|applied| *applied >= index)).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => {
+                Err(unavailable(format!("controller {} is behind the leader", self.id())))
+            }
+        }
+    }
+}
+
+fn leader_changed() -> ApiError {
+    unavailable("the leader has changed; retry")
+}

@@ -1,0 +1,161 @@
+//! Reads and writes chunks across the controllers.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use tokio::time::{Instant, timeout_at};
+
+use super::node::Node;
+use crate::api::{
+    Answer, ApiError, ErrorKind,
+    blob::{ChunkHold, Operation, Response, no_such_chunk, unexpected_response},
+};
+use crate::controller::replica::unavailable;
+use crate::model::{BlobHash, UserName};
+use crate::raft::NodeId;
+
+/// One user's chunks on a set of controllers. A chunk is durable when a majority of the set has it.
+#[derive(Clone)]
+pub struct Quorum {
+    pub node: Arc<Node>,
+    pub owner: UserName,
+    holders: BTreeSet<NodeId>,
+}
+
+/// A failure to read a chunk from any controller.
+pub struct ReadError {
+    /// `NotFound` only if every controller answered.
+    pub error: ApiError,
+    /// Whether at least half of the voters lack the chunk, which shows that it is not durable.
+    pub is_absent: bool,
+}
+
+/// Minimum time to wait for the other controllers once a majority has answered.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
+
+impl Quorum {
+    /// Returns the quorum of the given voters. With S3, the leader alone stands for the bucket.
+    pub fn new(
+        node: &Arc<Node>,
+        owner: UserName,
+        voters: BTreeSet<NodeId>,
+    ) -> Result<Quorum, ApiError> {
+        let holders = match node.config.bucket {
+            Some(_) => BTreeSet::from([node.peers.leader()?]),
+            None => voters,
+        };
+        Ok(Quorum { node: node.clone(), owner, holders })
+    }
+
+    /// Stores chunks on a majority. A controller that is much slower than the others gets them later, by repair.
+    pub async fn put(&self, chunks: Vec<Bytes>, is_repair: bool) -> Result<(), ApiError> {
+        self.broadcast(Operation::Put { owner: self.owner.clone(), chunks, is_repair })
+            .await
+            .map(drop)
+    }
+
+    /// Protects chunks from garbage collection, and returns those that no majority has confirmed.
+    pub async fn hold(
+        &self,
+        mut hashes: Vec<BlobHash>,
+        hold: ChunkHold,
+    ) -> Result<Vec<BlobHash>, ApiError> {
+        let operation = Operation::Hold { owner: self.owner.clone(), hashes: hashes.clone(), hold };
+        let responses = self.broadcast(operation).await?;
+        let spare = responses.len() - self.majority();
+        let mut lacking = BTreeMap::<BlobHash, usize>::new();
+        for response in responses {
+            let Response::Missing { hashes } = response else { return Err(unexpected_response()) };
+            for hash in BTreeSet::from_iter(hashes) {
+                *lacking.entry(hash).or_default() += 1;
+            }
+        }
+        hashes.retain(|hash| lacking.get(hash).is_some_and(|count| *count > spare));
+        Ok(hashes)
+    }
+
+    fn majority(&self) -> usize {
+        self.holders.len() / 2 + 1
+    }
+
+    /// Returns the responses of at least a majority. The rest get as much time again as the majority took.
+    async fn broadcast(&self, operation: Operation) -> Result<Vec<Response>, ApiError> {
+        let mut pending: FuturesUnordered<_> =
+            self.holders.iter().map(|id| send(&self.node, *id, operation.clone())).collect();
+        let (began, mut responses, mut errors) = (Instant::now(), Vec::new(), Vec::new());
+        while responses.len() < self.majority() {
+            match pending.next().await {
+                Some(Ok(response)) => responses.push(response),
+                Some(Err(error)) => errors.push(error),
+                None => return Err(self.explain(errors)),
+            }
+        }
+        let deadline = Instant::now() + began.elapsed().max(STRAGGLER_TIMEOUT);
+        while let Ok(Some(result)) = timeout_at(deadline, pending.next()).await {
+            responses.extend(result);
+        }
+        Ok(responses)
+    }
+
+    /// Chooses the error for a request that no majority accepted. It is permanent only if the refusals alone rule out a majority.
+    fn explain(&self, mut errors: Vec<ApiError>) -> ApiError {
+        errors.sort_by_key(|error| match error.kind {
+            ErrorKind::Unavailable => 2,
+            ErrorKind::Overloaded => 1,
+            _ => 0,
+        });
+        match errors.into_iter().nth(self.holders.len().saturating_sub(self.majority())) {
+            Some(error) if error.kind == ErrorKind::Unavailable && self.holders.len() > 1 => {
+                unavailable(format!(
+                    "cannot store job data on a majority of the controllers: {error}"
+                ))
+            }
+            Some(error) => error,
+            None => unavailable("this controller has not joined a cluster yet"),
+        }
+    }
+}
+
+/// Reads a chunk from the first controller that has an intact copy.
+pub async fn read(node: Arc<Node>, owner: UserName, hash: BlobHash) -> Result<Bytes, ReadError> {
+    let peers = &node.peers;
+    // The leader has the bucket's index, which saves a LIST request.
+    let first = node.config.bucket.as_ref().and(peers.leader().ok()).unwrap_or(peers.id());
+    let mut members = peers.members();
+    members.retain(|id| *id != first);
+    members.insert(0, first);
+    let (mut lacking, mut error) = (BTreeSet::new(), no_such_chunk(hash));
+    for id in members {
+        match send(&node, id, Operation::Get { owner: owner.clone(), hash }).await {
+            Ok(Response::Chunk(chunk)) => return Ok(chunk),
+            Ok(_) => error = unexpected_response(),
+            Err(cause) if cause.kind == ErrorKind::NotFound => lacking.extend([id]),
+            Err(cause) => error = unavailable(format!("cannot read chunk {hash}: {cause}")),
+        }
+    }
+    let voters = peers.voters();
+    Err(ReadError { error, is_absent: 2 * voters.intersection(&lacking).count() >= voters.len() })
+}
+
+/// Runs a chunk operation on any controller. This controller needs no network for it.
+fn send(node: &Arc<Node>, to: NodeId, operation: Operation) -> Answer<Response> {
+    let (node, is_local) = (node.clone(), to == node.peers.id());
+    async move {
+        match operation {
+            Operation::Hold { owner, hashes, hold } if is_local => {
+                node.hold(&owner, hashes, hold).await
+            }
+            Operation::Put { owner, chunks, is_repair } if is_local => {
+                node.put(&owner, chunks, is_repair).await
+            }
+            Operation::Get { owner, hash } if is_local => node.get(&owner, hash).await,
+            operation => node.peers.send(to, operation).await,
+        }
+    }
+    .boxed()
+}

@@ -1,0 +1,301 @@
+//! The chunks in one backend, with space limits, and deletion that is safe against concurrent writes.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Instant,
+};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::{Notify, RwLock, Semaphore};
+use tracing::warn;
+
+use super::{
+    backend::{Backend, Key, blocking, failed},
+    directory::Space,
+    index::{Condition, Expiry, Index, Marks, footprint},
+    metrics::StorageMetrics,
+};
+use crate::api::{
+    ApiError,
+    blob::{ChunkHold, full},
+};
+use crate::model::{BlobHash, Bytes, UserName};
+use crate::store::backup_blobs::Namespace;
+
+pub struct Repository {
+    backend: Backend,
+    options: Options,
+    index: Mutex<Index>,
+    /// Writes share this lock and deletions take it exclusively, so that a deletion never removes a file that was just rewritten.
+    deletion: RwLock<()>,
+    batches: Arc<Semaphore>,
+    /// Total bytes of all writes that were admitted, and of those that have ended. Their difference is not on the disk yet.
+    admitted: AtomicU64,
+    ended: AtomicU64,
+}
+
+#[derive(Clone, Default)]
+pub struct Options {
+    pub max_size: Option<Bytes>,
+    pub reserve: Option<Bytes>,
+    pub metrics: StorageMetrics,
+    /// Notified when a chunk turns out to be damaged.
+    pub repair_needed: Arc<Notify>,
+}
+
+/// Why chunks are written.
+#[derive(Clone, Copy)]
+pub enum Purpose {
+    Upload { quota: Option<Bytes> },
+    Repair,
+}
+
+const CONCURRENT_BATCHES: usize = 4;
+/// Concurrent writes within a batch. They let the file system combine their syncs.
+const CONCURRENT_WRITES: usize = 8;
+
+impl Repository {
+    /// Lists the backend's chunks. Each gets a new grace period, because it may belong to an interrupted upload.
+    pub async fn open(backend: Backend, options: Options) -> Result<Arc<Repository>, ApiError> {
+        let condition =
+            if backend.directory.is_some() { Condition::Intact } else { Condition::Inherited };
+        let (mut index, mut listing, now) = (Index::default(), backend.list(), Instant::now());
+        while let Some((object, size)) = listing.try_next().await? {
+            index.insert(object, size, condition, Some(now));
+        }
+        Ok(Arc::new(Repository {
+            backend,
+            options,
+            index: Mutex::new(index),
+            deletion: RwLock::default(),
+            batches: Arc::new(Semaphore::new(CONCURRENT_BATCHES)),
+            admitted: AtomicU64::new(0),
+            ended: AtomicU64::new(0),
+        }))
+    }
+
+    pub fn index(&self) -> MutexGuard<'_, Index> {
+        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the space left for chunks, or `None` if there is no limit.
+    pub async fn available(&self) -> Result<Option<Bytes>, ApiError> {
+        let space = self.space().await?;
+        let below_limit = self.max_size(space).map(|max| max.saturating_sub(self.index().used()));
+        Ok(below_limit.into_iter().chain(space.map(|it| it.usable)).min().map(Bytes))
+    }
+
+    /// Returns a chunk, or `None` if this repository has no intact copy.
+    pub async fn get(&self, key: Key) -> Result<Option<bytes::Bytes>, ApiError> {
+        let objects = self.index().objects(key);
+        if objects.is_empty() {
+            return Ok(None);
+        }
+        for object in objects {
+            let read = self.backend.read(object).await;
+            // A disk error may be a bad sector, which a rewrite cures.
+            if read.is_err() && self.backend.directory.is_some() {
+                self.report_damage(key);
+            }
+            if let Some(chunk) = read? {
+                self.options.metrics.read_bytes.inc_by(chunk.len() as u64);
+                return Ok(Some(chunk));
+            }
+        }
+        self.report_damage(key);
+        Ok(None)
+    }
+
+    /// Protects chunks from garbage collection, and returns those that are missing.
+    pub async fn hold(
+        &self,
+        namespace: Namespace,
+        mut hashes: Vec<BlobHash>,
+        hold: ChunkHold,
+    ) -> Result<Vec<BlobHash>, ApiError> {
+        if hold != ChunkHold::Release {
+            self.check_files(namespace, &hashes).await?;
+        }
+        let (mut index, now) = (self.index(), Instant::now());
+        hashes.retain(|hash| !index.hold((namespace, *hash), hold, now));
+        Ok(hashes)
+    }
+
+    /// Notices chunks whose files were removed or truncated by another program.
+    pub async fn check_files(
+        &self,
+        namespace: Namespace,
+        hashes: &[BlobHash],
+    ) -> Result<(), ApiError> {
+        let Some(directory) = self.backend.directory.clone() else { return Ok(()) };
+        let mut files: Vec<(BlobHash, u32)> = {
+            let index = self.index();
+            hashes
+                .iter()
+                .filter_map(|&hash| Some((hash, index.size_of((namespace, hash))?)))
+                .collect()
+        };
+        if files.is_empty() {
+            return Ok(());
+        }
+        let damaged = blocking(move || {
+            files.retain(|(hash, size)| {
+                let metadata = directory.path.join(namespace.path(*hash)).metadata();
+                !metadata.is_ok_and(|it| it.len() == u64::from(*size))
+            });
+            Ok(files)
+        });
+        for (hash, _) in damaged.await? {
+            self.report_damage((namespace, hash));
+        }
+        Ok(())
+    }
+
+    /// Stores chunks durably and holds them.
+    pub async fn put(
+        self: &Arc<Self>,
+        owner: &UserName,
+        chunks: Vec<bytes::Bytes>,
+        purpose: Purpose,
+    ) -> Result<(), ApiError> {
+        let permit = self.batches.clone().acquire_owned().await.map_err(failed)?;
+        let (this, owner) = (self.clone(), owner.clone());
+        // File writes cannot be cancelled, so their locks and bookkeeping must outlive a cancelled request.
+        let writing = tokio::spawn(async move {
+            let _guards = (permit, this.deletion.read().await);
+            this.write_batch(&owner, chunks, purpose).await
+        });
+        writing.await.map_err(failed)?
+    }
+
+    /// Deletes those of `keys` that are still garbage.
+    pub async fn sweep(
+        &self,
+        mut keys: Vec<Key>,
+        marks: &Marks,
+        expiry: Expiry,
+    ) -> Result<(), ApiError> {
+        let _guard = self.deletion.write().await;
+        let mut objects = Vec::new();
+        {
+            let mut index = self.index();
+            keys.retain(|key| index.is_garbage(*key, marks, expiry));
+            for key in &keys {
+                // No commit may rely on the chunk any more, even if the deletion seems to fail.
+                index.mark_damaged(*key);
+                objects.extend(index.objects(*key));
+            }
+        }
+        self.backend.delete(&objects).await?;
+        self.options.metrics.collected_chunks.inc_by(keys.len() as u64);
+        let mut index = self.index();
+        keys.into_iter().for_each(|key| index.remove(key));
+        Ok(())
+    }
+
+    async fn write_batch(
+        &self,
+        owner: &UserName,
+        chunks: Vec<bytes::Bytes>,
+        purpose: Purpose,
+    ) -> Result<(), ApiError> {
+        let namespace = Namespace::of(owner);
+        let named = blocking(|| Ok(chunks.into_iter().map(|it| (BlobHash::of(&it), it)).collect()));
+        let mut chunks: BTreeMap<BlobHash, bytes::Bytes> = named.await?;
+        let (hold, uploaded_at) = match purpose {
+            Purpose::Upload { .. } => (ChunkHold::Upload, Some(Instant::now())),
+            Purpose::Repair => (ChunkHold::Commit, None),
+        };
+        let hashes = chunks.keys().copied().collect();
+        let missing = self.hold(namespace, hashes, hold).await?;
+        chunks.retain(|hash, _| missing.binary_search(hash).is_ok());
+        if chunks.is_empty() {
+            return Ok(());
+        }
+        self.admit(owner, &chunks, purpose).await?;
+        let writes = stream::iter(chunks)
+            .map(|(hash, chunk)| self.write((namespace, hash), chunk, uploaded_at));
+        let results: Vec<_> = writes.buffer_unordered(CONCURRENT_WRITES).collect().await;
+        results.into_iter().collect()
+    }
+
+    /// Writes a chunk for which [`Self::admit`] has reserved space.
+    async fn write(
+        &self,
+        key: Key,
+        chunk: bytes::Bytes,
+        uploaded_at: Option<Instant>,
+    ) -> Result<(), ApiError> {
+        let size = chunk.len() as u32;
+        let written = self.backend.write(key, chunk).await;
+        self.ended.fetch_add(footprint(size), Ordering::SeqCst);
+        let mut index = self.index();
+        index.remove_usage(key.0, footprint(size));
+        index.insert(written?, size, Condition::Intact, uploaded_at);
+        self.options.metrics.written_bytes.inc_by(size.into());
+        Ok(())
+    }
+
+    /// Reserves space for chunks, if the quota, the size limit and the disk allow it.
+    async fn admit(
+        &self,
+        owner: &UserName,
+        chunks: &BTreeMap<BlobHash, bytes::Bytes>,
+        purpose: Purpose,
+    ) -> Result<(), ApiError> {
+        let (namespace, ended) = (Namespace::of(owner), self.ended.load(Ordering::SeqCst));
+        let space = self.space().await?;
+        let mut index = self.index();
+        let needed: u64 = chunks.values().map(|chunk| footprint(chunk.len() as u32)).sum();
+        let replaced = chunks.keys().filter_map(|hash| index.size_of((namespace, *hash)));
+        let growth = needed.saturating_sub(replaced.map(footprint).sum());
+        let in_flight = self.admitted.load(Ordering::SeqCst) - ended;
+        let cause = if let Purpose::Upload { quota: Some(quota) } = purpose
+            && index.used_by(namespace) + growth > quota.0
+        {
+            let used = Bytes(index.used_by(namespace));
+            format!(
+                "the upload exceeds {owner}'s quota of {quota}, of which {used} is used, including unfinished uploads"
+            )
+        } else if let Some(max) =
+            self.max_size(space).filter(|max| growth > 0 && index.used() + growth > *max)
+        {
+            format!("the upload exceeds the cluster's limit of {} (--storage-max-size)", Bytes(max))
+        } else if space.is_some_and(|space| in_flight + needed > space.usable) {
+            String::from(
+                "the rest of the controller's disk is reserved for the Raft log (--storage-reserve)",
+            )
+        } else {
+            self.admitted.fetch_add(needed, Ordering::SeqCst);
+            index.add_usage(namespace, needed);
+            return Ok(());
+        };
+        self.options.metrics.refused_writes.inc();
+        Err(full(cause))
+    }
+
+    fn max_size(&self, space: Option<Space>) -> Option<u64> {
+        self.options.max_size.map(|it| it.0).or(space.map(|it| it.size / 2))
+    }
+
+    async fn space(&self) -> Result<Option<Space>, ApiError> {
+        let Some(directory) = self.backend.directory.clone() else { return Ok(None) };
+        let reserve = self.options.reserve;
+        blocking(move || directory.space(reserve).map(Some)).await
+    }
+
+    fn report_damage(&self, key: Key) {
+        if self.index().mark_damaged(key) {
+            warn!(
+                chunk = key.0.path(key.1),
+                "stored chunk is corrupt or gone; scheduling a repair"
+            );
+            self.options.metrics.damaged_chunks.inc();
+            self.options.repair_needed.notify_one();
+        }
+    }
+}

@@ -1,0 +1,373 @@
+//! Authorizes and dispatches blob requests from users, workers and other controllers.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use futures::{FutureExt as _, future::join_all};
+use tokio::{sync::OwnedRwLockWriteGuard, time::timeout};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::{
+    config::StorageConfig,
+    maintenance::Maintenance,
+    membership::Handover,
+    metrics::StorageMetrics,
+    node::Node,
+    peers::Peers,
+    quorum::{self, Quorum},
+    verify::{Verified, verify},
+    walk,
+};
+use crate::api::{
+    Answer, ApiError, ErrorKind, MemberAction,
+    blob::{
+        Blobs, ChunkHold, ChunkStore, Commit, MAX_BATCH_BYTES, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE,
+        Operation, PeerRequest, Request, Response, Scope, StorageStatus, unsupported,
+    },
+};
+use crate::controller::{
+    principal::Principal,
+    replica::{Replica, invalid, unavailable},
+};
+use crate::model::{AttemptId, BlobChange, BlobCommit, Epoch, Role, TreeRef, UserName, WorkerId};
+use crate::raft::NodeId;
+use crate::rpc::{account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer};
+use crate::state::{Command, State};
+
+/// A controller's blob storage. The default value, which simulations use, fails every request as unsupported.
+#[derive(Clone, Default)]
+pub struct Storage(Option<Arc<Service>>);
+
+struct Service {
+    node: Arc<Node>,
+    maintenance: Arc<Maintenance>,
+    handover: Handover,
+    /// The owner of uploads that are made with the cluster secret and name no user.
+    default_user: UserName,
+}
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(300);
+
+impl Storage {
+    /// Starts blob storage, whose background work runs until `stopping`. `secret` authenticates this controller to the others.
+    pub fn start(
+        config: Option<StorageConfig>,
+        replica: Replica,
+        secret: Option<String>,
+        connector: Connector,
+        metrics: StorageMetrics,
+        stopping: &CancellationToken,
+    ) -> Storage {
+        let Some(config) = config else { return Storage::default() };
+        let client = match Dialer::new(connector, Vec::new(), secret.as_deref()) {
+            Ok(dialer) => PeerClient::new(dialer),
+            Err(error) => {
+                tracing::error!(%error, "cannot store job data");
+                return Storage::default();
+            }
+        };
+        let peers =
+            Peers { replica, client, location: config.location.clone(), commits: Arc::default() };
+        let node = Arc::new(Node::new(peers, config, metrics));
+        let (maintenance, work) = Maintenance::new(node.clone());
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(work));
+        let service = Service {
+            node,
+            maintenance,
+            handover: Handover::default(),
+            default_user: current_user(),
+        };
+        Storage(Some(Arc::new(service)))
+    }
+
+    /// Returns blob storage with the rights of `principal`.
+    pub fn for_principal(&self, principal: Principal) -> Blobs {
+        let this = self.clone();
+        Blobs::new(move |request| {
+            let (this, principal) = (this.clone(), principal.clone());
+            Box::pin(async move { this.service()?.serve(&principal, request).await })
+        })
+    }
+
+    /// Returns read access to a user's chunks, without authorization.
+    pub fn reader(&self, owner: UserName) -> Arc<dyn ChunkStore> {
+        let this = self.clone();
+        walk::reader(move |hash| {
+            let (node, owner) = (this.service().map(|it| it.node.clone()), owner.clone());
+            Box::pin(async move { quorum::read(node?, owner, hash).await.map_err(|it| it.error) })
+        })
+    }
+
+    /// Checks on the leader that a submitted tree is durable and has the stated size.
+    pub async fn verify(&self, owner: &UserName, tree: TreeRef) -> Result<Verified, ApiError> {
+        let verified = verify(&self.service()?.node, owner, tree.root).boxed().await?;
+        if verified.tree != tree {
+            let (actual, stated) = (verified.tree.size.0, tree.size.0);
+            return Err(invalid(format!(
+                "the uploaded files have {actual} bytes, but their handle says {stated}; use the handle that the upload returned"
+            )));
+        }
+        Ok(verified)
+    }
+
+    /// Copies chunks to the voters that `action` leaves. Keep the result until the membership has changed.
+    pub async fn prepare_member_change(
+        &self,
+        action: &MemberAction,
+    ) -> Result<Option<OwnedRwLockWriteGuard<()>>, ApiError> {
+        let Some(service) = &self.0 else { return Ok(None) };
+        service.handover.prepare(&service.node, action).boxed().await
+    }
+
+    /// Handles a request from another controller.
+    pub(crate) fn serve_peer(&self, request: PeerRequest) -> Answer<Response> {
+        let this = self.clone();
+        Box::pin(async move {
+            let service = this.service()?;
+            check_sender(&service.node.peers, &request)?;
+            service.execute(request.operation).await
+        })
+    }
+
+    fn service(&self) -> Result<&Service, ApiError> {
+        self.0.as_deref().ok_or_else(unsupported)
+    }
+}
+
+impl Service {
+    async fn serve(&self, principal: &Principal, request: Request) -> Result<Response, ApiError> {
+        let peers = &self.node.peers;
+        principal.check()?;
+        check_limits(&request)?;
+        // A backup, which pauses garbage collection, must also work without a leader.
+        if matches!(request, Request::Pause { .. }) && !peers.supports_blobs() {
+            return Err(unsupported());
+        }
+        peers.require_support().await?;
+        match request {
+            Request::Missing { scope, hashes } => {
+                let quorum = self.writable(principal, scope).await?;
+                Ok(Response::Missing { hashes: quorum.hold(hashes, ChunkHold::Upload).await? })
+            }
+            Request::Put { scope, chunks } => self
+                .writable(principal, scope)
+                .await?
+                .put(chunks, false)
+                .await
+                .map(|()| Response::Done),
+            Request::Get { scope, hash } => {
+                let owner = self.owner(principal, scope).await?;
+                quorum::read(self.node.clone(), owner, hash)
+                    .await
+                    .map(Response::Chunk)
+                    .map_err(|it| it.error)
+            }
+            Request::Commit(commit) => {
+                principal.require_acts_for(commit.worker)?;
+                self.send(peers.leader()?, Operation::Commit(commit)).await
+            }
+            Request::Downloads { worker, attempt } => {
+                principal.require_acts_for(worker)?;
+                let (worker, ..) = self.assignment(worker, attempt).await?;
+                Ok(Response::Downloads(
+                    peers.replica.raft.read(|state| state.downloads(attempt, worker))?,
+                ))
+            }
+            Request::Status => {
+                principal.require(Role::Viewer, "see the storage status")?;
+                Ok(self.ask_all(Operation::Status, STATUS_TIMEOUT).await)
+            }
+            Request::Collect { discard_uploads } => {
+                const ACTION: &str = "run garbage collection";
+                let allowed = principal.require(Role::Admin, ACTION);
+                principal.audit(ACTION, String::new(), &allowed);
+                allowed?;
+                Ok(self.ask_all(Operation::Collect { discard_uploads }, COLLECT_TIMEOUT).await)
+            }
+            Request::Pause { id, paused } => {
+                principal.require(Role::Admin, "make backups")?;
+                self.ask_all(Operation::Pause { id, paused }, STATUS_TIMEOUT).await;
+                Ok(Response::Done)
+            }
+        }
+    }
+
+    /// Runs an authorized operation on this controller.
+    async fn execute(&self, operation: Operation) -> Result<Response, ApiError> {
+        let (node, peers) = (&self.node, &self.node.peers);
+        Ok(match operation {
+            Operation::Hold { owner, hashes, hold } => node.hold(&owner, hashes, hold).await?,
+            Operation::Put { owner, chunks, is_repair } => {
+                node.put(&owner, chunks, is_repair).await?
+            }
+            Operation::Get { owner, hash } => node.get(&owner, hash).await?,
+            Operation::Commit(commit) => self.commit(commit).boxed().await?,
+            Operation::Status => {
+                Response::Status { controllers: vec![self.maintenance.status().await] }
+            }
+            Operation::Collect { discard_uploads } => {
+                let error =
+                    self.maintenance.collect(discard_uploads).await.err().map(|it| it.message);
+                Response::Status {
+                    controllers: vec![StorageStatus { error, ..self.maintenance.status().await }],
+                }
+            }
+            Operation::Pause { id, paused } => {
+                self.maintenance.pause(id, paused);
+                Response::Done
+            }
+            Operation::ReadIndex => {
+                peers.replica.read_barrier().await?;
+                Response::LogIndex(peers.replica.raft.read_at(|_| ()).1.index)
+            }
+            Operation::AdvanceEpoch => {
+                Response::LogIndex(peers.advance_epoch_between_commits().await?)
+            }
+            Operation::CheckLocation => Response::Done,
+        })
+    }
+
+    async fn commit(&self, commit: Commit) -> Result<Response, ApiError> {
+        let Commit { worker, attempt, kind, root, sequence, complete } = commit;
+        let (worker, epoch, owner) = self.assignment(worker, attempt).await?;
+        let verified = verify(&self.node, &owner, root).await?;
+        let (tree, gc_epoch) = (verified.tree, verified.epoch);
+        let commit =
+            BlobCommit { attempt, worker, epoch, kind, tree, sequence, complete, gc_epoch };
+        self.node.peers.replica.propose(Command::ChangeBlobs(BlobChange::Commit(commit))).await?;
+        Ok(Response::Done)
+    }
+
+    async fn send(&self, to: NodeId, operation: Operation) -> Result<Response, ApiError> {
+        match to == self.node.peers.id() {
+            true => self.execute(operation).boxed().await,
+            false => self.node.peers.send(to, operation).await,
+        }
+    }
+
+    /// Runs `operation` on every controller, and returns the statuses with which they respond.
+    async fn ask_all(&self, operation: Operation, limit: Duration) -> Response {
+        let ask = |controller: NodeId| {
+            timeout(limit, self.send(controller, operation.clone())).map(move |result| {
+                let error = match result {
+                    Ok(Ok(Response::Status { controllers })) => return controllers,
+                    Ok(Ok(_)) => return Vec::new(),
+                    Ok(Err(error)) => error.message,
+                    Err(_) => format!("no response within {limit:?}"),
+                };
+                vec![StorageStatus { controller, error: Some(error), ..StorageStatus::default() }]
+            })
+        };
+        let mut controllers =
+            join_all(self.node.peers.members().into_iter().map(ask)).await.concat();
+        controllers.sort_by_key(|status| status.controller);
+        Response::Status { controllers }
+    }
+
+    async fn writable(&self, principal: &Principal, scope: Scope) -> Result<Quorum, ApiError> {
+        if let Scope::Job(job) = scope {
+            return Err(invalid(format!("the stored data of job {job} is read-only")));
+        }
+        let owner = self.owner(principal, scope).await?;
+        Quorum::new(&self.node, owner, self.node.peers.voters())
+    }
+
+    /// Returns the user whose chunks `scope` selects, if `principal` has access to them.
+    async fn owner(&self, principal: &Principal, scope: Scope) -> Result<UserName, ApiError> {
+        match scope {
+            Scope::User(named) => {
+                principal.require(Role::User, "transfer files")?;
+                let user =
+                    principal.caller()?.restricted_to().or(named.as_ref()).or(principal.user());
+                Ok(user.unwrap_or(&self.default_user).clone())
+            }
+            Scope::Job(job) => {
+                let owner = self
+                    .look_up(|state| Some(state.blobs_of(job, None).next()?.1.owner.clone()))
+                    .await?;
+                let owner = owner.ok_or_else(|| {
+                    ApiError::new(ErrorKind::NotFound, format!("job {job} has no stored data"))
+                })?;
+                principal.require_owner(&owner, "read the job data")?;
+                Ok(owner)
+            }
+            Scope::Attempt { worker, attempt } => {
+                principal.require_acts_for(worker)?;
+                Ok(self.assignment(worker, attempt).await?.2)
+            }
+        }
+    }
+
+    /// Returns the worker's ID and epoch and the job's owner, if `attempt` is assigned to that worker.
+    async fn assignment(
+        &self,
+        worker: Uuid,
+        attempt: AttemptId,
+    ) -> Result<(WorkerId, Epoch, UserName), ApiError> {
+        let found = self.look_up(|state| {
+            let (id, row) = state.worker_of(worker)?;
+            Some((id, row.epoch, state.assigned_node(attempt, id)?.1.user.clone()))
+        });
+        found.await?.ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::Denied,
+                format!("attempt {attempt} has ended or is not assigned to this worker"),
+            )
+        })
+    }
+
+    /// Searches the cluster state. Returns `None` only after ruling out that this controller is behind the leader.
+    async fn look_up<T>(&self, find: impl Fn(&State) -> Option<T>) -> Result<Option<T>, ApiError> {
+        let peers = &self.node.peers;
+        if let Some(found) = peers.replica.raft.read(&find) {
+            return Ok(Some(found));
+        }
+        peers.catch_up().boxed().await?;
+        Ok(peers.replica.raft.read(find))
+    }
+}
+
+fn check_limits(request: &Request) -> Result<(), ApiError> {
+    let fits = match request {
+        Request::Missing { hashes, .. } => hashes.len() <= MAX_BATCH_CHUNKS,
+        Request::Put { chunks, .. } => {
+            chunks.len() <= MAX_BATCH_CHUNKS
+                && chunks.iter().all(|chunk| (1..=MAX_CHUNK_SIZE).contains(&chunk.len()))
+                && chunks.iter().map(bytes::Bytes::len).sum::<usize>() <= MAX_BATCH_BYTES
+        }
+        _ => true,
+    };
+    fits.then_some(()).ok_or_else(|| {
+        invalid(format!(
+            "a request may have {MAX_BATCH_CHUNKS} chunks of 1 to {MAX_CHUNK_SIZE} bytes each, and {MAX_BATCH_BYTES} bytes in all"
+        ))
+    })
+}
+
+/// Rejects a request that is meant for another controller, and a write from a controller with another `--storage`.
+fn check_sender(peers: &Peers, request: &PeerRequest) -> Result<(), ApiError> {
+    let PeerRequest { cluster_id, to, location, operation } = request;
+    if *to != peers.id() || *cluster_id != peers.replica.raft.cluster_id() {
+        return Err(unavailable(format!(
+            "the process at the address of controller {to} is not that member of this cluster"
+        )));
+    }
+    let must_agree = matches!(
+        operation,
+        Operation::Hold { .. } | Operation::Put { .. } | Operation::CheckLocation
+    );
+    if must_agree && *location != peers.location {
+        return Err(unavailable(format!(
+            "the controllers disagree: controller {to} has --storage {}, and another has {location}; give all the same value",
+            peers.location
+        )));
+    }
+    Ok(())
+}
+
+impl fmt::Debug for Storage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Storage").field(&self.0.as_ref().map(|it| &it.node.config.location)).finish()
+    }
+}

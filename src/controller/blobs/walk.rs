@@ -1,0 +1,53 @@
+//! Lists the trees that the cluster state refers to, and the chunks of a tree.
+
+use std::{future::ready, sync::Arc};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
+
+use crate::api::{
+    Answer, ApiError, ErrorKind,
+    blob::{Blobs, ChunkStore, Request, Response, Scope},
+};
+use crate::blob::Tree;
+use crate::model::{BlobHash, UserName};
+use crate::state::State;
+
+/// A tree's owner and root chunk.
+pub type Root = (UserName, BlobHash);
+
+/// Number of chunks that are read at a time.
+pub const CONCURRENT_READS: usize = 8;
+
+pub fn roots(state: &State) -> Vec<Root> {
+    state.blob_roots().map(|(owner, tree)| (owner.clone(), tree.root)).collect()
+}
+
+/// Returns the hashes of all chunks of a tree, in batches. An unreadable part of the tree yields an error, and the rest follows.
+pub fn chunks(tree: &Tree) -> BoxStream<'static, Result<Vec<BlobHash>, ApiError>> {
+    let hashes = |batch: Vec<(BlobHash, u32)>| batch.into_iter().map(|(hash, _)| hash).collect();
+    tree.chunks().map_ok(hashes).map_err(ApiError::from).boxed()
+}
+
+/// Opens the tree at `root`, and returns its chunks like [`chunks`].
+pub fn chunks_at(
+    store: Arc<dyn ChunkStore>,
+    root: BlobHash,
+) -> BoxStream<'static, Result<Vec<BlobHash>, ApiError>> {
+    let opening = async move { Ok::<_, ApiError>(chunks(&Tree::open(&store, root).await?)) };
+    opening.try_flatten_stream().boxed()
+}
+
+/// Returns a read-only chunk store that calls `get`.
+pub fn reader(
+    get: impl Fn(BlobHash) -> Answer<Bytes> + Send + Sync + 'static,
+) -> Arc<dyn ChunkStore> {
+    let blobs = Blobs::new(move |request| match request {
+        Request::Get { hash, .. } => Box::pin(get(hash).map_ok(Response::Chunk)),
+        _ => Box::pin(ready(Err(ApiError::new(
+            ErrorKind::Internal,
+            "bug: write to a read-only chunk store",
+        )))),
+    });
+    blobs.chunks(Scope::User(None))
+}

@@ -1,0 +1,100 @@
+//! Clients of blob storage: one with failover for users and workers, and one for calls between controllers.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use prost::Message as _;
+use rand::RngExt as _;
+use tokio::time::{Instant, sleep};
+
+use super::link::{CLIENT_PATH, Links, PEER_PATH};
+use crate::api::{
+    ApiError, ErrorKind,
+    blob::{Blobs, Operation, PeerRequest, Request, Response},
+};
+use crate::model::BlobHash;
+use crate::rpc::{convert::Wire, dialer::Dialer, proto};
+
+/// Sends blob requests to other controllers, without retries.
+pub struct PeerClient(Links);
+
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// How long a request is retried while the controllers are busy with other transfers.
+const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns a client that uses any controller. It retries a request until the dialer's timeout has passed since the first failure.
+pub fn over(dialer: Dialer) -> Blobs {
+    let links = Arc::new(Links::new(dialer, CLIENT_PATH));
+    Blobs::new(move |request| {
+        let wanted = if let Request::Get { hash, .. } = &request { Some(*hash) } else { None };
+        let message: proto::BlobRequest = request.to_proto();
+        Box::pin(call(links.clone(), message.encode_to_vec().into(), wanted))
+    })
+}
+
+async fn call(
+    links: Arc<Links>,
+    body: Bytes,
+    wanted: Option<BlobHash>,
+) -> Result<Response, ApiError> {
+    let (mut first_failure, mut backoff) = (None, INITIAL_BACKOFF);
+    loop {
+        let error = match try_each(&links, &body, wanted).await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        let limit = match error.kind {
+            ErrorKind::Unavailable => links.dialer.timeout(),
+            ErrorKind::Overloaded => OVERLOAD_TIMEOUT,
+            _ => return Err(error),
+        };
+        if first_failure.get_or_insert_with(Instant::now).elapsed() >= limit {
+            return Err(error);
+        }
+        let delay = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
+        sleep(delay).await;
+        backoff = MAX_BACKOFF.min(2 * backoff);
+    }
+}
+
+/// Tries each controller once. If all fail, returns a controller's own error in preference to a connection error.
+async fn try_each(
+    links: &Links,
+    body: &Bytes,
+    wanted: Option<BlobHash>,
+) -> Result<Response, ApiError> {
+    let mut failure = None;
+    for address in links.dialer.addresses() {
+        match links.call(&address, body.clone(), wanted).await {
+            Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overloaded) => {
+                if failure.is_none() || !links.has_failed(&address) {
+                    failure = Some(error);
+                }
+            }
+            result => {
+                links.dialer.prefer(&address);
+                return result;
+            }
+        }
+    }
+    Err(failure.unwrap_or_else(|| ApiError::new(ErrorKind::Invalid, "no controller address given")))
+}
+
+impl PeerClient {
+    pub fn new(dialer: Dialer) -> PeerClient {
+        PeerClient(Links::new(dialer, PEER_PATH))
+    }
+
+    pub async fn call(&self, address: &str, request: PeerRequest) -> Result<Response, ApiError> {
+        let wanted =
+            if let Operation::Get { hash, .. } = &request.operation { Some(*hash) } else { None };
+        let message: proto::BlobPeerRequest = request.to_proto();
+        self.0.call(address, message.encode_to_vec().into(), wanted).await
+    }
+
+    /// Whether the latest connection to `address` broke.
+    pub fn has_failed(&self, address: &str) -> bool {
+        self.0.has_failed(address)
+    }
+}

@@ -1,0 +1,172 @@
+//! The layout of blob chunks in a data directory, and the part of a backup that holds them.
+//!
+//! ```text
+//! "DRIGS-BACKUP 2\n"
+//! a complete backup of the state, in format 1
+//! length (u32), namespace (u128) and chunk, repeated
+//! 0 (u32)
+//! number of chunks, their total size, number of incomplete trees (u64 each)
+//! BLAKE3 of everything after the state (32 bytes)
+//! ```
+//! Numbers are little-endian. A chunk's name is its hash, so it is not stored.
+
+use std::{
+    fmt,
+    fs::{self, DirBuilder, File},
+    io::{self, Read, Seek as _, SeekFrom, Write},
+    os::unix::fs::DirBuilderExt as _,
+    path::Path,
+};
+
+use crate::model::{BlobHash, UserName};
+
+pub const MAGIC: &[u8] = b"DRIGS-BACKUP 2\n";
+/// The subdirectory of the data directory that holds the chunks.
+pub const DIRECTORY: &str = "blobs";
+/// The file in the data directory that lists the cluster's IDs from before each restore or recovery, one per line.
+const FORMER_IDS: &str = "blobs.former-clusters";
+const MAX_CHUNK_BYTES: usize = 1 << 20;
+const TRAILER_BYTES: i64 = 3 * 8 + 32;
+
+/// Identifies one user's chunks. It is a hash of the user's name, which may be unsuitable as a file name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Namespace(pub u128);
+
+/// A summary of the chunks in a backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Totals {
+    pub chunks: u64,
+    pub bytes: u64,
+    /// Number of referenced directory trees that lacked a chunk when the backup was taken.
+    pub incomplete_trees: u64,
+}
+
+/// Writes a backup with chunks.
+pub struct Writer<'a> {
+    out: &'a mut dyn Write,
+    hasher: blake3::Hasher,
+    totals: Totals,
+}
+
+impl Namespace {
+    pub fn of(user: &UserName) -> Namespace {
+        let hash = BlobHash::of(user.as_str().as_bytes()).0;
+        Namespace(u128::from_be_bytes(*hash.first_chunk().expect("a hash has 32 bytes")))
+    }
+
+    /// Returns a chunk's path relative to [`DIRECTORY`].
+    pub fn path(self, hash: BlobHash) -> String {
+        format!("{self}/{:02x}/{hash}", hash.0[0])
+    }
+}
+
+impl fmt::Display for Namespace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl<'a> Writer<'a> {
+    /// Starts a backup with `state`, which is a backup in format 1.
+    pub fn new(state: &mut dyn Read, out: &'a mut dyn Write) -> io::Result<Self> {
+        out.write_all(MAGIC)?;
+        io::copy(state, out)?;
+        Ok(Writer { out, hasher: blake3::Hasher::new(), totals: Totals::default() })
+    }
+
+    pub fn add(&mut self, namespace: Namespace, chunk: &[u8]) -> io::Result<()> {
+        self.totals.chunks += 1;
+        self.totals.bytes += chunk.len() as u64;
+        self.write(&(chunk.len() as u32).to_le_bytes())?;
+        self.write(&namespace.0.to_le_bytes())?;
+        self.write(chunk)
+    }
+
+    pub fn finish(mut self, incomplete_trees: u64) -> io::Result<Totals> {
+        self.write(&0_u32.to_le_bytes())?;
+        for number in [self.totals.chunks, self.totals.bytes, incomplete_trees] {
+            self.write(&number.to_le_bytes())?;
+        }
+        self.out.write_all(self.hasher.finalize().as_bytes())?;
+        self.out.flush()?;
+        Ok(Totals { incomplete_trees, ..self.totals })
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.hasher.update(bytes);
+        self.out.write_all(bytes)
+    }
+}
+
+/// Verifies the chunks that follow the state in a backup. With `data_dir`, also extracts them there durably.
+pub fn read(source: &mut dyn Read, data_dir: Option<&Path>) -> io::Result<()> {
+    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the stored job data is damaged");
+    let mut hasher = blake3::Hasher::new();
+    let mut fill = |buffer: &mut [u8]| -> io::Result<()> {
+        source.read_exact(buffer)?;
+        hasher.update(buffer);
+        Ok(())
+    };
+    let (mut length, mut namespace, mut buffer) = ([0; 4], [0; 16], vec![0; MAX_CHUNK_BYTES]);
+    loop {
+        fill(&mut length)?;
+        let chunk = buffer.get_mut(..u32::from_le_bytes(length) as usize).ok_or_else(damaged)?;
+        if chunk.is_empty() {
+            break;
+        }
+        fill(&mut namespace)?;
+        fill(chunk)?;
+        if let Some(dir) = data_dir {
+            extract(dir, Namespace(u128::from_le_bytes(namespace)), chunk)?;
+        }
+    }
+    fill(&mut [0; 3 * 8])?;
+    if hasher.finalize() != read_array::<32>(source)? {
+        return Err(damaged());
+    }
+    if let Some(dir) = data_dir {
+        rustix::fs::syncfs(File::open(dir)?)?;
+    }
+    Ok(())
+}
+
+/// Returns the summary at the end of a verified backup, or `None` if the backup has only the state.
+pub fn totals(backup: &Path) -> io::Result<Option<Totals>> {
+    if !backup.is_file() {
+        return Ok(None);
+    }
+    let mut file = File::open(backup)?;
+    if read_array::<{ MAGIC.len() }>(&mut file)? != MAGIC {
+        return Ok(None);
+    }
+    file.seek(SeekFrom::End(-TRAILER_BYTES))?;
+    let mut next = || read_array(&mut file).map(u64::from_le_bytes);
+    Ok(Some(Totals { chunks: next()?, bytes: next()?, incomplete_trees: next()? }))
+}
+
+/// Records the ID that a cluster had before a restore or recovery, so that it can find its earlier chunks in an S3 bucket.
+pub fn add_former_id(data_dir: &Path, cluster_id: &str) -> io::Result<()> {
+    let mut file = File::options().create(true).append(true).open(data_dir.join(FORMER_IDS))?;
+    file.write_all(format!("{cluster_id}\n").as_bytes())?;
+    file.sync_all()
+}
+
+/// Returns the IDs that the cluster had before restores and recoveries, newest first.
+pub fn former_ids(data_dir: &Path) -> io::Result<Vec<String>> {
+    match fs::read_to_string(data_dir.join(FORMER_IDS)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        text => Ok(text?.split_whitespace().rev().map(str::to_owned).collect()),
+    }
+}
+
+fn extract(data_dir: &Path, namespace: Namespace, chunk: &[u8]) -> io::Result<()> {
+    let path = data_dir.join(DIRECTORY).join(namespace.path(BlobHash::of(chunk)));
+    DirBuilder::new().recursive(true).mode(0o700).create(path.with_file_name(""))?;
+    fs::write(path, chunk)
+}
+
+fn read_array<const N: usize>(source: &mut dyn Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    source.read_exact(&mut bytes)?;
+    Ok(bytes)
+}
