@@ -16,7 +16,9 @@ use std::{
 
 use drigs::{
     api::{Api as _, Consistency, JobFilter},
-    model::{AttemptId, GpuRequest, GpuUuid, JobId, JobSpec, Request, Role, TaskId, TaskState},
+    model::{
+        AttemptId, GpuRequest, GpuUuid, JobId, JobSpec, Request, Role, Service, TaskId, TaskState,
+    },
 };
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use serde_json::Value;
@@ -72,7 +74,10 @@ impl Fixture {
         lab.wait_for_state(finished, TaskState::Completed);
         let gpus = GpuRequest { count: 1, ..GpuRequest::default() };
         let request = Request { gpus, ..Request::default() };
-        let job = lab.submit_as("bob", JobSpec { request, ..shell("runs", "sleep 600") });
+        let mut spec = JobSpec { request, ..shell("runs", "sleep 600") };
+        spec.remote_mut().service =
+            Some(Service { name: "default".into(), ready_path: None, shared: false });
+        let job = lab.submit_as("bob", spec);
         lab.wait_for_state(job, TaskState::Running);
 
         let join_token = token(lab, "--role worker --name rack");

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use drigs::model::Role;
 use serde_json::Value;
 use tonic::Code;
@@ -9,6 +10,7 @@ use tonic::Code;
 use super::{
     Attack, Fixture,
     wire::{self, Call},
+    workers::Victim,
 };
 
 /// A caller with a valid token, an invalid token or none.
@@ -31,6 +33,8 @@ pub enum Identity {
 enum Required {
     User(Role),
     Worker,
+    /// The worker that runs the job, which is none of the callers.
+    AssignedWorker,
     Controller,
 }
 
@@ -49,7 +53,13 @@ impl Required {
         match (self, identity) {
             (Required::User(min), Identity::User(role)) => role >= min,
             (Required::Worker, Identity::Worker) => true,
-            (Required::User(_) | Required::Worker | Required::Controller, _) => false,
+            (
+                Required::User(_)
+                | Required::Worker
+                | Required::AssignedWorker
+                | Required::Controller,
+                _,
+            ) => false,
         }
     }
 }
@@ -59,6 +69,7 @@ impl Row {
         let (required, rest) = line.split_once(' ').expect("WHO WHAT");
         let required = match required {
             "worker" => Required::Worker,
+            "assigned" => Required::AssignedWorker,
             "controller" => Required::Controller,
             role => Required::User(role.parse().expect("a valid role")),
         };
@@ -76,7 +87,11 @@ impl Row {
 /// # Panics
 /// If a route or call is missing from `surface.txt`.
 pub async fn attacks(fixture: &Fixture) -> Vec<Attack> {
-    let lines = TABLE.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let Victim { uuid, attempt, .. } = fixture.victim;
+    let table = TABLE
+        .replace("$ATTEMPT", &format!(r#"{{"job": $JOB, "number": {}}}"#, attempt.number))
+        .replace("$WORKER", &format!(r#""{}""#, BASE64_STANDARD.encode(uuid.as_bytes())));
+    let lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let rows: Vec<Row> = lines.map(Row::parse).collect();
     let known: BTreeSet<&str> = rows.iter().map(|row| row.endpoint.as_str()).collect();
     let served = routes(fixture.http).await.into_iter().chain(calls());
@@ -93,7 +108,7 @@ pub async fn attacks(fixture: &Fixture) -> Vec<Attack> {
                 false => call(fixture, row, caller),
             });
         }
-        if row.endpoint.starts_with("Controller/") {
+        if row.endpoint.starts_with("Controller/") || row.endpoint == "Streams/Open" {
             attacks.push(forwarded(fixture, row));
         }
         if row.endpoint.starts_with("Peer/") {
@@ -128,7 +143,7 @@ fn calls() -> Vec<String> {
 fn route(fixture: &Fixture, row: &Row, caller: &Caller) -> Attack {
     let job = fixture.job.to_string();
     let endpoint = row.endpoint.replace("{id}", &job).replace("{worker}", "worker-1");
-    let endpoint = endpoint.replace("{name}", "default");
+    let endpoint = endpoint.replace("{name}", "default").replace("{user}", "bob");
     let mut request = format!("{endpoint} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
     if let Some(token) = &caller.token {
         request += &format!("X-API-Key: {token}\r\n");
@@ -182,7 +197,7 @@ fn build_call(fixture: &Fixture, row: &Row) -> Call {
         Required::Controller => {
             call.with("drigs-from", 2).with("drigs-to", 1).with("drigs-cluster", &fixture.cluster)
         }
-        Required::User(_) | Required::Worker => call,
+        Required::User(_) | Required::Worker | Required::AssignedWorker => call,
     }
 }
 
