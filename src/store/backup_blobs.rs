@@ -170,3 +170,50 @@ fn read_array<const N: usize>(source: &mut dyn Read) -> io::Result<[u8; N]> {
     source.read_exact(&mut bytes)?;
     Ok(bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOLDEN: &[u8] = include_bytes!("tests/backup_blobs.bin");
+    const STATE: &[u8] = b"state";
+
+    fn chunk_section() -> &'static [u8] {
+        &GOLDEN[MAGIC.len() + STATE.len()..]
+    }
+
+    #[test]
+    fn the_backup_format_and_directory_layout_are_stable() {
+        let (mut out, mut state) = (Vec::new(), STATE);
+        let mut writer = Writer::new(&mut state, &mut out).unwrap();
+        writer.add(Namespace::of(&"abc".into()), b"abc").unwrap();
+        let written = writer.finish(2).unwrap();
+        assert_eq!(out, GOLDEN);
+
+        let dir = tempfile::tempdir().unwrap();
+        read(&mut chunk_section(), Some(dir.path())).unwrap();
+        let path = "blobs/6437b3ac38465133ffb63b75273a8db5/64/6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85";
+        assert_eq!(fs::read(dir.path().join(path)).unwrap(), b"abc");
+        fs::write(dir.path().join("backup"), GOLDEN).unwrap();
+        assert_eq!(totals(&dir.path().join("backup")).unwrap(), Some(written));
+    }
+
+    #[test]
+    fn every_changed_byte_and_truncation_is_detected() {
+        for position in 0..chunk_section().len() {
+            let mut damaged = chunk_section().to_vec();
+            assert!(read(&mut &damaged[..position], None).is_err(), "{position}");
+            damaged[position] ^= 0x80;
+            assert!(read(&mut &damaged[..], None).is_err(), "{position}");
+        }
+    }
+
+    #[test]
+    fn former_cluster_ids_are_listed_newest_first() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(former_ids(dir.path()).unwrap().is_empty());
+        fs::write(dir.path().join("blobs.former-clusters"), "first\r\n").unwrap();
+        add_former_id(dir.path(), "second").unwrap();
+        assert_eq!(former_ids(dir.path()).unwrap(), ["second", "first"]);
+    }
+}

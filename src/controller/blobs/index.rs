@@ -178,7 +178,9 @@ impl Index {
 
     pub fn is_garbage(&self, key: Key, marks: &Marks, Expiry { now, grace }: Expiry) -> bool {
         let was_refused = |at: Instant| {
-            self.refused.get(&key.0).is_some_and(|refused| at.max(*refused) + REFUSED_GRACE <= now)
+            self.refused.get(&key.0).is_some_and(|&refused| {
+                at < refused + REFUSED_GRACE && at.max(refused) + REFUSED_GRACE <= now
+            })
         };
         let is_unused = |entry: &Entry| {
             entry.held_in != self.collection

@@ -21,6 +21,9 @@ mod service;
 mod verify;
 mod walk;
 
+#[cfg(test)]
+mod tests;
+
 pub use self::config::{StorageArgs, StorageConfig};
 pub use self::metrics::StorageMetrics;
 pub use self::service::Storage;

@@ -45,14 +45,12 @@ pub async fn verify(
     let quorum = Quorum::new(node, owner.clone(), peers.voters())?;
     let tree = Tree::open(&reader(&quorum), root).await?;
     let (mut batches, mut hashes) = (walk::chunks(&tree), BTreeSet::new());
-    while let Some(batch) = batches.try_next().await? {
-        hashes.extend(batch);
-    }
-    let hashes = Vec::from_iter(hashes);
-    for batch in hashes.chunks(MAX_BATCH_CHUNKS) {
-        let missing = quorum.hold(batch.to_vec(), ChunkHold::Commit).await?;
+    while let Some(mut batch) = batches.try_next().await? {
+        batch.retain(|hash| hashes.insert(*hash));
+        let missing = quorum.hold(batch, ChunkHold::Commit).await?;
         replicate(&quorum, missing).try_collect::<()>().await?;
     }
+    let hashes = Vec::from_iter(hashes);
     for batch in hashes.chunks(MAX_BATCH_CHUNKS) {
         quorum.hold(batch.to_vec(), ChunkHold::Release).await?;
     }
