@@ -18,8 +18,8 @@ use crate::harness::{
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(45);
 const FILL_EVERY: Duration = Duration::from_millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The controller's log message for a failed snapshot.
-const SNAPSHOT_FAILED: &str = "no snapshot was taken";
+/// The controller's log messages for the disk errors that it may survive: a failed snapshot, and a failed write of a blob chunk.
+const SURVIVABLE: [&str; 2] = ["no snapshot was taken", "chunk storage I/O failed"];
 
 /// Fills the tmpfs of one controller. The controller must exit, and recover once there is space again.
 pub async fn full(injection: &mut Injection<'_>) -> anyhow::Result<()> {
@@ -71,7 +71,7 @@ pub async fn slow(injection: &mut Injection<'_>) -> anyhow::Result<()> {
 }
 
 /// Fails one or all of a controller's writes or syncs. The controller must exit, because its data may not be durable. It may
-/// continue only if the single failed call belonged to a snapshot, on which nothing depends.
+/// continue only if the single failed call belonged to a snapshot or an unacknowledged blob chunk, on which nothing depends.
 pub async fn failing(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let call = injection.one_of(vec![Call::Write, Call::Sync]);
     let errno = injection.one_of(vec![Errno::IO, Errno::NOSPC]);
@@ -83,23 +83,24 @@ pub async fn failing(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let before = injector.counters()?.failed;
     let log = cluster.log(victim);
     let log_offset = std::fs::metadata(&log).map_or(0, |file| file.len());
-    let snapshot_failed = || failure.once && log_since(&log, log_offset).contains(SNAPSHOT_FAILED);
+    let may_survive =
+        || failure.once && SURVIVABLE.iter().any(|text| log_since(&log, log_offset).contains(text));
     cluster.expect_exit(victim);
     injector.fail(failure)?;
     let deadline = Instant::now() + DETECTION_TIMEOUT;
     let ended = loop {
         match cluster.wait_for_exit(victim, POLL_INTERVAL).await {
-            Err(_) if Instant::now() < deadline && !snapshot_failed() => {}
+            Err(_) if Instant::now() < deadline && !may_survive() => {}
             ended => break ended,
         }
     };
     let failed = injector.counters()?.failed - before;
-    let survived = ended.is_err() && snapshot_failed();
+    let survived = ended.is_err() && may_survive();
     match &ended {
         Ok(Some(status)) => {
             injection.observed(format!("{failed} calls failed; {}", describe(*status)))
         }
-        Err(_) if survived => injection.observed(String::from("a snapshot was abandoned")),
+        Err(_) if survived => injection.observed(String::from("a snapshot or chunk was abandoned")),
         Ok(None) | Err(_) => {}
     }
     if ended.is_ok() {
