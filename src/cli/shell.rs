@@ -133,7 +133,7 @@ async fn needs_old_worker(spec: &JobSpec, session: &Session<'_>) -> Result<bool,
     Ok(session.api.submit(dry_run).await.is_err())
 }
 
-/// Waits for the job and relays its terminal. Returns the command's exit status, if the worker sent it.
+/// Waits for the job and relays its terminal. Returns the command's exit status, which an old worker does not send.
 async fn interact(
     id: JobId,
     legacy: Option<legacy::Listener>,
@@ -141,7 +141,7 @@ async fn interact(
 ) -> Result<Option<ExitStatus>, Failure> {
     let Some(listener) = legacy else {
         let attempt = wait_for_start(id, session).await?;
-        return attach(attempt, session).await;
+        return attach(attempt, session).await.map(Some);
     };
     let monitor = async {
         loop {
@@ -195,10 +195,7 @@ async fn wait_for_start(job: JobId, session: &mut Session<'_>) -> Result<Attempt
 }
 
 /// Relays the job's terminal. Reconnects if a controller or the worker's agent goes away.
-async fn attach(
-    attempt: AttemptId,
-    session: &mut Session<'_>,
-) -> Result<Option<ExitStatus>, Failure> {
+async fn attach(attempt: AttemptId, session: &mut Session<'_>) -> Result<ExitStatus, Failure> {
     let open = || StreamRequest { attempt, node: 0, target: StreamTarget::Exec };
     let request = || ExecRequest {
         command: Vec::new(),
@@ -211,8 +208,10 @@ async fn attach(
     loop {
         match console.relay(stream, request()).await {
             Err(failure) if failure.is_unreachable() => {}
-            Err(failure) if failure.kind == Some(ErrorKind::Conflict) => return Ok(None),
-            other => return other.map(Some),
+            Err(failure) if failure.kind == Some(ErrorKind::Conflict) => {
+                return Ok(ExitStatus::failed(failure.message));
+            }
+            other => return other,
         }
         // The terminal is in raw mode, so lines need a carriage return.
         let _ = session.screen.err.write_all(b"\r\ndrigs: connection lost; reconnecting\r\n");

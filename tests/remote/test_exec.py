@@ -133,8 +133,8 @@ class Native(CommonTests, ClusterTest):
         terminal.type("\x03")
         terminal.expect("KeyboardInterrupt")
         terminal.expect(">>> ")
-        terminal.type("\x04")
-        self.assertEqual(terminal.wait(), 0)
+        terminal.type("exit(6)\n")
+        self.assertEqual(terminal.wait(), 6)
 
     def test_tar_in_and_rsync_out(self):
         script = f"""mkdir in; head -c 5M /dev/urandom >in/weights; tar c in | drigs exec {self.job} -i -- tar x
@@ -144,7 +144,7 @@ class Native(CommonTests, ClusterTest):
     def test_a_background_server_belongs_to_the_job(self):
         self.sh("python3 -m http.server --bind 127.0.0.1 9471 >/dev/null 2>&1 &")
         self.cluster.spawn(DRIGS, "port-forward", self.job, "9472:9471", stdout=DEVNULL, stderr=DEVNULL)
-        curl = ["curl", "-s", "127.0.0.1:9472/note"]
+        curl = ["curl", "-s", "127.0.0.1:9472/project/note"]
         wait_for("the page", lambda: subprocess.run(curl, capture_output=True, env=self.cluster.env).stdout == b"hello")
 
     def test_a_job_completes_while_a_command_runs(self):
@@ -181,7 +181,7 @@ class Native(CommonTests, ClusterTest):
         seconds = unique_duration()
         client = self.cluster.spawn(DRIGS, "exec", self.job, "sleep", seconds, token=token["token"], stderr=PIPE)
         wait_for("the command", lambda: is_running("sleep", seconds))
-        self.cluster.drigs("token", "revoke", token["id"])
+        self.cluster.drigs("token", "revoke", token["name"])
         self.assertIn("revoked", client.communicate(timeout=TIMEOUT)[1])
         wait_for("the command to end", lambda: not is_running("sleep", seconds))
 
@@ -189,7 +189,7 @@ class Native(CommonTests, ClusterTest):
         self.assertEqual(self.sh("true", token=self.cluster.token("bin"), check=False).returncode, 5)
         self.assertEqual(self.sh("true", job=9999, check=False).returncode, 3)
         self.assertIn("node", self.cluster.error("exec", self.job, "--node", 1, "true"))
-        self.assertIn("permission denied", self.cluster.error("exec", self.job, "./note"))
+        self.assertIn("permission denied", self.cluster.error("exec", self.job, "project/note"))
 
 
 class Container(CommonTests, ClusterTest):
@@ -218,6 +218,9 @@ class Container(CommonTests, ClusterTest):
         if daemon.poll() is not None:
             raise unittest.SkipTest("dockerd cannot run here")
         assert run("mkdir bin; cp /bin/busybox bin; $PWD/bin/busybox --install bin; tar c bin | docker import - small")
+        # Stopping the jobs needs the daemon.
+        cluster.callback(run, f"drigs worker stop-all --data-dir {worker.data}")
+        cluster.callback(worker.kill)
         worker.start()
         cluster.wait_for_worker(worker)
         cls.prepare("--container", "small")

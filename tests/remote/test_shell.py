@@ -19,8 +19,8 @@ class ShellAndRun(ClusterTest):
         (self.cluster.cwd / "project").mkdir()
         (self.cluster.cwd / "project/note").write_text("hello")
         terminal, job = self.shell("--files", "project")
-        self.assertEqual(terminal.evaluate("$(cat note) $TERM $(stty size)"), "hello vt100 30 100")
-        self.assertEqual(self.cluster.drigs("exec", job, "cat", "note").stdout, "hello")
+        self.assertEqual(terminal.evaluate("$(cat project/note) $TERM $(stty size)"), "hello vt100 30 100")
+        self.assertEqual(self.cluster.drigs("exec", job, "cat", "project/note").stdout, "hello")
         terminal.type("exit 5\n")
         self.assertEqual(terminal.wait(), 5)
         view = self.cluster.json("inspect", job)
@@ -61,16 +61,20 @@ class ShellAndRun(ClusterTest):
         self.assertEqual(terminal.wait(), 0)
         self.cluster.wait_for_state(job, "CANCELLED")
 
-    def test_shell_survives_restarts_of_agents_and_controllers(self):
-        terminal, job = self.shell()
+    def test_shell_survives_an_agent_restart_and_the_loss_of_its_controller(self):
+        terminal, job = self.shell("--label", "worker=worker-1")
         pid = terminal.evaluate("$$")
-        for daemons in self.cluster.workers, self.cluster.controllers:
-            for daemon in daemons:
-                daemon.kill()
-            for daemon in daemons:
-                daemon.start()
-            terminal.expect("reconnected")
-            self.assertEqual(terminal.evaluate("$$"), pid)
+        worker = self.cluster.workers[0]
+        worker.kill()
+        worker.start()
+        terminal.expect("reconnected")
+        self.assertEqual(terminal.evaluate("$$"), pid)
+        lines = {line: it for it in self.cluster.controllers for line in it.log.read_text().splitlines()}
+        relay = lines[max(line for line in lines if line.endswith(f'"run commands in jobs" on="{job}.0"'))]
+        relay.kill()
+        self.addCleanup(relay.start)
+        terminal.expect("reconnected")
+        self.assertEqual(terminal.evaluate("$$"), pid)
         terminal.type("exit\n")
         self.assertEqual((terminal.wait(), self.cluster.state(job)), (0, "COMPLETED"))
 
