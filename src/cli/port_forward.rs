@@ -181,7 +181,7 @@ impl<'a> Forwarder<'a> {
             let result =
                 self.api.open_stream(StreamRequest { attempt, node: self.node, target }).await;
             if result.as_ref().is_err_and(|error| error.kind == ErrorKind::Conflict) {
-                self.refresh().await?;
+                self.follow(running::read(self.api, self.target, Consistency::Linearizable).await?);
             }
             if result.is_ok() || self.attempt.get() == attempt {
                 return result;
@@ -207,19 +207,18 @@ impl<'a> Forwarder<'a> {
     }
 
     /// Switches to the task's newest running attempt, and returns the task's state.
-    async fn refresh(&self) -> Result<TaskState, ApiError> {
-        let progress = running::progress(self.api, self.target).await?;
+    fn follow(&self, progress: running::Progress) -> TaskState {
         if progress.state == TaskState::Running {
             self.attempt.set(progress.attempt.max(self.attempt.get()));
         }
-        Ok(progress.state)
+        progress.state
     }
 
     /// Returns the task's final state. Keeps waiting while the controllers are unreachable.
     async fn until_finished(&self) -> Result<TaskState, ApiError> {
         loop {
             sleep(POLL_INTERVAL).await;
-            match self.refresh().await {
+            match running::progress(self.api, self.target).await.map(|it| self.follow(it)) {
                 Ok(state) if state.is_final() => return Ok(state),
                 Err(error) if matches!(error.kind, ErrorKind::Denied | ErrorKind::NotFound) => {
                     return Err(error);

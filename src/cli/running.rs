@@ -40,12 +40,17 @@ pub(super) async fn wait_until_running(
     }
 }
 
-/// Returns the progress of `target`. Any controller may answer, but only the leader is believed that a task is missing or finished.
+/// Returns the progress of `target`. Any controller may report a running task. Other answers are checked with the leader, because a
+/// follower's state can lag.
 pub(super) async fn progress(api: &dyn Api, target: TargetRef) -> Result<Progress, ApiError> {
-    match read(api, target, Consistency::Stale).await {
-        Ok(progress) if !progress.state.is_final() => Ok(progress),
-        Err(error) if error.kind != ErrorKind::NotFound => Err(error),
-        Ok(_) | Err(_) => read(api, target, Consistency::Linearizable).await,
+    let waiting = match read(api, target, Consistency::Stale).await {
+        Ok(progress) if progress.state == TaskState::Running => return Ok(progress),
+        Err(error) if error.kind != ErrorKind::NotFound => return Err(error),
+        stale => stale.ok().filter(|progress| !progress.state.is_final()),
+    };
+    match read(api, target, Consistency::Linearizable).await {
+        Err(error) if error.kind == ErrorKind::Unavailable => waiting.ok_or(error),
+        result => result,
     }
 }
 
@@ -57,7 +62,8 @@ pub(super) fn finished(target: TargetRef, state: TaskState) -> Failure {
     ))
 }
 
-async fn read(
+/// Returns the progress of `target` from a single query.
+pub(super) async fn read(
     api: &dyn Api,
     target: TargetRef,
     consistency: Consistency,

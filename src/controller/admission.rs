@@ -74,12 +74,12 @@ impl Admission {
     ///
     /// # Errors
     /// As [`Self::identify`]. A join token is denied.
-    pub async fn authenticate(&self, caller: &Credentials) -> Result<Principal, ApiError> {
+    pub(super) async fn authenticate(&self, caller: &Credentials) -> Result<Principal, ApiError> {
         self.principal(self.identify(caller.token.as_deref(), caller.peer).await?, caller).await
     }
 
     /// Authenticates a user or a worker without counting the call against its rate limit. Invalid tokens are still rate-limited.
-    pub async fn authenticate_unmetered(
+    pub(super) async fn authenticate_unmetered(
         &self,
         caller: &Credentials,
     ) -> Result<Principal, ApiError> {

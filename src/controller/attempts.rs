@@ -10,6 +10,7 @@ use crate::raft::Raft;
 use crate::state::State;
 
 /// An attempt that is assigned to workers and has not ended.
+#[derive(Debug)]
 pub struct LiveAttempt {
     pub owner: UserName,
     pub spec: Arc<JobSpec>,

@@ -11,7 +11,7 @@ use crate::controller::{
     attempts::{self, LiveAttempt},
     audit::{AuditLog, AuditRecord, audit},
 };
-use crate::model::{AttemptId, JobSpec, Role, Timestamp, TokenName, UserName};
+use crate::model::{AttemptId, Role, Timestamp, TokenName, UserName};
 use crate::raft::Raft;
 
 /// The authenticated sender of a request.
@@ -30,14 +30,6 @@ pub enum Subject {
     Client(Caller),
     /// A worker with its own token.
     Worker(Uuid),
-}
-
-/// An attempt that is assigned to the calling worker.
-pub struct AssignedAttempt {
-    pub owner: UserName,
-    pub spec: Arc<JobSpec>,
-    /// The worker's node in the attempt; `None` if the caller used the cluster secret.
-    pub node: Option<u32>,
 }
 
 impl Principal {
@@ -112,15 +104,13 @@ impl Principal {
     ///
     /// # Errors
     /// `Denied` for any other caller. Otherwise as [`attempts::find`].
-    pub async fn require_attempt(&self, id: AttemptId) -> Result<AssignedAttempt, ApiError> {
+    pub async fn require_attempt(&self, id: AttemptId) -> Result<LiveAttempt, ApiError> {
         self.require_worker()?;
-        let LiveAttempt { owner, spec, workers } = attempts::find(&self.raft, id).await?;
-        let node_of = |worker| workers.iter().position(|it| *it == Some(worker));
-        let node = self.worker().and_then(node_of).map(|node| node as u32);
-        if node.is_none() && !self.is_cluster() {
+        let attempt = attempts::find(&self.raft, id).await?;
+        if self.worker().is_some_and(|worker| !attempt.workers.contains(&Some(worker))) {
             return Err(denied(format!("attempt {id} is not assigned to {self}")));
         }
-        Ok(AssignedAttempt { owner, spec, node })
+        Ok(attempt)
     }
 
     /// Checks that the caller's token has not been revoked or expired since it was authenticated.

@@ -54,11 +54,11 @@ impl Target {
             ApiError::new(ErrorKind::Unavailable, message)
         };
         let dir = data_dir.find(id).ok_or_else(not_started)?;
-        let (claim, _) = dir.claimed().map_err(unreadable)?.ok_or_else(not_started)?;
+        let (claim, main) = dir.claimed().map_err(unreadable)?.ok_or_else(not_started)?;
         let shim = claim.shim.filter(|shim| shim.is_alive() && dir.exit().is_none());
         let shim = shim.ok_or_else(ended)?;
         match request.target {
-            StreamTarget::Exec => Ok(Target::Exec(dir)),
+            StreamTarget::Exec => main.map(|_| Target::Exec(dir)).ok_or_else(not_started),
             StreamTarget::Files(path) => Ok(Target::Files(dir, path)),
             StreamTarget::Port(port) => {
                 let socket =
