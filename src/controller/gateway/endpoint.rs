@@ -61,6 +61,7 @@ pub struct Endpoint {
     idle: Mutex<Vec<(Connection, Instant)>>,
 }
 
+#[derive(Debug)]
 pub enum SendError {
     /// No part of the request reached the task, so another task may get it.
     Unsent(Box<Request>, ApiError),
@@ -70,6 +71,7 @@ pub enum SendError {
 
 /// The body of a task's response. If it is dropped before its end, the connection closes, which tells the task that the client
 /// has left. Otherwise the connection returns to the pool.
+#[derive(Debug)]
 pub struct ResponseBody {
     body: Incoming,
     has_ended: bool,
