@@ -151,7 +151,11 @@ impl Merger<'_> {
 
 impl Sink for Merger<'_> {
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
-        let below = entry.path.strip_prefix(&self.source_path).map_err(|_| {
+        // Sources follow a link at the requested path. Accepting one would let it point at the destination's other files.
+        let is_top_link =
+            entry.path == self.source_path && matches!(entry.kind, Kind::Symlink { .. });
+        let below = entry.path.strip_prefix(&self.source_path).ok().filter(|_| !is_top_link);
+        let below = below.ok_or_else(|| {
             Error::Refused(format!("received `{}`, which was not requested", entry.path.display()))
         })?;
         let mut renamed = Entry { path: below.to_owned(), kind: entry.kind.clone() };

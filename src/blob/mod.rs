@@ -31,11 +31,11 @@ pub(crate) use self::download::Download;
 pub(crate) use self::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents, relative_path};
 pub(crate) use self::error::{Error, Result};
 pub(crate) use self::extract::Extractor;
-pub(crate) use self::format::{Listed, Summary};
+pub(crate) use self::format::Summary;
 pub(crate) use self::live::serve_files;
 pub(crate) use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub(crate) use self::thread::{blocking_reader, on_thread, run_with, written_stream};
-pub(crate) use self::tree::{Selection, Store, Tree};
+pub(crate) use self::tree::Tree;
 pub(crate) use self::upload::{Progress, append, upload};
 pub(crate) use self::walk::{WalkOptions, Walked, Walker, open_dir, walk};
 

@@ -37,7 +37,6 @@ pub struct Walked {
     /// Messages about files that were sent although they changed meanwhile.
     pub changed: Vec<String>,
     pub entries: u64,
-    pub size: u64,
 }
 
 /// Adds files and directories to a sink, in sorted order. Symbolic links are sent as links.
@@ -123,6 +122,10 @@ impl<'a> Walker<'a> {
     /// # Errors
     /// See [`walk`].
     pub fn visit(&mut self, parent: &Dir, name: &Path, path: &Path) -> Result<()> {
+        if let Err(error) = relative_path(path) {
+            note(&mut self.walked.refused, error.to_string());
+            return Ok(());
+        }
         let entry = |kind| Entry { path: path.to_owned(), kind };
         match open(parent, name) {
             Ok(Opened::Directory(file, before)) => {
@@ -130,7 +133,7 @@ impl<'a> Walker<'a> {
                     self.add(&entry(Kind::Directory), &mut io::empty())?;
                 }
                 let dir = Dir::from_std_file(file);
-                for name in self.list(&dir).map_err(|error| Error::reading(path, error))? {
+                for name in self.list(&dir, path)? {
                     self.visit(&dir, Path::new(&name), &path.join(&name))?;
                 }
                 if self.options.require_unchanged {
@@ -155,14 +158,13 @@ impl<'a> Walker<'a> {
                     format!("skipped `{}`: it is a FIFO, socket or device", path.display());
                 note(&mut self.walked.skipped, message);
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => self.report_change(path)?,
-            Err(error) => note(&mut self.walked.refused, Error::reading(path, error).to_string()),
+            Err(error) => self.report_unreadable(path, error)?,
         }
         Ok(())
     }
 
     pub fn finish(self) -> Walked {
-        Walked { entries: self.validator.entries, size: self.validator.size, ..self.walked }
+        Walked { entries: self.validator.entries, ..self.walked }
     }
 
     fn add(&mut self, entry: &Entry, contents: &mut dyn io::Read) -> Result<()> {
@@ -171,11 +173,16 @@ impl<'a> Walker<'a> {
     }
 
     /// Returns the sorted names in a directory. Stops early if they alone exceed the limit on entries.
-    fn list(&self, dir: &Dir) -> io::Result<Vec<OsString>> {
+    fn list(&mut self, dir: &Dir, path: &Path) -> Result<Vec<OsString>> {
         let (mut names, mut counter) = (Vec::new(), Validator::new(self.options.limits));
-        for entry in dir.entries()? {
-            counter.count_entry().map_err(io::Error::other)?;
-            names.push(entry?.file_name());
+        match dir.entries() {
+            Ok(entries) => {
+                for entry in entries {
+                    counter.count_entry()?;
+                    names.push(entry.map_err(|error| Error::reading(path, error))?.file_name());
+                }
+            }
+            Err(error) => self.report_unreadable(path, error)?,
         }
         names.sort_unstable();
         Ok(names)
@@ -185,6 +192,14 @@ impl<'a> Walker<'a> {
         let after = file.metadata().map_err(|error| Error::reading(path, error))?;
         let version = |it: &Metadata| (it.len(), it.mtime(), it.mtime_nsec());
         if version(before) == version(&after) { Ok(()) } else { self.report_change(path) }
+    }
+
+    fn report_unreadable(&mut self, path: &Path, error: io::Error) -> Result<()> {
+        if error.kind() == io::ErrorKind::NotFound {
+            return self.report_change(path);
+        }
+        note(&mut self.walked.refused, Error::reading(path, error).to_string());
+        Ok(())
     }
 
     fn report_change(&mut self, path: &Path) -> Result<()> {

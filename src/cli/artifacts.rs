@@ -68,12 +68,13 @@ pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), F
 
 fn table(artifacts: &[Artifact], is_array: bool, screen: &Screen<'_>) -> String {
     Table::new(artifacts)
-        .column("TASK", |it| it.task.to_string())
         .when(is_array || screen.is_wide())
-        .column("ATTEMPT", |it| it.attempt.to_string())
+        .column("TASK", |it| it.task.to_string())
         .when(screen.is_wide())
-        .column("NODE", |it| it.node.to_string())
+        .column("ATTEMPT", |it| it.attempt.to_string())
         .when(screen.is_wide() || artifacts.iter().any(|it| it.node > 0))
+        .column("NODE", |it| it.node.to_string())
+        .when(true)
         .column("SIZE", |it| Cell::optional((it.kind == "file").then_some(Bytes(it.size_bytes))))
         .column("PATH", |it| match &it.link_target {
             Some(target) => format!("{} -> {target}", it.path),

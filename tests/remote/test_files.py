@@ -142,7 +142,7 @@ class Files(ClusterTest):
         self.assertEqual([it["task"] for it in self.cluster.json("artifacts", job, "out/id")], [1, 3])
 
     def test_the_nodes_of_a_job_are_merged(self):
-        script = "mkdir out; echo $NODE_RANK | tee out/rank >out/shard$NODE_RANK"
+        script = "mkdir out; echo $DRIGS_NODE | tee out/rank >out/shard$DRIGS_NODE"
         for job in self.start(script, "--nodes", 2), self.finish(script, "--nodes", 2, "--artifacts", "out"):
             self.setUp()
             wait_for("node 1", lambda job=job: self.drigs("cp", f"{job}:out/shard1", "-", check=False).stdout == "1\n")

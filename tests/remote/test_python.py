@@ -16,7 +16,7 @@ import urllib.request
 from pathlib import Path
 from unittest import mock
 
-from cluster import ROOT, TIMEOUT, ClusterTest
+from cluster import DRIGS, ROOT, TIMEOUT, ClusterTest
 
 sys.path.insert(0, str(ROOT / "python"))
 drigs = importlib.import_module("drigs")
@@ -140,8 +140,8 @@ class Python(ClusterTest):
     def test_the_client_uses_the_saved_login(self):
         printed = self.cluster.drigs("token", "create", "--user", "dave", "--role", "user").stderr
         env = {"HOME": os.getcwd()}
-        login = self.cluster.spawn("env", "-i", f"HOME={env['HOME']}", self.cluster.controllers[0].program, "login", stdin=subprocess.PIPE)
-        login.communicate(next(word for word in printed.split() if word.startswith("drigs1_")), TIMEOUT)
+        login = next(word for word in printed.split() if word.startswith("drigs1_"))
+        subprocess.run([DRIGS, "login", login], env=env, capture_output=True, check=True, timeout=TIMEOUT)
         with mock.patch.dict(os.environ, env, clear=True):
             client = drigs.Client()
             self.assertEqual(client.job(client.submit("true")).user, "dave")

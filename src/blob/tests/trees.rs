@@ -9,7 +9,7 @@ use futures::TryStreamExt as _;
 use super::support::{Item, add_all, assert_fails, damaged, file, link, noise, sample};
 use crate::api::blob::MemoryStore;
 use crate::blob::format::{self, ChunkRef, Root};
-use crate::blob::{Error, Progress, Result, Store, Tree, append, upload};
+use crate::blob::{Error, Progress, Result, Tree, append, tree::Store, upload};
 use crate::model::BlobHash;
 
 fn new_store() -> (Arc<MemoryStore>, Store) {
