@@ -192,6 +192,26 @@ class Native(CommonTests, ClusterTest):
         self.assertIn("permission denied", self.cluster.error("exec", self.job, "project/note"))
 
 
+class Limits(ClusterTest):
+    options = {"controllers": 1, "worker_args": ["--gpus", "fake-nvml:1xT4"]}
+
+    def test_vram_counts_against_the_jobs_share(self):
+        job = self.cluster.submit("-G", 1, "--gpu-mem", "4G", "--gpu-sharing", "--", "sleep", 3600)
+        allocate = f"echo $NVIDIA_VISIBLE_DEVICES {12 << 30} >{self.cluster.workers[0].data}/nvml/procs/$$; exec env -i sleep 3600"
+        self.cluster.error("exec", job, "sh", "-ec", allocate)
+        self.cluster.wait_for_state(job, "FAILED")
+        self.assertEqual(self.cluster.json("inspect", job)["ended"]["reason"], "VRAM_LIMIT")
+
+    def test_the_number_of_commands_is_limited(self):
+        job = self.cluster.submit("--", "sleep", 3600)
+        for _ in range(64):
+            client = self.cluster.spawn(DRIGS, "exec", job, "sh", "-c", "echo; exec sleep 3600", stdout=PIPE)
+            self.assertEqual(client.stdout.readline(), "\n")
+        self.assertIn("maximum of 64 commands", self.cluster.error("exec", job, "true"))
+        client.kill()
+        wait_for("a free slot", lambda: self.cluster.drigs("exec", job, "true", check=False).returncode == 0)
+
+
 class Container(CommonTests, ClusterTest):
     options = {**Native.options, "workers": 0}
     shell = ("sh",)
@@ -229,6 +249,7 @@ class Container(CommonTests, ClusterTest):
         self.cluster.wait_for_state(self.job, "RUNNING")
         terminal = Terminal(self.cluster, "shell", *self.flags, "--secret", "DOCKER_PASSWORD", env={"DRIGS_TOKEN": self.token})
         terminal.expect("$ ")
-        self.assertEqual(terminal.evaluate("$(ls /.dockerenv; which python3) $DOCKER_PASSWORD"), f"/.dockerenv {SECRETS['DOCKER_PASSWORD']}")
+        self.assertEqual(terminal.evaluate("$(ls /.dockerenv; which python3)"), "/.dockerenv")
+        self.assertEqual(terminal.evaluate("$DOCKER_PASSWORD"), SECRETS["DOCKER_PASSWORD"])
         terminal.type("exit 3\n")
         self.assertEqual(terminal.wait(), 3)

@@ -1,9 +1,9 @@
 """`drigs shell` and `drigs run`."""
 
 import signal
-from subprocess import PIPE
+from subprocess import DEVNULL, PIPE
 
-from cluster import DRIGS, TIMEOUT, ClusterTest
+from cluster import DRIGS, TIMEOUT, ClusterTest, wait_for
 from terminal import Terminal
 
 
@@ -95,3 +95,16 @@ class ShellAndRun(ClusterTest):
         client.send_signal(signal.SIGINT)
         self.assertIn("saved", client.communicate(timeout=TIMEOUT)[0])
         self.assertEqual((client.returncode, self.cluster.state(job)), (130, "CANCELLED"))
+
+
+class OverIpv6(ClusterTest):
+    options = {"controllers": 0, "workers": 0}
+
+    def test_shell(self):
+        flags = "--listen [::1]:7070 --http [::1]:8000 --data-dir six --gpus none --run-as agent"
+        self.cluster.spawn(DRIGS, "server", *flags.split(), stdout=DEVNULL, stderr=DEVNULL)
+        self.cluster.env["DRIGS_CONTROLLERS"] = "[::1]:7070"
+        wait_for("a job to run", lambda: self.cluster.drigs("run", "--", "true", check=False).returncode == 0)
+        terminal = Terminal(self.cluster, "shell", "--", "echo", "hello")
+        terminal.expect("hello\r\n")
+        self.assertEqual(terminal.wait(), 0)
