@@ -97,3 +97,12 @@ groups:
         labels: {severity: info, alias: DrigsGpuForeignProcesses}
         annotations:
           summary: Processes that DRIGS did not start use {{ $value | humanize1024 }}B of GPU {{ $labels.device_id }} on {{ $labels.worker_id }}
+
+  - name: drigs-storage
+    rules:
+      - alert: DrigsStorageChunksMissing
+        expr: drigs_storage_missing_chunks > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Controller {{ $labels.instance }} cannot restore some job data; see drigs storage status

@@ -73,3 +73,15 @@ tests:
       - expr: count by (alertname, alias) (ALERTS{alertstate="firing"})
         eval_time: 35m
         exp_samples: [{labels: '{alertname="DrigsGpuUsedByStrangers", alias="DrigsGpuForeignProcesses"}', value: 1}]
+
+  - name: chunks that repair cannot restore
+    interval: 1m
+    input_series:
+      - {series: 'drigs_storage_missing_chunks{instance="ctl1"}', values: "2x40"}
+      - {series: 'drigs_storage_missing_chunks{instance="ctl2"}', values: "2x10 0x30"}
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: DrigsStorageChunksMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: ctl1}
+            exp_annotations: {summary: Controller ctl1 cannot restore some job data; see drigs storage status}

@@ -1,6 +1,12 @@
 //! Reads and writes chunks as objects: files on this controller's disk, or keys in an S3 bucket.
 
-use std::{fmt::Display, io, path::PathBuf, sync::Arc};
+use std::{
+    fmt::Display,
+    io,
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
@@ -13,6 +19,7 @@ use object_store::{
 
 use super::{config::Bucket, directory::Directory};
 use crate::api::{ApiError, ErrorKind, blob::MAX_CHUNK_SIZE};
+use crate::controller::replica::unavailable;
 use crate::model::BlobHash;
 use crate::store::backup_blobs::Namespace;
 
@@ -34,6 +41,9 @@ pub struct Backend {
     /// `None` for a bucket.
     pub directory: Option<Arc<Directory>>,
 }
+
+/// Minimum interval between log lines about I/O errors.
+const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Backend {
     pub async fn disk(path: PathBuf) -> Result<Backend, ApiError> {
@@ -140,11 +150,18 @@ pub async fn search(
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work).await.map_err(failed)?.map_err(failed)
+    tokio::task::spawn_blocking(work).await.map_err(unavailable)?.map_err(failed)
 }
 
-pub fn failed(cause: impl Display) -> ApiError {
+/// Converts an I/O error, and logs it, because a request that a majority completes reports it to nobody.
+fn failed(cause: impl Display) -> ApiError {
+    static WARNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
     let cause = cause.to_string().replace('\n', " ");
+    let mut warned_at = WARNED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+        *warned_at = Some(Instant::now());
+        tracing::warn!(error = cause, "chunk storage I/O failed");
+    }
     ApiError::new(
         ErrorKind::Unavailable,
         format!("cannot access the controller's --storage: {cause}"),

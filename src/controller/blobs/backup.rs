@@ -4,10 +4,7 @@ use std::{collections::BTreeSet, fs::File, io, io::Write, path::Path, sync::Arc}
 
 use futures::{StreamExt as _, stream};
 
-use super::{
-    backend::failed,
-    walk::{self, CONCURRENT_READS},
-};
+use super::walk::{self, CONCURRENT_READS};
 use crate::api::{
     ApiError, ErrorKind,
     blob::{ChunkStore, Scope, no_such_chunk},
@@ -73,9 +70,12 @@ fn open(source: &ChunkSource, owner: UserName) -> Arc<dyn ChunkStore> {
     walk::reader(move |hash| {
         let path = dir.join(Namespace::of(&owner).path(hash));
         Box::pin(async move {
-            match tokio::fs::read(path).await {
+            match tokio::fs::read(&path).await {
                 Ok(chunk) if BlobHash::of(&chunk) == hash => Ok(chunk.into()),
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(error)),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ApiError::new(
+                    ErrorKind::Internal,
+                    format!("cannot read {}: {error}", path.display()),
+                )),
                 Ok(_) | Err(_) => Err(no_such_chunk(hash)),
             }
         })

@@ -58,7 +58,8 @@ fn create_synced(dir: &Path) -> io::Result<()> {
     let Some(parent) = dir.parent().filter(|_| !dir.is_dir()) else { return Ok(()) };
     create_synced(parent)?;
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    File::open(parent)?.sync_all()
+    // The next writer would take an existing directory for a synced one.
+    File::open(parent).and_then(|it| it.sync_all()).inspect_err(|_| drop(fs::remove_dir(dir)))
 }
 
 /// Removes `object_store`'s temporary files (`NAME#N`), and syncs renames that a killed process may not have synced.

@@ -217,6 +217,7 @@ impl Collector {
         // The order matters: begin the collection, start a new epoch, read the references, delete.
         repository.index().begin_collection();
         let peers = self.node.peers.clone();
+        let members = BTreeSet::from_iter(peers.members());
         let (mut marks, known) = (Marks::default(), self.roots());
         self.mark(&known, &mut marks).await;
         let garbage = find_garbage(repository, &marks, expiry).await;
@@ -227,6 +228,13 @@ impl Collector {
             term.map_or(Ok(()), |term| peers.check_term(term))?;
             self.shared.check_not_paused()?;
             self.mark(&added, &mut marks).await;
+            // A root chunk that seemed lost may be on a controller that was not asked.
+            peers.catch_up().await?;
+            if members != BTreeSet::from_iter(peers.members()) {
+                return Err(unavailable(
+                    "the set of controllers changed during garbage collection",
+                ));
+            }
         }
         for keys in garbage {
             repository.sweep(keys, &marks, expiry).await?;

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, RwLock, Semaphore};
 use tracing::warn;
 
 use super::{
-    backend::{Backend, Key, blocking, failed},
+    backend::{Backend, Key, blocking},
     directory::Space,
     index::{Condition, Expiry, Index, Marks, footprint},
     metrics::StorageMetrics,
@@ -23,6 +23,7 @@ use crate::api::{
     ApiError,
     blob::{ChunkHold, full},
 };
+use crate::controller::replica::unavailable;
 use crate::model::{BlobHash, Bytes, UserName};
 use crate::store::backup_blobs::Namespace;
 
@@ -162,14 +163,14 @@ impl Repository {
         chunks: Vec<bytes::Bytes>,
         purpose: Purpose,
     ) -> Result<(), ApiError> {
-        let permit = self.batches.clone().acquire_owned().await.map_err(failed)?;
+        let permit = self.batches.clone().acquire_owned().await.map_err(unavailable)?;
         let (this, owner) = (self.clone(), owner.clone());
         // File writes cannot be cancelled, so their locks and bookkeeping must outlive a cancelled request.
         let writing = tokio::spawn(async move {
             let _guards = (permit, this.deletion.read().await);
             this.write_batch(&owner, chunks, purpose).await
         });
-        writing.await.map_err(failed)?
+        writing.await.map_err(unavailable)?
     }
 
     /// Deletes those of `keys` that are still garbage.

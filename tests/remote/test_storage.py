@@ -1,0 +1,203 @@
+"""Blob storage on the controllers' disks: durability, repair, limits, garbage collection and backups."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import unittest
+import urllib.error
+import urllib.request
+
+from cluster import TIMEOUT, Cluster, ClusterTest, wait_for
+from storage_helpers import HTTP, MIB, assert_stored, chunks, collect, metric, project, restore, store, upload_during_collections
+
+
+def corrupt(path):
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+
+
+def refusal(cluster, size, **options):
+    return cluster.error("submit", "--files", ".", "--", "true", cwd=project(cluster, os.urandom(size)), **options)
+
+
+class ThreeControllers(ClusterTest):
+    def store_chunks(self):
+        """Stores new data on every controller. Returns the job, the data and its chunks, largest first."""
+        cluster, first = self.cluster, self.cluster.controllers[0]
+        collect(cluster)
+        before = chunks(first)
+        job, data = store(cluster)
+        collect(cluster)
+        return job, data, sorted(chunks(first) - before, key=lambda path: -(first.data / path).stat().st_size)
+
+    def upload(self, token, size):
+        """Uploads files without submitting a job, and returns their handle."""
+        archive = subprocess.check_output(["tar", "-c", "."], cwd=project(self.cluster, os.urandom(size)))
+        request = urllib.request.Request(f"{self.cluster.controllers[0].url}/v1/files", archive, {"Authorization": f"Bearer {token}"})
+        with HTTP.open(request, timeout=TIMEOUT) as response:
+            return json.load(response)["handle"]
+
+    def job_file(self, handle):
+        path = self.cluster.cwd / "job.yaml"
+        path.write_text(json.dumps({"command": "test -s data", "files_handle": handle}))
+        return path
+
+    def test_each_disk_is_wiped_in_turn_and_repaired(self):
+        job, data, stored = self.store_chunks()
+        for controller in self.cluster.controllers:
+            controller.kill()
+            shutil.rmtree(controller.data / "blobs")
+            controller.start()
+            assert_stored(self.cluster, job, data, via=controller)
+            wait_for("the repair", lambda controller=controller: chunks(controller) >= set(stored))
+
+    def test_a_corrupt_chunk_is_read_from_a_peer_and_rewritten(self):
+        job, data, stored = self.store_chunks()
+        first = self.cluster.controllers[0]
+        path = first.data / stored[0]
+        intact = path.read_bytes()
+        corrupt(path)
+        assert_stored(self.cluster, job, data, via=first)
+        wait_for("the repair", lambda: path.read_bytes() == intact)
+        self.assertGreater(metric(first, "damaged_chunks_total"), 0)
+
+    def test_a_chunk_that_is_corrupt_everywhere_is_reported_until_it_is_uploaded_again(self):
+        cluster = self.cluster
+        job, data, stored = self.store_chunks()
+        for controller in cluster.controllers:
+            corrupt(controller.data / stored[0])
+        self.assertIn("every copy is lost or corrupt", cluster.error("cp", f"{job}:data", "damaged"))
+        self.assertEqual([status["damaged_jobs"] for status in collect(cluster)], [[job]] * 3)
+        self.assertIn("the backup lacks data", cluster.drigs("cluster", "backup", "partial.drigs").stderr)
+        store(cluster, data)
+        assert_stored(cluster, job, data)
+
+    def test_a_paused_controller_does_not_block_uploads_and_catches_up(self):
+        cluster, paused = self.cluster, self.cluster.controllers[2]
+        paused.process.send_signal(signal.SIGSTOP)
+        try:
+            before = chunks(cluster.controllers[0])
+            assert_stored(cluster, *store(cluster))
+        finally:
+            paused.process.send_signal(signal.SIGCONT)
+        collect(cluster)
+        self.assertGreaterEqual(chunks(paused), chunks(cluster.controllers[0]) - before)
+
+    def test_another_users_hash_gives_nothing_and_an_unused_upload_survives_collection(self):
+        cluster = self.cluster
+        ann, bob = cluster.token("ann"), cluster.token("bob")
+        handle = self.upload(ann, 1000)
+        collect(cluster)
+        self.assertIn("bob has no stored chunk", cluster.error("submit", self.job_file(handle), token=bob))
+        self.assertIn("have 1000 bytes", cluster.error("submit", self.job_file(handle.removesuffix("0")), token=ann))
+        job = cluster.submit(self.job_file(handle), token=ann)
+        cluster.wait_for_state(job, "COMPLETED")
+        for command in ["delete", job], ["collect"], ["settings", "--quota", "1G"]:
+            self.assertIn("admin", cluster.error("storage", *command, token=bob))
+
+    def test_unfinished_uploads_count_against_the_quota_and_deleting_frees_it(self):
+        cluster = self.cluster
+        token = cluster.token("carol")
+        cluster.drigs("storage", "settings", "--user", "carol", "--quota", "1536K")
+        handle = self.upload(token, MIB)
+        with self.assertRaises(urllib.error.HTTPError) as refused:
+            self.upload(token, MIB)
+        self.assertIn("carol's quota of 1.5M", refused.exception.read().decode())
+        job = cluster.submit(self.job_file(handle), token=token)
+        cluster.wait_for_state(job, "COMPLETED")
+        self.assertRegex(cluster.drigs("storage", "usage").stdout, r"carol +1M +1.5M")
+        collect(cluster, "--discard-uploads")
+        cluster.drigs("storage", "delete", job, token=token)
+        self.upload(token, MIB)
+
+    def test_collection_during_uploads_deletes_nothing_that_is_referenced(self):
+        upload_during_collections(self.cluster)
+
+    def test_retention_deletes_the_chunks_of_finished_jobs(self):
+        _, _, stored = self.store_chunks()
+        self.cluster.drigs("storage", "settings", "--retention", "1s")
+        self.addCleanup(self.cluster.drigs, "storage", "settings", "--retention", "30d")
+        wait_for("expiry", lambda: collect(self.cluster) and all(chunks(it).isdisjoint(stored) for it in self.cluster.controllers))
+
+
+class OwnCluster(unittest.TestCase):
+    def test_a_full_store_refuses_uploads_until_data_is_deleted(self):
+        with Cluster(controllers=1, controller_args=["--storage-max-size", "7M"]) as cluster:
+            job, data = store(cluster, os.urandom(5 * MIB))
+            self.assertRegex(refusal(cluster, 5 * MIB), "storage is full.*--storage-max-size.*drigs storage delete")
+            assert_stored(cluster, job, data)
+            collect(cluster, "--discard-uploads")
+            cluster.drigs("storage", "delete", job)
+            assert_stored(cluster, *store(cluster, os.urandom(5 * MIB)))
+
+    def test_uploads_leave_space_for_the_log_on_a_small_disk(self):
+        with Cluster(controllers=1, workers=0, controller_args=["--storage-max-size", "1T"]) as cluster:
+            (controller,) = cluster.controllers
+            controller.kill()
+            controller.prefix = ["unshare", "--mount", "sh", "-ec", 'mount -t tmpfs -o size=20m small "$0"; exec "$@"', controller.data]
+            controller.start()
+            cluster.leader()
+            self.assertIn("reserved for the Raft log", refusal(cluster, 24 * MIB))
+            self.assertGreater(shutil.disk_usage(f"/proc/{controller.process.pid}/root{controller.data}").free, 3 * MIB)
+            self.assertEqual(cluster.state(cluster.submit("--", "true")), "QUEUED")
+
+    def test_data_survives_growth_replacement_of_every_controller_and_recovery(self):
+        with Cluster(controllers=1, tls=True) as cluster:
+            job, data = store(cluster)
+            for _ in range(2):
+                new = cluster.add_controller()
+                wait_for("the new controller", lambda new=new: "controller started" in new.log.read_text())
+                cluster.drigs("cluster", "add", new.id, new.address)
+            for old in cluster.controllers[:3]:
+                old.kill()
+                shutil.rmtree(old.data)
+                new = cluster.add_controller()
+                wait_for("the new controller", lambda new=new: "controller started" in new.log.read_text())
+                cluster.drigs("cluster", "replace", old.id, f"{new.id}={new.address}")
+            assert_stored(cluster, job, data)
+            collect(cluster)
+            for controller in cluster.controllers:
+                controller.kill()
+            cluster.drigs("cluster", "recover", "--data-dir", new.data, "--yes")
+            new.start()
+            collect(cluster, "--discard-uploads")
+            assert_stored(cluster, job, data)
+
+    def test_backups_restore_job_data(self):
+        with Cluster(controllers=1) as cluster:
+            cluster.drigs("cluster", "backup", "empty")
+            job, data = store(cluster)
+            self.assertGreater(cluster.json("cluster", "backup", "online")["job_data"]["bytes"], len(data))
+            cluster.drigs("cluster", "backup", "--state-only", "state")
+            piped = cluster.drigs("cluster", "backup", "-", text=False).stdout
+            (cluster.cwd / "piped").write_bytes(piped)
+            cluster.controllers[0].kill(signal.SIGTERM)
+            cluster.drigs("cluster", "backup", "--data-dir", cluster.controllers[0].data, "offline")
+            for name in "empty", "state":
+                self.assertEqual((cluster.cwd / name).read_bytes()[:15], b"DRIGS-BACKUP 1\n")
+            for name in "online", "piped", "offline":
+                self.assertIn("Job data     1M in", cluster.drigs("cluster", "inspect-backup", name).stdout)
+                assert_stored(cluster, job, data, via=restore(cluster, name))
+            self.assertEqual([path.name for path in cluster.cwd.glob(".drigs-backup*")], [])
+
+            corrupt(cluster.cwd / "online")
+            (cluster.cwd / "piped").write_bytes(piped[:-1000])
+            for name, problem in ("online", "damaged"), ("piped", "truncated"):
+                flags = ["--data-dir", "new", "--id", 9, "--peers", "9=10.77.0.9:7070", "--force"]
+                self.assertIn(problem, cluster.error("cluster", "restore", name, *flags))
+                self.assertFalse((cluster.cwd / "new").exists())
+
+    def test_scrubbing_and_collection_run_without_requests(self):
+        with Cluster(controllers=2, controller_args=["--storage-scrub-interval", "200ms", "--storage-gc-interval", "200ms"]) as cluster:
+            job, _ = store(cluster)
+            collect(cluster)
+            first = cluster.controllers[0]
+            path = max((first.data / it for it in chunks(first)), key=os.path.getsize)
+            intact = path.read_bytes()
+            corrupt(path)
+            wait_for("the repair", lambda: path.read_bytes() == intact)
+            cluster.drigs("storage", "delete", job)
+            wait_for("the collection", lambda: not any(map(chunks, cluster.controllers)))
