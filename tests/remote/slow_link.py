@@ -5,7 +5,7 @@ import contextlib
 from cluster import shell, wait_for
 
 # The short queue lets heartbeats pass.
-SHAPE = "root tbf rate 4mbit burst 64k latency 200ms"
+SHAPE = "root tbf rate 2mbit burst 64k latency 200ms"
 
 
 @contextlib.contextmanager

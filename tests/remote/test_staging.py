@@ -58,7 +58,7 @@ class Artifacts(StagingTest):
 
     def test_a_full_store_fails_only_a_job_with_artifacts(self):
         token = self.cluster.token("ann")
-        self.cluster.drigs("storage", "quota", "--user", "ann", "1M")
+        self.cluster.drigs("storage", "settings", "--user", "ann", "--quota", "1M")
         job = self.finish("FAILED", "head -c 3M /dev/urandom >out", "--artifacts", "out", token=token)
         self.assertRegex(self.explain(job), "cannot upload the artifacts.*quota.*remain on worker-1")
         self.finish("COMPLETED", "head -c 3M /dev/urandom", token=token)
@@ -92,7 +92,7 @@ class Interruptions(StagingTest):
     def setUp(self):
         self.worker = self.cluster.workers[0]
         self.starts = self.worker.dir / self.id()
-        data = os.urandom(24 << 20)
+        data = os.urandom(12 << 20)
         (self.cluster.cwd / "data").write_bytes(data)
         self.check = f"echo '{hashlib.sha256(data).hexdigest()}  data' | sha256sum -c"
 
@@ -137,7 +137,7 @@ class Interruptions(StagingTest):
 
     def test_an_upload_survives_a_restart_and_a_new_leader(self):
         with slow_link(self.worker):
-            script = f"echo $DRIGS_ATTEMPT >>{self.starts}; head -c 24M /dev/urandom | tee out | sha256sum"
+            script = f"echo $DRIGS_ATTEMPT >>{self.starts}; head -c 12M /dev/urandom | tee out | sha256sum"
             job = self.submit(script, "--artifacts", "out", "-l", "worker=worker-1")
             wait_for_traffic(self.worker, "sent")
             self.worker.kill()
@@ -182,12 +182,12 @@ class Containers(StagingTest):
         worker.start()
         self.cluster.wait_for_worker(worker)
 
-        source = self.finish("COMPLETED", "echo first >out", "--image", "small", "--artifacts", "out")
+        source = self.finish("COMPLETED", "echo first >out", "--container", "small", "--artifacts", "out")
         script = """if [ $DRIGS_ATTEMPT = 1 ]; then cat in/out >$DRIGS_CHECKPOINT_DIR/step-1; sleep 3; exit 1; fi
             cat $DRIGS_RESTORE_CHECKPOINT >out"""
-        flags = ["--image", "small", "--input", f"{source}=in", "--artifacts", "out", "--retry", "1", "--checkpoint-sync"]
+        flags = ["--container", "small", "--input", f"{source}=in", "--artifacts", "out", "--retry", "1", "--checkpoint-sync"]
         for job in [self.submit(script, *flags, *where) for where in [[], ["--checkpoint-dir", "saved"], ["--checkpoint-dir", "/saved"]]]:
             self.cluster.wait_for_state(job, "COMPLETED")
             self.assertEqual(self.read(job, "out"), "first\n")
-        job = self.finish("FAILED", "true", "--image", "small", "--chdir", "/bin", "--artifacts", "out")
+        job = self.finish("FAILED", "true", "--container", "small", "--chdir", "/bin", "--artifacts", "out")
         self.assertIn("only inside the container", self.explain(job))

@@ -20,7 +20,7 @@ class StoredLogs(ClusterTest):
 
         batches = submit(r"seq 2000; sleep 2; printf 'no newline \377'; sleep 10; seq 3")
         huge = submit("seq 900000")
-        ranks = submit("seq -f $RANK:%g 1000", "--backend", "distributed", "--world-size", 2)
+        ranks = submit("seq -f $RANK:%g 1000", "--backend", "distributed", "--ranks", 2)
         array = submit("seq $DRIGS_TASK_ID 1000", "--array", "0-1")
         retried = submit("echo attempt $DRIGS_ATTEMPT; [ $DRIGS_ATTEMPT = 2 ]", "--retry", 1)
         cluster.drigs("wait", batches, huge, ranks, array, retried)
@@ -42,7 +42,7 @@ class StoredLogs(ClusterTest):
 
         for lose in (delete_output, worker.kill):
             lose()
-            for query, output in zip(queries, expected):
+            for query, output in zip(queries, expected, strict=True):
                 with self.subTest(query=query, after=lose.__name__):
                     self.assertEqual(logs(query), output)
             self.assertEqual(len(logs([ranks]).splitlines()), 2000)

@@ -22,7 +22,7 @@ use crate::rpc::session::Report;
 use crate::worker::{
     attempt_dir::{DataDir, Ended, Exit, Found, FoundState, Intent, Launch, outcome_now},
     cgroup,
-    clock::{BootTime, wall_clock},
+    clock::BootTime,
     config::Config,
     contact::Contact,
     driver::{docker, secrets::SecretEnv},
@@ -30,7 +30,7 @@ use crate::worker::{
     identity::Identity,
     logind,
     reconcile::{Action, Capacity, StopCause},
-    staging::{self, Staged, Transfers, needs_staging},
+    staging::{self, Failure, Staged, Transfers, needs_staging},
     supervisor::{Event, Events, Supervisor},
 };
 
@@ -254,17 +254,22 @@ impl Runner {
     pub fn on_transfer(&mut self, attempt: AttemptId, event: staging::Event) {
         match event {
             staging::Event::Downloaded(staged) => _ = self.staged.insert(attempt, staged),
-            staging::Event::DownloadFailed(ended) => self.fail_start(attempt, ended),
+            staging::Event::DownloadFailed(failure) => self.fail_start(attempt, failure),
             staging::Event::Uploaded(outcome) => self.attempts.finish(attempt, outcome),
         }
     }
 
-    fn fail_start(&mut self, attempt: AttemptId, ended: Ended) {
-        if let Ended::WorkerFailed { message } = &ended {
-            self.health.start_failed(attempt, message);
-            self.prune();
-        }
-        self.attempts.finish(attempt, Exit::at_once(ended, wall_clock()).to_ending());
+    fn fail_start(&mut self, attempt: AttemptId, failure: Failure) {
+        let outcome = match failure {
+            Failure::Job(message) => outcome_now(EndReason::StartFailed, &message),
+            Failure::Store(message) => outcome_now(EndReason::NodeLost, &message),
+            Failure::Worker(message) => {
+                self.health.start_failed(attempt, &message);
+                self.prune();
+                outcome_now(EndReason::NodeLost, &message)
+            }
+        };
+        self.attempts.finish(attempt, outcome);
     }
 
     /// Reports the outcome of an attempt that has exited, once its results are uploaded.
@@ -377,7 +382,7 @@ impl Runner {
         let created = spawn_blocking(move || dir.create_from(draft.path(), record, &boot_id)).await;
         if let Err(error) = created.map_err(io::Error::from).flatten() {
             let message = format!("cannot write to {}: {error}", self.dir().attempts().display());
-            self.fail_start(attempt, Ended::WorkerFailed { message });
+            self.fail_start(attempt, Failure::Worker(message));
             return None;
         }
         self.attempts.insert(&launch);

@@ -14,6 +14,7 @@ use crate::api::{
     Answer, ApiError, ErrorKind, SecretValue,
     blob::{Blobs, ChunkStore, Commit, Scope},
 };
+use crate::blob;
 use crate::model::{AttemptId, BlobHash, BlobKind, Downloads};
 use crate::rpc::{self, dialer::Dialer};
 use crate::worker::clock::BootTime;
@@ -129,6 +130,19 @@ impl ChunkStore for Client {
     fn get(&self, hash: BlobHash) -> Answer<Bytes> {
         self.retry(move |it, attempt| it.chunks(attempt).get(hash))
     }
+}
+
+/// Whether the store is unreachable or has lost data, as opposed to refusing the request.
+pub fn is_store_failure(error: &blob::Error) -> bool {
+    error.is_transient()
+        || matches!(
+            error,
+            blob::Error::Corrupt(_)
+                | blob::Error::Store(ApiError {
+                    kind: ErrorKind::Internal | ErrorKind::NotFound,
+                    ..
+                })
+        )
 }
 
 fn is_transient(error: &ApiError) -> bool {

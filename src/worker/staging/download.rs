@@ -18,16 +18,16 @@ use tokio::{sync::oneshot, task::spawn_blocking};
 use super::{
     cache::Cache,
     checkpoint,
-    client::Client,
+    client::{Client, is_store_failure},
     plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan},
     user::{self, io_error},
 };
-use crate::api::blob::ChunkStore;
+use crate::api::{ErrorKind, blob::ChunkStore};
 use crate::blob::{self, Dir, Extractor, Limits, Tree};
 use crate::model::{Assignment, Bytes, Downloads, TreeRef, submit_context::SUBMIT_DIR};
 use crate::worker::{
     account::Account,
-    attempt_dir::{self, AttemptDir, DataDir, Ended, create_private, is_full},
+    attempt_dir::{self, AttemptDir, DataDir, create_private, is_full},
     driver::secrets::SecretEnv,
 };
 
@@ -50,6 +50,13 @@ pub struct Draft {
     _in_use: oneshot::Sender<()>,
 }
 
+/// Whose fault a failed download is, with a message for the user. Only the job's own fault uses a retry.
+pub enum Failure {
+    Job(String),
+    Store(String),
+    Worker(String),
+}
+
 pub struct Download {
     pub assignment: Assignment,
     pub account: Option<Account>,
@@ -59,8 +66,7 @@ pub struct Download {
 }
 
 impl Download {
-    /// Returns the staged attempt, or the way in which it has failed.
-    pub async fn run(self) -> Result<Staged, Ended> {
+    pub async fn run(self) -> Result<Staged, Failure> {
         let cached = match &self.assignment.user {
             Some(owner) => self.cache.wrap(owner.as_str(), self.client.store()),
             None => self.client.store(),
@@ -113,7 +119,13 @@ impl Download {
         if self.assignment.spec.remote().secrets.is_empty() {
             return Ok(None);
         }
-        let values = self.client.secrets().await?;
+        let values = self.client.secrets().await.map_err(|error| {
+            match error.kind == ErrorKind::NotFound {
+                // The user has deleted the secret.
+                true => blob::Error::NotFound(error.message),
+                false => error.into(),
+            }
+        })?;
         let variables = values.iter().map(|(name, value)| (name.as_str(), value.0.as_slice()));
         let context = String::from("cannot keep them in memory");
         SecretEnv::new(variables).map(Some).map_err(|source| blob::Error::Io { context, source })
@@ -261,21 +273,19 @@ fn io_cause(error: &anyhow::Error) -> Option<&io::Error> {
     }
 }
 
-/// Decides whether a failure is the job's. Any other failure lets the task run again without using a retry.
-fn classify(error: &anyhow::Error) -> Ended {
+fn classify(error: &anyhow::Error) -> Failure {
     let message = error.chain().take(2).map(ToString::to_string).collect::<Vec<_>>().join(": ");
     let machine_errors =
         [libc::EIO, libc::EAGAIN, libc::ENOMEM, libc::ENFILE, libc::EMFILE, libc::ESTALE];
-    let is_clusters_fault = match error.downcast_ref() {
-        Some(blob::Error::Io { source, .. }) => {
-            is_full(source) || source.raw_os_error().is_some_and(|it| machine_errors.contains(&it))
+    match error.downcast_ref() {
+        Some(blob::Error::Io { source, .. })
+            if is_full(source)
+                || source.raw_os_error().is_some_and(|it| machine_errors.contains(&it)) =>
+        {
+            Failure::Worker(message)
         }
-        Some(blob::Error::Store(error)) if error.kind == crate::api::ErrorKind::Internal => true,
-        Some(error) => error.is_transient(),
-        None => error.is::<io::Error>(),
-    };
-    match is_clusters_fault {
-        true => Ended::WorkerFailed { message },
-        false => Ended::StartFailed { message, errno: None },
+        Some(error) if is_store_failure(error) => Failure::Store(message),
+        None if error.is::<io::Error>() => Failure::Worker(message),
+        Some(_) | None => Failure::Job(message),
     }
 }

@@ -14,7 +14,7 @@ mod user;
 
 pub use self::{
     client::Connection,
-    download::Staged,
+    download::{Failure, Staged},
     plan::needs_staging,
     transfers::{Event, Transfers},
 };

@@ -16,17 +16,13 @@ use tracing::info;
 use super::{
     cache::Cache,
     client::{Client, Connection},
-    download::{Download, Staged},
+    download::{Download, Failure, Staged},
     log,
     plan::Plan,
     upload::{self, UPLOADED, Upload},
 };
 use crate::model::{Assignment, AttemptId, EndReason, Ending, JobId};
-use crate::worker::{
-    account::Account,
-    attempt_dir::{DataDir, Ended},
-    config::Config,
-};
+use crate::worker::{account::Account, attempt_dir::DataDir, config::Config};
 
 /// How long a failing store is retried before a job's start. The task can start again later at no cost.
 const DOWNLOAD_RETRY: Duration = Duration::from_secs(120);
@@ -48,7 +44,7 @@ pub struct Transfers {
 
 pub enum Event {
     Downloaded(Box<Staged>),
-    DownloadFailed(Ended),
+    DownloadFailed(Failure),
     /// The attempt's outcome can be reported.
     Uploaded(Ending),
 }
@@ -89,6 +85,8 @@ impl Transfers {
     pub fn download(&mut self, assignment: Assignment, account: Option<Account>) {
         let attempt = assignment.attempt;
         info!(%attempt, "staging the job's data");
+        let remote = assignment.spec.remote();
+        let uses_cache = remote.files.is_some() || !remote.inputs.is_empty();
         self.turns.retain(|_, turn| turn.strong_count() > 0);
         let turn = self.turns.get(&attempt.task.job).and_then(Weak::upgrade).unwrap_or_default();
         self.turns.insert(attempt.task.job, Arc::downgrade(&turn));
@@ -96,7 +94,7 @@ impl Transfers {
         let client = self.client(attempt, DOWNLOAD_RETRY);
         let download = Box::pin(Download { assignment, account, dir, client, cache }.run());
         let task = self.tasks.spawn(async move {
-            let _turn = turn.lock().await;
+            let _turn = if uses_cache { Some(turn.lock().await) } else { None };
             let staged = download.await.map(Box::new);
             Some((attempt, staged.map_or_else(Event::DownloadFailed, Event::Downloaded)))
         });

@@ -5,7 +5,13 @@ use std::{fs, path::PathBuf, sync::Arc};
 use tokio::{sync::oneshot, task::spawn_blocking};
 use tracing::{info, warn};
 
-use super::{checkpoint, client::Client, log, plan::Plan, user};
+use super::{
+    checkpoint,
+    client::{Client, is_store_failure},
+    log,
+    plan::Plan,
+    user,
+};
 use crate::api::blob::is_incomplete;
 use crate::blob::{self, Progress, Sink, WalkOptions, Walked};
 use crate::model::{BlobKind, EndReason, Ending};
@@ -90,7 +96,7 @@ impl Upload {
         let was_kept = dir.path().join(KEEP).exists() && plan.checkpoint_dir.is_some();
         mark(dir, KEEP).await;
         let result = self.store_artifacts(&plan).await;
-        let is_transient = result.as_ref().is_err_and(blob::Error::is_transient);
+        let is_clusters_fault = result.as_ref().is_err_and(is_store_failure);
         let has_succeeded = outcome.reason == EndReason::Success;
         let needs_keeping =
             result.as_ref().map_or(true, |it| has_succeeded || !it.refused.is_empty());
@@ -105,7 +111,7 @@ impl Upload {
         }
         let Some(problem) = problem else { return mark(dir, UPLOADED).await };
         warn!(attempt = %self.client.attempt, problem, "a job's artifacts are incomplete");
-        fail(outcome, is_transient, &problem);
+        fail(outcome, is_clusters_fault, &problem);
         if let Some(path) = plan.working_dir.filter(|_| needs_keeping) {
             let archived = path
                 .strip_prefix(self.data_dir.attempts())

@@ -18,6 +18,8 @@ pub struct Manifest {
     pub entries: Vec<(String, SystemTime)>,
     /// The entry that the file or link `latest` names.
     pub latest: Option<String>,
+    /// The file `latest` ends with a newline.
+    pub latest_has_newline: bool,
     /// Symbolic links to entries, with their targets.
     pub links: BTreeMap<String, String>,
 }
@@ -49,7 +51,7 @@ mod tests {
 
     #[test]
     fn the_stored_form_is_stable() {
-        let golden = r#"{"entries":[["step-7",{"secs_since_epoch":5,"nanos_since_epoch":6}]],"latest":"step-7","links":{"last":"step-7"}}"#;
+        let golden = r#"{"entries":[["step-7",{"secs_since_epoch":5,"nanos_since_epoch":6}]],"latest":"step-7","latest_has_newline":true,"links":{"last":"step-7"}}"#;
         let manifest: Manifest = serde_json::from_str(golden).unwrap();
         assert_eq!(manifest.steps().collect::<Vec<_>>(), [7]);
         assert_eq!(serde_json::to_string(&manifest).unwrap(), golden);

@@ -116,7 +116,11 @@ fn mark_newest(dir: &Dir, manifest: &Manifest, has_newer: bool) -> io::Result<()
     for (name, target, is_link) in links.chain(text.map(|target| (LATEST, target, false))) {
         if !has_newer || !dir.exists(name) {
             let temp = format!(".drigs-{:x}", rand::random::<u64>());
-            if is_link { dir.symlink(target, &temp) } else { dir.write(&temp, target) }?;
+            match (is_link, manifest.latest_has_newline) {
+                (true, _) => dir.symlink(target, &temp)?,
+                (false, true) => dir.write(&temp, format!("{target}\n"))?,
+                (false, false) => dir.write(&temp, target)?,
+            }
             dir.rename(&temp, dir, name)?;
         }
     }

@@ -56,7 +56,7 @@ impl Listing {
             } else if name == LATEST
                 && let Some(target) = read_pointer(dir)
             {
-                listing.latest = Some(target);
+                listing.latest = Some(target.trim().to_owned());
             } else if is_complete(&name) || name == LATEST {
                 let modified = dir.symlink_metadata(&name).and_then(|it| it.modified()).ok();
                 match Entry::read(dir, name, &mut budget) {
@@ -171,11 +171,11 @@ fn is_log(path: &Path, by_extension: bool) -> bool {
 }
 
 /// Returns the text of the file `latest`, if it is the name of another entry.
-fn read_pointer(dir: &Dir) -> Option<String> {
+pub fn read_pointer(dir: &Dir) -> Option<String> {
     let mut text = String::new();
     open(dir, Path::new(LATEST)).ok()?.take(MAX_NAME_BYTES).read_to_string(&mut text).ok()?;
     let name = text.trim();
-    (!name.contains('/') && dir.exists(name)).then(|| name.to_owned())
+    (!name.contains('/') && dir.exists(name)).then_some(text)
 }
 
 /// Opens a file for reading, without blocking if it is a FIFO.

@@ -12,7 +12,7 @@ use tracing::{info, warn};
 use super::{
     formats::Integrity,
     manifest::Manifest,
-    scan::{Entry, Listing},
+    scan::{Entry, Listing, read_pointer},
     select::{parse, select},
 };
 use crate::blob::{self, Dir, Progress, Sink, WalkOptions};
@@ -123,13 +123,17 @@ impl Uploader {
     async fn sync(&mut self, writer: Writer) -> blob::Result<bool> {
         // A gang's nodes upload independently, so each keeps two steps, of which one is likely to be common to all.
         let depth = if self.plan.nodes > 1 { 2 } else { 1 };
-        let (path, before) = (self.path.clone(), self.seen.clone());
+        let (path, before, node) = (self.path.clone(), self.seen.clone(), self.plan.node);
         let observe = move || {
             if !path.try_exists().map_err(io_error("open", &path))? {
                 return Ok(Observation { started: before.started, ..Observation::default() });
             }
             let dir = user::open_dir(&path)?;
-            let listing = Listing::read(&dir).map_err(io_error("read", &path))?;
+            let mut listing = Listing::read(&dir).map_err(io_error("read", &path))?;
+            // Only rank 0 updates `latest`, so the other nodes have a restored copy that goes out of date.
+            if node > 0 {
+                (listing.latest, listing.links) = Default::default();
+            }
             Ok(before.next(&dir, listing, writer, depth))
         };
         self.seen = user::run(self.plan.account.as_ref(), observe).await?;
@@ -227,7 +231,8 @@ impl Observation {
 fn send(dir: &Dir, checkpoint: Listing, sink: &mut dyn Sink) -> blob::Result<()> {
     let Listing { entries, latest, links } = checkpoint;
     let times = entries.iter().map(|it| (it.name.clone(), it.modified())).collect();
-    Manifest { entries: times, latest, links }.write(sink)?;
+    let latest_has_newline = read_pointer(dir).is_some_and(|text| text.ends_with('\n'));
+    Manifest { entries: times, latest, latest_has_newline, links }.write(sink)?;
     let paths: Vec<PathBuf> = entries.iter().flat_map(|it| it.files.keys().cloned()).collect();
     let options = WalkOptions { require_unchanged: true, ..WalkOptions::default() };
     let walked = blob::walk(dir, &paths, options, sink)?;
