@@ -2,6 +2,7 @@
 
 use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 
+use crate::api::ErrorKind;
 use crate::cli::{Cell, Failure, Screen, Session, Table, queues};
 use crate::model::{
     Millis, Policy, Reservation, RuleChange, Rules, Setting, UserName, WorkerId, counted,
@@ -235,7 +236,15 @@ pub async fn reservations(session: &mut Session<'_>) -> Result<(), Failure> {
 
 pub async fn settings(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     if let Some(SettingsAction::Set { private_jobs }) = args.action {
-        session.api.change_rules(RuleChange::Set(Setting::PrivateJobs(private_jobs))).await?;
+        match session.api.change_rules(RuleChange::Set(Setting::PrivateJobs(private_jobs))).await {
+            // An older controller cannot decode the request.
+            Err(error) if error.kind == ErrorKind::Invalid => {
+                return Err(Failure::failed(
+                    "this cluster does not support private jobs: upgrade all controllers",
+                ));
+            }
+            result => result?,
+        }
     }
     let private_jobs = session.api.rules(session.consistency).await?.settings.private_jobs;
     session.screen.show(&serde_json::json!({ "private_jobs": private_jobs }), |screen| {

@@ -71,6 +71,9 @@ fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
     // A script's text, with the variables that it sets, is part of the command.
     spec.command = vec![REDACTED.to_owned()];
     spec.files = None;
+    if let Some(remote) = &mut spec.remote {
+        remote.files = None;
+    }
     redact_outcome(&mut job.ended);
     task_list.iter_mut().for_each(|task| redact_outcome(&mut task.ended));
 }

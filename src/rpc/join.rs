@@ -129,8 +129,6 @@ impl fmt::Debug for JoinString {
 
 #[cfg(test)]
 mod tests {
-    use expect_test::expect;
-
     use super::*;
 
     fn sample() -> JoinString {
@@ -146,7 +144,10 @@ mod tests {
     #[test]
     fn the_format_is_stable_and_survives_pasting() {
         let text = sample().encode();
-        expect![""].assert_eq(&text);
+        assert_eq!(
+            text,
+            "drigs1_eyJmb3IiOiJ1c2VyIiwiYXQiOlsiYTo3MDcwIl0sInVybHMiOlsiaHR0cHM6Ly9hIl0sImNhIjpbImYiXSwidG9rZW4iOiJ0In1O_JkF"
+        );
         let pasted = format!("\u{feff}drigs login {}\r\n  {}\n", &text[..30], &text[30..]);
         assert_eq!(JoinString::parse(&pasted, Audience::User).unwrap(), sample());
     }

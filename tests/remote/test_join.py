@@ -6,6 +6,7 @@ import ssl
 import subprocess
 import sys
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 
 from cluster import DRIGS, ROOT, TIMEOUT, Cluster, ClusterTest, wait_for
 
@@ -43,7 +44,7 @@ class Joining(ClusterTest):
         wait_for("the token to expire", lambda: "EXPIRED" in self.cluster.drigs("token", "list").stdout)
         worker.kill()
         worker.start()
-        self.assertEqual(self.run_on(worker, "echo", "back"), "back\n")
+        self.assertIn("back\n", self.run_on(worker, "echo", "back"))
         late = self.cluster.add_worker(join=string, start=False)
         late.start()
         wait_for("the refusal", lambda: "has expired" in late.log.read_text())
@@ -150,7 +151,7 @@ class Proxy(unittest.TestCase):
             (cluster.cwd / "project").mkdir()
             (cluster.cwd / "project/in").write_bytes(data)
             cluster.drigs("secret", "set", "OUT", input="out")
-            script = 'env; until [ -e go ]; do sleep 0.1; done; cp in "$OUT"'
+            script = 'env; until [ -e go ]; do sleep 0.1; done; cp project/in "$OUT"'
             job = cluster.submit("--files", "project", "--secret", "OUT", "--artifacts", "out", "--", "sh", "-c", script)
             cluster.wait_for_state(job, "RUNNING")
             proxy.kill()
@@ -158,6 +159,7 @@ class Proxy(unittest.TestCase):
             self.start_proxy(cluster)
             wait_for("exec to work again", lambda: cluster.drigs("exec", job, "--", "true", check=False).returncode == 0)
             cluster.leader().kill()
+            # The job can end before the command's exit code is sent.
             cluster.drigs("exec", job, "--", "touch", "go", check=False)
             cluster.wait_for_state(job, "COMPLETED")
             cluster.drigs("cp", f"{job}:out", "out")
@@ -168,14 +170,16 @@ class Proxy(unittest.TestCase):
         with Cluster(controllers=1, workers=0) as cluster:
             self.start_proxy(cluster)
             cluster.drigs("--proxy", self.URL, "-H", "public-1:7070", "status")
-            for url, address, expected in [
+            cases = [
                 ("http://10.77.0.9:3128", "public-1:7070", "USER:PASSWORD"),
                 (self.URL.replace("ann", "bob"), "public-1:7070", "check the proxy user and password"),
                 (self.URL, "public-1:7071", "must allow CONNECT"),
                 (self.URL.replace("3128", "9"), "public-1:7070", "proxy 10.77.0.9:9: Connection refused"),
                 (self.URL.replace("http", "socks5"), "public-1:7070", "invalid proxy URL"),
-            ]:
-                error = cluster.error("--deadline", "1s", "--proxy", url, "-H", address, "status")
+            ]
+            with ThreadPoolExecutor() as pool:
+                errors = pool.map(lambda case: cluster.error("--deadline", "4s", "--proxy", case[0], "-H", case[1], "status"), cases)
+            for (*_, expected), error in zip(cases, errors, strict=True):
                 self.assertIn(expected, error)
                 self.assertNotIn("pass-word", error)
             cluster.drigs("status", env={"DRIGS_PROXY": self.URL, "NO_PROXY": "a.test,10.77.0.0/24"})

@@ -120,8 +120,6 @@ fn random<const N: usize>() -> [u8; N] {
 
 #[cfg(test)]
 mod tests {
-    use expect_test::expect;
-
     use super::*;
 
     const KEY_FILE: &str = "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc=\n";
@@ -138,7 +136,7 @@ mod tests {
     fn stored_ciphertexts_stay_readable() {
         let stored = "AAECAwQFBgcICQoLX0aSUQnvCRfNQcKqMcPpU/NaVbkrFg==";
         assert_eq!(key().decrypt(&id("ann", "A"), stored).unwrap().0, b"s3cret");
-        expect![""].assert_eq(&key().id());
+        assert_eq!(key().id(), "623363740ead76642bdd0d5eb08667fc");
     }
 
     #[test]
