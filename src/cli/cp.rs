@@ -16,7 +16,7 @@ use clap::Args;
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use tokio::{
     signal::unix::{SignalKind, signal},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use self::destination::Destination;
@@ -28,6 +28,9 @@ use crate::model::{AttemptId, TaskId, TaskState, counted};
 
 /// How long a worker may send nothing before the copy fails.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long to wait for the artifacts of a job whose command has just ended.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an interrupted copy may take to remove its temporary files.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -56,32 +59,13 @@ Examples:
   drigs cp --checkpoint 12: latest";
 
 pub async fn run(args: CpArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let (target, text) = &args.source;
-    let path = blob::relative_path(Path::new(text))?;
-    let mut report = None;
-    if let Some((attempt, nodes)) = running_attempt(&args, session).await? {
-        let nodes = args.stored.node.map_or_else(|| (0..nodes).collect(), |node| vec![node]);
-        let sources = live_sources(session.api, attempt, nodes, path.clone());
-        let destination = Destination::new(&args.destination, text, false)?;
-        let can_repeat = !destination.is_stream();
-        match copy(sources, destination, &mut session.screen).await {
-            Ok(walked) => report = Some(walked),
-            Err(failure) => {
-                // A job that ended during the copy has artifacts instead.
-                let is_gone =
-                    matches!(failure.kind, Some(ErrorKind::Conflict | ErrorKind::Unavailable));
-                if !(is_gone && can_repeat && has_finished(attempt.task, session).await) {
-                    return Err(failure);
-                }
-            }
-        }
-    }
-    let report = match report {
+    let path = blob::relative_path(Path::new(&args.source.1))?;
+    let report = match copy_running(&args, &path, session).await? {
         Some(report) => report,
         None => {
-            let stored = args.stored.find(*target, session).await?;
+            let stored = args.stored.find(args.source.0, session).await?;
             stored.require_any()?;
-            let destination = Destination::new(&args.destination, text, stored.is_array)?;
+            let destination = Destination::new(&args.destination, &args.source.1, stored.is_array)?;
             copy(stored.sources(path), destination, &mut session.screen).await?
         }
     };
@@ -96,6 +80,40 @@ fn parse_source(text: &str) -> Result<(TargetRef, String), String> {
         "expected JOB:PATH, such as 12:out/model.pt; to send files to a job, use `drigs submit --files`",
     )?;
     Ok((target.parse::<TargetRef>().map_err(|error| error.to_string())?, path.to_owned()))
+}
+
+/// Copies from the job's working directory. Returns `None` if the copy should read stored files instead.
+async fn copy_running(
+    args: &CpArgs,
+    path: &Path,
+    session: &mut Session<'_>,
+) -> Result<Option<Walked>, Failure> {
+    let Some((attempt, nodes)) = running_attempt(args, session).await? else { return Ok(None) };
+    let nodes = args.stored.node.map_or_else(|| (0..nodes).collect(), |node| vec![node]);
+    let mut sources = live_sources(session.api, attempt, nodes, path.to_owned());
+    let result = match sources.next().await {
+        Some(Err(error)) => Err((Failure::from(error), true)),
+        first => {
+            let destination = Destination::new(&args.destination, &args.source.1, false)?;
+            // Bytes that went to a pipe cannot be taken back.
+            let can_restart = !destination.is_stream();
+            let sources = stream::iter(first).chain(sources).boxed();
+            let copied = copy(sources, destination, &mut session.screen).await;
+            copied.map_err(|failure| (failure, can_restart))
+        }
+    };
+    let (mut failure, can_restart) = match result {
+        Ok(report) => return Ok(Some(report)),
+        Err(error) => error,
+    };
+    if matches!(failure.kind, Some(ErrorKind::Conflict | ErrorKind::Unavailable)) {
+        if can_restart && finishes_soon(attempt.task, session).await {
+            return Ok(None);
+        }
+        let job = attempt.task.job;
+        failure.message += &format!(". To copy the job's artifacts, run `drigs wait {job}` first");
+    }
+    Err(failure)
 }
 
 /// Returns the attempt to read from and its number of nodes, or `None` if the copy should read stored files.
@@ -140,8 +158,13 @@ async fn running_attempt(
     )))
 }
 
-async fn has_finished(task: TaskId, session: &Session<'_>) -> bool {
-    matches!(session.task(task).await, Ok(Some(task)) if task.status.is_final())
+async fn finishes_soon(task: TaskId, session: &Session<'_>) -> bool {
+    let finishing = async {
+        while !matches!(session.task(task).await, Ok(Some(task)) if task.status.is_final()) {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(FINISH_TIMEOUT, finishing).await.is_ok()
 }
 
 fn live_sources(

@@ -46,7 +46,7 @@ pub(super) struct Uploaded {
 
 /// Upload an uncompressed tar archive as the working directory of jobs.
 #[utoipa::path(post, path = "/v1/files", tag = "jobs", operation_id = "upload_files", params(UploadQuery),
-    request_body(content = Binary, content_type = "application/x-tar"),
+    request_body(content((Binary = "application/x-tar"), (Binary = "application/octet-stream"))),
     responses((status = 201, body = Uploaded), Problem))]
 pub(super) async fn upload(
     State(app): State<AppState>,
