@@ -3,7 +3,10 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::api::blob::StorageStatus;
+use crate::api::{
+    ErrorKind,
+    blob::{StorageStatus, unsupported},
+};
 use crate::cli::{Failure, Session, Table, table::Cell};
 use crate::model::{BlobKind, Bytes, JobId, Millis, RuleChange, Setting, UserName};
 
@@ -133,7 +136,13 @@ async fn settings(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), F
         args.max_files_size.map(Setting::MaxFilesSize),
     ];
     for setting in changes.into_iter().flatten() {
-        session.api.change_rules(RuleChange::Set(setting)).await?;
+        let change = RuleChange::Set(setting);
+        change.check().map_err(|error| Failure::usage(error.to_string()))?;
+        match session.api.change_rules(change).await {
+            // The change is valid, so the controller is too old to decode it.
+            Err(error) if error.kind == ErrorKind::Invalid => return Err(unsupported().into()),
+            result => result?,
+        }
     }
     let settings = session.api.rules(session.consistency).await?.settings;
     session.screen.show(&settings, |_| {

@@ -42,7 +42,7 @@ class ThreeControllers(ClusterTest):
 
     def job_file(self, handle):
         path = self.cluster.cwd / "job.yaml"
-        path.write_text(json.dumps({"command": "test -s data", "files_handle": handle}))
+        path.write_text(json.dumps({"execution": {"entrypoint": "test -s data"}, "files_handle": handle}))
         return path
 
     def test_each_disk_is_wiped_in_turn_and_repaired(self):

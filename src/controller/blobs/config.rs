@@ -93,6 +93,7 @@ impl Bucket {
         );
         let prefix = Path::parse(prefix)?;
         // This fails only if a provider is already installed.
+        #[expect(deprecated, reason = "the post-quantum provider needs cmake to build")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         // Clients retry too, so report an outage early.
         let retry = RetryConfig {

@@ -17,7 +17,7 @@ use super::{
     walk::{self, Root},
 };
 use crate::api::{
-    ApiError, MemberAction,
+    ApiError, ErrorKind, MemberAction,
     blob::{ChunkHold, is_incomplete, still_copying},
 };
 use crate::controller::replica::unavailable;
@@ -48,8 +48,11 @@ impl Handover {
     ) -> Result<Option<OwnedRwLockWriteGuard<()>>, ApiError> {
         let peers = &node.peers;
         let voters = voters_after(peers.voters(), action);
-        if voters == peers.voters() || !peers.supports_blobs() || !is_viable(node, &voters).await {
+        if voters == peers.voters() || !peers.supports_blobs() || voters.is_empty() {
             return Ok(None);
+        }
+        if peers.replica.raft.read(|state| state.blob_roots().next().is_some()) {
+            check_reachable(node, &voters).await?;
         }
         peers.replica.read_barrier().await?;
         let mut slot = timeout(WAIT, self.0.lock()).await.map_err(|_| still_copying())?;
@@ -138,10 +141,17 @@ fn voters_after(mut voters: BTreeSet<NodeId>, action: &MemberAction) -> BTreeSet
     voters
 }
 
-/// Whether a majority of `voters` is reachable. If not, Raft refuses the change with a more precise error.
-async fn is_viable(node: &Node, voters: &BTreeSet<NodeId>) -> bool {
+/// Refuses a change at once if too few of the new voters are reachable to receive the chunks.
+async fn check_reachable(node: &Node, voters: &BTreeSet<NodeId>) -> Result<(), ApiError> {
     let members = node.peers.replica.raft.cluster_view().await.members;
     let reachable =
         members.iter().filter(|it| it.reachable == Some(true) && voters.contains(&it.id));
-    2 * reachable.count() > voters.len()
+    let (reachable, all) = (reachable.count(), voters.len());
+    if 2 * reachable > all {
+        return Ok(());
+    }
+    let message = format!(
+        "after this change, only {reachable} of {all} voters would be reachable, leaving no majority"
+    );
+    Err(ApiError::new(ErrorKind::Conflict, message))
 }

@@ -15,7 +15,7 @@ use super::{
     node::Node,
     peers::Peers,
     quorum::{self, Quorum},
-    verify::{Verified, verify},
+    verify::{SubmissionVerifier, Verified, verify},
     walk,
 };
 use crate::api::{
@@ -42,6 +42,7 @@ struct Service {
     node: Arc<Node>,
     maintenance: Arc<Maintenance>,
     handover: Handover,
+    submissions: SubmissionVerifier,
     /// The owner of uploads that are made with the cluster secret and name no user.
     default_user: UserName,
 }
@@ -76,6 +77,7 @@ impl Storage {
             node,
             maintenance,
             handover: Handover::default(),
+            submissions: SubmissionVerifier::default(),
             default_user: current_user(),
         };
         Storage(Some(Arc::new(service)))
@@ -101,7 +103,8 @@ impl Storage {
 
     /// Checks on the leader that a submitted tree is durable and has the stated size.
     pub async fn verify(&self, owner: &UserName, tree: TreeRef) -> Result<Verified, ApiError> {
-        let verified = verify(&self.service()?.node, owner, tree.root).boxed().await?;
+        let Service { submissions, node, .. } = self.service()?;
+        let verified = submissions.verify(node, (owner.clone(), tree.root)).await?;
         if verified.tree != tree {
             let (actual, stated) = (verified.tree.size.0, tree.size.0);
             return Err(invalid(format!(

@@ -1,29 +1,96 @@
 //! Checks that every chunk of a tree is durable before the cluster state refers to it.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
 
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::Shared, stream};
 use tokio::sync::OwnedRwLockReadGuard;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     node::Node,
     quorum::{self, Quorum},
-    walk::{self, CONCURRENT_READS},
+    walk::{self, CONCURRENT_READS, Root},
 };
 use crate::api::{
-    Answer, ApiError,
+    Answer, ApiError, ErrorKind,
     blob::{ChunkHold, ChunkStore, MAX_BATCH_CHUNKS, incomplete},
 };
 use crate::blob::Tree;
 use crate::model::{BlobHash, Bytes, TreeRef, UserName};
 
 /// Proof that a tree is durable. Keep it until the command that refers to the tree has been proposed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Verified {
     /// The garbage collection epoch in which that command must commit.
     pub epoch: u64,
     pub tree: TreeRef,
-    _commits: OwnedRwLockReadGuard<()>,
+    /// Delays the next epoch. The mutex lets the verifier release it if nobody uses the proof.
+    commits: Arc<Mutex<Option<OwnedRwLockReadGuard<()>>>>,
+}
+
+/// Verifies the files of submitted jobs. A large tree can take longer than one try of a submission, so the work continues in the
+/// background, and the client's next try picks up the result.
+#[derive(Default)]
+pub struct SubmissionVerifier(Mutex<BTreeMap<Root, Verification>>);
+
+struct Verification {
+    requested_at: Instant,
+    result: Shared<Answer<Verified>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+const MAX_VERIFICATIONS: usize = 1024;
+/// A verification that no client has asked for in this time is dropped.
+const MAX_IDLE: Duration = Duration::from_secs(60);
+/// How long a finished verification delays the next epoch while it waits for the client's next try.
+const PICKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of a tree's batches, of at most 1,025 chunks each, that are checked in one request.
+const BATCHES_PER_REQUEST: usize = 3;
+
+impl SubmissionVerifier {
+    pub async fn verify(&self, node: &Arc<Node>, root: Root) -> Result<Verified, ApiError> {
+        let pending = self.join(node, &root)?;
+        let result = pending.clone().await;
+        self.lock().retain(|_, it| !it.result.ptr_eq(&pending));
+        result
+    }
+
+    fn join(&self, node: &Arc<Node>, root: &Root) -> Result<Shared<Answer<Verified>>, ApiError> {
+        let mut running = self.lock();
+        running.retain(|_, it| it.requested_at.elapsed() < MAX_IDLE);
+        if running.len() >= MAX_VERIFICATIONS && !running.contains_key(root) {
+            return Err(ApiError::new(
+                ErrorKind::Overloaded,
+                "too many uploads are being verified; retry later",
+            ));
+        }
+        let verification = running
+            .entry(root.clone())
+            .or_insert_with(|| Verification::start(node.clone(), root.clone()));
+        verification.requested_at = Instant::now();
+        Ok(verification.result.clone())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Root, Verification>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Verification {
+    fn start(node: Arc<Node>, (owner, root): Root) -> Verification {
+        let result = async move { verify(&node, &owner, root).await }.boxed().shared();
+        let pending = result.clone();
+        let task = tokio::spawn(async move {
+            let Ok(verified) = pending.await else { return };
+            tokio::time::sleep(PICKUP_TIMEOUT).await;
+            *verified.commits.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        });
+        Verification { requested_at: Instant::now(), result, _task: AbortOnDropHandle::new(task) }
+    }
 }
 
 /// Verifies a tree on the leader. Chunks that too few controllers have are copied to the others.
@@ -44,8 +111,10 @@ pub async fn verify(
     let epoch = peers.replica.raft.read(|state| state.counters.gc_epoch);
     let quorum = Quorum::new(node, owner.clone(), peers.voters())?;
     let tree = Tree::open(&reader(&quorum), root).await?;
-    let (mut batches, mut hashes) = (walk::chunks(&tree), BTreeSet::new());
-    while let Some(mut batch) = batches.try_next().await? {
+    let (mut batches, mut hashes) =
+        (walk::chunks(&tree).chunks(BATCHES_PER_REQUEST).boxed(), BTreeSet::new());
+    while let Some(parts) = batches.next().await {
+        let mut batch = parts.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
         batch.retain(|hash| hashes.insert(*hash));
         let missing = quorum.hold(batch, ChunkHold::Commit).await?;
         replicate(&quorum, missing).try_collect::<()>().await?;
@@ -58,7 +127,7 @@ pub async fn verify(
     Ok(Verified {
         epoch,
         tree: TreeRef { root, size: Bytes(tree.summary().size) },
-        _commits: commits,
+        commits: Arc::new(Mutex::new(Some(commits))),
     })
 }
 
