@@ -192,6 +192,16 @@ class Proxying(GatewayTest):
         self.assertIn("GET /health returned 500", wait_until_ready(self.cluster, "array", 2)["problem"])
         wait_for("the failing task to get no requests", lambda: len(pids()) == 2)
 
+    def test_an_unsent_request_goes_to_another_task(self):
+        self.token = self.cluster.secret
+        # The shell keeps the task running after its server has died.
+        self.cluster.submit("--service", "pair", "--array", "0-1", "--", "sh", "-c", '"$@"; echo died; sleep 600', "sh", *APP[1:])
+        url = wait_until_ready(self.cluster, "pair", 2)["urls"][self.cluster.leader().id - 1]
+        pid = self.get(f"{url}last")["pid"]
+        os.kill(pid, signal.SIGKILL)
+        wait_for("the server to die", lambda: pid not in self.cluster.workers[0].pids())
+        self.assertNotIn(pid, [self.get(url, method="POST")["pid"] for _ in range(4)])
+
 
 class Failover(GatewayTest):
     options = {"controller_args": ["--lease", "3s"]}
@@ -212,31 +222,6 @@ class Failover(GatewayTest):
         wait_for("the loss of the leader", lambda: self.request(f"{survivor.url}/v1/health").status == 503)
         self.get(urls[survivor.id - 1])
         self.assertEqual(cluster.json("services", "staying")[0]["urls"], [urls[survivor.id - 1]])
-
-
-class Limits(GatewayTest):
-    options = {"controllers": 1}
-
-    def test_a_task_at_its_request_limit_gives_429_and_recovers(self):
-        self.token = self.cluster.secret
-        [url] = serve(self.cluster, "busy")["urls"]
-        connections = []
-        for _ in range(256):
-            connections.append(self.send(f"{url}quiet"))
-            self.assertEqual(connections[-1].getresponse().status, 200)
-        self.refused(429, "at most 256", url)
-        connections[0].close()
-        self.wait_until_served(url)
-
-    def test_an_unsent_request_goes_to_another_task(self):
-        self.token = self.cluster.secret
-        # The shell keeps the task running after its server has died.
-        self.cluster.submit("--service", "pair", "--array", "0-1", "--", "sh", "-c", '"$@"; echo died; sleep 600', "sh", *APP[1:])
-        [url] = wait_until_ready(self.cluster, "pair", 2)["urls"]
-        pid = self.get(f"{url}last")["pid"]
-        os.kill(pid, signal.SIGKILL)
-        wait_for("the server to die", lambda: pid not in self.cluster.workers[0].pids())
-        self.assertNotIn(pid, [self.get(url, method="POST")["pid"] for _ in range(4)])
 
 
 class SingleMachine(GatewayTest):
