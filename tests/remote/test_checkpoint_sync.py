@@ -20,7 +20,7 @@ class CheckpointSync(ClusterTest):
         return self.cluster.submit("--checkpoint-sync", "-l", f"test={self._testMethodName}", *args)
 
     def wait_for_checkpoint(self, job, name):
-        wait_for(f"checkpoint {name}", lambda: name in self.cluster.drigs("artifacts", "--checkpoint", job, check=False).stdout)
+        wait_for(f"checkpoint {name}", lambda: name in str(self.cluster.json("artifacts", "--checkpoint", job)))
 
     def logs(self, *args):
         return self.cluster.drigs("logs", *args).stdout

@@ -31,7 +31,7 @@ class TrainerResume(ClusterTest):
         reference, job = (cluster.submit(*flags, "--", VENV / "bin/python", "-c", TRAIN, mode) for mode in ("finish", "hang"))
         cluster.wait_for_state(reference, "COMPLETED")
         cluster.wait_for_output(job, "hanging")
-        wait_for("the checkpoint", lambda: "checkpoint-10" in cluster.drigs("artifacts", "--checkpoint", job, check=False).stdout)
+        wait_for("the checkpoint", lambda: "checkpoint-10" in str(cluster.json("artifacts", "--checkpoint", job)))
         cluster.workers[0].destroy()
         cluster.add_worker()
         cluster.wait_for_state(job, "COMPLETED")
