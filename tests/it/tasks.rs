@@ -109,7 +109,7 @@ fn a_newcomers_tasks_are_one_command_each() {
     write("job.sh", "#!/bin/sh\n#SBATCH -J by-script -c 2\necho done\n");
     let tasks = tasks();
     let numbers: Vec<u32> = tasks.iter().filter_map(|(number, _)| number.parse().ok()).collect();
-    assert_eq!(numbers, (1..=15).collect::<Vec<_>>());
+    assert_eq!(numbers, (1..=17).collect::<Vec<_>>());
     for (_, command) in &tasks {
         if command == "drigs top" {
             let seen = shell.run_in_terminal(command, &["worker-3"], "q");
