@@ -279,6 +279,18 @@ mod tests {
     }
 
     #[test]
+    fn capabilities_are_recorded_once_the_cluster_supports_them() {
+        let mut world = World::default();
+        let command =
+            |world: &World| capabilities_command(&world.state, WorkerId(1), Capabilities::ALL);
+        run(&mut world, &["level 8", "worker a"]);
+        assert_eq!(command(&world), None);
+        run(&mut world, &["level 9"]);
+        world.apply(command(&world).unwrap()).unwrap();
+        assert_eq!(command(&world), None);
+    }
+
+    #[test]
     fn registering_worker_is_not_marked_unreachable() {
         let mut world = World::default();
         let mut leases = Leases::new(SHORT, world.now);

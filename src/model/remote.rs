@@ -79,11 +79,6 @@ impl Remote {
         Some(self.ports.first().copied().unwrap_or(FIRST + (offset % COUNT) as u16))
     }
 
-    /// Whether `port` was given with `--port`, or is the attempt's service port.
-    pub fn declares_port(&self, attempt: AttemptId, port: u16) -> bool {
-        self.ports.contains(&port) || self.service_port(attempt) == Some(port)
-    }
-
     pub(super) fn required_capabilities(&self) -> Capabilities {
         let downloads = self.files.is_some() || !self.inputs.is_empty();
         let uploads = self.checkpoint_sync || !self.artifacts.is_empty();

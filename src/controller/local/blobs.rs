@@ -50,3 +50,39 @@ pub fn usage(state: &State) -> Vec<StorageUsage> {
     };
     users.into_iter().map(usage).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::testing::World;
+
+    #[test]
+    fn pages_list_each_matching_upload_once() {
+        let mut world = World::default();
+        for line in ["level 9", "worker a capable", "job j array 0-2", "job other files x 1M"] {
+            world.run(line);
+        }
+        for task in 0..3 {
+            world.run(&format!("place 1.{task} on a"));
+            world.run(&format!("blob artifacts 1.{task}.1 x 1M"));
+            world.run(&format!("blob log 1.{task}.1 y 1M"));
+        }
+        let pages = |kind, task| {
+            let mut filter = BlobFilter { job: JobId(1), kind, task, after: None, limit: 2 };
+            let mut pages = Vec::new();
+            while pages.is_empty() || filter.after.is_some() {
+                let page = list(&world.state, &filter).unwrap();
+                let names = page.blobs.iter().map(|it| format!("{} {}", it.key.kind, it.key.task));
+                pages.push(names.collect::<Vec<_>>().join(", "));
+                filter.after = page.next;
+            }
+            pages
+        };
+        assert_eq!(
+            pages(None, None),
+            ["artifacts 0, artifacts 1", "artifacts 2, log 0", "log 1, log 2"]
+        );
+        assert_eq!(pages(Some(BlobKind::Log), None), ["log 0, log 1", "log 2"]);
+        assert_eq!(pages(None, Some(1)), ["artifacts 1, log 1"]);
+    }
+}
