@@ -52,6 +52,8 @@ def extract(stream: BinaryIO, directory: Path) -> None:
             stream.read()
         for source, target in list(_moves(Path(temporary), directory)):
             if target.is_file() and not source.is_symlink():
+                with source.open("rb") as file:
+                    os.fsync(file.fileno())
                 # A private file stays private.
                 old_mode = target.stat().st_mode
                 source.chmod(old_mode & 0o666 | source.stat().st_mode & 0o111 & old_mode >> 2)
@@ -87,7 +89,8 @@ def _moves(source: Path, target: Path) -> Iterator[tuple[Path, Path]]:
     if _is_directory(source) and target.is_dir():
         for child in source.iterdir():
             existing = target / child.name
-            if os.path.lexists(existing) and _is_directory(existing) != _is_directory(child):
+            fits = _is_directory(existing) if _is_directory(child) else existing.is_file() or existing.is_symlink()
+            if os.path.lexists(existing) and not fits:
                 raise FileExistsError(f"{existing} exists with another file type; remove it, or choose another directory")
             yield from _moves(child, existing)
     else:

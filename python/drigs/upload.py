@@ -6,6 +6,7 @@ import os
 import stat
 import subprocess
 import tarfile
+import warnings
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,7 +38,13 @@ class Archive:
         for given in path_list(paths):
             path = Path(os.path.abspath(given))
             base = here if path.is_relative_to(here) else path.parent
-            self._files.update((file.relative_to(base), file) for file in _list(path))
+            for file in _list(path):
+                name = file.relative_to(base)
+                if self._files.get(name, file) != file:
+                    warnings.warn(f"{file} replaces {self._files[name]}, because both get the same name", stacklevel=3)
+                if file == path and file.is_symlink():
+                    warnings.warn(f"{given} is uploaded as a symbolic link; its target must be in `files` too", stacklevel=3)
+                self._files[name] = file
 
     def __iter__(self) -> Iterator[bytes]:
         for name, path in sorted(self._files.items()):

@@ -88,7 +88,7 @@ impl Entry {
             return Ok(Some(destination));
         }
         Err(Error::Refused(format!(
-            "the symbolic link `{}` -> `{}` leaves the directory; replace it with a copy, or with a relative link that stays inside",
+            "the symbolic link `{}` -> `{}` leaves the directory; replace it with a copy (`cp -rL`), or with a relative link that stays inside",
             self.path.display(),
             target.display()
         )))

@@ -116,17 +116,25 @@ impl Prepared {
         request: &mut SubmitRequest,
         session: &mut Session<'_>,
     ) -> Result<Result<Submitted, ApiError>, Failure> {
-        let mut may_repeat = self.has_files();
-        loop {
-            if let Some(upload) = &self.upload {
+        let api = session.api;
+        let Some(upload) = &self.upload else { return Ok(api.submit(request.clone()).await) };
+        Box::pin(upload.attach(request, session)).await?;
+        let answer = api.submit(request.clone()).await;
+        let should_repeat = match &answer {
+            // The store lost or collected a chunk since it was uploaded.
+            Err(error) if is_incomplete(error) => {
                 Box::pin(upload.attach(request, session)).await?;
+                true
             }
-            match session.api.submit(request.clone()).await {
-                // The store lost or collected a chunk since it was uploaded.
-                Err(error) if may_repeat && is_incomplete(&error) => may_repeat = false,
-                answer => return Ok(answer),
+            Err(error)
+                if error.kind == ErrorKind::Conflict
+                    && error.message.contains("idempotency key") =>
+            {
+                Box::pin(upload.switch_form(request, session)).await
             }
-        }
+            Ok(_) | Err(_) => false,
+        };
+        Ok(if should_repeat { api.submit(request.clone()).await } else { answer })
     }
 }
 

@@ -27,6 +27,8 @@ use crate::model::BlobKind;
 
 pub(super) const OCTET_STREAM: &str = "application/octet-stream";
 pub(super) const TAR: &str = "application/x-tar";
+/// A page of a listing ends early once its paths and link targets are this long together.
+const MAX_PAGE_NAME_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -87,6 +89,7 @@ pub(super) struct ArtifactPage {
     params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), SelectQuery, PageQuery),
     responses((status = 200, body = ArtifactPage), Problem))]
 pub(super) async fn list(
+    State(app): State<AppState>,
     Caller(api): Caller,
     Target(target): Target,
     Params(query): Params<SelectQuery>,
@@ -95,12 +98,16 @@ pub(super) async fn list(
     let start = u64::from(page.offset.unwrap_or(0));
     let end = start + u64::from(page_size(page.limit)?);
     let (stored, path) = query.find(&*api, target).await?;
+    let _permit = app.transfer_permit()?;
+    let mut name_bytes = 0;
     let (mut entries, mut artifacts, mut position) = (stored.list(path), Vec::new(), 0);
     while let Some(artifact) = entries.try_next().await? {
-        if position == end {
-            return Ok(Json(ArtifactPage { artifacts, next_offset: Some(end) }));
+        if position == end || name_bytes > MAX_PAGE_NAME_BYTES {
+            return Ok(Json(ArtifactPage { artifacts, next_offset: Some(position) }));
         }
         if position >= start {
+            name_bytes +=
+                artifact.path.len() + artifact.link_target.as_ref().map_or(0, String::len);
             artifacts.push(artifact);
         }
         position += 1;

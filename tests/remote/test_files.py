@@ -73,6 +73,16 @@ class Files(ClusterTest):
         os.truncate(self.dir / "data", 3 << 30)
         self.assertRegex(self.error(*submit), r"the limit is 2G.*Largest files: data \(3G\)")
 
+    def test_files_that_the_job_will_not_get_cause_a_warning(self):
+        subprocess.run(["sh", "-ec", "mkdir a b here; touch a/x b/x here/model; ln -s model here/latest"], cwd=self.dir, check=True)
+
+        def warnings(*paths):
+            return self.drigs("submit", "--dry-run", *(f"--files={path}" for path in paths), "--", "true", cwd=self.dir / "here").stderr
+
+        self.assertIn("both get the same name", warnings("../a/x", "../b/x"))
+        self.assertIn("link to `model`, which is not uploaded", warnings("latest"))
+        self.assertEqual(warnings("latest", "."), "")
+
     def test_destinations_work_as_in_cp_for_running_and_finished_jobs(self):
         for job in self.start(RESULTS), self.finish(RESULTS, "--artifacts", "out"):
             self.setUp()

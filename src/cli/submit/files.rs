@@ -26,6 +26,7 @@ use crate::spec::{self, Draft, InputError, Span, files::Selected};
 const PLACEHOLDER: TreeRef = TreeRef { root: BlobHash([0; 32]), size: Bytes(0) };
 /// The feature level that introduced the blob store.
 const BLOB_STORE_LEVEL: u32 = 9;
+const MAX_WARNINGS: usize = 5;
 
 /// The files that `--files` selects.
 #[derive(Debug)]
@@ -37,6 +38,8 @@ pub struct Upload {
     size: Bytes,
     /// The flag or job file line that errors refer to.
     span: Span,
+    /// Messages about selected files that the job will not get.
+    warnings: Vec<String>,
 }
 
 impl Upload {
@@ -55,10 +58,21 @@ impl Upload {
         let paths = draft.files.drain(..).map(|path| spec::absolute(&path, Some(directory)));
         let paths: Result<Vec<PathBuf>, String> = paths.map(|path| Ok(path?.into())).collect();
         let (paths, directory) = (paths.map_err(|it| span.error(it))?, PathBuf::from(directory));
-        let files = spec::files::select(&paths, &directory).map_err(|it| span.error(it))?;
-        let files: BTreeMap<_, _> = files.into_iter().collect();
+        let selected = spec::files::select(&paths, &directory).map_err(|it| span.error(it))?;
+        let (mut files, mut warnings) = (BTreeMap::<PathBuf, Selected>::new(), Vec::new());
+        for (name, file) in selected {
+            if let Some(earlier) = files.get(&name).filter(|earlier| earlier.path != file.path) {
+                let (later, earlier) = (file.path.display(), earlier.path.display());
+                warnings.push(format!(
+                    "`{later}` replaces `{earlier}`, because both get the same name"
+                ));
+            }
+            files.insert(name, file);
+        }
+        warnings.extend(files.iter().filter_map(|(name, file)| broken_link(name, file, &files)));
+        warnings.truncate(MAX_WARNINGS);
         let size = Bytes(files.values().fold(0, |sum, file| file.size.0.saturating_add(sum)));
-        Ok(Some(Upload { paths, directory, files: Arc::new(files), size, span }))
+        Ok(Some(Upload { paths, directory, files: Arc::new(files), size, span, warnings }))
     }
 
     /// Uploads the files, unless this is a dry run, and makes the request refer to them.
@@ -70,6 +84,9 @@ impl Upload {
         request: &mut SubmitRequest,
         session: &mut Session<'_>,
     ) -> Result<(), Failure> {
+        for warning in &self.warnings {
+            session.screen.note(format!("drigs: warning: {}", self.span.error(warning)));
+        }
         let (api, consistency) = (session.api, session.consistency);
         let (rules, workers) =
             futures::try_join!(api.rules(consistency), api.workers(consistency))?;
@@ -118,6 +135,22 @@ impl Upload {
         Ok(())
     }
 
+    /// Changes a request from inline files to the blob store or the reverse, and returns whether that was possible. An idempotency
+    /// key matches only an identical spec, and an earlier submission may have used the other form.
+    pub async fn switch_form(
+        &self,
+        request: &mut SubmitRequest,
+        session: &mut Session<'_>,
+    ) -> bool {
+        if request.spec.files.is_none() {
+            return self.inline(&mut request.spec).unwrap_or(false);
+        }
+        let Ok(tree) = self.upload(request, self.size, session).await else { return false };
+        request.spec.files = None;
+        request.spec.remote_mut().files = Some(tree);
+        true
+    }
+
     async fn upload(
         &self,
         request: &SubmitRequest,
@@ -143,13 +176,7 @@ impl Upload {
     /// Checks the names and symbolic links, without reading any file.
     fn validate(&self) -> blob::Result<()> {
         let mut validator = Validator::default();
-        self.files.iter().try_for_each(|(name, file)| {
-            let kind = match fs::read_link(&file.path) {
-                Ok(target) => Kind::Symlink { target },
-                Err(_) => Kind::File { size: file.size.0, executable: false },
-            };
-            validator.check(&Entry { path: name.clone(), kind })
-        })
+        self.files.iter().try_for_each(|(name, file)| validator.check(&to_entry(name, file)))
     }
 
     /// Sends the files inline and prints `problem` as a warning, or fails with it if they do not fit.
@@ -192,6 +219,31 @@ impl Upload {
         );
         self.span.error(message).into()
     }
+}
+
+fn to_entry(name: &Path, file: &Selected) -> Entry {
+    let kind = match fs::read_link(&file.path) {
+        Ok(target) => Kind::Symlink { target },
+        Err(_) => Kind::File { size: file.size.0, executable: false },
+    };
+    Entry { path: name.to_owned(), kind }
+}
+
+/// Returns a warning if `file` is a symbolic link that works here, but whose target is not uploaded.
+fn broken_link(
+    name: &Path,
+    file: &Selected,
+    files: &BTreeMap<PathBuf, Selected>,
+) -> Option<String> {
+    let target = to_entry(name, file).link_destination().ok()??;
+    let is_uploaded = target.ancestors().any(|path| files.contains_key(path))
+        || files.range(target.clone()..).next().is_some_and(|(path, _)| path.starts_with(&target));
+    (!is_uploaded && file.path.exists()).then(|| {
+        let (name, target) = (name.display(), target.display());
+        format!(
+            "`{name}` is a symbolic link to `{target}`, which is not uploaded; add it to --files"
+        )
+    })
 }
 
 fn read(
