@@ -24,10 +24,8 @@ use crate::model::{UserName, check_user};
 #[into_params(parameter_in = Query)]
 struct OwnerQuery {
     /// Owner of the secrets. Only admins can name another user.
-    #[param(pattern = "^[a-z_][a-z0-9_.-]{0,31}$")]
     user: Option<String>,
     /// Owner of the secrets if the caller is an admin and `user` is not given.
-    #[param(pattern = "^[a-z_][a-z0-9_.-]{0,31}$")]
     default_user: Option<String>,
 }
 
