@@ -30,11 +30,6 @@ impl TokenBucket {
         self.full_at = self.full_at.max(now) + self.interval;
         self.full_at.since(now + self.window)
     }
-
-    /// Empties the bucket, which starts to fill again at `end`.
-    pub fn pause_until(&mut self, end: BootTime) {
-        self.full_at = end + self.window;
-    }
 }
 
 #[cfg(test)]
@@ -45,7 +40,7 @@ mod tests {
     fn reservations_queue_after_a_burst() {
         let mut bucket = TokenBucket::new(Millis(10), 2);
         assert_eq!([(); 4].map(|()| bucket.reserve(BootTime(100)).0), [0, 0, 10, 20]);
-        bucket.pause_until(BootTime(500));
-        assert!(!bucket.try_acquire(BootTime(509)) && bucket.try_acquire(BootTime(510)));
+
+        assert!(!bucket.try_acquire(BootTime(129)) && bucket.try_acquire(BootTime(130)));
     }
 }

@@ -161,7 +161,7 @@ impl Attempts {
             .insert(*attempt, Entry { held, stage: Stage::Downloading, ..Entry::default() });
     }
 
-    /// Reports an attempt as running until its results are uploaded. It can be stopped again, which cancels the upload.
+    /// Reports an attempt as running until its results are uploaded. Clears its stop, so that the loss of its assignment is noticed.
     pub fn set_uploading(&mut self, attempt: AttemptId) {
         if let Some(entry) = self.entries.get_mut(&attempt) {
             (entry.stage, entry.running, entry.stopping) = (Stage::Uploading, true, false);

@@ -101,13 +101,11 @@ impl Runner {
                 self.transfers.adopt(*attempt)
             }
             FoundState::Ended(exit) => {
-                let mut outcome = exit.to_ending();
-                if launch.as_ref().is_some_and(|it| it.held.epoch < epoch) {
-                    self.transfers.after_reboot(*attempt, &mut outcome);
-                } else if has_run(exit) {
+                // The controllers accept no uploads for an attempt from before a reboot.
+                if has_run(exit) && launch.as_ref().is_none_or(|it| it.held.epoch >= epoch) {
                     self.transfers.adopt(*attempt);
                 }
-                self.finish(*attempt, outcome);
+                self.finish(*attempt, exit.to_ending());
             }
         }
     }
@@ -262,7 +260,7 @@ impl Runner {
     fn fail_start(&mut self, attempt: AttemptId, failure: Failure) {
         let outcome = match failure {
             Failure::Job(message) => outcome_now(EndReason::StartFailed, &message),
-            Failure::Store(message) => outcome_now(EndReason::NodeLost, &message),
+            Failure::Cluster(message) => outcome_now(EndReason::NodeLost, &message),
             Failure::Worker(message) => {
                 self.health.start_failed(attempt, &message);
                 self.prune();
@@ -326,7 +324,8 @@ impl Runner {
                     let message = "the worker has no record of the attempt";
                     let stored = self.dir().find(id).and_then(|dir| dir.exit());
                     let lost = || outcome_now(EndReason::NodeLost, message);
-                    self.attempts.skip(id, stored.map_or_else(lost, |exit| exit.to_ending()));
+                    let outcome = stored.map_or_else(lost, |exit| exit.to_ending());
+                    self.attempts.skip(id, self.transfers.without_upload(id, outcome));
                 }
                 Action::Forget(id) => committed.push(id),
             }
@@ -435,7 +434,9 @@ impl Runner {
         match self.attempts.stage(attempt) {
             Stage::Executing => {}
             // The results of a cancelled or preempted job are uploaded too.
-            Stage::Uploading if cause != StopCause::NotOurs => return,
+            Stage::Uploading if cause != StopCause::NotOurs => {
+                return self.transfers.shorten_retries(attempt);
+            }
             Stage::Downloading | Stage::Uploading => {
                 self.staged.remove(&attempt);
                 let unstarted =

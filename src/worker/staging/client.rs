@@ -36,7 +36,7 @@ pub struct Client {
     pub connection: watch::Receiver<Option<Arc<Connection>>>,
     /// How long a call is retried within one session. Without a session, calls wait until their task is cancelled, because the
     /// worker could not report a failure either.
-    pub retry_for: Duration,
+    pub retry_for: watch::Receiver<Duration>,
 }
 
 impl Connection {
@@ -110,7 +110,9 @@ impl Client {
                 backoff = (backoff * 2).min(MAX_BACKOFF);
                 if connection.has_changed().unwrap_or(true) {
                     failing_since = None;
-                } else if failing_since.get_or_insert_with(Instant::now).elapsed() >= retry_for {
+                } else if failing_since.get_or_insert_with(Instant::now).elapsed()
+                    >= *retry_for.borrow()
+                {
                     return Err(error);
                 }
             }

@@ -9,6 +9,7 @@ use std::{
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use anyhow::Context as _;
@@ -19,7 +20,7 @@ use super::{
     cache::Cache,
     checkpoint,
     client::{Client, is_store_failure},
-    plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan},
+    plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data},
     user::{self, io_error},
 };
 use crate::api::{ErrorKind, blob::ChunkStore};
@@ -27,10 +28,12 @@ use crate::blob::{self, Dir, Extractor, Limits, Tree};
 use crate::model::{Assignment, Bytes, Downloads, TreeRef, submit_context::SUBMIT_DIR};
 use crate::worker::{
     account::Account,
-    attempt_dir::{self, AttemptDir, DataDir, create_private, is_full},
+    attempt_dir::{self, AttemptDir, DataDir, create_private},
     driver::secrets::SecretEnv,
 };
 
+/// Maximum wait for a directory that may be on a hung network file system.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum unpacked size of files that were submitted as an archive inside the job.
 const MAX_INLINE_SIZE: Bytes = Bytes::from_gib(16);
 
@@ -53,7 +56,8 @@ pub struct Draft {
 /// Whose fault a failed download is, with a message for the user. Only the job's own fault uses a retry.
 pub enum Failure {
     Job(String),
-    Store(String),
+    /// The store has failed, or this job's data does not fit the disk. Other jobs can still start here.
+    Cluster(String),
     Worker(String),
 }
 
@@ -72,7 +76,7 @@ impl Download {
             None => self.client.store(),
         };
         let mut result = self.stage(&cached).await;
-        if result.as_ref().is_err_and(|error| io_cause(error).is_some_and(is_full)) {
+        if result.as_ref().is_err_and(|error| io_cause(error).is_some_and(is_disk_full)) {
             let cache = self.cache.clone();
             let _ = spawn_blocking(move || cache.clear()).await;
             result = self.stage(&self.client.store()).await;
@@ -84,10 +88,16 @@ impl Download {
         let Assignment { attempt, spec, .. } = &self.assignment;
         let (remote, account) = (spec.remote(), self.account.as_ref());
         let target = self.dir.attempt(*attempt);
-        let submit_dir = spec.env.get(SUBMIT_DIR).filter(|_| !spec.has_files()).map(PathBuf::from);
+        let may_run_there = moves_data(spec)
+            && !spec.has_files()
+            && !spec.uses_container()
+            && spec.working_dir.is_none();
+        let submit_dir = spec.env.get(SUBMIT_DIR).filter(|_| may_run_there).map(PathBuf::from);
         // The final `.` makes the lookup require the permission to enter.
         let can_enter = move || Ok(submit_dir.is_some_and(|dir| dir.join(".").is_dir()));
-        let has_submit_dir = user::run(account, can_enter).await?;
+        let probed = tokio::time::timeout(PROBE_TIMEOUT, user::run(account, can_enter)).await;
+        let has_submit_dir =
+            probed.context("the directory from which the job was submitted does not respond")??;
         let (plan, directories) =
             Plan::new(&self.assignment, account.cloned(), &target, has_submit_dir)
                 .map_err(anyhow::Error::msg)?;
@@ -266,6 +276,11 @@ fn unpack(packed: &[u8], dir: &Dir) -> blob::Result<()> {
     extractor.finish()
 }
 
+/// Whether the disk is full, as opposed to the user's quota on it.
+fn is_disk_full(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::StorageFull
+}
+
 fn io_cause(error: &anyhow::Error) -> Option<&io::Error> {
     match error.downcast_ref() {
         Some(blob::Error::Io { source, .. }) => Some(source),
@@ -278,13 +293,14 @@ fn classify(error: &anyhow::Error) -> Failure {
     let machine_errors =
         [libc::EIO, libc::EAGAIN, libc::ENOMEM, libc::ENFILE, libc::EMFILE, libc::ESTALE];
     match error.downcast_ref() {
+        Some(blob::Error::Io { source, .. }) if is_disk_full(source) => Failure::Cluster(message),
         Some(blob::Error::Io { source, .. })
-            if is_full(source)
-                || source.raw_os_error().is_some_and(|it| machine_errors.contains(&it)) =>
+            if source.raw_os_error().is_some_and(|it| machine_errors.contains(&it)) =>
         {
             Failure::Worker(message)
         }
-        Some(error) if is_store_failure(error) => Failure::Store(message),
+        Some(error) if is_store_failure(error) => Failure::Cluster(message),
+        None if error.is::<tokio::time::error::Elapsed>() => Failure::Cluster(message),
         None if error.is::<io::Error>() => Failure::Worker(message),
         Some(_) | None => Failure::Job(message),
     }

@@ -3,7 +3,10 @@
 use std::{
     collections::BTreeMap,
     io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -37,7 +40,7 @@ const APPEND_BYTES: usize = 1 << 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time by which the last batch delays a job's result.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the results of short jobs do not wait for the store after it has timed out.
+/// How long the results of jobs do not wait for the store after it has timed out.
 const OUTAGE_PAUSE: Millis = Millis::from_secs(120);
 
 /// The limits that all log uploads of a worker share.
@@ -45,6 +48,8 @@ pub struct Budget {
     max_interval: Duration,
     batches: Mutex<TokenBucket>,
     short_jobs: Mutex<TokenBucket>,
+    /// The time since boot, in milliseconds, until which no result waits for the store.
+    paused_until: AtomicU64,
 }
 
 pub struct Uploader {
@@ -65,12 +70,16 @@ impl Budget {
             max_interval: if is_ephemeral { MAX_EPHEMERAL_INTERVAL } else { MAX_INTERVAL },
             batches: Mutex::new(TokenBucket::new(Millis(1000), 16)),
             short_jobs: Mutex::new(TokenBucket::new(Millis(500), 100)),
+            paused_until: AtomicU64::new(0),
         })
     }
 
-    /// Whether a job that ended before its first batch may upload its output now.
-    pub fn admits_short_job(&self) -> bool {
-        self.short_jobs.lock().unwrap_or_else(PoisonError::into_inner).try_acquire(BootTime::now())
+    /// Whether the result of a job may wait for the upload of its output. A job `is_short` if it ended before its first batch.
+    pub fn admits_last_batch(&self, is_short: bool) -> bool {
+        let now = BootTime::now();
+        now.0 >= self.paused_until.load(Ordering::Relaxed)
+            && (!is_short
+                || self.short_jobs.lock().unwrap_or_else(PoisonError::into_inner).try_acquire(now))
     }
 }
 
@@ -97,9 +106,7 @@ impl Uploader {
             return;
         };
         if error.is_transient() {
-            let mut short_jobs =
-                self.budget.short_jobs.lock().unwrap_or_else(PoisonError::into_inner);
-            short_jobs.pause_until(BootTime::now() + OUTAGE_PAUSE);
+            self.budget.paused_until.store((BootTime::now() + OUTAGE_PAUSE).0, Ordering::Relaxed);
         }
         match &error {
             // The controllers are not all upgraded yet, or the attempt is no longer assigned here.

@@ -21,7 +21,7 @@ pub const CHECKPOINTS: &str = "checkpoints";
 pub struct Plan {
     /// The account whose rights apply to the job's files; `None` for the agent's own user.
     pub account: Option<Account>,
-    /// The host path of the working directory; `None` if it exists only inside a container.
+    /// The host path of the working directory; `None` if it exists only inside a container, or is chosen when the job starts.
     pub working_dir: Option<PathBuf>,
     pub artifacts: Vec<String>,
     /// The host path of the checkpoint directory, if checkpoints are uploaded.
@@ -48,7 +48,8 @@ pub fn needs_staging(spec: &JobSpec) -> bool {
     spec.has_files() || moves_data(spec) || !spec.remote().secrets.is_empty() || has_container_dir
 }
 
-fn moves_data(spec: &JobSpec) -> bool {
+/// Whether the job has inputs, artifacts or synced checkpoints.
+pub fn moves_data(spec: &JobSpec) -> bool {
     let remote = spec.remote();
     !remote.artifacts.is_empty() || !remote.inputs.is_empty() || remote.checkpoint_sync
 }

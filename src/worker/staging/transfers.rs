@@ -22,12 +22,19 @@ use super::{
     upload::{self, UPLOADED, Upload},
 };
 use crate::model::{Assignment, AttemptId, EndReason, Ending, JobId};
-use crate::worker::{account::Account, attempt_dir::DataDir, config::Config};
+use crate::worker::{
+    account::Account,
+    attempt_dir::{DataDir, KEEP, create_private},
+    config::Config,
+};
 
 /// How long a failing store is retried before a job's start. The task can start again later at no cost.
 const DOWNLOAD_RETRY: Duration = Duration::from_secs(120);
 /// How long a failing store is retried for a job's results, which cost a whole run to make again.
 const UPLOAD_RETRY: Duration = Duration::from_secs(1800);
+
+/// How long a failing store is retried for a job that was cancelled or preempted, whose resources others are waiting for.
+const STOPPING_RETRY: Duration = Duration::from_secs(30);
 
 /// Dropping this value cancels all transfers.
 pub struct Transfers {
@@ -51,8 +58,15 @@ pub enum Event {
 
 enum Phase {
     Downloading,
-    Running { exit: oneshot::Sender<(Ending, bool)>, has_results: bool },
-    Uploading(Ending),
+    Running {
+        exit: oneshot::Sender<(Ending, bool)>,
+        has_results: bool,
+        retry_for: watch::Sender<Duration>,
+    },
+    Uploading {
+        outcome: Ending,
+        retry_for: watch::Sender<Duration>,
+    },
 }
 
 impl Transfers {
@@ -91,7 +105,7 @@ impl Transfers {
         let turn = self.turns.get(&attempt.task.job).and_then(Weak::upgrade).unwrap_or_default();
         self.turns.insert(attempt.task.job, Arc::downgrade(&turn));
         let (dir, cache) = (self.dir.clone(), self.cache.clone());
-        let client = self.client(attempt, DOWNLOAD_RETRY);
+        let client = self.client(attempt, watch::channel(DOWNLOAD_RETRY).1);
         let download = Box::pin(Download { assignment, account, dir, client, cache }.run());
         let task = self.tasks.spawn(async move {
             let _turn = if uses_cache { Some(turn.lock().await) } else { None };
@@ -103,10 +117,11 @@ impl Transfers {
 
     /// Begins the uploads of an attempt that is starting. `has_results` says that it has artifacts or checkpoints.
     pub fn watch(&mut self, attempt: AttemptId, has_results: bool) {
+        let retry_for = watch::Sender::new(UPLOAD_RETRY);
         let upload = Upload {
             data_dir: self.dir.clone(),
             worker: self.worker.clone(),
-            client: self.client(attempt, UPLOAD_RETRY),
+            client: self.client(attempt, retry_for.subscribe()),
             budget: self.budget.clone(),
             has_results,
         };
@@ -114,7 +129,7 @@ impl Transfers {
         let task = self
             .tasks
             .spawn(async move { Some((attempt, Event::Uploaded(upload.run(exited).await?))) });
-        self.active.insert(attempt, (task, Phase::Running { exit, has_results }));
+        self.active.insert(attempt, (task, Phase::Running { exit, has_results, retry_for }));
     }
 
     /// Resumes the uploads of an attempt that an earlier agent started.
@@ -123,13 +138,29 @@ impl Transfers {
         self.watch(attempt, plan.map_or(true, |plan| plan.is_some_and(|it| it.has_results())));
     }
 
-    /// Corrects the outcome of an attempt from before a reboot, for which the controllers accept no more uploads.
-    pub fn after_reboot(&self, attempt: AttemptId, outcome: &mut Ending) {
-        let dir = self.dir.attempt(attempt);
-        let has_artifacts =
-            Plan::read(&dir).is_ok_and(|plan| plan.is_some_and(|it| !it.artifacts.is_empty()));
-        if has_artifacts && !dir.path().join(UPLOADED).exists() {
-            upload::fail(outcome, true, "the machine restarted before the artifacts were uploaded");
+    /// Returns the outcome to report for an attempt that can upload nothing more, as after a reboot. A job whose artifacts are
+    /// not stored does not count as completed, and its files are kept.
+    pub fn without_upload(&self, attempt: AttemptId, mut outcome: Ending) -> Ending {
+        if outcome.reason == EndReason::Success
+            && let Some(dir) = self.dir.find(attempt)
+            && Plan::read(&dir).is_ok_and(|plan| plan.is_some_and(|it| !it.artifacts.is_empty()))
+            && !dir.path().join(UPLOADED).exists()
+        {
+            // Without the marker, the files still remain within the worker's size limits.
+            let _ = create_private(&dir.path().join(KEEP));
+            upload::fail(
+                &mut outcome,
+                true,
+                "the worker rebooted or lost the job before the artifacts were uploaded",
+            );
+        }
+        outcome
+    }
+
+    /// Makes the last uploads of an attempt that is being stopped give up sooner if the store fails.
+    pub fn shorten_retries(&self, attempt: AttemptId) {
+        if let Some((_, Phase::Uploading { retry_for, .. })) = self.active.get(&attempt) {
+            retry_for.send_replace(STOPPING_RETRY);
         }
     }
 
@@ -141,18 +172,19 @@ impl Transfers {
         outcome: Ending,
         assignment: Option<&Assignment>,
     ) -> Option<Ending> {
-        let Some((task, Phase::Running { exit, has_results })) = self.active.remove(&attempt)
+        let Some((task, Phase::Running { exit, has_results, retry_for })) =
+            self.active.remove(&attempt)
         else {
-            return Some(outcome);
+            return Some(self.without_upload(attempt, outcome));
         };
         let is_short = outcome.ran_for.is_none_or(|it| it.to_duration() < log::MIN_INTERVAL);
-        let stores_log =
-            !is_short || (!tail_suffices(&outcome, assignment) && self.budget.admits_short_job());
+        let stores_log = !(is_short && tail_suffices(&outcome, assignment))
+            && self.budget.admits_last_batch(is_short);
         if !has_results && !stores_log {
             return Some(outcome);
         }
         exit.send((outcome.clone(), stores_log)).expect("an upload task runs until its job exits");
-        self.active.insert(attempt, (task, Phase::Uploading(outcome)));
+        self.active.insert(attempt, (task, Phase::Uploading { outcome, retry_for }));
         None
     }
 
@@ -161,7 +193,7 @@ impl Transfers {
         let (task, phase) = self.active.remove(&attempt)?;
         task.abort();
         match phase {
-            Phase::Uploading(outcome) => Some(outcome),
+            Phase::Uploading { outcome, .. } => Some(self.without_upload(attempt, outcome)),
             Phase::Downloading | Phase::Running { .. } => None,
         }
     }
@@ -189,7 +221,7 @@ impl Transfers {
         std::future::pending().await
     }
 
-    fn client(&self, attempt: AttemptId, retry_for: Duration) -> Client {
+    fn client(&self, attempt: AttemptId, retry_for: watch::Receiver<Duration>) -> Client {
         Client { attempt, connection: self.connection.subscribe(), retry_for }
     }
 }

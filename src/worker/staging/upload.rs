@@ -92,9 +92,6 @@ impl Upload {
         if plan.artifacts.is_empty() || dir.path().join(UPLOADED).exists() {
             return;
         }
-        // The files must outlast the worker's size limits, also if this upload is cancelled.
-        let was_kept = dir.path().join(KEEP).exists() && plan.checkpoint_dir.is_some();
-        mark(dir, KEEP).await;
         let result = self.store_artifacts(&plan).await;
         let is_clusters_fault = result.as_ref().is_err_and(is_store_failure);
         let has_succeeded = outcome.reason == EndReason::Success;
@@ -106,13 +103,11 @@ impl Upload {
             Ok(walked) => describe_omissions(walked, expects_all),
             Err(error) => Some(format!("cannot upload the artifacts: {error}")),
         };
-        if !was_kept && (problem.is_none() || !needs_keeping) {
-            let _ = tokio::fs::remove_file(dir.path().join(KEEP)).await;
-        }
         let Some(problem) = problem else { return mark(dir, UPLOADED).await };
         warn!(attempt = %self.client.attempt, problem, "a job's artifacts are incomplete");
         fail(outcome, is_clusters_fault, &problem);
         if let Some(path) = plan.working_dir.filter(|_| needs_keeping) {
+            mark(dir, KEEP).await;
             let archived = path
                 .strip_prefix(self.data_dir.attempts())
                 .map(|it| self.data_dir.finished().join(it));

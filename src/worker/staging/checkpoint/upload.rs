@@ -15,6 +15,7 @@ use super::{
     scan::{Entry, Listing, read_pointer},
     select::{parse, select},
 };
+use crate::api::blob::is_incomplete;
 use crate::blob::{self, Dir, Progress, Sink, WalkOptions};
 use crate::model::{BlobKind, EndReason, Ending};
 use crate::worker::attempt_dir::AttemptDir;
@@ -116,6 +117,11 @@ impl Uploader {
                 Writer::Interrupted(SystemTime::UNIX_EPOCH + Duration::from_millis(outcome.at.0))
             }
         };
+        match self.sync(writer).await {
+            Err(blob::Error::Store(error)) if is_incomplete(&error) => {}
+            Err(blob::Error::Changed(_)) => {}
+            result => return result.map(drop),
+        }
         self.sync(writer).await.map(drop)
     }
 
