@@ -105,11 +105,13 @@ impl Container {
 impl Owner {
     /// Connects to a listener of the attempt. `only` is the one reachable address, if this thread is outside the attempt's network.
     fn connect(&self, port: u16, only: Option<IpAddr>) -> io::Result<TcpStream> {
-        let (table, open) = (self.table(port)?, self.open_sockets());
+        let table = self.table(port)?;
+        let processes = table.listeners().next().map(|_| self.processes()).unwrap_or_default();
+        let open = self.open_sockets(&processes);
         let own = table.listeners().filter(|socket| self.owns(socket, &open));
         let bound: Vec<IpAddr> = own.map(|socket| socket.local.ip()).collect();
         let mut failure = io::Error::other(match (bound.is_empty(), only) {
-            (true, _) if open.is_incomplete && table.listeners().next().is_some() => {
+            (true, _) if open.is_incomplete => {
                 "the worker cannot verify that the port is the job's, because it may not inspect some of the job's processes"
             }
             (true, _) => "no process of the job listens on that port",
@@ -131,24 +133,27 @@ impl Owner {
             }
             let server = SocketAddr::new(address, port);
             match TcpStream::connect_timeout(&server, CONNECT_TIMEOUT) {
-                Ok(stream) => return self.verify(&stream, server, &listeners).map(|()| stream),
+                Ok(stream) => {
+                    return self.verify(&stream, server, &listeners, processes).map(|()| stream);
+                }
                 Err(error) => failure = error,
             }
         }
         Err(failure)
     }
 
-    /// Checks that the attempt received `stream`. `listeners` are its sockets that listened on `server` before the connection.
+    /// Checks that the attempt received `stream`. `listeners` and `processes` are those that it had before the connection.
     fn verify(
         &self,
         stream: &TcpStream,
         server: SocketAddr,
         listeners: &[Socket],
+        mut processes: Vec<Process>,
     ) -> io::Result<()> {
         let (client, deadline) = (stream.local_addr()?, Instant::now() + VERIFY_TIMEOUT);
         loop {
             let is_last_try = Instant::now() >= deadline;
-            let (table, open) = (self.table(server.port())?, self.open_sockets());
+            let (table, open) = (self.table(server.port())?, self.open_sockets(&processes));
             let current = table.listeners_for(server.ip());
             let kept_port = !current.is_empty() && current.iter().all(|it| listeners.contains(it));
             let is_verified = table.server_end(client, server).is_some_and(|end| {
@@ -167,6 +172,7 @@ impl Owner {
                 return Err(io::Error::other("no process of the job accepted the connection"));
             }
             thread::sleep(VERIFY_INTERVAL);
+            processes = self.processes();
         }
     }
 
@@ -178,17 +184,23 @@ impl Owner {
         PortTable::read(&process, port)
     }
 
-    fn open_sockets(&self) -> OpenSockets {
+    fn processes(&self) -> Vec<Process> {
         match self {
-            Owner::ProcessTree { shim, account } => {
-                let processes = descendants(&Stat::read_all(), &[*shim], Process::is_there);
-                OpenSockets::of(&processes, account.as_ref())
+            Owner::ProcessTree { shim, .. } => {
+                descendants(&Stat::read_all(), &[*shim], Process::is_there)
             }
             Owner::Container(id) => {
                 let all = Stat::read_all().into_iter().map(|stat| stat.process);
-                OpenSockets::of(&Vec::from_iter(all.filter(|it| is_in_container(*it, id))), None)
+                all.filter(|process| is_in_container(*process, id)).collect()
             }
-            Owner::Network(_) => OpenSockets::default(),
+            Owner::Network(_) => Vec::new(),
+        }
+    }
+
+    fn open_sockets(&self, processes: &[Process]) -> OpenSockets {
+        match self {
+            Owner::ProcessTree { account, .. } => OpenSockets::of(processes, account.as_ref()),
+            Owner::Container(_) | Owner::Network(_) => OpenSockets::of(processes, None),
         }
     }
 
@@ -236,10 +248,11 @@ mod tests {
         let stream = TcpStream::connect(server).unwrap();
         let unchanged = listeners(server);
         let replaced = [Socket { inode: unchanged[0].inode + 1, ..unchanged[0] }];
+        let verify = |listeners: &[Socket]| job.verify(&stream, server, listeners, Vec::new());
 
-        assert!(job.verify(&stream, server, &unchanged).is_ok(), "in a checked listener's backlog");
-        assert!(job.verify(&stream, server, &replaced).is_err(), "in another listener's backlog");
+        assert!(verify(&unchanged).is_ok(), "in a checked listener's backlog");
+        assert!(verify(&replaced).is_err(), "in another listener's backlog");
         let _accepted = service.accept().unwrap();
-        assert!(job.verify(&stream, server, &unchanged).is_err(), "accepted by another process");
+        assert!(verify(&unchanged).is_err(), "accepted by another process");
     }
 }
