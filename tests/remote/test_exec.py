@@ -192,6 +192,28 @@ class Native(CommonTests, ClusterTest):
         self.assertIn("permission denied", self.cluster.error("exec", self.job, "project/note"))
 
 
+class UnprivilegedAgent(ClusterTest):
+    options = {"controllers": 1, "workers": 0}
+
+    def test_exec_and_shell_with_a_secret(self):
+        worker = self.cluster.add_worker(start=False)
+        os.chown(worker.dir, 1, 1)
+        # The build directory may be closed to other users.
+        worker.program = shutil.copy(DRIGS, worker.dir)
+        as_root = worker.prefix
+        worker.prefix = [*as_root, "--setuid", "1", "--setgid", "1"]
+        worker.start()
+        worker.prefix = as_root
+        self.cluster.wait_for_worker(worker)
+        self.cluster.drigs("secret", "set", "KEY", input="value")
+        terminal = Terminal(self.cluster, "shell", "--secret", "KEY", "--", "sh")
+        terminal.expect("$ ")
+        job = terminal.evaluate("$DRIGS_JOB_ID")
+        self.assertEqual(self.cluster.drigs("exec", job, "sh", "-c", "echo $(id -u) $KEY").stdout, "1 value\n")
+        terminal.type("exit\n")
+        self.assertEqual(terminal.wait(), 0)
+
+
 class Limits(ClusterTest):
     options = {"controllers": 1, "worker_args": ["--gpus", "fake-nvml:1xT4"]}
 
