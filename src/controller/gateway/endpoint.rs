@@ -163,8 +163,13 @@ impl Endpoint {
                 result.unwrap_or_else(|_| Err(unavailable("the readiness check timed out"))),
             );
             drop(self.unexpired_idle());
-            let is_ready = self.problem().is_none();
-            sleep(if is_ready { PROBE_INTERVAL_READY } else { PROBE_INTERVAL_NOT_READY }).await;
+            // A request that cannot connect also marks the task as not ready. Check again before the waiting requests give up.
+            let mut problem = self.problem.subscribe();
+            let has_problem =
+                timeout(PROBE_INTERVAL_READY, problem.wait_for(Option::is_some)).await.is_ok();
+            if has_problem {
+                sleep(PROBE_INTERVAL_NOT_READY).await;
+            }
         }
     }
 

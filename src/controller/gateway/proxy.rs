@@ -29,7 +29,7 @@ use crate::rpc::peer::Peer;
 /// one controller lists as ready also responds through the others.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of tasks to which the gateway tries to connect for one request.
+/// Maximum number of times that the gateway tries to connect to a task for one request.
 const MAX_TRIES: usize = 3;
 
 /// Handles the requests of one client connection.
@@ -115,7 +115,7 @@ impl Proxy {
         Ok(Response::from_parts(parts, Body::empty()))
     }
 
-    /// Sends the request to a ready task. Tries another task only if nothing was sent.
+    /// Sends the request to a ready task. Tries again only if nothing was sent.
     async fn send(
         &self,
         mut request: Request,
@@ -123,13 +123,13 @@ impl Proxy {
         url: &PublicUrl,
     ) -> Result<Response<ResponseBody>, Problem> {
         let deadline = Instant::now() + READY_TIMEOUT;
-        let mut tried = Vec::new();
+        let (mut tries, mut overloaded) = (0, Vec::new());
         let mut overload: Option<ApiError> = None;
         loop {
             let service = self.auth.registry.find(&url.prefix).await?;
             client.authorize(&service, &url.prefix)?;
             self.audit(&client.principal, &url.prefix);
-            let Some(endpoint) = service.pick(&tried).filter(|_| tried.len() < MAX_TRIES) else {
+            let Some(endpoint) = service.pick(&overloaded).filter(|_| tries < MAX_TRIES) else {
                 if let Some(error) = overload {
                     return Err(error.into());
                 }
@@ -149,9 +149,13 @@ impl Proxy {
                 }
                 Err(SendError::Unsent(unsent, error)) => {
                     request = *unsent;
-                    tried.push(attempt);
+                    tries += 1;
                     match error.kind == ErrorKind::Overloaded {
-                        true => overload = Some(error),
+                        true => {
+                            overloaded.push(attempt);
+                            overload = Some(error);
+                        }
+                        // The task can get this request again once it passes a readiness check.
                         false => endpoint.record(Err(error)),
                     }
                 }
