@@ -11,8 +11,7 @@ use crate::state::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct BlobIndex {
     pub users: BTreeMap<UserName, UserTrees>,
-    /// Stored logs, least recently updated first.
-    pub logs: BTreeSet<(Timestamp, BlobKey)>,
+    pub log_count: usize,
     /// Finished jobs that have uploads, earliest finish first.
     pub retained: BTreeSet<(Timestamp, JobId)>,
 }
@@ -23,6 +22,8 @@ pub(super) struct UserTrees {
     pub reference_counts: BTreeMap<TreeRef, u32>,
     /// Total size in bytes. It is 128 bits wide, so that the sum of any sizes is exact.
     total: u128,
+    /// Stored logs, least recently updated first.
+    logs: BTreeSet<(Timestamp, BlobKey)>,
 }
 
 impl BlobIndex {
@@ -38,10 +39,11 @@ impl BlobIndex {
 
     /// Adds an upload to the indexes, or removes it from them.
     pub fn update(&mut self, key: BlobKey, blob: &BlobRef, add: bool) {
-        if key.kind == BlobKind::Log {
-            toggle(&mut self.logs, (blob.at, key), add);
-        }
         let user = self.users.entry(blob.owner.clone()).or_default();
+        if key.kind == BlobKind::Log {
+            toggle(&mut user.logs, (blob.at, key), add);
+            self.log_count = if add { self.log_count + 1 } else { self.log_count - 1 };
+        }
         count(&mut user.reference_counts, blob.tree, add);
         match user.reference_counts.get(&blob.tree) {
             Some(1) if add => user.total += u128::from(blob.tree.size.0),
@@ -51,6 +53,12 @@ impl BlobIndex {
         if user.reference_counts.is_empty() {
             self.users.remove(&blob.owner);
         }
+    }
+
+    /// Returns the oldest log of the user who has the most, so that one user's large array does not evict the logs of others.
+    pub fn log_to_evict(&self) -> Option<BlobKey> {
+        let user = self.users.values().max_by_key(|user| user.logs.len())?;
+        user.logs.first().map(|(_, key)| *key)
     }
 
     /// Returns the number of uploads by `owner` that have exactly this content.

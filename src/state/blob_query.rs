@@ -65,10 +65,17 @@ impl State {
 
     /// Returns the jobs whose uploads are past the retention period and are not an input of an unfinished job.
     pub fn expired_jobs(&self, now: Timestamp) -> impl Iterator<Item = JobId> {
-        let retention = self.settings().retention;
-        let expired =
-            self.blob_index.retained.iter().take_while(move |(at, _)| now.since(*at) >= retention);
+        let expired = self
+            .blob_index
+            .retained
+            .iter()
+            .take_while(move |(at, _)| self.is_past_retention(*at, now));
         expired.map(|(_, job)| *job).filter(|job| self.consumer_of(*job).is_none())
+    }
+
+    pub(super) fn is_past_retention(&self, finished_at: Timestamp, now: Timestamp) -> bool {
+        now.since(finished_at.max(self.counters.retention_restarted_at))
+            >= self.settings().retention
     }
 
     /// Returns an unfinished job that takes the artifacts of `job` as input.

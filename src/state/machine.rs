@@ -77,6 +77,10 @@ pub struct Counters {
     /// Increases whenever a garbage collection of the blob store starts. An upload must be verified and committed in one epoch.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gc_epoch: u64,
+    /// The time of the last recovery or restore, at which all retention periods restart. Otherwise the data in an old backup would
+    /// expire as soon as it was restored.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub retention_restarted_at: Timestamp,
     /// The id of the key that encrypts the secrets. `None` until the first secret is set.
     #[serde(default, skip_serializing_if = "is_default")]
     pub secret_key: Option<String>,

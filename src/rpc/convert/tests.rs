@@ -12,7 +12,8 @@ use crate::api::{
     LogRequest, Position, SubmitRequest, TargetRef, WorkerAction,
 };
 use crate::model::{
-    AttemptReport, Ending, Epoch, IdempotencyKey, JobId, Phase, TaskState, UserName,
+    AttemptReport, Bytes, Ending, Epoch, IdempotencyKey, JobId, Millis, Phase, Rules, Settings,
+    TaskState, UserName,
 };
 use crate::rpc::{
     proto,
@@ -30,6 +31,21 @@ fn golden(message: &impl Message, expected: &Expect) {
         write!(hex, "{byte:02x}").expect("writing to a string cannot fail");
     }
     expected.assert_eq(&hex);
+}
+
+#[test]
+fn settings_round_trip() {
+    let rules = Rules {
+        settings: Settings {
+            storage_quota: Some(Bytes(7)),
+            user_storage_quotas: [(UserName::from("bob"), Bytes(8))].into(),
+            retention: Millis(9),
+            max_files_size: Bytes(10),
+            private_jobs: true,
+        },
+        ..samples::rules()
+    };
+    assert_eq!(Rules::from_proto(encode::<proto::Rules>(&rules), "rules").unwrap(), rules);
 }
 
 #[test]

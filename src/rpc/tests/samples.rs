@@ -314,7 +314,7 @@ pub fn worker() -> WorkerView {
         ephemeral: true,
         registered_at: Timestamp(7),
         heard_ms_ago: Some(8),
-        capabilities: Capabilities::ALL,
+        capabilities: Capabilities::NONE,
         confinement: Some(confinement()),
     }
 }
@@ -513,13 +513,7 @@ pub fn rules() -> Rules {
         policy,
         users: BTreeMap::from([(UserName::from("bob"), UserRule { max_gpus: Some(2), weight: 3 })]),
         bookings: BTreeMap::from([(String::from("demo"), booking)]),
-        settings: Settings {
-            storage_quota: Some(Bytes(7)),
-            user_storage_quotas: BTreeMap::from([(UserName::from("bob"), Bytes(8))]),
-            retention: Millis(9),
-            max_files_size: Bytes(10),
-            private_jobs: true,
-        },
+        settings: Settings::default(),
     }
 }
 

@@ -7,7 +7,7 @@ use crate::state::{Outcome, Rejection, State};
 
 /// Maximum number of stored uploads other than logs. Every controller keeps their records in memory.
 const MAX_UPLOADS: usize = 400_000;
-/// Maximum number of stored logs. Beyond it, a new log evicts the least recently updated one.
+/// Maximum number of stored logs. Beyond it, a new log evicts an old one.
 const MAX_LOGS: usize = 100_000;
 /// Maximum number of uploads that one command deletes, so that a large array cannot stall the Raft log.
 const MAX_DELETED: usize = 10_000;
@@ -21,8 +21,10 @@ impl State {
                 self.delete_blobs(job, kind);
             }
             BlobChange::Expire { job } => {
-                let age = self.retained_jobs.get(&job).map(|at| self.now().since(*at));
-                if age >= Some(self.settings().retention) && self.consumer_of(job).is_none() {
+                let finished_at = self.retained_jobs.get(&job);
+                if finished_at.is_some_and(|at| self.is_past_retention(*at, self.now()))
+                    && self.consumer_of(job).is_none()
+                {
                     self.delete_blobs(job, None);
                 }
             }
@@ -62,9 +64,9 @@ impl State {
         self.check_storage(&job.user, kind, tree, previous.map(|(_, old)| old.tree))?;
 
         let (owner, array) = (job.user.clone(), job.spec.array.is_some());
-        let logs = &self.blob_index.logs;
-        let evicted = logs.first().filter(|_| kind == BlobKind::Log && logs.len() >= MAX_LOGS);
-        if let Some(old) = previous.map(|(old, _)| *old).or(evicted.map(|(_, old)| *old)) {
+        let is_full = kind == BlobKind::Log && self.blob_index.log_count >= MAX_LOGS;
+        let evicted = || if is_full { self.blob_index.log_to_evict() } else { None };
+        if let Some(old) = previous.map(|(old, _)| *old).or_else(evicted) {
             self.delete_blob(old);
         }
         self.insert_blob(key, BlobRef { owner, tree, at: self.now(), sequence, complete, array });
@@ -83,7 +85,7 @@ impl State {
         let index = &self.blob_index;
         if replaced.is_none()
             && kind != BlobKind::Log
-            && self.blobs.len() - index.logs.len() >= MAX_UPLOADS
+            && self.blobs.len() - index.log_count >= MAX_UPLOADS
         {
             return Err(Rejection::TooManyBlobs(MAX_UPLOADS));
         }

@@ -45,6 +45,7 @@ impl State {
         }
         if counters.feature_level >= REMOTE_LEVEL {
             counters.gc_epoch += GC_EPOCHS_SKIPPED;
+            counters.retention_restarted_at = now;
         }
         counters.jobs_submitted = next;
         counters.adopted_cluster = adopted.or(counters.adopted_cluster.take());

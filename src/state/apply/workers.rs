@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::{Capabilities, Epoch, Gpu, Link, Millis, Mode, Worker, WorkerId};
+use crate::model::{Capabilities, Epoch, Gpu, Link, Millis, Mode, StopReason, Worker, WorkerId};
 use crate::state::{Event, Outcome, RegisterWorker, Rejection, State};
 
 impl State {
@@ -68,8 +68,25 @@ impl State {
         self.put_worker(id, worker);
         self.unblock_if_reconciled();
         events.push(Event::WorkerRegistered(id));
+        self.requeue_unsupported(id, registration.capabilities, &mut events);
         self.promote_prefetched(id, &mut events);
         Ok(events)
+    }
+
+    /// Stops and requeues the attempts that a worker can no longer run because it was downgraded. It would otherwise run them
+    /// without their files or secrets, or report success without uploading their artifacts.
+    fn requeue_unsupported(
+        &mut self,
+        worker: WorkerId,
+        supported: Capabilities,
+        events: &mut Vec<Event>,
+    ) {
+        for attempt in self.attempts_on(worker).collect::<Vec<_>>() {
+            let job = self.jobs.get(&attempt.task.job).expect("a task's job is in memory");
+            if !supported.contains(job.spec.required_capabilities()) {
+                self.stop_attempt(attempt.task, StopReason::Requeue, events);
+            }
+        }
     }
 
     /// Whether the worker is unreachable and cannot be running anything, so another worker can claim its name and GPUs.

@@ -274,7 +274,7 @@ fn leader() -> impl Strategy<Value = Command> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let command = prop_oneof![3 => users(), 3 => workers(), 2 => leader()];
+    let command = prop_oneof![3 => users().boxed(), 3 => workers().boxed(), 2 => leader().boxed()];
     prop_oneof![
         8 => command.prop_map(|command| Step::Command(Box::new(command))),
         2 => Just(Step::Plan),
@@ -297,7 +297,7 @@ fn remote_step() -> impl Strategy<Value = Step> {
         1 => "set (quota [2-6]M|quota none|retention 1s)",
         1 => "upgrade w[1-3]|worker a( capable)?|unbook x|anew|settle w1",
     ];
-    prop_oneof![6 => line.prop_map(Step::Line), 1 => Just(Step::Plan), 3 => step()]
+    prop_oneof![6 => line.prop_map(Step::Line), 1 => Just(Step::Plan), 3 => step().boxed()]
 }
 
 fn run_step(world: &mut World, step: Step) {

@@ -268,7 +268,10 @@ fn full_table_evicts_logs_and_rejects_other_uploads() {
     let key = |kind, task| BlobKey { kind, task, ..BlobKey::files(JobId(1)) };
     let artifacts = (0..400_000).map(|task| key(BlobKind::Artifacts, task));
     let logs = (0..100_000).map(|task| key(BlobKind::Log, task));
-    state.blobs.load(artifacts.chain(logs).map(|key| (key, Box::new(blob.clone()))).collect());
+    let mut rows: Vec<_> = artifacts.chain(logs).map(|key| (key, Box::new(blob.clone()))).collect();
+    // The oldest log is the only one of another user.
+    rows[400_000].1.owner = "bob".into();
+    state.blobs.load(rows);
     state.rebuild();
     let (attempt, worker, epoch) = ("2.0.1".parse().unwrap(), WorkerId(1), Epoch(1));
     let commit = |kind| {
@@ -285,8 +288,28 @@ fn full_table_evicts_logs_and_rejects_other_uploads() {
     };
     assert_eq!(state.apply(commit(BlobKind::Artifacts)), Err(Rejection::TooManyBlobs(400_000)));
     state.apply(commit(BlobKind::Log)).unwrap();
-    assert!(!state.blobs.contains(&key(BlobKind::Log, 0)));
+    assert_eq!(
+        [0, 1, 2].map(|task| state.blobs.contains(&key(BlobKind::Log, task))),
+        [true, false, true]
+    );
     state.apply(Command::ChangeBlobs(BlobChange::Delete { job: JobId(1), kind: None })).unwrap();
     assert_eq!(state.blobs.len(), 490_000);
     state.apply(commit(BlobKind::Artifacts)).unwrap();
+}
+
+#[test]
+fn restore_restarts_the_retention_period() {
+    let mut world = cluster();
+    accept(&mut world, "job j files x 1M; cancel 1; +90d; anew; +29d; blob expire 1");
+    assert_eq!(stored(&world), "files 1.0.0/0 1M");
+    accept(&mut world, "+1d; blob expire 1");
+    assert_eq!(stored(&world), "");
+}
+
+#[test]
+fn downgraded_worker_gives_up_the_jobs_that_it_cannot_run() {
+    let mut world = cluster();
+    accept(&mut world, "job j artifacts; job plain; place 1.0 on a; place 2.0 on a");
+    accept(&mut world, "worker a; end 1.0.1 ok; end 2.0.1 ok");
+    assert_eq!(world.state.pending().collect::<Vec<_>>(), [JobId(1)]);
 }
