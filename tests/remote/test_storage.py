@@ -71,7 +71,8 @@ class ThreeControllers(ClusterTest):
             corrupt(controller.data / stored[0])
         self.assertIn("every copy is lost or corrupt", cluster.error("cp", f"{job}:data", "damaged"))
         self.assertEqual([status["damaged_jobs"] for status in collect(cluster)], [[job]] * 3)
-        self.assertIn("the backup lacks data", cluster.drigs("cluster", "backup", "partial.drigs").stderr)
+        self.assertIn("the backup lacks data", cluster.error("cluster", "backup", "partial.drigs"))
+        self.assertIn("incomplete", cluster.drigs("cluster", "inspect-backup", "partial.drigs").stdout)
         store(cluster, data)
         assert_stored(cluster, job, data)
 
@@ -93,6 +94,7 @@ class ThreeControllers(ClusterTest):
         collect(cluster)
         self.assertIn("bob has no stored chunk", cluster.error("submit", self.job_file(handle), token=bob))
         self.assertIn("have 1000 bytes", cluster.error("submit", self.job_file(handle.removesuffix("0")), token=ann))
+        collect(cluster)
         job = cluster.submit(self.job_file(handle), token=ann)
         cluster.wait_for_state(job, "COMPLETED")
         for command in ["delete", job], ["collect"], ["settings", "--quota", "1G"]:
@@ -145,7 +147,9 @@ class OwnCluster(unittest.TestCase):
             self.assertEqual(cluster.state(cluster.submit("--", "true")), "QUEUED")
 
     def test_data_survives_growth_replacement_of_every_controller_and_recovery(self):
-        with Cluster(controllers=1, tls=True) as cluster:
+        # With one of three voters gone, one late heartbeat on a busy machine costs the quorum.
+        timing = ["--heartbeat", "300ms", "--election-min", "1s", "--election-max", "2s"]
+        with Cluster(controllers=1, tls=True, controller_args=timing) as cluster:
             job, data = store(cluster)
             for _ in range(2):
                 new = cluster.add_controller()

@@ -84,7 +84,10 @@ pub async fn backup(args: BackupArgs, session: &mut Session<'_>) -> Result<(), F
             let source = ChunkSource::DataDir(dir);
             let incomplete =
                 session.offline.add_job_data(state.path(), source, &mut &draft.file).await?;
-            warn_if_incomplete(incomplete, session);
+            // One controller need not have everything, and has nothing that is in S3.
+            if let Err(failure) = check_complete(incomplete) {
+                session.screen.note(format!("warning: {}", failure.message));
+            }
             BackupView { entries_beyond, ..draft.keep(&file, session.offline)? }
         }
         None if to_stdout => {
@@ -92,7 +95,7 @@ pub async fn backup(args: BackupArgs, session: &mut Session<'_>) -> Result<(), F
                 Download { api: session.api, offline: session.offline, target: None, state_only };
             let incomplete = download.write(session.screen.out).await?;
             session.screen.out.flush()?;
-            warn_if_incomplete(incomplete, session);
+            check_complete(incomplete)?;
             session.screen.note(
                 "backup complete; verify the saved file with `drigs cluster inspect-backup FILE`",
             );
@@ -106,8 +109,9 @@ pub async fn backup(args: BackupArgs, session: &mut Session<'_>) -> Result<(), F
                 target: Some(&file),
                 state_only,
             };
-            warn_if_incomplete(download.write(&mut &draft.file).await?, session);
-            draft.keep(&file, session.offline)?
+            let incomplete = download.write(&mut &draft.file).await?;
+            show(&draft.keep(&file, session.offline)?, &file, session)?;
+            return check_complete(incomplete);
         }
     };
     show(&view, &file, session)
@@ -211,12 +215,13 @@ fn temporary_file(dir: Option<&Path>) -> Result<NamedTempFile, Failure> {
         .map_err(|error| Failure::cannot_write(&dir, error))
 }
 
-fn warn_if_incomplete(uploads: u64, session: &mut Session<'_>) {
-    if uploads > 0 {
-        session.screen.note(format!(
-            "warning: the backup lacks data of {} (files, artifacts, checkpoints or logs); see `drigs storage status`",
-            counted(uploads, "upload")
-        ));
+fn check_complete(incomplete_uploads: u64) -> Result<(), Failure> {
+    match incomplete_uploads {
+        0 => Ok(()),
+        count => Err(Failure::failed(format!(
+            "the backup lacks data of {} (files, artifacts, checkpoints or logs), but has everything else; see `drigs storage status`",
+            counted(count, "upload")
+        ))),
     }
 }
 

@@ -178,6 +178,7 @@ impl Collector {
     async fn pass(&mut self, grace: Option<Duration>) -> Result<(), ApiError> {
         let (node, now) = (self.node.clone(), Instant::now());
         if !node.peers.supports_blobs() {
+            self.publish(Some(0), &BTreeSet::new());
             return Ok(());
         }
         node.peers.catch_up().await?;
@@ -191,7 +192,9 @@ impl Collector {
             if let (Some(bucket), Some(_)) = (&primary, term) {
                 collected = collected.and(self.collect(bucket, term, Expiry { now, grace }).await);
             }
-            node.collected.send_replace(now);
+            if collected.is_ok() {
+                node.collected.send_replace(Some((now, Instant::now())));
+            }
         }
         let repaired = match &primary {
             Some(repository) => self.repair(repository).await,

@@ -18,7 +18,7 @@ use super::{
     repository::{Options, Purpose, Repository},
 };
 use crate::api::{
-    Answer, ApiError,
+    Answer, ApiError, ErrorKind,
     blob::{ChunkHold, Operation, Response, is_full, no_such_chunk},
 };
 use crate::controller::replica::unavailable;
@@ -31,8 +31,8 @@ pub struct Node {
     pub options: Options,
     /// Notified when an upload does not fit, to start a garbage collection.
     pub space_needed: Notify,
-    /// The time at which the latest finished garbage collection began.
-    pub collected: watch::Sender<Instant>,
+    /// When the latest successful garbage collection began and ended.
+    pub collected: watch::Sender<Option<(Instant, Instant)>>,
     disk: LazyRepository,
     bucket: LazyRepository,
 }
@@ -45,6 +45,8 @@ type Opening = Shared<Answer<Arc<Repository>>>;
 
 /// How long an upload that does not fit waits for garbage collection.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A refusal for lack of space is final only if a garbage collection has succeeded this recently.
+const RECENT_COLLECTION: Duration = Duration::from_secs(20);
 
 impl Node {
     pub fn new(peers: Peers, config: StorageConfig, metrics: StorageMetrics) -> Node {
@@ -54,7 +56,7 @@ impl Node {
             config,
             options: Options { max_size, reserve, metrics, repair_needed: Arc::default() },
             space_needed: Notify::new(),
-            collected: watch::Sender::new(Instant::now()),
+            collected: watch::Sender::new(None),
             disk: LazyRepository::default(),
             bucket: LazyRepository::default(),
         }
@@ -114,7 +116,15 @@ impl Node {
             self.wait_for_collection().await;
             result = repository.put(owner, chunks, purpose()).await;
         }
-        if !is_repair && result.as_ref().is_err_and(is_full) {
+        if !is_repair
+            && let Err(error) = &result
+            && is_full(error)
+        {
+            if self.collected.borrow().is_none_or(|(_, ended)| ended.elapsed() > RECENT_COLLECTION)
+            {
+                let message = format!("{error}, or retry when garbage collection has finished");
+                return Err(ApiError::new(ErrorKind::Overloaded, message));
+            }
             repository.index().record_refusal(Namespace::of(owner), Instant::now());
         }
         self.options.metrics.used_bytes.set(repository.index().used() as i64);
@@ -152,8 +162,11 @@ impl Node {
     async fn wait_for_collection(&self) {
         let (now, mut collected) = (Instant::now(), self.collected.subscribe());
         self.space_needed.notify_one();
-        let _ =
-            tokio::time::timeout(SPACE_TIMEOUT, collected.wait_for(|began| *began >= now)).await;
+        let _ = tokio::time::timeout(
+            SPACE_TIMEOUT,
+            collected.wait_for(|it| it.is_some_and(|(began, _)| began >= now)),
+        )
+        .await;
     }
 }
 

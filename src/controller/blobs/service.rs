@@ -238,8 +238,13 @@ impl Service {
         let (tree, gc_epoch) = (verified.tree, verified.epoch);
         let commit =
             BlobCommit { attempt, worker, epoch, kind, tree, sequence, complete, gc_epoch };
-        self.node.peers.replica.propose(Command::ChangeBlobs(BlobChange::Commit(commit))).await?;
-        Ok(Response::Done)
+        let result =
+            self.node.peers.replica.propose(Command::ChangeBlobs(BlobChange::Commit(commit))).await;
+        // The worker does not retry after a conflict, such as an exceeded quota.
+        if result.as_ref().err().is_none_or(|error| error.kind == ErrorKind::Conflict) {
+            verified.finish_upload();
+        }
+        result.map(|_| Response::Done)
     }
 
     async fn send(&self, to: NodeId, operation: Operation) -> Result<Response, ApiError> {

@@ -23,13 +23,15 @@ use crate::blob::Tree;
 use crate::model::{BlobHash, Bytes, TreeRef, UserName};
 
 /// Proof that a tree is durable. Keep it until the command that refers to the tree has been proposed.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Verified {
     /// The garbage collection epoch in which that command must commit.
     pub epoch: u64,
     pub tree: TreeRef,
     /// Delays the next epoch. The mutex lets the verifier release it if nobody uses the proof.
     commits: Arc<Mutex<Option<OwnedRwLockReadGuard<()>>>>,
+    quorum: Quorum,
+    hashes: Arc<[BlobHash]>,
 }
 
 /// Verifies the files of submitted jobs. A large tree can take longer than one try of a submission, so the work continues in the
@@ -50,6 +52,25 @@ const MAX_IDLE: Duration = Duration::from_secs(60);
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of a tree's batches, of at most 1,025 chunks each, that are checked in one request.
 const BATCHES_PER_REQUEST: usize = 3;
+
+impl Verified {
+    /// Ends the grace period of the tree's chunks, so that deleting the tree frees their space at once. Call it after the
+    /// reference has committed. It runs in the background, and a failure only keeps the chunks for longer.
+    pub fn finish_upload(self) {
+        let Verified { quorum, hashes, .. } = self;
+        tokio::spawn(tokio::time::timeout(MAX_IDLE, async move {
+            for batch in hashes.chunks(MAX_BATCH_CHUNKS) {
+                let _ = quorum.hold(batch.to_vec(), ChunkHold::Release).await;
+            }
+        }));
+    }
+}
+
+impl std::fmt::Debug for Verified {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Verified({} in epoch {})", self.tree, self.epoch)
+    }
+}
 
 impl SubmissionVerifier {
     pub async fn verify(&self, node: &Arc<Node>, root: Root) -> Result<Verified, ApiError> {
@@ -119,15 +140,13 @@ pub async fn verify(
         let missing = quorum.hold(batch, ChunkHold::Commit).await?;
         replicate(&quorum, missing).try_collect::<()>().await?;
     }
-    let hashes = Vec::from_iter(hashes);
-    for batch in hashes.chunks(MAX_BATCH_CHUNKS) {
-        quorum.hold(batch.to_vec(), ChunkHold::Release).await?;
-    }
     peers.check_term(term)?;
     Ok(Verified {
         epoch,
         tree: TreeRef { root, size: Bytes(tree.summary().size) },
         commits: Arc::new(Mutex::new(Some(commits))),
+        quorum,
+        hashes: hashes.into_iter().collect(),
     })
 }
 
