@@ -80,7 +80,7 @@ impl Changes {
     ) -> Result<(Vec<Event>, Position), ApiError> {
         let verified = self.storage.verify(&submission.user, files).await?;
         let command = Command::SubmitJobWithFiles { submission, gc_epoch: verified.epoch };
-        self.replica.propose(command).await
+        self.replica.propose(command).await.inspect(|_| verified.finish_upload())
     }
 
     pub async fn act_on_job(&self, request: ActRequest) -> Result<Acted, ApiError> {
