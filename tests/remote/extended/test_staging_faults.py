@@ -76,6 +76,18 @@ class Interruptions(StagingTest):
         self.assertIn(hashlib.sha256(copy).hexdigest(), self.cluster.drigs("logs", job).stdout)
         self.assertEqual(self.starts.read_text(), "1\n")
 
+    def test_a_reboot_during_the_upload_runs_the_job_again(self):
+        with slow_link(self.worker):
+            script = f"echo $DRIGS_ATTEMPT >>{self.starts}; head -c 12M /dev/urandom >out"
+            job = self.submit(script, "--artifacts", "out", "-l", "worker=worker-1")
+            wait_for_traffic(self.worker, "sent")
+            self.worker.kill()
+        shell(f"sed -i s/$(cat /proc/sys/kernel/random/boot_id)/earlier-boot/ {self.worker.data}/worker.json")
+        self.worker.start()
+        self.cluster.wait_for_state(job, "COMPLETED")
+        self.assertEqual(self.starts.read_text(), "1\n2\n")
+        self.assertTrue((self.worker.data / f"finished/{job}.0.1/keep").exists())
+
     def test_a_full_disk_costs_no_retry(self):
         small = self.cluster.add_worker(start=False)
         small.shell(f"mkdir {small.data}; mount -t tmpfs -o size=8M small {small.data}")
