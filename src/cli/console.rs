@@ -204,7 +204,8 @@ async fn receive(
     Err(ApiError::new(ErrorKind::Conflict, message).into())
 }
 
-fn write_all(target: BorrowedFd<'_>, mut bytes: &[u8]) -> io::Result<()> {
+/// Writes all of `bytes` to a standard stream, and blocks the thread even if the stream is non-blocking.
+pub fn write_all(target: BorrowedFd<'_>, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         let count = when_ready(target, PollFlags::OUT, || rustix::io::write(target, bytes))?;
         bytes = &bytes[count..];

@@ -347,7 +347,7 @@ job_fields! {
         /// Upload complete checkpoints, and restore the newest on the next worker.
         checkpoint_sync: Option<bool> => flag(DATA, "--checkpoint-sync", value::switch)
             .node_key("checkpoint.sync", Kind::Bool, Node::boolean)
-            .write_some(|spec| spec.remote().checkpoint_sync.then(|| json!(true)))
+            .write_some(|spec| spec.remote().checkpoint_sync.then_some(json!(true)))
             .apply(set_checkpoint_sync);
         /// Secret from `drigs secret set` to pass as an environment variable (repeatable).
         secrets: Vec<String> => repeated_flag(DATA, "--secret NAME", value::text)
