@@ -80,6 +80,12 @@ struct Buffer {
     writer: Option<Waker>,
 }
 
+impl StreamTarget {
+    pub(crate) fn is_port(&self) -> bool {
+        matches!(self, StreamTarget::Port(_))
+    }
+}
+
 impl Duplex {
     /// Returns the two ends of a new stream.
     pub fn pair() -> (Duplex, Duplex) {

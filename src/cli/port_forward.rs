@@ -3,16 +3,16 @@
 use std::{
     cell::Cell,
     fs::File,
-    io::{self, Read as _},
+    io,
     net::{IpAddr, SocketAddr},
     str::FromStr,
     time::Duration,
 };
 
-use bytes::Bytes;
 use clap::Args;
 use futures::{
     StreamExt as _,
+    executor::block_on,
     stream::{self, FuturesUnordered},
 };
 use serde::Serialize;
@@ -21,12 +21,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_stream::wrappers::TcpListenerStream;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::{
     Api, ApiError, Consistency, ErrorKind, TargetRef,
-    stream::{Duplex, MAX_FRAME_BYTES, StreamRequest, StreamTarget, api_error},
+    stream::{Duplex, StreamRequest, StreamTarget, api_error},
 };
-use crate::cli::{Failure, Session, running};
+use crate::cli::{Failure, Session, console, running};
 use crate::model::{AttemptId, TaskState};
 use crate::rpc::stream::ForwardedSocket;
 
@@ -230,10 +231,15 @@ impl<'a> Forwarder<'a> {
 }
 
 async fn forward_stdio(stream: Duplex) -> Result<(), ApiError> {
-    // A detached thread, because a blocked read of stdin cannot be cancelled and would keep the runtime from shutting down.
-    let input = stream.share();
-    std::thread::spawn(move || send_stdin(&input));
-    match stream.recv_into(&mut tokio::io::stdout()).await {
+    let _sending = AbortOnDropHandle::new(tokio::spawn(send_stdin(stream.share())));
+    let output = stream.share();
+    let writing = tokio::task::spawn_blocking(move || -> io::Result<()> {
+        while let Some(data) = block_on(output.recv()).map_err(io::Error::other)? {
+            console::write_all(rustix::stdio::stdout(), &data)?;
+        }
+        Ok(())
+    });
+    match writing.await.unwrap_or_else(|error| Err(error.into())) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
         result => result.map_err(api_error)?,
     }
@@ -244,22 +250,21 @@ async fn forward_stdio(stream: Duplex) -> Result<(), ApiError> {
     stream.error().map_or(Ok(()), Err)
 }
 
-fn send_stdin(stream: &Duplex) {
-    let mut buffer = vec![0; MAX_FRAME_BYTES];
-    loop {
-        let data = match io::stdin().read(&mut buffer) {
-            Ok(0) => return stream.finish(),
-            Ok(length) => Bytes::copy_from_slice(&buffer[..length]),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+async fn send_stdin(stream: Duplex) {
+    let mut input = console::read_stdin();
+    while let Some(read) = input.recv().await {
+        let data = match read {
+            Ok(data) => data,
             Err(error) => {
                 let message = format!("cannot read stdin: {error}");
                 return stream.abort(ApiError::new(ErrorKind::Internal, message));
             }
         };
-        if futures::executor::block_on(stream.send(data)).is_err() {
+        if stream.send(data).await.is_err() {
             return;
         }
     }
+    stream.finish();
 }
 
 impl FromStr for PortPair {

@@ -57,7 +57,7 @@ const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admission {
     /// Creates the authenticator. `calls` is the rate limit for each token and uid in requests per second; 0 disables it.
-    pub fn new(
+    pub(super) fn new(
         raft: Raft,
         clock: Clock,
         auth: Authentication,

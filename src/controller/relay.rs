@@ -91,7 +91,8 @@ impl Relay {
             Origin::Gateway | Origin::Peer => None,
         };
         let worker = self.authorize(request, client).await?;
-        let permit = self.limits.acquire(client.and_then(Principal::user), worker)?;
+        let permit =
+            self.limits.acquire(client.and_then(Principal::user), worker, &request.target)?;
         let mut principals = Vec::from_iter(client.cloned());
         let connecting = async {
             if let Some(answer) = self.listeners.offer(worker, request.clone()).await {

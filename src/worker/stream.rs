@@ -21,7 +21,7 @@ use self::target::Target;
 use crate::api::{ApiError, ErrorKind};
 use crate::rpc::{
     dialer::Dialer,
-    stream::{Offer, worker},
+    stream::worker::{self, ReceivedOffer},
 };
 use crate::worker::{attempt_dir::DataDir, identity::Identity};
 
@@ -42,6 +42,8 @@ struct Server {
 }
 
 const MAX_STREAMS: u64 = 1024;
+/// Streams that `exec`, `shell` and `cp` may open beyond the limit, so that a busy service cannot lock users out.
+const RESERVED_STREAMS: usize = 32;
 /// The open file limit is divided by this to limit the streams. Each needs two descriptors, and half are left for other uses.
 const FILES_PER_STREAM: u64 = 4;
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
@@ -60,7 +62,7 @@ impl Listener {
             dialer: dialer.clone(),
             worker: identity.uuid,
             max_streams,
-            streams: Semaphore::new(max_streams),
+            streams: Semaphore::new(max_streams + RESERVED_STREAMS),
             stop: stop.clone(),
         });
         let (cluster_id, updates) = watch::channel(None);
@@ -124,11 +126,21 @@ impl Server {
         }
     }
 
-    async fn serve(self: Arc<Self>, address: String, Offer { id, request }: Offer) {
-        let permit = self.streams.try_acquire();
-        let target = match permit {
-            Ok(_) => Target::open(self.dir.clone(), request).await,
-            Err(_) => Err(self.overloaded()),
+    async fn serve(self: Arc<Self>, address: String, ReceivedOffer { id, request }: ReceivedOffer) {
+        let is_port = request.as_ref().is_some_and(|request| request.target.is_port());
+        let reserved = if is_port { RESERVED_STREAMS } else { 0 };
+        let permit = self
+            .streams
+            .try_acquire()
+            .ok()
+            .filter(|_| self.streams.available_permits() >= reserved);
+        let target = match (request, &permit) {
+            (Some(request), Some(_)) => Target::open(self.dir.clone(), request).await,
+            (Some(_), None) => Err(self.overloaded()),
+            (None, _) => {
+                let message = "the job's worker is too old for this kind of connection: upgrade it";
+                Err(ApiError::new(ErrorKind::Conflict, message))
+            }
         };
         match (worker::answer(&self.dialer, &address, id, target.as_ref().err()).await, target) {
             (Ok(stream), Ok(target)) => match target.serve(stream.share()).await {

@@ -28,7 +28,7 @@ const CLIENT: u32 = 0;
 /// Size of each uploaded file: several chunks.
 const FILE_BYTES: usize = 600_000;
 /// One job in this many keeps its data until the end of the run.
-const KEEP_EVERY: u64 = 3;
+const KEEP_EVERY: usize = 3;
 /// Maximum number of jobs that keep their data, so that a long run does not fill the disks.
 const MAX_KEPT: usize = 100;
 const MAX_PAUSE: Duration = Duration::from_secs(3);
@@ -137,7 +137,7 @@ impl BlobClient {
             }
             let first_read = Some(self.read(job, seeds).await);
             let kept = self.jobs.iter().filter(|(job, _)| job.completed && !job.deleted).count();
-            let deleted = kept >= MAX_KEPT || (index as u64) % KEEP_EVERY > 0;
+            let deleted = kept >= MAX_KEPT || !index.is_multiple_of(KEEP_EVERY);
             if deleted {
                 // The data is never read again, so an unknown outcome does no harm.
                 let _ = self.world.api.delete_blobs(JobId(job), None).await;

@@ -7,7 +7,7 @@ use std::{
 
 use uuid::Uuid;
 
-use crate::api::{ApiError, ErrorKind};
+use crate::api::{ApiError, ErrorKind, stream::StreamTarget};
 use crate::model::UserName;
 
 /// Counts the open streams. Clones share the counts.
@@ -30,13 +30,20 @@ enum Scope {
 const MAX_PER_USER: usize = 128;
 const MAX_PER_WORKER: usize = 512;
 const MAX_PER_CONTROLLER: usize = 2048;
+/// Streams that `exec`, `shell` and `cp` may open beyond each limit, so that a busy service cannot lock users out.
+const RESERVED: usize = 32;
 
 impl Limits {
     /// Counts a new stream from `user` to `worker`.
     ///
     /// # Errors
     /// `Overloaded` if the user, the worker or this controller is at its limit.
-    pub fn acquire(&self, user: Option<&UserName>, worker: Uuid) -> Result<Permit, ApiError> {
+    pub fn acquire(
+        &self,
+        user: Option<&UserName>,
+        worker: Uuid,
+        target: &StreamTarget,
+    ) -> Result<Permit, ApiError> {
         let user = user.cloned().map(Scope::User);
         let scopes: Vec<Scope> =
             user.into_iter().chain([Scope::Worker(worker), Scope::Controller]).collect();
@@ -47,6 +54,7 @@ impl Limits {
                 Scope::Worker(_) => ("the job's worker", MAX_PER_WORKER),
                 Scope::Controller => ("the controller", MAX_PER_CONTROLLER),
             };
+            let limit = if target.is_port() { limit } else { limit + RESERVED };
             if counts.get(scope).is_some_and(|open| *open >= limit) {
                 let message = format!(
                     "{holder} has reached the limit of {limit} open connections to jobs; close some and retry"
@@ -82,12 +90,16 @@ mod tests {
     fn each_limit_applies_until_its_permits_are_dropped() {
         let limits = Limits::default();
         let fill = |user: Option<&UserName>, worker| -> Vec<Permit> {
-            std::iter::from_fn(|| limits.acquire(user, Uuid::from_u128(worker)).ok()).collect()
+            std::iter::from_fn(|| {
+                limits.acquire(user, Uuid::from_u128(worker), &StreamTarget::Port(80)).ok()
+            })
+            .collect()
         };
         let ann = UserName::from("ann");
         let mut held = vec![fill(Some(&ann), 1), fill(Some(&ann), 2)];
         held.extend((1..=5).map(|worker| fill(None, worker)));
         assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [128, 0, 384, 512, 512, 512, 0]);
+        assert!(limits.acquire(Some(&ann), Uuid::from_u128(1), &StreamTarget::Exec).is_ok());
         drop(held);
         assert!(limits.0.lock().unwrap().is_empty());
     }

@@ -3,13 +3,23 @@
 use futures::{StreamExt as _, stream::BoxStream};
 use uuid::Uuid;
 
-use super::frames::{self, Call, MAX_MESSAGE_BYTES, Offer};
-use crate::api::{ApiError, ErrorKind, stream::Duplex};
+use super::frames::{self, Call, MAX_MESSAGE_BYTES};
+use crate::api::{
+    ApiError, ErrorKind,
+    stream::{Duplex, StreamRequest},
+};
 use crate::rpc::{
-    convert::{Malformed, Wire},
+    convert::Wire,
     dialer::{Dialer, status_error, with_timeout},
     proto::{self, stream_frame::Kind, streams_client::StreamsClient},
 };
+
+/// A controller's request that this worker open a stream.
+pub struct ReceivedOffer {
+    pub id: u64,
+    /// `None` if this version does not understand the request.
+    pub request: Option<StreamRequest>,
+}
 
 /// Number of connections on which a worker tries to answer one offer. Behind a load balancer, a connection may reach a controller
 /// other than the one that made the offer.
@@ -24,15 +34,15 @@ pub async fn listen(
     address: &str,
     worker: Uuid,
     cluster_id: String,
-) -> Result<BoxStream<'static, Result<Offer, ApiError>>, ApiError> {
+) -> Result<BoxStream<'static, Result<ReceivedOffer, ApiError>>, ApiError> {
     let mut stub = StreamsClient::new(dialer.control_channel(address)?);
     let request = dialer.request(proto::ListenRequest { worker: worker.to_proto(), cluster_id });
     let offers = with_timeout(dialer.timeout(), address, stub.listen(request)).await?.into_inner();
     let address = address.to_owned();
     let decoded = offers.map(move |offer| {
         let offer = offer.map_err(|status| status_error(&address, &status))?;
-        let request = offer.request.ok_or(Malformed::Missing("offer.request"))?;
-        Ok(Offer { id: offer.id, request: Wire::from_proto(request, "offer.request")? })
+        let request = offer.request.and_then(|it| StreamRequest::from_proto(it, "request").ok());
+        Ok(ReceivedOffer { id: offer.id, request })
     });
     Ok(decoded.boxed())
 }

@@ -4,11 +4,13 @@
 //! change hands after that check, so the server's end of the connection itself is checked before any data passes.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream},
     os::fd::AsFd as _,
     path::PathBuf,
+    sync::{Mutex, PoisonError},
     thread,
     time::{Duration, Instant},
 };
@@ -36,6 +38,7 @@ enum Owner {
 }
 
 /// A running container, as Docker describes it.
+#[derive(Clone)]
 struct Container {
     id: String,
     init: Process,
@@ -55,7 +58,7 @@ const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6A
 /// `NotFound` if the attempt does not listen on the port, or the connection fails.
 pub fn connect(launch: &Launch, shim: Process, port: u16) -> Result<TcpStream, ApiError> {
     let connected = match &launch.container {
-        Some(container) => Container::inspect(container).and_then(|it| it.connect(port)),
+        Some(container) => Container::find(container, shim).and_then(|it| it.connect(port)),
         None => Owner::ProcessTree { shim, account: launch.account.clone() }.connect(port, None),
     };
     connected.map_err(|error| {
@@ -66,6 +69,19 @@ pub fn connect(launch: &Launch, shim: Process, port: u16) -> Result<TcpStream, A
 }
 
 impl Container {
+    /// Returns the container that `shim` supervises. Docker is asked only once while the container runs.
+    fn find(container: &Contained, shim: Process) -> io::Result<Container> {
+        static CACHE: Mutex<BTreeMap<Process, Container>> = Mutex::new(BTreeMap::new());
+        let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+        cache().retain(|_, cached| cached.init.is_alive());
+        if let Some(cached) = cache().get(&shim) {
+            return Ok(cached.clone());
+        }
+        let found = Container::inspect(container)?;
+        cache().insert(shim, found.clone());
+        Ok(found)
+    }
+
     fn inspect(container: &Contained) -> io::Result<Container> {
         let format = "{{.Id}} {{.State.Pid}} {{.HostConfig.NetworkMode}} {{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}";
         let text = container.inspect(format)?;

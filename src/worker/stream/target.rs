@@ -1,6 +1,8 @@
 //! Connects a stream to its target in an attempt: a port, a new process or the attempt's files.
 
-use tokio::{net::TcpStream, sync::Semaphore};
+use std::time::Duration;
+
+use tokio::{net::TcpStream, sync::Semaphore, time::timeout};
 
 use super::port;
 use crate::api::{
@@ -21,13 +23,21 @@ pub enum Target {
     Files(AttemptDir, String),
 }
 
-/// Limits the threads that open targets, so that a burst of connections leaves threads for starting and stopping jobs.
+/// Limits the threads that connect to ports, so that a burst of connections leaves threads for starting and stopping jobs.
 static OPENING: Semaphore = Semaphore::const_new(32);
+/// Maximum wait for a thread that connects to a port. The controller withdraws its offer soon afterwards.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Target {
     /// Checks that the requested attempt runs on this worker, and connects to the port if the target is one.
     pub async fn open(dir: DataDir, request: StreamRequest) -> Result<Target, ApiError> {
-        let _permit = OPENING.acquire().await;
+        let _permit = match request.target.is_port() {
+            true => Some(timeout(QUEUE_TIMEOUT, OPENING.acquire()).await.map_err(|_| {
+                let message = "the job's worker is busy opening other connections; retry later";
+                ApiError::new(ErrorKind::Overloaded, message)
+            })?),
+            false => None,
+        };
         let opening = tokio::task::spawn_blocking(move || Target::open_blocking(&dir, request));
         opening.await.map_err(|error| ApiError::new(ErrorKind::Internal, error.to_string()))?
     }

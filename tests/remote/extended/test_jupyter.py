@@ -12,14 +12,14 @@ from browser import Browser
 
 
 class JupyterLab(ClusterTest):
-    options = {"tls": True}
+    options = {"tls": True, "controllers": 1}
 
     def test_a_cell_runs_in_the_job(self):
         cluster, home = self.cluster, self.cluster.workers[0].dir
         offline = ["--LabApp.news_url=None", "--LabApp.extension_manager=readonly"]
         offline += ["--LabApp.check_for_updates_class=jupyterlab.NeverCheckForUpdate"]
         lab = [VENV / "bin/python", "-m", "jupyterlab", "--allow-root", "--no-browser", "--port=8888", "--IdentityProvider.token=test"]
-        job = cluster.submit("--chdir", home, "-e", f"HOME={home}", "--", *lab, *offline)
+        job = cluster.submit("--chdir", home, "-e", f"HOME={home}", "--", *lab, *offline, "--expose-app-in-browser")
         cluster.wait_for_output(job, "is running at")
         forward = Forward(cluster, job, 8888)
         # JupyterLab's scripts keep the page busy for much longer than the dashboard's.
@@ -37,10 +37,11 @@ class JupyterLab(ClusterTest):
         browser.size(1400, 900)
         browser.call("Page.navigate", url=f"http://127.0.0.1:{forward.port}/lab?token=test")
         browser.run(element('.jp-LauncherCard[data-category="Notebook"]') + ".click()")
-        element('.jp-Notebook-ExecutionIndicator[data-status="idle"]')
-        browser.run(element(".jp-Notebook .cm-content") + ".focus()")
-        browser.type("import os; print('job', os.environ['DRIGS_JOB_ID'], 6 * 7)")
-        shift = 8
-        browser.call("Input.dispatchKeyEvent", type="rawKeyDown", key="Enter", code="Enter", windowsVirtualKeyCode=13, modifiers=shift)
+        element(".jp-Notebook .cm-content")
+        notebook = "jupyterapp.shell.currentWidget"
+        wait_for("the kernel to start", lambda: browser.run(f"{notebook}.sessionContext?.kernelDisplayStatus") == "idle")
+        source = "import os; print('job', os.environ['DRIGS_JOB_ID'], 6 * 7)"
+        browser.run(f"{notebook}.content.activeCell.model.sharedModel.setSource({source!r})")
+        browser.run("jupyterapp.commands.execute('notebook:run-cell')")
         output = element(".jp-OutputArea-output")
         self.assertEqual(wait_for("the cell's output", lambda: browser.run(f"{output}.innerText.trim()")), f"job {job} 42")
