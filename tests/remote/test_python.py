@@ -73,7 +73,8 @@ class Python(ClusterTest):
         asyncio.run(drigs.AsyncClient(self.url, self.token, ca=self.cluster.ca).download(second, "out", "results"))
         self.assertTrue(Path("results/out/link").read_bytes() == data)
         self.assertEqual(self.client.secrets(), ["WORD"])
-        self.client.delete_secret("WORD")
+        for _ in range(2):
+            self.client.delete_secret("WORD")
         self.assertEqual(self.client.secrets(), [])
 
     def test_handles_and_artifacts_are_useless_to_others(self):
