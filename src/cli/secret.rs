@@ -58,6 +58,13 @@ pub async fn run(args: SecretArgs, session: &mut Session<'_>) -> Result<(), Fail
             (name, "set")
         }
         SecretAction::Delete { name } => {
+            check_name(&name)?;
+            let secrets = session.api.secrets(owner.clone(), session.consistency).await?;
+            if secrets.iter().all(|secret| secret.name != name) {
+                return Err(Failure::not_found(format!(
+                    "no secret `{name}`; see `drigs secret list`"
+                )));
+            }
             session.api.delete_secret(owner, name.clone()).await?;
             (name, "deleted")
         }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use self::{key::Key, keyring::Keyring, service::SecretService};
-use crate::api::{ApiError, MemberAction, SecretValue, SecretView, secret::check_name};
+use crate::api::{ApiError, ErrorKind, MemberAction, SecretValue, SecretView, secret::check_name};
 use crate::controller::{
     admission::Admission,
     replica::{Replica, invalid},
@@ -74,8 +74,12 @@ impl Secrets {
         self.propose(SecretChange::Put { id, key_id: key.id(), ciphertext }).await
     }
 
+    /// Deletes a secret. Succeeds if it does not exist, because a call whose response was lost is repeated.
     pub async fn delete(&self, user: UserName, name: String) -> Result<(), ApiError> {
-        self.propose(SecretChange::Delete { id: checked_id(user, name)? }).await
+        match self.propose(SecretChange::Delete { id: checked_id(user, name)? }).await {
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
     }
 
     /// Replaces the encryption key, which deletes all secrets.

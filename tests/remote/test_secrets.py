@@ -130,11 +130,12 @@ class Secrets(ClusterTest):
             (("secrets?user=ann",), 403),
             (("secrets/KEY", "PUT", VALUE), 400),
             (("secrets/KEY", "DELETE"), 204),
-            (("secrets/KEY", "DELETE"), 404),
+            (("secrets/KEY", "DELETE"), 204),
         ]:
             status, text = request(cluster, token, *call)
             self.assertEqual(status, expected, text)
             self.assertNotIn(VALUE, text)
+        self.assertIn("no secret `KEY`", cluster.error("secret", "delete", "KEY", token=token))
 
     def test_private_jobs_are_hidden_from_other_users(self):
         cluster, word = self.cluster, "confidential"
