@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import getpass
 import os
 import shlex
@@ -378,9 +377,8 @@ class Client:
         return [it["name"] for it in self._json("GET", "/v1/secrets", query={"default_user": present_user()})["secrets"]]
 
     def delete_secret(self, name: str) -> None:
-        """Deletes a secret if it exists. A missing one is no error, because a retried request may have deleted it already."""
-        with contextlib.suppress(NotFound):
-            self._json("DELETE", f"/v1/secrets/{quote(name, safe='')}", query={"default_user": present_user()})
+        """Deletes a secret if it exists."""
+        self._json("DELETE", f"/v1/secrets/{quote(name, safe='')}", query={"default_user": present_user()})
 
     def services(self) -> list[Service]:
         return [read(Service, it) for it in self._json("GET", "/v1/services")]
