@@ -292,7 +292,10 @@ impl Service {
             }
             Scope::Job(job) => {
                 let owner = self
-                    .look_up(|state| Some(state.blobs_of(job, None).next()?.1.owner.clone()))
+                    .look_up(|state| match state.jobs.get(&job) {
+                        Some(job) => Some(job.user.clone()),
+                        None => Some(state.blobs_of(job, None).next()?.1.owner.clone()),
+                    })
                     .await?;
                 let owner = owner.ok_or_else(|| {
                     ApiError::new(ErrorKind::NotFound, format!("job {job} has no stored data"))
