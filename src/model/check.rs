@@ -19,8 +19,7 @@ pub struct SpecError {
 
 pub(super) type Check = Result<(), SpecError>;
 
-pub(super) const FILES_WITH_WORKING_DIR: &str =
-    "cannot be combined with `working_dir`; the job runs in a copy of the uploaded files";
+pub(super) const FILES_WITH_WORKING_DIR: &str = "cannot be combined with `working_dir` (-C, --chdir); the job runs in a copy of the uploaded files";
 
 impl JobSpec {
     /// Maximum combined size of a spec's command, environment, labels and volumes, in bytes.

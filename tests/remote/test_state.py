@@ -46,3 +46,10 @@ class State(ClusterTest):
         self.cluster.drigs("secret", "set", "HUB_LOGIN", input="made-up-login")
         job = self.cluster.submit("--export", "ALL", "--secret", "HUB_LOGIN", "--", "true", env={"HUB_LOGIN": "made-up-login"})
         self.assertNotIn("made-up-login", self.cluster.drigs("inspect", job, "-o", "json").stdout)
+
+    def test_array_with_artifacts_needs_its_own_directories(self):
+        (self.cluster.cwd / "note").touch()
+        for flags, warns in ((["-a", "0-1"], True), (["-a", "0-1", "--files", "note"], False), ([], False)):
+            done = self.cluster.drigs("submit", "--artifacts", "out", *flags, "--", "true")
+            self.assertEqual("each other's artifacts" in done.stderr, warns, flags)
+        self.assertIn("--chdir", self.cluster.error("submit", "--files", "note", "-C", "data", "--", "true"))

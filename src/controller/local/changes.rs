@@ -51,6 +51,7 @@ impl Changes {
             .into_iter()
             .chain(submit_context::override_warnings(&spec))
             .chain(port_warning(&spec))
+            .chain(artifacts_warning(&spec))
             .collect();
         if dry_run {
             self.replica.raft.read(|state| state.check_job(&spec, &user))?;
@@ -168,6 +169,16 @@ impl Changes {
         };
         done.map_err(ApiError::from)
     }
+}
+
+/// Warns if the tasks of an array may collect their artifacts from one shared working directory.
+fn artifacts_warning(spec: &JobSpec) -> Option<String> {
+    let uses_submit_dir =
+        spec.env.contains_key(submit_context::SUBMIT_DIR) && !spec.uses_container();
+    let may_share = !spec.has_files() && (uses_submit_dir || spec.working_dir.is_some());
+    let message = "tasks that share a working directory store each other's artifacts; use --files to give each task its own directory";
+    (may_share && spec.tasks() > 1 && !spec.remote().artifacts.is_empty())
+        .then(|| message.to_owned())
 }
 
 /// Warns about a fixed port in a job array, because the scheduler may place several of its tasks on one worker.

@@ -163,3 +163,14 @@ fn invalid_keys_are_reported() {
         expect!["job.yaml:1:51: requires checkpoints to be enabled"],
     );
 }
+
+#[test]
+fn artifact_patterns_are_kept() {
+    flags(
+        "--artifacts './run-[0-9]?/*.pt'",
+        expect![[r#"
+            name = "true"
+            remote = {"artifacts":["run-[0-9]?/*.pt"]}
+        "#]],
+    );
+}
