@@ -17,6 +17,7 @@ use crate::rpc::{
     account::current_user,
     client::{Client, ClientConfig},
     connector::Connector,
+    join::JoinString,
     proxy::Proxy,
     secret::{self, Secret},
     tls::{self, Tls},
@@ -141,6 +142,7 @@ impl GlobalArgs {
             (None, None, Some(file)) => Some(secret::read_file(&file).map_err(usage_error)?),
             (None, None, None) => None,
         };
+        JoinString::reject_as_token(token.as_deref()).map_err(usage_error)?;
         let ca = self.tls_ca.or(config.tls_ca).filter(|file| !file.as_os_str().is_empty());
         let tls = ca.map(Tls::for_client).transpose();
         let tls = tls.map_err(|error| Failure::usage(format!("--tls-ca: {error:#}")))?;

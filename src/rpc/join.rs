@@ -57,6 +57,17 @@ impl JoinString {
         !text.contains(':') && (text.contains(PREFIX) || text.len() > MAX_DNS_LABEL_LEN)
     }
 
+    /// Fails if a value that was given as a token is a join string.
+    pub fn reject_as_token(token: Option<&str>) -> anyhow::Result<()> {
+        match token.and_then(|token| decode(token.trim().strip_prefix(PREFIX)?)) {
+            Some(join) => anyhow::bail!(
+                "the token is a join string: pass it to `{}` instead of DRIGS_TOKEN or --token-file",
+                join.audience.command()
+            ),
+            None => Ok(()),
+        }
+    }
+
     pub fn encode(&self) -> String {
         let mut bytes = serde_json::to_vec(self).expect("strings always serialize");
         let hash = blake3::hash(&bytes);

@@ -190,6 +190,7 @@ impl WorkerArgs {
     /// Validates the flags. An error names the flag and its accepted values.
     pub fn check(self) -> anyhow::Result<Config> {
         let (controllers, token, tls) = self.connection()?;
+        JoinString::reject_as_token(token.as_deref())?;
         let encrypted = tls.is_some();
         let proxy = Proxy::parse(self.proxy.as_deref().unwrap_or_default())?;
         let name = self.name.clone().unwrap_or_else(machine::host_name);
@@ -234,7 +235,8 @@ impl WorkerArgs {
             notice_file: self.notice_file,
             ephemeral: self.ephemeral,
             log_limit,
-            cache_size: Bytes::parse(&self.cache_size, Bytes::from_mib(1)).context("--cache-size")?,
+            cache_size: Bytes::parse(&self.cache_size, Bytes::from_mib(1))
+                .context("--cache-size")?,
             retention: Retention { age: age.to_duration(), bytes: kept.0, ..Retention::default() },
             limits: self.limits,
             run_as: RunAs::parse(self.run_as.as_deref()).context("--run-as")?,

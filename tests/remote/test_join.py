@@ -87,6 +87,8 @@ class Joining(ClusterTest):
                 error = self.new_user(*command, string, code=2)
                 self.assertIn(expected, error)
                 self.assertNotIn(string[-30:], error)
+        self.assertIn("`drigs login`", self.new_user("jobs", env={"DRIGS_TOKEN": user}, code=2))
+        self.assertIn("`drigs-worker --join`", self.new_user("worker", env={"DRIGS_TOKEN": worker}, code=2))
         self.cluster.drigs("token", "revoke", "revoked")
         wait_for("replication", lambda: "revoked" not in self.cluster.drigs("--stale", "token", "list").stdout)
         self.assertIn("ask an admin", self.new_user("login", user, code=5))
