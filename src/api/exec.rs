@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of input bytes that a client may send before they are acknowledged. The worker can buffer that many, so a
 /// command that does not read its input never delays a signal or a disconnect.
 pub(crate) const STDIN_WINDOW: usize = 2 << 20;
+/// How long the job of `drigs shell` waits for its first connection. The client may have been killed while the job was queued.
+pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the job of `drigs shell` waits for its client to reconnect, for example through another controller.
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Exit code when DRIGS, not the command, failed. `docker exec` and `timeout` use the same.

@@ -19,6 +19,7 @@ mod job_actions;
 mod jobs;
 mod login;
 mod logs;
+mod outage;
 mod port_forward;
 mod progress;
 mod queues;
@@ -296,6 +297,10 @@ fn run(arguments: Arguments, offline: &dyn Offline) -> Result<(), Failure> {
     }
     let user = connection.user.clone();
     let remote = Some((api, &connection));
+    let retrying = outage::RetryingClient::new(api.clone());
+    let stays_with_job =
+        matches!(arguments.command, Command::Run(_) | Command::Shell(_) | Command::Exec(_));
+    let api: &dyn Api = if stays_with_job { &retrying } else { api };
     let session = Session { api, connect_to, screen, user, consistency, offline, remote };
     runtime.block_on(dispatch(arguments.command, session))
 }

@@ -40,7 +40,13 @@ pub async fn run(args: submit::SubmitArgs, session: &mut Session<'_>) -> Result<
             }
             Ok(()) => {}
         }
-        let finished = wait::poll(&[id], None, session).await?;
+        let finished = wait::poll(&[id], None, session).await.map_err(|failure| {
+            let message = format!(
+                "{}; job {id} was not cancelled, see `drigs logs -f {id}`",
+                failure.message
+            );
+            Failure { message, ..failure }
+        })?;
         for job in finished.iter().filter(|job| job.status != TaskState::Completed) {
             session.screen.note(wait::summary(job));
         }

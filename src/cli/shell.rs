@@ -14,8 +14,8 @@ use clap::Args;
 use libc::{SIGHUP, SIGINT, SIGTERM};
 use tokio::time::sleep;
 
-use crate::api::exec::{ExecRequest, ExitStatus, RECONNECT_TIMEOUT};
-use crate::api::stream::{StreamRequest, StreamTarget};
+use crate::api::exec::{ATTACH_TIMEOUT, ExecRequest, ExitStatus, RECONNECT_TIMEOUT};
+use crate::api::stream::{Duplex, StreamRequest, StreamTarget};
 use crate::api::{ErrorKind, JobAction, SubmitRequest, TargetRef, output::parts};
 use crate::cli::console::{Console, exit_like, local_terminal};
 use crate::cli::signals::{Signals, killed_by};
@@ -28,6 +28,9 @@ use crate::spec::SpecFlags;
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "drigs shell [OPTIONS] [-- COMMAND [ARG]…]", after_help = EXAMPLES)]
 pub struct ShellArgs {
+    /// A job ID or command given by mistake, accepted only to suggest the right usage
+    #[arg(hide = true)]
+    misplaced: Option<String>,
     /// Command to run on the worker [default: your shell]
     #[arg(value_name = "COMMAND", last = true)]
     words: Vec<String>,
@@ -52,6 +55,14 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 const EXIT_TIMEOUT: Millis = Millis::from_secs(30);
 
 pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    if let Some(word) = &args.misplaced {
+        return Err(Failure::usage(match word.parse::<TargetRef>() {
+            Ok(job) => format!(
+                "shell starts a new job; to enter job {job}, use `drigs exec {job} -it -- bash`"
+            ),
+            Err(_) => format!("a command goes after `--`: drigs shell -- {word}"),
+        }));
+    }
     if !io::stdin().is_terminal() || session.screen.width.is_none() {
         return Err(Failure::usage(
             "shell needs a terminal; in scripts, use `drigs run -- COMMAND`",
@@ -103,8 +114,12 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
             result = finish(id, status, session) => result,
             signal = signals.next() => Err(killed_by(signal)),
         },
-        Err(failure) => {
+        Err(mut failure) => {
             cancel(id, session).await;
+            if failure.kind.is_some() {
+                failure.message =
+                    format!("cannot reach the shell of job {id}: {}", failure.message);
+            }
             Err(failure)
         }
     }
@@ -166,12 +181,8 @@ async fn wait_for_start(job: JobId, session: &mut Session<'_>) -> Result<Attempt
     loop {
         sleep(pause).await;
         pause = (2 * pause).min(MAX_PAUSE);
-        let view = match session.task(task).await {
-            Err(failure) if failure.is_unreachable() => continue,
-            other => {
-                other?.ok_or_else(|| Failure::not_found(format!("job {job} no longer exists")))?
-            }
-        };
+        let view = session.task(task).await?;
+        let view = view.ok_or_else(|| Failure::not_found(format!("job {job} no longer exists")))?;
         if view.status == TaskState::Running {
             return Ok(AttemptId { task, number: view.attempt });
         }
@@ -196,14 +207,13 @@ async fn wait_for_start(job: JobId, session: &mut Session<'_>) -> Result<Attempt
 
 /// Relays the job's terminal. Reconnects if a controller or the worker's agent goes away.
 async fn attach(attempt: AttemptId, session: &mut Session<'_>) -> Result<ExitStatus, Failure> {
-    let open = || StreamRequest { attempt, node: 0, target: StreamTarget::Exec };
     let request = || ExecRequest {
         command: Vec::new(),
         stdin: true,
         terminal: Some(local_terminal()),
         attach: true,
     };
-    let mut stream = session.api.open_stream(open()).await?;
+    let mut stream = open_stream(attempt, ATTACH_TIMEOUT, session).await?;
     let mut console = Console::open(&request())?;
     loop {
         match console.relay(stream, request()).await {
@@ -215,16 +225,26 @@ async fn attach(attempt: AttemptId, session: &mut Session<'_>) -> Result<ExitSta
         }
         // The terminal is in raw mode, so lines need a carriage return.
         let _ = session.screen.err.write_all(b"\r\ndrigs: connection lost; reconnecting\r\n");
-        let lost_at = Instant::now();
-        stream = loop {
-            sleep(MAX_PAUSE / 4).await;
-            match session.api.open_stream(open()).await.map_err(Failure::from) {
-                Err(failure)
-                    if failure.is_unreachable() && lost_at.elapsed() < RECONNECT_TIMEOUT => {}
-                other => break other?,
-            }
-        };
+        sleep(MAX_PAUSE / 4).await;
+        stream = open_stream(attempt, RECONNECT_TIMEOUT, session).await?;
         let _ = session.screen.err.write_all(b"drigs: reconnected\r\n");
+    }
+}
+
+/// Opens a stream to the shell's job, and retries for `timeout` while the controllers or the worker are unavailable.
+async fn open_stream(
+    attempt: AttemptId,
+    timeout: Duration,
+    session: &Session<'_>,
+) -> Result<Duplex, Failure> {
+    let began = Instant::now();
+    loop {
+        let request = StreamRequest { attempt, node: 0, target: StreamTarget::Exec };
+        match session.api.open_stream(request).await.map_err(Failure::from) {
+            Err(failure) if failure.is_unreachable() && began.elapsed() < timeout => {}
+            other => return other,
+        }
+        sleep(MAX_PAUSE / 4).await;
     }
 }
 
@@ -241,8 +261,8 @@ async fn finish(
             break finished;
         }
         // Nobody would attach to a retry, for example after a preemption.
-        match session.task(TaskId { job, index: 0 }).await {
-            Ok(Some(task)) if task.attempt > 1 || task.placed_at.is_none() => {
+        match tokio::time::timeout(MAX_PAUSE * 5, session.task(TaskId { job, index: 0 })).await {
+            Ok(Ok(Some(task))) if task.attempt > 1 || task.placed_at.is_none() => {
                 cancel(job, session).await
             }
             Ok(_) | Err(_) => sleep(MAX_PAUSE / 4).await,

@@ -6,6 +6,7 @@ use clap::Args;
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::{ApiError, ErrorKind, JobView};
+use crate::cli::outage::{MAX_OUTAGE, RETRY_INTERVAL};
 use crate::cli::{Failure, Session, code, jobs};
 use crate::model::{JobId, Millis, TaskState};
 use crate::spec;
@@ -22,9 +23,6 @@ pub struct WaitArgs {
 
 /// Timeout of one long poll for the jobs' completion.
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Waiting fails once the cluster has been unreachable for this long.
-const MAX_OUTAGE: Duration = Duration::from_secs(600);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long `drigs wait` still accepts a reply after `--timeout` expires. The controller may hold the request open until that
 /// deadline, so its reply can arrive slightly later.
 const REPLY_GRACE: Duration = Duration::from_secs(1);

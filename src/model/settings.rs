@@ -15,7 +15,7 @@ pub struct Settings {
     pub retention: Millis,
     /// Maximum uncompressed size of one job's `--files`.
     pub max_files_size: Bytes,
-    /// Whether only a job's owner and admins can see its environment and output.
+    /// Whether only a job's owner and admins can see its environment, command and output.
     pub private_jobs: bool,
 }
 

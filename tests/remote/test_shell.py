@@ -42,6 +42,10 @@ class ShellAndRun(ClusterTest):
             terminal.process.send_signal(number)
             self.cluster.wait_for_state(job, state)
 
+    def test_shell_with_a_job_id_suggests_exec(self):
+        self.assertIn("`drigs exec 2 -it -- bash`", self.cluster.error("shell", 2))
+        self.assertIn("drigs shell -- python3", self.cluster.error("shell", "python3"))
+
     def test_shell_is_not_retried(self):
         terminal, job = self.shell("--retry", 3)
         self.cluster.drigs("requeue", job)
@@ -95,6 +99,30 @@ class ShellAndRun(ClusterTest):
         client.send_signal(signal.SIGINT)
         self.assertIn("saved", client.communicate(timeout=TIMEOUT)[0])
         self.assertEqual((client.returncode, self.cluster.state(job)), (130, "CANCELLED"))
+
+
+class Outage(ClusterTest):
+    def test_commands_wait_for_a_quorum_and_submit_once(self):
+        cluster = self.cluster
+        held = cluster.submit("--hold", "--", "sleep", 3600)
+        for controller in cluster.controllers[1:]:
+            controller.kill()
+        wait_for("the loss of the quorum", lambda: cluster.drigs("jobs", "--request-timeout", "1s", check=False).returncode == 4)
+        commands = (["run"], ["shell"], ["exec", held])
+        terminals = [Terminal(cluster, *words, "--request-timeout", "5s", "--", "echo", "hello") for words in commands]
+        for terminal in terminals:
+            terminal.expect("retrying for 10 minutes")
+        for controller in cluster.controllers[1:]:
+            controller.start()
+        cluster.drigs("release", held, "--request-timeout", "2m")
+        for terminal in terminals:
+            terminal.expect("hello\r\n")
+            self.assertEqual(terminal.wait(), 0)
+        self.assertEqual(cluster.submit("--", "true"), held + 3)
+
+    def test_a_wrong_address_is_not_retried(self):
+        done = self.cluster.drigs("run", "-H", "127.0.0.1:7070", "--request-timeout", "1s", "--", "true", check=False)
+        self.assertEqual(done.returncode, 4)
 
 
 class OverIpv6(ClusterTest):

@@ -14,7 +14,7 @@ use super::{
     command::Command,
     session::{Session, detach},
 };
-use crate::api::exec::{EXEC_FAILED, ExitStatus, RECONNECT_TIMEOUT};
+use crate::api::exec::{ATTACH_TIMEOUT, EXEC_FAILED, ExitStatus, RECONNECT_TIMEOUT};
 use crate::telemetry::print_stderr;
 use crate::worker::{
     attempt_dir::{AttemptDir, Launch},
@@ -25,8 +25,6 @@ use crate::worker::{
 
 /// The socket in an attempt's directory on which the agent connects a client to the job's terminal.
 pub const ATTACH_SOCKET: &str = "attach.sock";
-/// Maximum wait for the first connection. The client may have been killed while the job was queued.
-const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Forks the job's main process. Only its own errors go to `output`; what the terminal shows is not logged.
 pub fn start_shell(
