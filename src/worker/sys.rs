@@ -313,3 +313,10 @@ fn set_signal_mask(mask: &libc::sigset_t) {
 fn check(returned: i32) -> io::Result<i32> {
     if returned < 0 { Err(io::Error::last_os_error()) } else { Ok(returned) }
 }
+
+/// Whether a file name matches a shell pattern. As in a shell, a wildcard does not match a leading dot.
+pub fn matches_pattern(pattern: &[u8], name: &[u8]) -> bool {
+    let (Ok(pattern), Ok(name)) = (CString::new(pattern), CString::new(name)) else { return false };
+    // SAFETY: both strings end in NUL and outlive the call.
+    unsafe { libc::fnmatch(pattern.as_ptr(), name.as_ptr(), libc::FNM_PERIOD) == 0 }
+}
