@@ -88,7 +88,8 @@ impl GatewaySignIn for Authenticator {
             let principal = self.admission.authenticate(&credentials(&request)).await?;
             let service = self.registry.find(&prefix).await?;
             let url = format!("{}{prefix}/", self.browser_url(text(&request.headers, "host"))?);
-            // Also for a shared service: its scripts would run on the same origin as the caller's own services.
+            // Require ownership even of a shared service, because its scripts would run on the same origin as the caller's own
+            // services.
             let allowed = principal.require_owner(&service.owner, SIGN_IN_ACTION);
             principal.audit(SIGN_IN_ACTION, prefix, &allowed);
             allowed?;

@@ -173,7 +173,7 @@ impl Endpoint {
         }
     }
 
-    /// Updates the task's readiness after a check or a failed connection. A task that is only at its limit stays as it was.
+    /// Updates the task's readiness after a check or a failed connection. Reaching a connection limit does not change it.
     pub fn record(&self, result: Result<(), ApiError>) {
         let Target { attempt, port, .. } = self.target;
         let problem = match result {
@@ -188,7 +188,7 @@ impl Endpoint {
 
     async fn probe(self: &Arc<Self>) -> Result<(), ApiError> {
         let Some(path) = &self.target.ready_path else {
-            // Closing in order, not by a reset, keeps errors out of the server's log.
+            // A graceful close, unlike a TCP reset, keeps errors out of the server's log.
             self.open().await?.finish();
             return Ok(());
         };
@@ -244,7 +244,7 @@ impl Endpoint {
 }
 
 impl Drop for Connection {
-    /// Closes an idle connection in order. One with a request in progress is reset, so that the task stops working on it.
+    /// Closes an idle connection gracefully. One with a request in progress is reset, so that the task stops working on it.
     fn drop(&mut self) {
         if self.sender.is_ready() {
             self.stream.finish();

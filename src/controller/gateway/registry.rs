@@ -144,7 +144,7 @@ fn start_monitor(target: Target, relay: &Relay) -> (Arc<Endpoint>, AbortOnDropHa
     (endpoint.clone(), AbortOnDropHandle::new(tokio::spawn(endpoint.monitor())))
 }
 
-/// Returns each service, not yet with its readiness, and its running tasks. Every service has at least one job.
+/// Returns each service with its running tasks, without checking readiness. Every service has at least one job.
 fn discover(state: &State) -> Vec<(ServiceView, Vec<Target>)> {
     let mut jobs_by_service: BTreeMap<_, Vec<(JobId, &Job)>> = BTreeMap::new();
     for name in state.service_names() {
