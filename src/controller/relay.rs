@@ -35,7 +35,7 @@ use crate::state::{REMOTE_LEVEL, State};
 pub struct Relay {
     raft: Raft,
     admission: Admission,
-    /// Connects to the other controllers, unless the cluster secret cannot be sent in a header.
+    /// Connects to the other controllers. `None` if the cluster secret is not a valid HTTP header value.
     peers: Option<Dialer>,
     listeners: Listeners,
     limits: Limits,

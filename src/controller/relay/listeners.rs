@@ -1,4 +1,4 @@
-//! The workers that listen for stream offers from this controller, and the offers that await their answers.
+//! Tracks connected workers and pending *offers*. An offer asks a worker to connect back to this controller for one stream.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -111,7 +111,8 @@ impl Listeners {
 
 impl Registry {
     fn next_id(&mut self) -> u64 {
-        // Drawn on first use, so that the deterministic simulations, which open no streams, use no randomness here.
+        // The first id is chosen on first use, so that the deterministic simulations, which open no streams, use no randomness
+        // here.
         if self.issued.is_empty() {
             let first = rand::random::<u64>() / 2;
             self.issued = first..first;

@@ -112,7 +112,7 @@ impl Container {
                 "its container has no IP address, so only a worker that runs as root can reach it",
             )),
         };
-        // A thread of its own, because it stays in the container's network namespace.
+        // Connect on a new thread, because the thread stays in the container's network namespace.
         let connecting = thread::Builder::new().spawn(connect)?;
         connecting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
