@@ -84,7 +84,7 @@ pub async fn backup(args: BackupArgs, session: &mut Session<'_>) -> Result<(), F
             let source = ChunkSource::DataDir(dir);
             let incomplete =
                 session.offline.add_job_data(state.path(), source, &mut &draft.file).await?;
-            // One controller need not have everything, and has nothing that is in S3.
+            // Missing data is expected here: a stopped controller may lack recent uploads, and has no copy of data in S3.
             if let Err(failure) = check_complete(incomplete) {
                 session.screen.note(format!("warning: {}", failure.message));
             }

@@ -30,7 +30,8 @@ pub type Key = (Namespace, BlobHash);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Object {
     pub key: Key,
-    /// 0 on disk. In a bucket, each write gets a random version, so that a delayed deletion can never hit a later upload.
+    /// The suffix of the object's key; always 0 on disk. In a bucket, each write gets a random version, so that a delayed
+    /// deletion can never hit a later upload.
     pub version: u64,
 }
 
@@ -38,7 +39,7 @@ pub struct Object {
 pub struct Backend {
     store: Arc<dyn ObjectStore>,
     prefix: String,
-    /// `None` for a bucket.
+    /// The local directory with the chunks, or `None` if they are in S3.
     pub directory: Option<Arc<Directory>>,
 }
 
@@ -153,7 +154,7 @@ pub async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(unavailable)?.map_err(failed)
 }
 
-/// Converts an I/O error, and logs it, because a request that a majority completes reports it to nobody.
+/// Converts an I/O error, and logs it, because the client never sees it if a majority of the controllers succeeds.
 fn failed(cause: impl Display) -> ApiError {
     static WARNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
     let cause = cause.to_string().replace('\n', " ");

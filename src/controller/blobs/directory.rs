@@ -58,7 +58,7 @@ fn create_synced(dir: &Path) -> io::Result<()> {
     let Some(parent) = dir.parent().filter(|_| !dir.is_dir()) else { return Ok(()) };
     create_synced(parent)?;
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    // The next writer would take an existing directory for a synced one.
+    // Remove the directory if the sync fails, because writers assume that an existing directory is durable.
     File::open(parent).and_then(|it| it.sync_all()).inspect_err(|_| drop(fs::remove_dir(dir)))
 }
 

@@ -38,7 +38,8 @@ struct Entry {
     held_in: u32,
     /// When an unfinished upload last used the chunk.
     uploaded_at: Option<Instant>,
-    /// Whether that upload found the chunk already stored. A reference to the chunk then does not show that it has finished.
+    /// Whether an unfinished upload reuses this already stored chunk. If so, the chunk keeps its grace period even while another
+    /// job refers to it.
     is_reused: bool,
 }
 

@@ -62,7 +62,7 @@ struct Listing {
 const MAX_CACHED_TREE_CHUNKS: usize = 16;
 const MAX_QUEUED_REQUESTS: usize = 16;
 const MAX_REPORTED_JOBS: usize = 20;
-/// Delay of a repair that an event triggers, which lets the commit or election behind the event finish.
+/// Delay before an unscheduled repair, so that the upload or election that triggered it can finish first.
 const REPAIR_DELAY: Duration = Duration::from_secs(1);
 /// The first scrub starts this soon, so that controllers that restart often are scrubbed too.
 const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(3600);
@@ -156,7 +156,7 @@ impl Collector {
             };
             let began = Instant::now();
             let result = self.pass(grace).boxed().await;
-            // Events and retries may use only a fraction of the time.
+            // Space out unscheduled repairs and retries, so that they run at most a fifth of the time.
             delay = REPAIR_DELAY.max(4 * began.elapsed());
             let retry_after = if result.is_ok() { Duration::MAX } else { backoff.max(delay) };
             backoff =
@@ -250,7 +250,7 @@ impl Collector {
         for root in roots {
             let (Listing { hashes, error }, namespace) =
                 (self.list(root).await, Namespace::of(&root.0));
-            // Nothing can be reached through a root chunk that no controller has.
+            // Keep all of the user's chunks if a tree cannot be listed, unless its root chunk is lost and it is unreadable anyway.
             if error.is_some_and(|error| error.kind != ErrorKind::NotFound || !hashes.is_empty()) {
                 marks.uncertain.insert(namespace);
             }

@@ -33,14 +33,15 @@ struct Transfer {
     task: AbortOnDropHandle<Result<BTreeSet<Root>, ApiError>>,
 }
 
-/// How long one request waits for the copy.
+/// How long a membership request waits for job data to be copied before it asks the client to retry.
 const WAIT: Duration = Duration::from_secs(1);
 /// A copy that nobody has asked about for this long starts again, because its result may be outdated.
 const MAX_IDLE: Duration = Duration::from_secs(60);
 const CONCURRENT_TREES: usize = 8;
 
 impl Handover {
-    /// Copies chunks to the voters that `action` leaves. Returns a guard that blocks commits until the change is made.
+    /// Copies chunks to the controllers that will vote after a membership change. Returns a guard that blocks commits until the
+    /// change is made.
     pub async fn prepare(
         &self,
         node: &Arc<Node>,

@@ -5,7 +5,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// Clones share their values.
+/// The counters and gauges of blob storage. Clones share their values.
 #[derive(Clone, Debug, Default)]
 pub struct StorageMetrics {
     pub(super) used_bytes: Gauge,

@@ -39,7 +39,7 @@ pub struct ReadError {
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Quorum {
-    /// Returns the quorum of the given voters. With S3, the leader alone stands for the bucket.
+    /// Returns the quorum of the given voters. With S3, it is only the leader, which writes to the bucket.
     pub fn new(
         node: &Arc<Node>,
         owner: UserName,

@@ -156,7 +156,7 @@ impl Repository {
         Ok(())
     }
 
-    /// Stores chunks durably and holds them.
+    /// Stores chunks durably, and protects them from garbage collection.
     pub async fn put(
         self: &Arc<Self>,
         owner: &UserName,

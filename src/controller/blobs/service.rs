@@ -114,7 +114,7 @@ impl Storage {
         Ok(verified)
     }
 
-    /// Copies chunks to the voters that `action` leaves. Keep the result until the membership has changed.
+    /// Copies chunks to the controllers that will vote after a membership change. Keep the result until the membership has changed.
     pub async fn prepare_member_change(
         &self,
         action: &MemberAction,

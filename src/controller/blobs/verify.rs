@@ -28,7 +28,7 @@ pub struct Verified {
     /// The garbage collection epoch in which that command must commit.
     pub epoch: u64,
     pub tree: TreeRef,
-    /// Delays the next epoch. The mutex lets the verifier release it if nobody uses the proof.
+    /// A lock that delays garbage collection until the upload is committed. It is released early if the client does not return.
     commits: Arc<Mutex<Option<OwnedRwLockReadGuard<()>>>>,
     quorum: Quorum,
     hashes: Arc<[BlobHash]>,
