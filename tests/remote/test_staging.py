@@ -65,6 +65,25 @@ class Artifacts(StagingTest):
         self.assertEqual(self.cluster.drigs("logs", job).stdout, "0\n1\n1\ndaemon\n")
         self.assertIn("typo", self.explain(self.finish("FAILED", "true", "--input", f"{source}:typo")))
 
+    def test_an_input_never_changes_the_users_own_files(self):
+        directory = self.cluster.workers[0].dir / "project"
+        directory.mkdir(0o755)
+        source = self.finish("COMPLETED", "mkdir out; echo new >out/o; ln -s o out/link", "--artifacts", "out")
+        flags = ["--chdir", directory, "--input", f"{source}=."]
+        self.assertRegex(self.explain(self.finish("FAILED", "true", *flags)), f"{directory}.*runs as daemon.*--files")
+        directory.chmod(0o777)
+        self.finish("COMPLETED", "grep new out/link; [ $DRIGS_ATTEMPT = 2 ]", *flags, "--array", "0-1", "--retry", 1)
+        (directory / "out/o").write_text("own\n")
+        self.assertIn("`out/o` already exists", self.explain(self.finish("FAILED", "true", *flags)))
+        self.assertEqual((directory / "out/o").read_text(), "own\n")
+
+    def test_wildcards_select_artifacts(self):
+        flags = [f"--artifacts={it}" for it in ["*/*.pt", "r[0-9]/log", "x[1]", "*.none"]]
+        job = self.finish("FAILED", "mkdir r1 r2; touch r1/a.pt r1/.b.pt r1/log r2/c.pt r2/d x1 'x[1]'", *flags)
+        self.assertIn("incomplete: the artifact `*.none` does not exist; the other", self.explain(job))
+        stored = [it["path"] for it in self.cluster.json("artifacts", job) if it["type"] == "file"]
+        self.assertEqual(stored, ["r1/a.pt", "r1/log", "r2/c.pt", "x[1]"])
+
     def test_files_are_accessed_with_the_rights_of_the_jobs_user(self):
         directory = self.cluster.workers[0].dir / "roots"
         directory.mkdir(0o755)

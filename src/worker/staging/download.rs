@@ -20,12 +20,13 @@ use super::{
     cache::Cache,
     checkpoint,
     client::{Client, is_store_failure},
+    merge::{Merge, MergeRules},
     plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data},
     user::{self, io_error},
 };
 use crate::api::{ErrorKind, blob::ChunkStore};
 use crate::blob::{self, Dir, Extractor, Limits, Tree};
-use crate::model::{Assignment, Bytes, Downloads, TreeRef, submit_context::SUBMIT_DIR};
+use crate::model::{Assignment, Bytes, Downloads, InputTree, TreeRef, submit_context::SUBMIT_DIR};
 use crate::worker::{
     account::Account,
     attempt_dir::{self, AttemptDir, DataDir, create_private},
@@ -116,7 +117,14 @@ impl Download {
             unpacked.await.context("cannot unpack the job's files")?;
         }
         if let Some(files) = remote.files {
-            let extracted = extract(cached, files, "", &draft, (draft.target.files(), "."));
+            let extracted = extract(
+                cached,
+                files,
+                "",
+                &draft,
+                (draft.target.files(), "."),
+                MergeRules::default(),
+            );
             extracted.await.context("cannot download the job's files")?;
         }
         if !remote.inputs.is_empty() || remote.checkpoint_sync {
@@ -151,23 +159,11 @@ impl Download {
         let listed = self.client.downloads().await.map_err(blob::Error::from);
         let Downloads { inputs, checkpoints } =
             listed.context("cannot find the job's inputs and checkpoints")?;
-        // The nodes of a gang share one destination, and only one of them needs to have the requested path.
+
         for nodes in
             inputs.chunk_by(|a, b| (a.job, &a.path, &a.directory) == (b.job, &b.path, &b.directory))
         {
-            let mut missing = 0;
-            // Node 0 comes last, so that its files replace those of the others.
-            for input in nodes.iter().rev() {
-                let into = (plan.working_dir.clone().unwrap_or_default(), input.directory.as_str());
-                match extract(cached, input.tree, input.path.as_deref().unwrap_or(""), draft, into)
-                    .await
-                {
-                    Err(blob::Error::NotFound(_)) if missing + 1 < nodes.len() => missing += 1,
-                    result => result.with_context(|| {
-                        format!("cannot download the artifacts of job {}", input.job)
-                    })?,
-                }
-            }
+            fetch_input(nodes, plan, draft, cached).await?;
         }
         let Some(path) = plan.checkpoint_dir.clone() else { return Ok(()) };
         let is_new = path.starts_with(draft.target.path());
@@ -236,21 +232,75 @@ impl Draft {
     }
 }
 
-/// Writes `part` of a tree, or all of it if `part` is empty, to the directory `below` inside `base`.
+/// Downloads the artifacts of one task into the working directory. Only one of its `nodes` needs to have the requested path.
+async fn fetch_input(
+    nodes: &[InputTree],
+    plan: &Plan,
+    draft: &Arc<Draft>,
+    store: &Arc<dyn ChunkStore>,
+) -> anyhow::Result<()> {
+    let Some(InputTree { job, path, directory, .. }) = nodes.first() else { return Ok(()) };
+    let base = plan.working_dir.clone().unwrap_or_default();
+    let is_default = Path::new(directory).starts_with(format!("inputs/{job}"));
+    let mut rules = MergeRules {
+        protects_existing: !is_default && !base.starts_with(draft.target.path()),
+        supplied: (nodes.len() > 1).then(Default::default),
+    };
+    let mut missing = 0;
+    for node in nodes {
+        let (part, into) = (path.as_deref().unwrap_or(""), (base.clone(), directory.as_str()));
+        let mut result = extract(store, node.tree, part, draft, into.clone(), rules.clone()).await;
+        // A task on another worker has just created the same directory on a shared file system.
+        if matches!(&result, Err(blob::Error::Io { source, .. }) if source.kind() == io::ErrorKind::DirectoryNotEmpty)
+        {
+            result = extract(store, node.tree, part, draft, into, rules.clone()).await;
+        }
+        match result {
+            Err(blob::Error::NotFound(_)) if missing + 1 < nodes.len() => missing += 1,
+            result => {
+                let result = result.map_err(|error| explain_denial(error, plan));
+                rules = result.with_context(|| {
+                    format!(
+                        "cannot download the artifacts of job {job} to `{directory}` in {}",
+                        base.display()
+                    )
+                })?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Adds the account and the remedy to an error that says that the working directory is not writable.
+fn explain_denial(error: blob::Error, plan: &Plan) -> blob::Error {
+    let denials = [io::ErrorKind::PermissionDenied, io::ErrorKind::ReadOnlyFilesystem];
+    if !matches!(&error, blob::Error::Io { source, .. } if denials.contains(&source.kind())) {
+        return error;
+    }
+    let user = plan.account.as_ref().map_or("the worker's own user", |it| it.name.as_str());
+    blob::Error::Refused(format!(
+        "{error}; the job runs as {user}: use --files to run in a directory of its own, or --chdir to choose a writable one"
+    ))
+}
+
+/// Writes `part` of a tree, or all of it if `part` is empty, to the directory `below` inside `base`. Returns the updated rules.
 async fn extract(
     store: &Arc<dyn ChunkStore>,
     tree: TreeRef,
     part: &str,
     draft: &Arc<Draft>,
     (base, below): (PathBuf, &str),
-) -> blob::Result<()> {
+    mut rules: MergeRules,
+) -> blob::Result<MergeRules> {
     let (draft, below, is_whole) = (draft.clone(), PathBuf::from(below), part.is_empty());
     let write = move |download: blob::Download| {
         let dir = user::create_below(&draft.enter(&base)?, &below)?;
         if is_whole {
             ensure_space(&dir, tree.size)?;
         }
-        download.extract(&dir, Limits::with_size(tree.size.0))
+        let mut extractor = Extractor::new(&dir, Limits::with_size(tree.size.0))?;
+        download.copy_to(&mut Merge { rules: &mut rules, dir: &dir, sink: &mut extractor })?;
+        extractor.finish().map(|()| rules)
     };
     Tree::open(store, tree.root).await?.download(Path::new(part), write).await
 }

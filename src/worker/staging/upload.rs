@@ -1,6 +1,6 @@
 //! Uploads an attempt's output and checkpoints while it runs, and its artifacts after it has exited.
 
-use std::{fs, path::PathBuf, sync::Arc};
+use std::{fs, path::Path, sync::Arc};
 
 use tokio::{sync::oneshot, task::spawn_blocking};
 use tracing::{info, warn};
@@ -8,7 +8,7 @@ use tracing::{info, warn};
 use super::{
     checkpoint,
     client::{Client, is_store_failure},
-    log,
+    glob, log,
     plan::Plan,
     user,
 };
@@ -135,7 +135,10 @@ impl Upload {
         let fill = move |sink: &mut dyn Sink| {
             user::switch_thread(plan.account.as_ref())?;
             let dir = user::open_dir(&plan.working_dir.unwrap_or_default())?;
-            let paths: Vec<PathBuf> = plan.artifacts.iter().map(PathBuf::from).collect();
+            let mut paths = Vec::new();
+            for pattern in &plan.artifacts {
+                paths.extend(glob::expand(&dir, Path::new(pattern))?);
+            }
             blob::walk(&dir, &paths, WalkOptions::default(), sink)
         };
         let attempt = self.client.attempt;

@@ -1,0 +1,60 @@
+//! Expands shell wildcards in the paths of artifacts.
+
+use std::{
+    ffi::OsStr,
+    io::{self, ErrorKind},
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+};
+
+use crate::blob::{self, Dir};
+use crate::worker::sys::matches_pattern;
+
+const MAX_MATCHES: usize = 100_000;
+
+/// Returns the paths below `dir` that match `pattern`. Returns the pattern itself if it is an existing path or matches nothing.
+/// Also returns the directories that could not be searched, so that the upload reports them.
+pub fn expand(dir: &Dir, pattern: &Path) -> blob::Result<Vec<PathBuf>> {
+    if !has_wildcard(pattern.as_os_str()) || dir.symlink_metadata(pattern).is_ok() {
+        return Ok(vec![pattern.to_owned()]);
+    }
+    let (mut found, mut unreadable) = (vec![PathBuf::new()], Vec::new());
+    for part in pattern {
+        for parent in std::mem::take(&mut found) {
+            match add_matches(dir, &parent, part, &mut found) {
+                Err(error)
+                    if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+                {
+                    unreadable.push(parent)
+                }
+                Ok(()) | Err(_) => {}
+            }
+            if found.len() + unreadable.len() > MAX_MATCHES {
+                return Err(blob::Error::Refused(format!(
+                    "`{}` matches more than {MAX_MATCHES} paths; name their directory instead",
+                    pattern.display()
+                )));
+            }
+        }
+    }
+    found.append(&mut unreadable);
+    Ok(if found.is_empty() { vec![pattern.to_owned()] } else { found })
+}
+
+/// Adds the children of `parent` whose names match `part` to `found`.
+fn add_matches(dir: &Dir, parent: &Path, part: &OsStr, found: &mut Vec<PathBuf>) -> io::Result<()> {
+    if !has_wildcard(part) {
+        return dir.symlink_metadata(parent.join(part)).map(|_| found.push(parent.join(part)));
+    }
+    for entry in dir.read_dir(Path::new(".").join(parent))? {
+        let name = entry?.file_name();
+        if found.len() <= MAX_MATCHES && matches_pattern(part.as_bytes(), name.as_bytes()) {
+            found.push(parent.join(name));
+        }
+    }
+    Ok(())
+}
+
+fn has_wildcard(text: &OsStr) -> bool {
+    text.as_bytes().iter().any(|byte| b"*?[".contains(byte))
+}
