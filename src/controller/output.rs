@@ -83,7 +83,7 @@ impl OutputReader {
         let stored = self
             .raft
             .read(|state| StoredLog::find(state, request, latest.number..=latest.number, node));
-        // Without a number, a worker that has deleted this attempt's output would send an earlier one's.
+        // Name the attempt explicitly. Otherwise a worker that has deleted this attempt's output would send an earlier one's.
         let exact = LogRequest {
             attempt: stored.as_ref().map(|_| latest.number).or(request.attempt),
             ..request.clone()

@@ -161,7 +161,8 @@ impl Attempts {
             .insert(*attempt, Entry { held, stage: Stage::Downloading, ..Entry::default() });
     }
 
-    /// Reports an attempt as running until its results are uploaded. Clears its stop, so that the loss of its assignment is noticed.
+    /// Reports an attempt as running until its results are uploaded. Forgets any earlier stop request, so that the agent reacts
+    /// again if the attempt is unassigned.
     pub fn set_uploading(&mut self, attempt: AttemptId) {
         if let Some(entry) = self.entries.get_mut(&attempt) {
             (entry.stage, entry.running, entry.stopping) = (Stage::Uploading, true, false);

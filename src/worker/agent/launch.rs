@@ -137,7 +137,7 @@ impl LaunchBuilder {
         if directories.is_private {
             work.working_dir =
                 Some(self.dir.attempt(work.attempt).files().to_string_lossy().into_owned());
-            // Files without an archive make a container mount the directory, and leave nothing to unpack.
+            // The files are already downloaded. An entry without an archive tells the Docker driver to mount their directory.
             work.files = Some(Files { packed: None, ..Files::new(bytes::Bytes::new()) });
         }
         if let Some(checkpoints) = &mut work.checkpoints

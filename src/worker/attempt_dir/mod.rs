@@ -17,7 +17,7 @@
 //!     output                by the shim: the job's stdout and stderr; output-3 for rank 3 of a distributed job
 //!     checkpoints/          by the agent: the default directory of `--checkpoint-sync`
 //!     staging.json          by the agent, before the start: what to upload
-//!     uploaded, keep        by the agent, empty: all artifacts are stored; some results exist only here
+//!     uploaded, keep        by the agent: empty markers for a successful and a failed upload of results
 //!     output.head           by the shim: the beginning of an output that exceeded its limit
 //!     exit.json             by the shim: the exit status and any remaining processes
 //!   finished/12.0.1/        result committed; kept until the output expires

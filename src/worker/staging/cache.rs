@@ -21,7 +21,7 @@ use crate::api::{
 use crate::model::BlobHash;
 use crate::worker::attempt_dir::create_private;
 
-/// The cache takes at most one of this many parts of the space that would be free without it.
+/// The cache may use at most 1/N of the disk space that is free or already in the cache.
 const DISK_DIVISOR: u64 = 4;
 const BLOCK_SIZE: u64 = 4096;
 

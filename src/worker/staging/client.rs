@@ -22,7 +22,7 @@ use crate::worker::clock::BootTime;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The way to the controllers during one session with a leader.
+/// The connections to the controllers during one session with a leader.
 pub struct Connection {
     worker: Uuid,
     dialer: Dialer,

@@ -46,7 +46,8 @@ pub struct Staged {
     pub draft: Arc<Draft>,
 }
 
-/// The future directory of an attempt. Dropping it removes the directory, unless that has been moved.
+/// A temporary directory for downloads, which becomes the attempt's directory when the job starts. Dropping it removes the
+/// directory, unless that has been moved.
 pub struct Draft {
     path: PathBuf,
     target: AttemptDir,

@@ -40,7 +40,7 @@ const APPEND_BYTES: usize = 1 << 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time by which the last batch delays a job's result.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the results of jobs do not wait for the store after it has timed out.
+/// After a log upload times out, jobs finish without waiting for their log uploads for this long.
 const OUTAGE_PAUSE: Millis = Millis::from_secs(120);
 
 /// The limits that all log uploads of a worker share.
@@ -48,7 +48,7 @@ pub struct Budget {
     max_interval: Duration,
     batches: Mutex<TokenBucket>,
     short_jobs: Mutex<TokenBucket>,
-    /// The time since boot, in milliseconds, until which no result waits for the store.
+    /// The time since boot, in milliseconds, until which jobs finish without waiting for their log uploads.
     paused_until: AtomicU64,
 }
 
@@ -120,7 +120,7 @@ impl Uploader {
     /// Uploads the output that exists now. Cancel safe.
     async fn upload(&mut self, is_last: bool) -> blob::Result<()> {
         let (header, ends, limit) = self.read(describe).await?;
-        // Starting again drops the middle of a long output, as the worker has.
+        // Upload the log again from the start, so that the stored copy omits the middle of a long output like the local one.
         if self.stored.is_some_and(|it| it.size / 2 > limit) && self.is_behind(&ends) {
             (self.stored, self.offsets) = (None, Offsets::new());
         }

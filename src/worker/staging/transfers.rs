@@ -30,7 +30,7 @@ use crate::worker::{
 
 /// How long a failing store is retried before a job's start. The task can start again later at no cost.
 const DOWNLOAD_RETRY: Duration = Duration::from_secs(120);
-/// How long a failing store is retried for a job's results, which cost a whole run to make again.
+/// How long a failing store is retried for a job's results, which are lost unless the job runs again.
 const UPLOAD_RETRY: Duration = Duration::from_secs(1800);
 
 /// How long a failing store is retried for a job that was cancelled or preempted, whose resources others are waiting for.
@@ -86,7 +86,7 @@ impl Transfers {
         }
     }
 
-    /// Sets the way to the controllers. With `None`, transfers wait.
+    /// Sets the connections that transfers use. With `None`, transfers wait.
     pub fn set_connection(&self, connection: Option<Connection>) {
         self.connection.send_replace(connection.map(Arc::new));
     }

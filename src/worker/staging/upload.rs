@@ -21,7 +21,7 @@ use crate::worker::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
 pub const UPLOADED: &str = "uploaded";
 /// Maximum number of paths that a failure message names.
 const MAX_PATHS_LISTED: usize = 3;
-/// How often artifacts are read, if files change or the store loses chunks before the commit.
+/// Maximum number of tries to upload artifacts if files change or the store loses chunks before the commit.
 const MAX_TRIES: u32 = 3;
 
 pub struct Upload {
@@ -29,7 +29,7 @@ pub struct Upload {
     pub worker: String,
     pub client: Client,
     pub budget: Arc<log::Budget>,
-    /// Whether the attempt has a plan with artifacts or checkpoints.
+    /// Whether the attempt has artifacts or checkpoints to upload.
     pub has_results: bool,
 }
 

@@ -45,7 +45,7 @@ fn is_complete(path: &Path, file: &File, size: u64) -> io::Result<Option<bool>> 
     if path.ends_with(TRAINER_STATE) {
         let end = last(16)?;
         let end = end.trim_ascii_end();
-        // The file is indented, so only its last brace has no space before it.
+        // In indented JSON, only the final closing brace starts a line, so it shows that the file is complete.
         return Ok(Some(end.ends_with(b"}") && !end.ends_with(b" }")));
     }
     if path.extension().is_some_and(|it| it == "safetensors") {

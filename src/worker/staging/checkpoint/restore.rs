@@ -127,7 +127,7 @@ fn mark_newest(dir: &Dir, manifest: &Manifest, has_newer: bool) -> io::Result<()
     Ok(())
 }
 
-/// Passes on only what is below the top-level `names`.
+/// A filter that extracts only the named top-level files and directories of a checkpoint.
 struct Filter<'a> {
     names: BTreeSet<&'a Path>,
     sink: &'a mut dyn Sink,

@@ -100,7 +100,7 @@ impl Listing {
 impl Entry {
     fn read(dir: &Dir, name: String, budget: &mut usize) -> io::Result<Entry> {
         let (mut files, mut pending) = (BTreeMap::new(), vec![PathBuf::from(&name)]);
-        // Inside a numbered checkpoint, a CSV file is data.
+        // A CSV file inside a numbered checkpoint is part of it, and not a training log to skip.
         let may_have_logs = !name.contains(|c: char| c.is_ascii_digit());
         while let Some(path) = pending.pop() {
             let metadata = dir.symlink_metadata(&path)?;
