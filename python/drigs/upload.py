@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import stat
 import subprocess
@@ -12,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from drigs.errors import DrigsError
+from drigs.ignore import Ignore
 
 StrPath = str | os.PathLike[str]
 #: One path or several.
@@ -38,7 +40,7 @@ class Archive:
         for given in path_list(paths):
             path = Path(os.path.abspath(given))
             base = here if path.is_relative_to(here) else path.parent
-            for file in _list(path):
+            for file in _list(path, here):
                 name = file.relative_to(base)
                 if self._files.get(name, file) != file:
                     warnings.warn(f"{file} replaces {self._files[name]}, because both get the same name", stacklevel=3)
@@ -60,11 +62,29 @@ def path_list(paths: Paths) -> list[str]:
     return [os.fspath(paths)] if isinstance(paths, (str, os.PathLike)) else [os.fspath(path) for path in paths]
 
 
-def _list(root: Path) -> Iterator[Path]:
-    """Yields the files and symbolic links at and below `root`, except those that Git ignores."""
-    pending = (_git_files(root) if stat.S_ISDIR(root.stat().st_mode) else []) or [root]
+def _list(root: Path, here: Path) -> Iterator[Path]:
+    """Yields the files and symbolic links at and below `root`, except virtual environments and what Git or `.drigsignore` ignores."""
+    ignore = Ignore(here if root.is_relative_to(here) else root)
+    from_git = _git_files(root) if stat.S_ISDIR(root.stat().st_mode) else []
+    if not from_git and not ignore.exists and (root / ".gitignore").is_file():
+        message = f"{root}/.gitignore is not applied, because Git lists no files there; copy its patterns to .drigsignore"
+        warnings.warn(message, stacklevel=4)
+
+    @functools.cache
+    def is_left_out(path: Path) -> bool:
+        if path == root:
+            return False
+        if is_left_out(path.parent) or ignore.excludes(path, path.is_dir() and not path.is_symlink()):
+            return True
+        if is_venv := (path / "pyvenv.cfg").is_file():
+            warnings.warn(f"left out the virtual environment {path}; install its packages on the worker", stacklevel=5)
+        return is_venv
+
+    pending = from_git or [root]
     while pending:
         path = pending.pop()
+        if is_left_out(path):
+            continue
         if path.is_symlink() or path.is_file():
             yield path
         elif path.is_dir():

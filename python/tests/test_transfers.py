@@ -1,4 +1,4 @@
-"""Downloads from a faulty controller, and connections through a proxy."""
+"""File selection, downloads from a faulty controller, and connections through a proxy."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from unittest import mock
 import drigs
 from drigs.download import extract
 from drigs.proxy import is_direct
+from drigs.upload import Archive
 
 
 def member(name: str, link: str = "", size: int = 0) -> bytes:
@@ -44,6 +45,19 @@ class Transfers(unittest.TestCase):
                     extract(io.BytesIO(member("keep") + bad + bytes(1024)), dest)
                 self.assertEqual((os.listdir(root), sorted(os.listdir(dest))), (["dest"], ["keep", "up"]))
                 self.assertEqual((dest / "keep").read_text(), "old")
+
+    def test_ignored_files_and_venvs_are_left_out(self) -> None:
+        with tempfile.TemporaryDirectory() as root:
+            for name in ".env a.pyc best.pt data/x last.pt src/data/x src/logs/x venv/pyvenv.cfg".split():
+                Path(root, name).parent.mkdir(parents=True, exist_ok=True)
+                Path(root, name).touch()
+            Path(root, ".gitignore").write_text(".*\r\n*.py[cod]\n/data\nlogs/\n*.pt\n!best.pt\n")
+            self.assertWarnsRegex(UserWarning, "gitignore is not applied", Archive, root)
+            Path(root, ".gitignore").rename(Path(root, ".drigsignore"))
+            with self.assertWarnsRegex(UserWarning, "virtual environment"):
+                data = b"".join(Archive(root))
+            with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+                self.assertEqual([name.partition("/")[2] for name in archive.getnames()], ["best.pt", "src/data/x"])
 
     def test_requests_go_through_the_proxy(self) -> None:
         def serve(listener: socket.socket) -> list[bytes]:

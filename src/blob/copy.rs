@@ -24,7 +24,7 @@ pub struct Source {
     feed: BoxFuture<'static, ()>,
 }
 
-/// The blocking end of a sequence of sources.
+/// Receives each node's files in turn, on the blocking thread that writes the copy.
 pub struct Sources(mpsc::Receiver<Option<Result<Reader>>>);
 
 /// Where the copied path goes, relative to the sink's directory.

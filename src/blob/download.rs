@@ -1,4 +1,4 @@
-//! The blocking end of a tree's download.
+//! Passes downloaded files from an async task to the blocking thread that writes them.
 
 use std::{
     io::{self, Read as _},

@@ -17,7 +17,7 @@ pub enum Error {
     Refused(String),
     #[error("the stored data is corrupt: {0}; upload it again, or restore it from a backup")]
     Corrupt(String),
-    /// Holds the path of the file.
+    /// The file at this path changed while it was read.
     #[error("`{0}` changed while it was read; retry when nothing is writing to it")]
     Changed(String),
     #[error("{context}: {source}")]

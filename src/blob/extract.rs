@@ -89,7 +89,7 @@ impl Sink for Extractor {
         let failed = |error| Error::writing(&entry.path, error);
         let name = Path::new(entry.path.file_name().expect("a validated path has a file name"));
         let dir = self.enter(entry.path.parent().unwrap_or(Path::new(""))).map_err(failed)?;
-        // As in tar, the last entry with a name wins. If this fails for an existing name, so does creating it.
+        // As in tar, the last entry with a name wins. If the earlier one cannot be removed, creating the new one reports the error.
         let _ = dir.remove_file(name);
         match &entry.kind {
             Kind::Directory => create_dir(dir, name).map(drop).map_err(failed),

@@ -53,7 +53,7 @@ struct Encoder<'a> {
 }
 
 impl<'a> Packer<'a> {
-    /// Starts a tree whose contents continue `contents`.
+    /// Starts a tree that appends to existing file contents, as for a growing log.
     pub fn new(
         contents: Sequence,
         output: &'a mut dyn FnMut(Chunk) -> Result<()>,

@@ -94,7 +94,7 @@ impl StoredFiles {
     /// Checks that the job has stored something.
     ///
     /// # Errors
-    /// It has not. The message gives the possible reasons.
+    /// The job has no matching stored files. The message gives the possible reasons.
     pub fn require_any(&self) -> Result<()> {
         if !self.trees.is_empty() {
             return Ok(());

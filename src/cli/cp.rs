@@ -30,6 +30,8 @@ use crate::model::{AttemptId, TaskId, TaskState, counted};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long to wait for the artifacts of a job whose command has just ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a worker before telling the user.
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an interrupted copy may take to remove its temporary files.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +39,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct CpArgs {
-    /// A file or directory, relative to the job's working directory. Of a finished job, only the artifacts remain
+    /// A file or directory, relative to the job's working directory. For a finished job, it must be among the artifacts
     #[arg(value_name = "JOB[.TASK]:PATH", value_parser = parse_source)]
     source: (TargetRef, String),
     /// A new name, an existing directory, or `-` for standard output (a tar archive if PATH is a directory)
@@ -59,8 +61,17 @@ Examples:
   drigs cp --checkpoint 12: latest";
 
 pub async fn run(args: CpArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    copy_path(&args, session).await.map_err(|mut failure| {
+        if failure.code == code::NOT_FOUND && args.source.1.contains(['*', '?', '[']) {
+            failure.message += ". `drigs cp` takes no patterns; name one file, or its directory";
+        }
+        failure
+    })
+}
+
+async fn copy_path(args: &CpArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let path = blob::relative_path(Path::new(&args.source.1))?;
-    let report = match copy_running(&args, &path, session).await? {
+    let report = match copy_running(args, &path, session).await? {
         Some(report) => report,
         None => {
             let stored = args.stored.find(args.source.0, session).await?;
@@ -91,11 +102,21 @@ async fn copy_running(
     let Some((attempt, nodes)) = running_attempt(args, session).await? else { return Ok(None) };
     let nodes = args.stored.node.map_or_else(|| (0..nodes).collect(), |node| vec![node]);
     let mut sources = live_sources(session.api, attempt, nodes, path.to_owned());
-    let result = match sources.next().await {
+    let first = match timeout(NOTICE_DELAY, sources.next()).await {
+        Ok(first) => first,
+        Err(_) => {
+            session.screen.note(format!(
+                "waiting for the worker of job {} to respond; `drigs workers` shows its state",
+                args.source.0
+            ));
+            sources.next().await
+        }
+    };
+    let result = match first {
         Some(Err(error)) => Err((Failure::from(error), true)),
         first => {
             let destination = Destination::new(&args.destination, &args.source.1, false)?;
-            // Bytes that went to a pipe cannot be taken back.
+            // A copy to a pipe cannot start again, because part of it may already be written.
             let can_restart = !destination.is_stream();
             let sources = stream::iter(first).chain(sources).boxed();
             let copied = copy(sources, destination, &mut session.screen).await;

@@ -118,7 +118,15 @@ impl Prepared {
     ) -> Result<Result<Submitted, ApiError>, Failure> {
         let api = session.api;
         let Some(upload) = &self.upload else { return Ok(api.submit(request.clone()).await) };
-        Box::pin(upload.attach(request, session)).await?;
+        let mut upload = upload.clone();
+        match Box::pin(upload.attach(request, session)).await {
+            // A local refusal is about the size of the files or their links, and a virtual environment often causes both.
+            Err(refusal) if refusal.kind.is_none() => {
+                upload = upload.without_venvs().ok_or(refusal)?;
+                Box::pin(upload.attach(request, session)).await?;
+            }
+            attached => attached?,
+        }
         let answer = api.submit(request.clone()).await;
         let should_repeat = match &answer {
             // The store lost or collected a chunk since it was uploaded.
@@ -247,7 +255,12 @@ fn read(
             flags.places.insert("command", Span::new("submit"));
             (Draft::default(), Vec::new())
         }
-        Some(file) => read_source(file, &args.words, environment)?,
+        Some(file) => read_source(file, &args.words, environment).map_err(|mut error| {
+            if !flags.files.is_empty() && !args.words.is_empty() {
+                error.message += &format!(". To upload it, repeat the flag: --files {file}");
+            }
+            error
+        })?,
     };
     Ok((Prepared::new(flags.over(base), env)?, warnings))
 }

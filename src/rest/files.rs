@@ -18,6 +18,13 @@ use crate::model::{Bytes, TreeRef};
 
 /// How much of the padding after an archive's end marker is read, so that the client can finish sending.
 const MAX_PADDING: u64 = 1 << 20;
+/// The first bytes of compressed formats that users may send by mistake.
+const COMPRESSED: [(&str, &[u8]); 4] = [
+    ("gzip", b"\x1f\x8b"),
+    ("zstd", b"\x28\xb5\x2f\xfd"),
+    ("xz", b"\xfd7zX"),
+    ("zip", b"PK\x03\x04"),
+];
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -68,9 +75,16 @@ pub(super) async fn upload(
     let (mut reader, feed) = blob::blocking_reader(body.boxed());
     let progress = Progress::default();
     let uploading = blob::upload(&store, &progress, move |sink| {
-        blob::read_tar(&mut reader, limits, sink)?;
-        io::copy(&mut reader.take(MAX_PADDING), &mut io::sink())
-            .map_err(|error| blob::Error::io("cannot read the archive", error))
+        let mut start = Vec::new();
+        let unreadable = |error| blob::Error::io("cannot read the archive", error);
+        reader.by_ref().take(4).read_to_end(&mut start).map_err(unreadable)?;
+        if let Some((name, _)) = COMPRESSED.iter().find(|(_, magic)| start.starts_with(magic)) {
+            let message =
+                format!("the body is in {name} format; send a tar archive without compression");
+            return Err(blob::Error::Refused(message));
+        }
+        blob::read_tar(&mut start.as_slice().chain(&mut reader), limits, sink)?;
+        io::copy(&mut reader.take(MAX_PADDING), &mut io::sink()).map_err(unreadable)
     });
     let (summary, _) = blob::run_with(feed, uploading).await?;
     let uploaded = Uploaded {

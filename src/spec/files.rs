@@ -1,5 +1,7 @@
 //! Selects the files that are uploaded with a job, and packs small uploads into an archive for the job spec.
 
+mod ignore;
+
 use std::{
     ffi::OsStr,
     fs, io,
@@ -8,6 +10,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use self::ignore::Ignore;
 use crate::model::{Bytes, Files};
 
 /// Maximum uncompressed size of an archive.
@@ -17,7 +20,7 @@ const ZSTD_LEVEL: i32 = 9;
 const MAX_FILES: usize = 1_000_000;
 
 /// A file or symbolic link to upload.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Selected {
     pub path: PathBuf,
     pub size: Bytes,
@@ -28,16 +31,18 @@ pub struct Selected {
 ///
 /// # Errors
 /// A path does not exist or cannot be listed.
-pub fn select(paths: &[PathBuf], directory: &Path) -> Result<Vec<(PathBuf, Selected)>, String> {
+pub fn select(
+    paths: &[PathBuf],
+    directory: &Path,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<(PathBuf, Selected)>, String> {
     let mut selected = Vec::new();
     for path in paths {
         let base = match path.starts_with(directory) {
             true => directory,
             false => path.parent().unwrap_or(path),
         };
-        // The trailing slash follows a working directory that is itself a symbolic link.
-        let listed = if path == directory { list(&path.join("")) } else { list(path) };
-        for (path, size) in listed.map_err(|error| read_error(path, &error))? {
+        for (path, size) in list(path, directory, warnings)? {
             let name = path.strip_prefix(base).expect("listed files are under the base");
             selected.push((name.components().collect(), Selected { path, size }));
         }
@@ -50,7 +55,7 @@ pub fn select(paths: &[PathBuf], directory: &Path) -> Result<Vec<(PathBuf, Selec
 /// # Errors
 /// A file cannot be read, or the files are too large.
 pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
-    pack_if_small(paths, directory)?.ok_or_else(|| {
+    pack_if_small(paths, directory, &[])?.ok_or_else(|| {
         format!(
             "the upload exceeds {MAX_INPUT_SIZE}, or {} compressed; leave out data files",
             Files::MAX_SIZE
@@ -58,12 +63,17 @@ pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
     })
 }
 
-/// Like [`pack`], but returns `None` if the files are too large for a job spec.
+/// Like [`pack`], but leaves out the directories named in `omitted`, and returns `None` if the files are too large for a job spec.
 ///
 /// # Errors
 /// A file cannot be read.
-pub fn pack_if_small(paths: &[PathBuf], directory: &Path) -> Result<Option<Files>, String> {
-    let files = select(paths, directory)?;
+pub fn pack_if_small(
+    paths: &[PathBuf],
+    directory: &Path,
+    omitted: &[PathBuf],
+) -> Result<Option<Files>, String> {
+    let mut files = select(paths, directory, &mut Vec::new())?;
+    files.retain(|(name, _)| !omitted.iter().any(|omitted| name.starts_with(omitted)));
     if files.iter().fold(0, |sum, (_, file)| file.size.0.saturating_add(sum)) > MAX_INPUT_SIZE.0 {
         return Ok(None);
     }
@@ -114,12 +124,43 @@ fn read_error(path: &Path, error: &io::Error) -> String {
     }
 }
 
-/// Returns the sorted files and symlinks under `path` with their sizes, except those that Git ignores.
-fn list(path: &Path) -> io::Result<Vec<(PathBuf, Bytes)>> {
-    let mut pending = match fs::metadata(path)?.is_dir() {
-        true => git_files(path).unwrap_or_else(|| vec![path.to_owned()]),
-        false => vec![path.to_owned()],
+/// Returns the sorted files and symlinks under `root` with their sizes, except those that Git or `.drigsignore` ignores. `root`
+/// itself is never ignored.
+fn list(
+    root: &Path,
+    directory: &Path,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<(PathBuf, Bytes)>, String> {
+    let failed = |error: io::Error| read_error(root, &error);
+    if !fs::metadata(root).map_err(failed)?.is_dir() {
+        return expand(vec![root.to_owned()], &|_, _| false).map_err(failed);
+    }
+    let top = if root.starts_with(directory) { directory } else { root };
+    let (ignore, from_git) = (Ignore::read(top)?, git_files(root));
+    if ignore.is_none() && from_git.is_none() && root.join(".gitignore").is_file() {
+        warnings.push(format!(
+            "`{}` is not applied, because Git lists no files there; copy its patterns to `{}`",
+            root.join(".gitignore").display(),
+            top.join(".drigsignore").display()
+        ));
+    }
+    let ignore = ignore.unwrap_or_default();
+    let is_ignored = |path: &Path, is_directory: bool| {
+        let mut below_root = path.ancestors().take_while(|it| *it != root);
+        below_root.any(|it| {
+            ignore.excludes(it.strip_prefix(top).unwrap_or(it), is_directory || it != path)
+        })
     };
+    // The trailing slash follows a working directory that is itself a symbolic link.
+    let start = if root == directory { root.join("") } else { root.to_owned() };
+    expand(from_git.unwrap_or_else(|| vec![start]), &is_ignored).map_err(failed)
+}
+
+/// Replaces the directories in `pending` with their files. `is_ignored` takes a path, and whether it is a directory.
+fn expand(
+    mut pending: Vec<PathBuf>,
+    is_ignored: &dyn Fn(&Path, bool) -> bool,
+) -> io::Result<Vec<(PathBuf, Bytes)>> {
     let mut found = Vec::new();
     while let Some(path) = pending.pop() {
         if found.len() + pending.len() >= MAX_FILES {
@@ -132,6 +173,9 @@ fn list(path: &Path) -> io::Result<Vec<(PathBuf, Bytes)>> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             other => other?,
         };
+        if is_ignored(&path, metadata.is_dir()) {
+            continue;
+        }
         if metadata.is_dir() {
             let entries = fs::read_dir(&path)?.collect::<io::Result<Vec<_>>>()?;
             let entries = entries.into_iter().filter(|entry| entry.file_name() != ".git");

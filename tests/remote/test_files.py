@@ -83,6 +83,26 @@ class Files(ClusterTest):
         self.assertIn("link to `model`, which is not uploaded", warnings("latest"))
         self.assertEqual(warnings("latest", "."), "")
 
+    def test_a_project_without_git_leaves_out_its_venv_and_ignored_files(self):
+        script = "mkdir .venv logs; touch .venv/pyvenv.cfg .env logs/a main.py; truncate -s 300M .venv/lib; ln -s /bin/sh .venv/python"
+        subprocess.run(["sh", "-ec", script], cwd=self.dir, check=True)
+        (self.dir / ".gitignore").write_text(".env\nlogs/\n")
+        warnings = self.drigs("submit", "--dry-run", "--files", ".", "--", "true").stderr
+        self.assertRegex(warnings, "(?s)gitignore` is not applied.*left out the virtual environment `.venv`")
+        self.assertIn("leaves the directory", self.error("submit", "--files", ".venv", "--", "true"))
+        (self.dir / ".gitignore").rename(self.dir / ".drigsignore")
+        self.assertEqual(self.drigs("run", "--files", ".", "--", "ls", "-A").stdout.split(), [".drigsignore", "main.py"])
+        self.assertEqual(self.drigs("run", "--files", "logs", "--", "ls", "logs").stdout, "a\n")
+        self.assertIn("repeat the flag: --files logs", self.error("submit", "--files", "main.py", "logs", "--", "true"))
+
+    def test_a_copy_says_when_it_waits_for_the_worker(self):
+        job, agent = self.start("touch out", "-l", "worker=worker-1"), self.cluster.workers[0].process
+        self.assertIn("takes no patterns", self.error("cp", f"{job}:*.pt", "."))
+        agent.send_signal(signal.SIGSTOP)
+        self.addCleanup(agent.send_signal, signal.SIGCONT)
+        client = self.cluster.spawn(DRIGS, "cp", f"{job}:out", ".", stderr=subprocess.PIPE)
+        self.assertIn("waiting for the worker", client.stderr.readline())
+
     def test_destinations_work_as_in_cp_for_running_and_finished_jobs(self):
         for job in self.start(RESULTS), self.finish(RESULTS, "--artifacts", "out"):
             self.setUp()

@@ -124,7 +124,8 @@ class Python(ClusterTest):
             (archive("a", size=1 << 40), "limit of 2G"),
             (archive("a", size=5000), "truncated"),
             (archive("a" * (1 << 20)), "header exceeds"),
-            (gzip.compress(os.urandom(2000)), "without compression"),
+            (gzip.compress(archive("a")), "gzip format"),
+            (b"text" * 500, "not a valid tar archive"),
             (b"", "truncated"),
         ]:
             status, _, body = self.http(f"{self.url}/v1/files", data)

@@ -29,10 +29,12 @@ const BLOB_STORE_LEVEL: u32 = 9;
 const MAX_WARNINGS: usize = 5;
 
 /// The files that `--files` selects.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Upload {
     paths: Vec<PathBuf>,
     directory: PathBuf,
+    /// The names of the virtual environments that are left out.
+    omitted: Vec<PathBuf>,
     /// The files by their names in the job's directory.
     files: Arc<BTreeMap<PathBuf, Selected>>,
     size: Bytes,
@@ -58,8 +60,9 @@ impl Upload {
         let paths = draft.files.drain(..).map(|path| spec::absolute(&path, Some(directory)));
         let paths: Result<Vec<PathBuf>, String> = paths.map(|path| Ok(path?.into())).collect();
         let (paths, directory) = (paths.map_err(|it| span.error(it))?, PathBuf::from(directory));
-        let selected = spec::files::select(&paths, &directory).map_err(|it| span.error(it))?;
         let (mut files, mut warnings) = (BTreeMap::<PathBuf, Selected>::new(), Vec::new());
+        let selected =
+            spec::files::select(&paths, &directory, &mut warnings).map_err(|it| span.error(it))?;
         for (name, file) in selected {
             if let Some(earlier) = files.get(&name).filter(|earlier| earlier.path != file.path) {
                 let (later, earlier) = (file.path.display(), earlier.path.display());
@@ -71,8 +74,28 @@ impl Upload {
         }
         warnings.extend(files.iter().filter_map(|(name, file)| broken_link(name, file, &files)));
         warnings.truncate(MAX_WARNINGS);
-        let size = Bytes(files.values().fold(0, |sum, file| file.size.0.saturating_add(sum)));
-        Ok(Some(Upload { paths, directory, files: Arc::new(files), size, span, warnings }))
+        let (size, omitted) = (total_size(&files), Vec::new());
+        Ok(Some(Upload { paths, directory, omitted, files: Arc::new(files), size, span, warnings }))
+    }
+
+    /// Returns the upload without the Python virtual environments below its paths, or `None` if there are none.
+    pub fn without_venvs(&self) -> Option<Upload> {
+        let venvs = self.files.iter().filter_map(|(name, file)| {
+            let venv = file.path.parent().filter(|_| name.ends_with("pyvenv.cfg"))?;
+            let is_requested = self.paths.iter().any(|path| path.starts_with(venv));
+            name.parent().filter(|_| !is_requested).map(Path::to_owned)
+        });
+        let omitted: Vec<PathBuf> = venvs.collect();
+        if omitted.is_empty() {
+            return None;
+        }
+        let mut files = BTreeMap::clone(&self.files);
+        files.retain(|name, _| !omitted.iter().any(|venv| name.starts_with(venv)));
+        let warnings = omitted.iter().map(|venv| {
+            format!("left out the virtual environment `{}`; install its packages on the worker, and add it to .drigsignore", venv.display())
+        });
+        let (warnings, size) = (warnings.collect(), total_size(&files));
+        Some(Upload { omitted, files: Arc::new(files), size, warnings, ..self.clone() })
     }
 
     /// Uploads the files, unless this is a dry run, and makes the request refer to them.
@@ -109,7 +132,13 @@ impl Upload {
             )));
         }
         if let Err(error) = self.validate() {
-            return self.fall_back(self.span.error(error.to_string()).into(), request, session);
+            return self.fall_back(
+                self.span
+                    .error(format!("{error}. To leave it out, list it in .drigsignore"))
+                    .into(),
+                request,
+                session,
+            );
         }
         request.spec.remote_mut().files = Some(TreeRef { size: self.size, ..PLACEHOLDER });
         if request.dry_run {
@@ -199,7 +228,7 @@ impl Upload {
 
     /// Puts the files into the spec as an archive if they fit, and returns whether they did.
     fn inline(&self, spec: &mut JobSpec) -> Result<bool, InputError> {
-        let packed = spec::files::pack_if_small(&self.paths, &self.directory);
+        let packed = spec::files::pack_if_small(&self.paths, &self.directory, &self.omitted);
         let Some(files) = packed.map_err(|error| self.span.error(error))? else { return Ok(false) };
         spec.files = Some(Box::new(files));
         spec.remote_mut().files = None;
@@ -213,12 +242,16 @@ impl Upload {
         let largest =
             files.iter().take(5).map(|(name, it)| format!("{} ({})", name.display(), it.size));
         let message = format!(
-            "the upload is {}; {limit}. Leave out data files, for example with .gitignore. Largest files: {}",
+            "the upload is {}; {limit}. Leave out data files by listing them in .drigsignore. Largest files: {}",
             self.size,
             largest.collect::<Vec<_>>().join(", ")
         );
         self.span.error(message).into()
     }
+}
+
+fn total_size(files: &BTreeMap<PathBuf, Selected>) -> Bytes {
+    Bytes(files.values().fold(0, |sum, file| file.size.0.saturating_add(sum)))
 }
 
 fn to_entry(name: &Path, file: &Selected) -> Entry {
