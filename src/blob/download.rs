@@ -6,13 +6,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use cap_std::fs::Dir;
 use futures::{FutureExt as _, future, future::BoxFuture, stream::BoxStream};
 use tokio::sync::mpsc;
 
-use super::entry::{Limits, Sink};
+use super::entry::Sink;
 use super::error::{Error, Result};
-use super::extract::Extractor;
 use super::format::Listed;
 use super::thread::{BlockingReader, blocking_reader, forward};
 
@@ -59,15 +57,5 @@ impl Download {
             self.position = offset + entry.size() - contents.limit();
         }
         Ok(())
-    }
-
-    /// Extracts the entries into `dir`.
-    ///
-    /// # Errors
-    /// The tree cannot be read or exceeds the limits, or the files cannot be written.
-    pub fn extract(self, dir: &Dir, limits: Limits) -> Result<()> {
-        let mut extractor = Extractor::new(dir, limits)?;
-        self.copy_to(&mut extractor)?;
-        extractor.finish()
     }
 }
