@@ -51,7 +51,7 @@ const DEFAULT_COMMAND: [&str; 3] =
     ["/bin/sh", "-c", r#"exec "${SHELL:-$(command -v bash || echo /bin/sh)}""#];
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// Time to wait for the job to finish after its command has.
+/// After the user's remote shell has exited, how long `drigs shell` waits for the cluster to report its job as finished.
 const EXIT_TIMEOUT: Millis = Millis::from_secs(30);
 
 pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failure> {
