@@ -68,8 +68,9 @@ impl Lease {
     }
 }
 
-/// Splits a GPU's used VRAM between DRIGS jobs and other programs, rounded down for the scheduler. VRAM with no known owner is
-/// counted for the jobs. That affects scheduling only if they then appear to exceed their allocation.
+/// Converts a GPU's memory reading into the scheduler's input: how much VRAM is used by DRIGS jobs, and how much by other
+/// programs. Values are rounded down. Memory whose owner is unknown counts as used by jobs, so it reduces the schedulable VRAM
+/// only if the jobs' total then exceeds what they were allocated.
 fn measured(usage: &GpuUsage) -> MeasuredVram {
     let round_down = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRANULARITY * VRAM_GRANULARITY);
     MeasuredVram {
