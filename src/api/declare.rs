@@ -94,8 +94,8 @@ impl CallInfo {
         }
     }
 
-    /// Returns the rules for a write call: it is audited, safe to retry, and handled by the leader. `target` names the changed
-    /// object in the audit log.
+    /// Describes an API call that changes the cluster: it requires `role`, runs on the leader, may be retried, and is written to
+    /// the audit log. `target` is what the call changes, such as a queue's name.
     pub(super) fn write(role: Role, action: &'static str, target: impl ToString) -> CallInfo {
         CallInfo {
             audit_target: Some(target.to_string()),

@@ -39,13 +39,14 @@ pub struct Reservation {
     pub until: Timestamp,
 }
 
-/// Serializes a timestamp as a plain number of Unix milliseconds. Without this, the API's JSON output would turn it into text,
-/// which another field already provides.
+/// Serializes a reservation's `from` or `until` as Unix milliseconds, which existing clients expect. The API's JSON has the same
+/// times as RFC 3339 text in `starts_at` and `ends_at`.
 fn raw_millis<S: serde::Serializer>(time: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_u64(time.0)
 }
 
-/// A change to the policy, a user quota, a reservation or a setting.
+/// An admin's change to the cluster's configuration: the scheduling policy, a user's GPU quota, a reservation of workers, or a
+/// storage or privacy setting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuleChange {
     Policy(Policy),

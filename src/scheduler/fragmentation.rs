@@ -24,8 +24,8 @@ use crate::{
     state::State,
 };
 
-/// Number of times that filling a worker with sampled requests is simulated; each simulation is a "rollout". Several are needed
-/// because the mix of requests on a worker is random.
+/// To estimate how much GPU capacity a placement would waste, the scheduler simulates filling the worker with randomly sampled
+/// jobs. This is the number of such simulations (rollouts) per estimate; more of them reduce the noise.
 const ROLLOUTS: usize = 16;
 /// Maximum number of job requests tried in one simulation of filling a worker. It is more than an empty worker holds, because
 /// many requests do not fit once the worker is nearly full.

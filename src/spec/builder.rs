@@ -98,7 +98,8 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         Builder { field, help: help.trim(), member }
     }
 
-    /// Sets the name that validation errors use for this setting. The default is the name of its struct field.
+    /// Sets the name by which error messages refer to this job option, such as `retry` for the Rust field `retry_max`. Defaults
+    /// to the field's name.
     pub fn named(mut self, name: &'static str) -> Self {
         self.field.name = name;
         self

@@ -81,8 +81,9 @@ impl State {
         found.0
     }
 
-    /// Returns when a task began to wait in the queue. Time on hold counts as waiting. Returns `None` if a user requeued the
-    /// finished task, because the time of that request is not stored.
+    /// Returns the start of a task's queue wait, for usage reports. For a retry, that is the end of the previous attempt.
+    /// Otherwise it is the latest of the submission, the `--begin` time and the end of the job's dependencies; a hold does not
+    /// delay it. Returns `None` after `drigs requeue` of a finished task, because the time of that command is not stored.
     fn waits_since(&self, job: &Job, last: Option<&Ending>) -> Option<Timestamp> {
         if let Some(last) = last {
             return Some(last.at);

@@ -14,7 +14,8 @@ struct Bucket {
     bytes: u64,
 }
 
-/// Consecutive log entries share one size counter (a bucket) until it reaches this many bytes.
+/// The Raft log's size is tracked per group of consecutive entries, which takes less memory than per entry. A new group (bucket)
+/// starts once the current one has this many bytes.
 const BUCKET_BYTES: u64 = 64 << 10;
 
 impl LogSize {

@@ -17,8 +17,8 @@ pub(super) struct Schema {
     /// SQL migrations that each raise the schema version (SQLite's `user_version`) by one. Adding one makes older DRIGS versions
     /// reject the database, including its snapshots and backups.
     versioned: &'static [&'static str],
-    /// Idempotent SQL migrations that older DRIGS versions can ignore, such as new tables. They run at every open and keep the
-    /// schema version, so that old and new controllers can exchange snapshots during a rolling upgrade.
+    /// Backward-compatible SQL migrations, such as `CREATE TABLE IF NOT EXISTS`. They run each time the database is opened. They
+    /// do not raise its schema version, so older controllers can still read its snapshots during a rolling upgrade.
     additive: &'static [&'static str],
 }
 
