@@ -9,7 +9,7 @@ use crate::model::AttemptId;
 
 #[derive(Default)]
 pub struct Health {
-    /// Why the worker cannot start jobs, and when to test again whether its data directory is writable. `None` while healthy.
+    /// Set while the worker is unhealthy: the error that prevented a job from starting, and the time of the next health check.
     problem: Option<(String, Instant)>,
     backoff: Duration,
 }

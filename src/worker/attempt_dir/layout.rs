@@ -370,8 +370,9 @@ impl AttemptDir {
         Ok(claim)
     }
 
-    /// Reads a stop request or exit status that was appended to `shim.json` because the disk was full. Returns the last line that
-    /// parses as `T`; the two kinds have different fields, so they cannot be confused.
+    /// Reads a job's stop request or exit status from its fallback location. Each normally has its own file, but on a full disk
+    /// it is appended as a JSON line to the existing file `shim.json`. Returns the newest line of the requested type; the two
+    /// types have different fields, so neither parses as the other.
     fn read_from_claim<T: DeserializeOwned>(&self) -> Option<T> {
         let claim = fs::read_to_string(self.path.join("shim.json")).ok()?;
         claim.lines().rev().find_map(|line| serde_json::from_str(line).ok())

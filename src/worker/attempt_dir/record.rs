@@ -261,8 +261,8 @@ fn is_zero(length: &Millis) -> bool {
 }
 
 impl Portion {
-    /// Whether this worker runs the given `rank` of a distributed job. If `rank` is `None`, whether this worker is the job's node
-    /// number `node`.
+    /// Whether the requested part of a distributed job runs on this worker. The part is selected by process rank if one is given,
+    /// and otherwise by node index.
     pub fn has(&self, node: u32, rank: Option<u32>) -> bool {
         match rank {
             Some(rank) => (self.first_rank..self.first_rank + self.ranks).contains(&rank),
@@ -305,7 +305,8 @@ impl Exit {
         }
     }
 
-    /// Records that the machine's shutdown ended the job, whatever its exit status.
+    /// Marks the job as stopped by a shutdown of the worker machine. This cause takes precedence over the exit code and over any
+    /// error found in the job's output.
     pub fn blame_shutdown(&mut self) {
         self.stopped =
             Some(Stopped { cause: StopCause::Shutdown, by: "the machine's shutdown".to_owned() });

@@ -15,7 +15,7 @@ pub struct Unclaimed(BTreeMap<GpuUuid, Estimate>);
 
 #[derive(Debug, Default)]
 struct Estimate {
-    /// The unattributed VRAM in the most recent polls.
+    /// For each recent reading of one GPU, the amount of used VRAM whose owning process is unknown.
     polls: VecDeque<Bytes>,
     confirmed: Bytes,
 }

@@ -182,8 +182,9 @@ impl Poll {
         }
     }
 
-    /// Ends a poll, and quarantines cards that have vanished from the driver's list. Returns the combined errors of cards that
-    /// have never been readable, which are not in the inventory and so cannot be quarantined.
+    /// Completes one health check of all GPUs. A known GPU that the driver no longer lists is quarantined, so that it gets no
+    /// jobs. Returns the error messages of GPUs that could never be read, because they have no inventory entry on which to show
+    /// them.
     pub fn finish(self, tracker: &mut HealthTracker) -> Option<String> {
         let is_gone = |known: &&mut TrackedGpu| {
             !self.responded.contains(&known.card) && !self.failed.contains(&known.index)

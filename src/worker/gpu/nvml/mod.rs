@@ -81,8 +81,11 @@ pub fn has_failed(reason: &str) -> bool {
 }
 
 impl Watcher {
-    /// Creates the GPU poller, and a channel that receives its results. `library` is the path of a mock NVML library, or `None`
-    /// for the real one. A mock reports local pids, so they are matched to jobs even inside a container.
+    /// Creates the poller that reads GPU status through NVIDIA's management library (NVML), and a channel with the latest
+    /// reading.
+    ///
+    /// `library` selects a mock NVML for tests. The real driver reports host process ids, which a worker in a container cannot
+    /// match to its jobs. The mock reports ids from the worker's own PID namespace, so matching always works.
     pub fn new(
         library: Option<PathBuf>,
         dir: &Path,
