@@ -76,7 +76,11 @@ impl Relay {
         let this = self.clone();
         Box::pin(async move {
             let result = this.establish(&request, Origin::Client(&client)).await;
-            client.audit(action(&request.target), request.attempt.task.to_string(), &result);
+            // `port-forward` checks its access by asking for port 0, on which nothing can listen. Only a denial is worth recording.
+            let is_denied = result.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied);
+            if is_denied || request.target != StreamTarget::Port(0) {
+                client.audit(action(&request.target), request.attempt.task.to_string(), &result);
+            }
             result
         })
     }
