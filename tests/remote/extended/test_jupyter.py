@@ -35,11 +35,13 @@ class JupyterLab(ClusterTest):
             return script
 
         browser.size(1400, 900)
+        # JupyterLab finds the current notebook through focus events, which a headless page does not get by default.
+        browser.call("Emulation.setFocusEmulationEnabled", enabled=True)
         browser.call("Page.navigate", url=f"http://127.0.0.1:{forward.port}/lab?token=test")
         browser.run(element('.jp-LauncherCard[data-category="Notebook"]') + ".click()")
         element(".jp-Notebook .cm-content")
         notebook = "jupyterapp.shell.currentWidget"
-        wait_for("the kernel to start", lambda: browser.run(f"{notebook}.sessionContext?.kernelDisplayStatus") == "idle")
+        wait_for("the kernel to start", lambda: browser.run(f"{notebook}?.sessionContext?.kernelDisplayStatus") == "idle")
         source = "import os; print('job', os.environ['DRIGS_JOB_ID'], 6 * 7)"
         browser.run(f"{notebook}.content.activeCell.model.sharedModel.setSource({source!r})")
         browser.run("jupyterapp.commands.execute('notebook:run-cell')")
