@@ -19,11 +19,11 @@ use super::thread::on_thread;
 use super::tree::{Store, Tree};
 use crate::model::BlobHash;
 
-/// A batch is sent once it has this many compressed bytes. The receiving controller buffers a copy for each other controller.
-const BATCH_BYTES: usize = 1 << 20;
+/// A batch is sent once it has this many compressed bytes.
+const BATCH_BYTES: usize = 2 << 20;
 /// A batch is also sent once it covers this much input, so that highly compressible files show progress and can be cancelled.
 const BATCH_INPUT_BYTES: u64 = 16 << 20;
-const CONCURRENT_BATCHES: usize = 4;
+const CONCURRENT_BATCHES: usize = 3;
 
 /// Byte counts of a running upload.
 #[derive(Debug, Default)]
