@@ -74,7 +74,12 @@ pub async fn backup(args: BackupArgs, session: &mut Session<'_>) -> Result<(), F
                 "--data-dir needs an output file, because a backup on stdout cannot be verified",
             ));
         }
-        Some(dir) if state_only || !dir.join("blobs").exists() => {
+        // An invalid output path also goes here, so that the error is the same with and without job data.
+        Some(dir)
+            if state_only
+                || !dir.join("blobs").exists()
+                || session.offline.draft_of(&file).is_err() =>
+        {
             session.offline.backup(&dir, &file)?
         }
         Some(dir) => {
