@@ -465,7 +465,7 @@ fn a_worker_with_clock_skew_is_ready_with_a_warning() {
             lease: None,
             topology: None,
             leaves_at: None,
-        capabilities: drigs::model::Capabilities::NONE,
+            capabilities: drigs::model::Capabilities::NONE,
         },
         incarnation: Uuid::new_v4(),
         cluster_id: None,
