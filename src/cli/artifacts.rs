@@ -13,8 +13,8 @@ use crate::model::{BlobKind, Bytes};
 
 #[derive(Args, Clone, Debug)]
 pub struct ArtifactsArgs {
-    /// A job, or one task of an array
-    #[arg(value_name = "JOB[.TASK]")]
+    /// A job, or one task of an array, such as 12.3
+    #[arg(value_name = "JOB")]
     target: TargetRef,
     /// List only this file or directory
     path: Option<PathBuf>,

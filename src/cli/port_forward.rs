@@ -36,8 +36,8 @@ pub struct PortForwardArgs {
     /// Job ID, or a task such as 12.3
     #[arg(value_name = "JOB")]
     target: TargetRef,
-    /// Ports to forward. LOCAL defaults to REMOTE; 0 or nothing before the colon picks a free port
-    #[arg(value_name = "[LOCAL:]REMOTE", required = true)]
+    /// Ports to forward, each as REMOTE or LOCAL:REMOTE. LOCAL defaults to REMOTE; 0 or nothing before the colon picks a free port
+    #[arg(value_name = "PORT", required = true)]
     ports: Vec<PortPair>,
     /// Local address to listen on. Anyone who can reach it can use the job's port
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]

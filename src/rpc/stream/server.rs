@@ -134,7 +134,7 @@ async fn first_frame(inbound: &mut Streaming<StreamFrame>) -> Result<Option<Kind
     Err(ApiError::new(ErrorKind::Invalid, format!("cannot read the stream's first frame: {cause}")))
 }
 
-/// Starts a task that carries `stream` over a call until either closes, and returns the call's response.
+/// Starts a task that copies bytes both ways between `stream` and a gRPC call until either closes. Returns the call's response.
 fn serve(
     inbound: Streaming<StreamFrame>,
     stream: Duplex,

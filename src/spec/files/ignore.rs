@@ -84,7 +84,7 @@ impl Rule {
 }
 
 impl CharSet {
-    /// Parses the text between square brackets.
+    /// Parses a character class of an ignore pattern, such as `a-z` or `!0-9`, without its square brackets.
     fn parse(text: &str) -> CharSet {
         let chars: Vec<char> = text.strip_prefix('!').unwrap_or(text).chars().collect();
         let (mut rest, mut ranges) = (&chars[..], Vec::new());

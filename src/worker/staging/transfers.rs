@@ -52,7 +52,7 @@ pub struct Transfers {
 pub enum Event {
     Downloaded(Box<Staged>),
     DownloadFailed(Failure),
-    /// The attempt's outcome can be reported.
+    /// The attempt's final uploads have ended, so the agent can report this outcome to the leader.
     Uploaded(Ending),
 }
 
