@@ -272,7 +272,8 @@ fn spec_level(spec: &JobSpec) -> u32 {
 ///   fails at its second GPU fault. A multi-node job reports a failed machine in preference to errors on its other nodes.
 /// - 9: the blob store, artifacts, inputs, synced checkpoints, secrets, services, worker capabilities, and storage and privacy
 ///   settings. A finished job with uploaded files can be requeued. A failed deletion of a reservation changes nothing.
-pub const FEATURE_LEVEL: u32 = 9;
+/// - 10: fast failover, fair share, job updates, queue limits, more kinds of dependency, resource usage and notifications.
+pub const FEATURE_LEVEL: u32 = 10;
 
 /// First feature level with scheduling policies, quotas, reservations and preemption.
 pub(super) const RULES: u32 = 3;
@@ -312,6 +313,8 @@ pub(super) const GPU_FAULT_LIMIT: u32 = 8;
 pub(super) const MACHINE_FAULT_FIRST: u32 = 8;
 /// First feature level with the blob store, secrets, services and worker capabilities.
 pub const REMOTE_LEVEL: u32 = 9;
+/// First feature level with fast failover, fair share, job updates, queue limits, resource usage and notifications.
+pub const SHARED_CLUSTER_LEVEL: u32 = 10;
 /// First feature level at which a job's inline files are kept after it finishes, so that it can be requeued.
 pub(super) const REQUEUE_FILES: u32 = 9;
 /// First feature level at which a rejected deletion of a reservation does not drop the expired reservations.
