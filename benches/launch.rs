@@ -54,6 +54,7 @@ fn launch(job: u64) -> Launch {
         umask: 0o022,
         time_limit: Some(Millis::from_secs(60)),
         lost_after: Some(Millis::from_hours(1)),
+        run_lease: None,
         stop_signal: 15,
         grace: Millis::from_secs(30),
         lost_grace: Millis::from_secs(5),

@@ -31,6 +31,7 @@ mod secret;
 mod secret_input;
 mod services;
 mod session;
+mod settings;
 mod shell;
 mod signals;
 mod simulate;
@@ -176,7 +177,7 @@ enum Command {
     /// Show and manage stored files, artifacts, checkpoints and logs
     Storage(storage::StorageArgs),
     /// Show or change cluster settings
-    Settings(rules::SettingsArgs),
+    Settings(settings::SettingsArgs),
     /// Save a cluster's addresses and your token
     Login(login::LoginArgs),
     /// Print a shell completion script
@@ -345,7 +346,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Artifacts(args) => artifacts::run(args, session).await,
         Command::Secret(args) => secret::run(args, session).await,
         Command::Storage(args) => storage::run(args, session).await,
-        Command::Settings(args) => rules::settings(args, session).await,
+        Command::Settings(args) => settings::run(args, session).await,
         Command::Login(_)
         | Command::Completions { .. }
         | Command::Help { .. }

@@ -1,12 +1,9 @@
-//! Cluster-wide rules: `drigs policy`, `quota`, `reserve`, `reservations` and `settings`.
+//! Cluster-wide rules: `drigs policy`, `quota`, `reserve` and `reservations`.
 
-use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
+use clap::{Args, Subcommand};
 
-use crate::api::ErrorKind;
 use crate::cli::{Cell, Failure, Screen, Session, Table, queues};
-use crate::model::{
-    Millis, Policy, Reservation, RuleChange, Rules, Setting, UserName, WorkerId, counted,
-};
+use crate::model::{Millis, Policy, Reservation, RuleChange, Rules, UserName, WorkerId, counted};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
@@ -83,22 +80,6 @@ pub struct ReserveArgs {
     /// Cancel the reservation
     #[arg(long, conflicts_with_all = ["workers", "users", "from", "length"])]
     cancel: bool,
-}
-
-#[derive(Args, Clone, Debug)]
-pub struct SettingsArgs {
-    #[command(subcommand)]
-    action: Option<SettingsAction>,
-}
-
-#[derive(Clone, Debug, Subcommand)]
-enum SettingsAction {
-    /// Change a cluster setting; takes effect immediately
-    Set {
-        /// Show a job's environment, command and output only to its owner and to admins
-        #[arg(long, required = true, value_name = "BOOL", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
-        private_jobs: bool,
-    },
 }
 
 fn length(text: &str) -> Result<Millis, String> {
@@ -231,23 +212,5 @@ pub async fn reservations(session: &mut Session<'_>) -> Result<(), Failure> {
             .column("FROM", |(_, it)| screen.time(it.from))
             .column("UNTIL", |(_, it)| screen.time(it.until))
             .draw(screen)
-    })
-}
-
-pub async fn settings(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    if let Some(SettingsAction::Set { private_jobs }) = args.action {
-        match session.api.change_rules(RuleChange::Set(Setting::PrivateJobs(private_jobs))).await {
-            // An older controller cannot decode the request.
-            Err(error) if error.kind == ErrorKind::Invalid => {
-                return Err(Failure::failed(
-                    "this cluster does not support private jobs: upgrade all controllers",
-                ));
-            }
-            result => result?,
-        }
-    }
-    let private_jobs = session.api.rules(session.consistency).await?.settings.private_jobs;
-    session.screen.show(&serde_json::json!({ "private_jobs": private_jobs }), |screen| {
-        Table::new(&[private_jobs]).column("PRIVATE JOBS", |it| it.to_string()).draw(screen)
     })
 }

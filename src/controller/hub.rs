@@ -448,19 +448,21 @@ impl Session {
         }
         let index = *self.hub.raft.applied().borrow();
         let lease = self.term.leases().lease();
+        let members = self.hub.raft.members().borrow().clone();
         let read = self.hub.raft.read(|state| {
             let version = state.assignment_version(self.worker);
             let row = state.workers.get(&self.worker)?;
             let is_recorded = !records_leases(state) || row.lease >= lease.length;
-            is_recorded.then(|| (reconcile::orders(state, self.worker, lease), version))
+            let renewal = reconcile::renewal_grant(row, &members);
+            is_recorded.then(|| (reconcile::orders(state, self.worker, lease), renewal, version))
         });
         // End the session so that the worker registers again. Either it was forgotten and would stay idle forever, or its lease
         // length is not recorded and a later leader could not respect it.
-        let Some((orders, version)) = read else { return false };
+        let Some((orders, renewal, version)) = read else { return false };
         let Some(orders) = orders else { return true };
         sent.version = Some(version);
         let stamp = AssignmentStamp { term: self.term.number, index };
-        let orders = Assignments { stamp, orders, lease: lease.worker_part() };
+        let orders = Assignments { stamp, orders, lease: lease.worker_part(), renewal };
         let message = ControllerMessage::Orders { answers: sent.report_number, orders };
         self.outbound.send(message).await.is_ok()
     }

@@ -7,7 +7,10 @@ use std::{
 
 use uuid::Uuid;
 
-use crate::model::{Bytes, GpuUsage, GpuUuid, Isolation, LostAfter, Millis, Timestamp, WorkerId};
+use crate::controller::failover::Observations;
+use crate::model::{
+    Bytes, GpuUsage, GpuUuid, Isolation, LostAfter, Millis, Timestamp, Worker, WorkerId,
+};
 use crate::scheduler::MeasuredVram;
 
 /// A worker's lease: how long the leader waits for a heartbeat before it considers the worker unreachable.
@@ -22,6 +25,7 @@ pub struct Lease {
 /// The worker leases that a leader grants during one term.
 #[derive(Clone, Debug)]
 pub struct Leases {
+    pub failover: Observations,
     lease: Lease,
     leading_since: Timestamp,
     last_quorum_ack: Timestamp,
@@ -85,6 +89,7 @@ impl Leases {
     /// Creates the leases of a new leader, giving every worker one full lease to reconnect.
     pub fn new(lease: Lease, now: Timestamp) -> Self {
         Leases {
+            failover: Observations::default(),
             lease,
             leading_since: now,
             last_quorum_ack: now,
@@ -251,6 +256,19 @@ impl Leases {
             }
             LostAfter::Keep => None,
         }
+    }
+
+    /// Returns the time by which an attempt with the given run lease has certainly frozen on an unreachable worker. Returns `None`
+    /// until every controller that could renew the lease has been fenced.
+    ///
+    /// The lease counts from the worker's last report to this leader, its last renewal, or the last moment at which the previous
+    /// leader could have answered it, whichever is latest.
+    pub fn frozen_at(&self, id: WorkerId, worker: &Worker, run_lease: Millis) -> Option<Timestamp> {
+        let renewed = self.failover.last_renewal(id, &worker.renewers)?;
+        let longest = Lease { length: self.lease.length.max(worker.lease) };
+        let previous_leader = self.leading_since + longest.quorum_part();
+        let contact = self.last_contact(id).max(renewed).max(previous_leader);
+        Some(contact + run_lease + Millis(run_lease.0 / CLOCK_TOLERANCE) + LostAfter::GRACE)
     }
 }
 

@@ -2,6 +2,8 @@
 
 // These modules are pure, like the core: they make decisions and do no I/O.
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
+pub mod failover;
+#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod lease;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod reconcile;
@@ -17,6 +19,7 @@ mod blobs;
 mod client_admission;
 mod config;
 mod events;
+mod fencing;
 mod gateway;
 mod history;
 mod http;
@@ -34,6 +37,7 @@ mod principal;
 mod privacy;
 mod rate_limiter;
 mod relay;
+mod renewer;
 mod replica;
 mod router;
 mod secrets;

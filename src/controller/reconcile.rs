@@ -1,12 +1,13 @@
 //! Pure functions that compute the leader's next commands. They depend only on the current state, so a new leader needs no
 //! recovery step.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::controller::lease::{Lease, Leases};
 use crate::model::{
     Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange, Capabilities, LostAfter,
-    Master, PartStatus, Phase, Timestamp, Worker, WorkerId, submit_context,
+    Master, Millis, PartStatus, Phase, RenewalGrant, RunLease, Timestamp, Worker, WorkerId,
+    submit_context,
 };
 use crate::scheduler::{Planner, View};
 use crate::state::{Command, State};
@@ -51,6 +52,8 @@ pub fn reconcile(
             commands.push(Command::ReconnectWorker { worker: *id, epoch: worker.epoch });
         } else if !worker.is_connected() && !worker.estranged {
             give_up_attempts(state, leases, *id, worker, now, &mut commands);
+        } else if worker.is_connected() {
+            commands.extend(leases.failover.renewers_command(*id, worker));
         }
     }
     retire_jobs(state, limits.finished_jobs, &mut commands);
@@ -156,6 +159,7 @@ fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Op
         slice: attempt.parts[node].slice.clone(),
         spec,
         lost_after,
+        run_lease: attempt.parts[node].run_lease,
         stop: attempt.stop,
         prefetched: attempt.prefetched,
         node: node as u32,
@@ -216,11 +220,65 @@ fn give_up_attempts(
     for attempt in state.attempts_on(id) {
         let Some(job) = state.jobs.get(&attempt.task.job) else { continue };
         let lost_after = lost_after(job.spec.lost_after, worker);
-        let end = leases.given_up_at(id, lost_after, worker.lease);
-        if end.is_some_and(|end| end < now) {
+        let stopped = leases.given_up_at(id, lost_after, worker.lease);
+        let run_lease = movable_run_lease(state, leases, attempt, id, now);
+        let frozen = run_lease.and_then(|length| leases.frozen_at(id, worker, length));
+        if [stopped, frozen].into_iter().flatten().any(|end| end < now) {
             commands.push(Command::GiveUpAttempt { attempt, worker: id });
         }
     }
+}
+
+/// Returns the run lease of an attempt on an unreachable worker, if it has one and another worker could take over now.
+///
+/// That other worker must have been connected for a whole lease. After a network outage, the workers return within seconds of each
+/// other, and the first must not cause the frozen attempts of the rest to be given up.
+fn movable_run_lease(
+    state: &State,
+    leases: &Leases,
+    id: AttemptId,
+    worker: WorkerId,
+    now: Timestamp,
+) -> Option<Millis> {
+    let (attempt, job) = (state.live_attempt(id)?, state.jobs.get(&id.task.job)?);
+    let part = attempt.part_on(worker)?;
+    let can_take_over = |(other, row): (&WorkerId, &Worker)| {
+        row.is_ready()
+            && leases.is_reached(*other, now)
+            && now.since(row.registered_at) > leases.lease().length
+            && attempt.part_on(*other).is_none()
+            && row.could_run(&job.spec, &part.slice)
+    };
+    part.run_lease.filter(|_| state.workers.iter().any(can_take_over))
+}
+
+/// Returns, by controller id, the run leases that the controller must stop renewing before attempts can leave unreachable workers.
+pub fn pending_fences(
+    state: &State,
+    leases: &Leases,
+    now: Timestamp,
+) -> BTreeMap<u64, Vec<(WorkerId, RunLease)>> {
+    let mut pending: BTreeMap<u64, Vec<_>> = BTreeMap::new();
+    for (id, worker) in state.workers.iter().filter(|(_, it)| !it.is_connected() && !it.estranged) {
+        let can_move = |attempt| movable_run_lease(state, leases, attempt, *id, now).is_some();
+        if !state.attempts_on(*id).any(can_move) {
+            continue;
+        }
+        let lease = RunLease { worker: worker.uuid, version: worker.renewers.version };
+        for controller in worker.renewers.all() {
+            if leases.failover.fenced_at(*id, controller, lease.version).is_none() {
+                pending.entry(controller).or_default().push((*id, lease));
+            }
+        }
+    }
+    pending
+}
+
+/// Returns the controllers with which `worker` can renew its run lease. `members` has the address of each controller.
+pub fn renewal_grant(worker: &Worker, members: &BTreeMap<u64, String>) -> RenewalGrant {
+    let with_address = |id: &u64| Some((*id, members.get(id)?.clone()));
+    let controllers = worker.renewers.controllers.iter().filter_map(with_address).collect();
+    RenewalGrant { version: worker.renewers.version, controllers }
 }
 
 fn retire_jobs(state: &State, keep: usize, commands: &mut Vec<Command>) {
@@ -250,7 +308,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::model::Millis;
     use crate::state::testing::World;
 
     const LONG: Lease = Lease { length: Millis::from_secs(90) };

@@ -12,6 +12,7 @@ use crate::controller::{
     blob_admission,
     blobs::{Storage, StorageConfig},
     client_admission::ClientAdmission,
+    fencing::Fencer,
     gateway::registry::Registry,
     hub::{Hub, Sessions},
     leader::{self, SharedPlanner},
@@ -19,13 +20,14 @@ use crate::controller::{
     local::LocalApi,
     metrics::Metrics,
     relay::Relay,
+    renewer::Renewer,
     replica::Replica,
     router::Router,
     secrets::Secrets,
     upgrade,
 };
 use crate::raft::{Clock, Raft};
-use crate::rpc::{connector::Connector, dialer::Dialer, server::Services, stream};
+use crate::rpc::{connector::Connector, dialer::Dialer, failover, server::Services, stream};
 
 #[derive(Debug)]
 pub struct ControllerServices {
@@ -112,7 +114,7 @@ impl ControllerServices {
         let admission =
             Admission::new(raft.clone(), clock.clone(), authentication.clone(), audit, calls);
         let dialer = Dialer::new(connector.clone(), Vec::new(), secret.as_deref()).ok();
-        let relay = Relay::new(raft.clone(), admission.clone(), dialer);
+        let relay = Relay::new(raft.clone(), admission.clone(), dialer.clone());
         let router = Arc::new(Router::new(local.clone(), secret, connector));
         let clients = Arc::new(ClientAdmission::new(
             admission.clone(),
@@ -127,6 +129,12 @@ impl ControllerServices {
             .mount(stream::server::routes(relay.clone()))
             .merge(raft.peer_service());
         let services = blob_admission::mount(services, admission.clone(), storage);
+        let renewer = Renewer::open(raft.clone(), admission.clone());
+        let services = failover::mount(services, Arc::new(renewer.clone()));
+        if let Some(dialer) = dialer {
+            let fencer = Fencer { raft: raft.clone(), dialer, renewer };
+            tokio::spawn(fencer.run(terms.clone(), stopping.clone()));
+        }
         let leading = tokio::spawn(leader::run(
             raft.clone(),
             lease,

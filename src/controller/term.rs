@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::controller::{
+    failover::Observations,
     lease::{Lease, Leases},
     spans,
 };
@@ -100,7 +101,13 @@ impl Term {
             leases.record_health(worker, report.unwell.clone());
             leases.record_gpus(worker, &report.usage, report.gpu_trouble.as_ref());
             leases.record_isolation(worker, report.confinement.as_ref());
+            leases.failover.record_report(worker, report.renewal.clone());
         });
+    }
+
+    /// Records something that the leader has learned about the voters or the workers' run leases.
+    pub fn observe(&self, record: impl FnOnce(&mut Observations)) {
+        self.change_leases(|leases| record(&mut leases.failover));
     }
 
     /// Whether a quorum acknowledged this leader recently enough for it to send assignments to workers.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    AttemptId, Ending, Epoch, JobSpec, LostAfter, Millis, Slice, StopReason, UserName,
+    AttemptId, Ending, Epoch, JobSpec, LostAfter, Millis, RenewalGrant, Slice, StopReason, UserName,
 };
 
 /// A worker's desired state: all attempts that the leader has assigned to it. Attempts that are queued on the worker (prefetched)
@@ -17,6 +17,8 @@ pub struct Assignments {
     pub orders: Vec<Assignment>,
     /// The minimum time without contact before the leader considers the worker unreachable.
     pub lease: Millis,
+    /// The controllers with which the worker can renew its run lease while it has no contact with a leader.
+    pub renewal: RenewalGrant,
 }
 
 /// The version of a worker's assignments. A worker rejects versions older than the last one that it accepted.
@@ -36,6 +38,9 @@ pub struct Assignment {
     pub spec: Arc<JobSpec>,
     /// How long the attempt keeps running without contact with a leader.
     pub lost_after: LostAfter,
+    /// If set, the attempt freezes after this long without contact with any controller. It also freezes, instead of being
+    /// stopped, after `lost_after`.
+    pub run_lease: Option<Millis>,
     /// If set, the worker must stop the attempt.
     pub stop: Option<StopReason>,
     /// Whether the attempt is queued on the worker in advance. If so, it starts only when earlier attempts free their resources.

@@ -64,6 +64,10 @@ pub struct Attempt {
 pub struct Part {
     pub slice: Slice,
     pub status: PartStatus,
+    /// How long the attempt executes on this worker without contact with any controller, before it freezes. `None` if it never
+    /// freezes, and is stopped after its `lost_after` instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_lease: Option<Millis>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

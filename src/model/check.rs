@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use crate::model::{
     Backend, Bytes, Container, Files, GpuRequest, Grant, JobId, JobSpec, Launcher, Layout,
-    LostAfter, MilliCpus, Millis, Notice, Queue, RetryCause, RuleChange, Setting, TokenName,
+    LostAfter, MAX_FAILOVER, MIN_FAILOVER, MilliCpus, Millis, Notice, Queue, RetryCause,
+    RuleChange, Setting, TokenName,
 };
 
 /// A validation error in one field.
@@ -484,7 +485,15 @@ fn check_setting(setting: &Setting) -> Check {
         }
         Setting::Retention(Millis(0)) => invalid("retention", "must be longer than 0"),
         Setting::MaxFilesSize(Bytes(0)) => invalid("max_files_size", "must be greater than 0"),
-        Setting::Retention(_) | Setting::MaxFilesSize(_) | Setting::PrivateJobs(_) => Ok(()),
+        Setting::Failover { timeout: Some(timeout) }
+            if !(MIN_FAILOVER..=MAX_FAILOVER).contains(timeout) =>
+        {
+            invalid("failover", format!("must be from {MIN_FAILOVER} to {MAX_FAILOVER}, or off"))
+        }
+        Setting::Retention(_)
+        | Setting::MaxFilesSize(_)
+        | Setting::PrivateJobs(_)
+        | Setting::Failover { .. } => Ok(()),
     }
 }
 

@@ -12,6 +12,7 @@ mod check;
 mod check_remote;
 mod cluster_event;
 mod explanation;
+mod failover;
 mod files;
 mod gpu;
 mod gpu_set;
@@ -52,6 +53,10 @@ pub use self::check_remote::check_secret_name;
 pub use self::cluster_event::{ClusterEvent, EventKind, Note};
 pub(crate) use self::encoding::is_default;
 pub use self::explanation::{Explanation, WaitReason};
+pub use self::failover::{
+    DEFAULT_FAILOVER, FenceReply, MAX_FAILOVER, MIN_FAILOVER, Recipient, RenewalGrant,
+    RenewalReport, Renewers, RunLease, run_lease,
+};
 pub use self::files::Files;
 pub use self::gpu::{ComputeCapability, Gpu, GpuHealth, GpuUsage, VramGuard};
 pub use self::gpu_set::GpuSet;

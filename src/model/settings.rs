@@ -1,4 +1,4 @@
-//! Cluster-wide storage and privacy settings.
+//! Cluster-wide storage, privacy and failover settings.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -17,6 +17,9 @@ pub struct Settings {
     pub max_files_size: Bytes,
     /// Whether only a job's owner and admins can see its environment, command and output.
     pub private_jobs: bool,
+    /// The time within which tasks leave a dead machine. `None` turns fast failover off, so that only `lost_after` applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<Millis>,
 }
 
 /// A new value for one cluster setting.
@@ -30,6 +33,10 @@ pub enum Setting {
     Retention(Millis),
     MaxFilesSize(Bytes),
     PrivateJobs(bool),
+    /// Sets the failover timeout for attempts that are placed from now on, or turns fast failover off for them.
+    Failover {
+        timeout: Option<Millis>,
+    },
 }
 
 /// Default settings are not stored, so changing them would make controllers of different versions diverge.
@@ -41,6 +48,7 @@ impl Default for Settings {
             retention: Millis::from_hours(30 * 24),
             max_files_size: Bytes::from_gib(2),
             private_jobs: false,
+            failover: None,
         }
     }
 }
@@ -63,6 +71,7 @@ impl Settings {
             Setting::Retention(period) => self.retention = period,
             Setting::MaxFilesSize(size) => self.max_files_size = size,
             Setting::PrivateJobs(enabled) => self.private_jobs = enabled,
+            Setting::Failover { timeout } => self.failover = timeout,
         }
     }
 }
@@ -78,6 +87,8 @@ impl fmt::Display for Setting {
             Setting::Retention(period) => write!(f, "storage retention: {period}"),
             Setting::MaxFilesSize(size) => write!(f, "--files limit: {size}"),
             Setting::PrivateJobs(enabled) => write!(f, "private jobs: {enabled}"),
+            Setting::Failover { timeout: Some(timeout) } => write!(f, "failover: {timeout}"),
+            Setting::Failover { timeout: None } => f.write_str("failover: off"),
         }
     }
 }

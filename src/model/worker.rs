@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::{
-    Backend, Bytes, Capabilities, Epoch, Gpu, GpuUuid, LostAfter, MilliCpus, Millis, Timestamp,
-    WorkerName, is_default, topology::Topology,
+    Backend, Bytes, Capabilities, Epoch, Gpu, GpuUuid, JobSpec, LostAfter, MilliCpus, Millis,
+    Renewers, Slice, Timestamp, WorkerName, is_default, topology::Topology,
 };
 
 /// A registered worker in the replicated state.
@@ -45,6 +45,9 @@ pub struct Worker {
     /// The optional features that the worker's version supports. Empty in clusters below feature level 9.
     #[serde(default, skip_serializing_if = "is_default")]
     pub capabilities: Capabilities,
+    /// The controllers that can renew the worker's run lease. Empty unless the cluster uses fast failover.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub renewers: Renewers,
 }
 
 /// The resource isolation that a worker reports for its jobs.
@@ -98,6 +101,21 @@ impl Worker {
 
     pub fn gpu(&self, uuid: &GpuUuid) -> Option<&Gpu> {
         self.gpus.iter().find(|gpu| gpu.uuid == *uuid)
+    }
+
+    /// Whether this worker has the labels and hardware to take over a job's `slice` from another worker, once it is idle. This is
+    /// an estimate, on which only the speed of a failover depends. `apply` uses it, so changing it needs a new feature level.
+    pub fn could_run(&self, spec: &JobSpec, slice: &Slice) -> bool {
+        let has_label = |(key, value): (&String, &String)| match self.labels.get(key) {
+            Some(own) => own == value,
+            None => key == "taint" || (key == "worker" && self.name.as_str() == value),
+        };
+        let is_tolerated = !self.labels.contains_key("taint") || spec.labels.contains_key("taint");
+        let gpus = self.gpus.iter().filter(|gpu| spec.request.gpus.suits(gpu));
+        is_tolerated
+            && spec.labels.iter().all(has_label)
+            && (self.cpus >= slice.cpus && self.memory >= slice.memory)
+            && gpus.count() >= slice.gpus.len()
     }
 
     /// Returns how long a task on this worker keeps running without a controller, if its job does not set `lost_after`.

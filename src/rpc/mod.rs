@@ -20,6 +20,7 @@ pub(crate) mod convert;
 pub(crate) mod dialer;
 pub(crate) mod discovery;
 pub(crate) mod dns;
+pub(crate) mod failover;
 pub(crate) mod join;
 pub(crate) mod pinned_ca;
 pub(crate) mod secret_service;

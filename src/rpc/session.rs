@@ -5,7 +5,8 @@ use uuid::Uuid;
 
 use crate::api::LogRequest;
 use crate::model::{
-    Assignments, AttemptReport, Epoch, Gpu, GpuUsage, Isolation, LostAfter, Millis, WorkerId,
+    Assignments, AttemptReport, Epoch, Gpu, GpuUsage, Isolation, LostAfter, Millis, RenewalReport,
+    WorkerId,
 };
 /// A worker's registration, as stored in the Raft log.
 pub use crate::state::RegisterWorker;
@@ -52,6 +53,8 @@ pub struct Report {
     /// The GPU driver's error, if any. When it is set, the worker's list of GPUs may be incomplete.
     pub gpu_trouble: Option<String>,
     pub confinement: Option<Isolation>,
+    /// The worker's machine and renewal grant, or `None` from a worker that is too old for fast failover.
+    pub renewal: Option<RenewalReport>,
 }
 
 /// A message from a controller to a worker.

@@ -8,8 +8,8 @@ use uuid::Uuid;
 use crate::model::{
     AttemptId, Backend, BlobChange, Bytes, Capabilities, Ending, Epoch, Gpu, IdempotencyKey, JobId,
     JobSpec, Launcher, MilliCpus, Millis, Placement, Queue, QueueName, RetryCause, RuleChange,
-    SecretChange, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId, WorkerName,
-    topology::Topology,
+    SecretChange, Setting, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId,
+    WorkerName, topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -97,7 +97,13 @@ pub enum Command {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// Marks an attempt as lost on one worker, which has been unreachable for longer than the job's `lost_after` timeout.
+    /// Sets the controllers that can renew a worker's run lease. `confirmed` is the version of that list which the worker has.
+    SetRenewers {
+        worker: WorkerId,
+        controllers: BTreeSet<u64>,
+        confirmed: u64,
+    },
+    /// Marks an attempt as lost on an unreachable worker, where it has certainly stopped or frozen.
     GiveUpAttempt {
         attempt: AttemptId,
         worker: WorkerId,
@@ -217,6 +223,10 @@ impl Command {
         match self {
             Command::Once { command, .. } => command.level(),
             Command::SubmitJob(submission) => spec_level(&submission.spec),
+            Command::SetRenewers { .. }
+            | Command::ChangeRules(RuleChange::Set(Setting::Failover { .. })) => {
+                SHARED_CLUSTER_LEVEL
+            }
             Command::SubmitJobWithFiles { .. }
             | Command::SetCapabilities { .. }
             | Command::ChangeBlobs(_)

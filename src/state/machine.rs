@@ -77,6 +77,9 @@ pub struct Counters {
     /// Increases whenever a garbage collection of the blob store starts. An upload must be verified and committed in one epoch.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gc_epoch: u64,
+    /// The highest version that any worker's list of run lease renewers has had.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub renewal_version: u64,
     /// The time of the last recovery or restore, at which all retention periods restart. Otherwise the data in an old backup would
     /// expire as soon as it was restored.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -113,7 +116,7 @@ pub struct Changes {
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
-const FIRST_LEVEL: u32 = 1;
+pub(super) const FIRST_LEVEL: u32 = 1;
 
 impl State {
     pub fn take_changes(&mut self) -> Changes {

@@ -131,6 +131,7 @@ impl State {
             | Command::PlaceTask(_)
             | Command::SilenceWorker { .. }
             | Command::ReconnectWorker { .. }
+            | Command::SetRenewers { .. }
             | Command::GiveUpAttempt { .. }
             | Command::RecallAttempt { .. }
             | Command::PreemptAttempt { .. }

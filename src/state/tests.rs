@@ -4,6 +4,7 @@ mod any_command;
 mod attempts;
 mod cluster_events;
 mod dependencies;
+mod failover;
 mod gangs;
 mod generations;
 mod jobs;

@@ -6,6 +6,7 @@ mod cleanup;
 mod health;
 mod launch;
 mod membership;
+mod renewal;
 mod runner;
 mod startup;
 mod tails;
@@ -24,8 +25,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use uuid::Uuid;
 
-use self::{membership::Membership, runner::Runner};
-use crate::model::{Assignments, Capabilities};
+use self::{membership::Membership, renewal::Renewal, runner::Runner};
+use crate::model::{Assignments, Capabilities, RenewalReport};
 use crate::rpc::{
     dialer::Dialer,
     hub_client::Session,
@@ -49,6 +50,7 @@ struct Agent {
     credential: Credential,
     dialer: Dialer,
     streams: Listener,
+    renewal: Renewal,
     /// Random id of this process, with which the controllers tell apart two processes that claim to be the same worker.
     incarnation: Uuid,
     membership: Membership,
@@ -89,6 +91,8 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let dialer = credential.dialer(config.join.clone())?;
     let mut agent = Agent {
         streams: Listener::start(supervisor.dir().clone(), dialer.clone(), &identity),
+        renewal: Renewal::start(supervisor.dir().clone(), dialer.clone(), &identity)
+            .context("cannot write the file that records renewals of the run lease")?,
         credential,
         dialer,
         runner: Runner::open(&config, &identity, supervisor, events, &found).await?,
@@ -213,6 +217,7 @@ impl Agent {
         info!(worker = %welcome.worker, cluster = welcome.cluster_id, term = welcome.term, "joined the cluster");
         // Accept no assignments until the cluster id is on disk. A failed write is retried in the next session.
         let is_new_cluster = self.membership.join(&welcome.cluster_id)?;
+        self.renewal.update(self.membership.identity());
         self.set_controllers(welcome.controllers);
         self.runner.begin_session(is_new_cluster);
         let connection = Connection::new(self.membership.identity().uuid, self.dialer.clone());
@@ -234,8 +239,11 @@ impl Agent {
                 number += 1;
                 reported_at = Instant::now();
                 unacked.push_back((number, BootTime::now()));
-                let report = WorkerMessage::Report(runner.take_report(number, &mut gpus));
-                if outbound.send(report).await.is_err() {
+                let Identity { boot_id, renewal, .. } = self.membership.identity();
+                let mut report = runner.take_report(number, &mut gpus);
+                report.renewal =
+                    Some(RenewalReport { machine: boot_id.clone(), version: renewal.version });
+                if outbound.send(WorkerMessage::Report(report)).await.is_err() {
                     bail!("the connection to the controller was closed");
                 }
             }
@@ -300,11 +308,18 @@ impl Agent {
     ) -> anyhow::Result<()> {
         // A message from a deposed leader is stale, and does not count as contact either.
         if self.membership.accept(assignments.stamp)? {
+            self.runner.attempts.assign(assignments.orders);
+            // Contact and a new grant both thaw frozen attempts, so those that have moved to another worker are killed first.
+            let may_thaw = self.runner.kill_unassigned().await;
             while let Some(&(_, sent)) = unacked.front().filter(|(number, _)| *number <= acked) {
                 unacked.pop_front();
-                self.runner.record_contact(sent);
+                if may_thaw {
+                    self.runner.record_contact(sent);
+                }
             }
-            self.runner.attempts.assign(assignments.orders);
+            if may_thaw && self.membership.set_renewal(assignments.renewal) {
+                self.renewal.update(self.membership.identity());
+            }
             self.runner.reconcile().await;
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! The contact file holds the time of the worker's last contact with a leader. Each shim reads the file and stops its attempt
-//! when that time is too old, even if the agent is dead.
+//! Two files hold the times of the worker's last contact with a leader, and of the last renewal of its run lease by any
+//! controller. Each shim reads them, and freezes or stops its attempt when they are too old, even if the agent is dead.
 
 use std::{
     fs::{File, OpenOptions},
@@ -7,9 +7,13 @@ use std::{
     os::unix::fs::{FileExt, OpenOptionsExt},
 };
 
-use crate::worker::{attempt_dir::DataDir, clock::BootTime};
+use crate::worker::{
+    attempt_dir::{DataDir, Launch},
+    clock::BootTime,
+};
 
-const FILE: &str = "contact";
+const CONTACT: &str = "contact";
+const RENEWAL: &str = "renewal";
 const TIME_LENGTH: usize = size_of::<u64>();
 
 /// Writes the file that records when the worker last reached a leader. The file holds a time since boot, followed by the boot id.
@@ -23,8 +27,17 @@ impl Contact {
     /// Opens the file that records the last contact with a leader. Keeps a time recorded during this boot, because an agent
     /// restart does not count as contact.
     pub fn open(dir: &DataDir, boot_id: &str) -> io::Result<Contact> {
-        let last = last_contact(dir, boot_id).unwrap_or_default();
-        let path = dir.root().join(FILE);
+        Contact::open_file(dir, CONTACT, boot_id)
+    }
+
+    /// Like [`Contact::open`], for the file that records the last renewal of the run lease.
+    pub fn open_renewals(dir: &DataDir, boot_id: &str) -> io::Result<Contact> {
+        Contact::open_file(dir, RENEWAL, boot_id)
+    }
+
+    fn open_file(dir: &DataDir, name: &str, boot_id: &str) -> io::Result<Contact> {
+        let last = read(dir, name, boot_id).unwrap_or_default();
+        let path = dir.root().join(name);
         let file =
             OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
         let contact = Contact { file, last };
@@ -58,7 +71,31 @@ impl Contact {
 
 /// Returns the time of the last contact with a leader, or `None` if there was none during this boot.
 pub fn last_contact(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
-    let file = File::open(dir.root().join(FILE)).ok()?;
+    read(dir, CONTACT, boot_id)
+}
+
+/// Returns the time of the last renewal of the run lease, or `None` if there was none during this boot.
+pub fn last_renewal(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
+    read(dir, RENEWAL, boot_id)
+}
+
+/// Returns the time until which an attempt may execute unless the worker has new contact, or `None` if there is no limit.
+/// `started` stands in for the last contact if none is recorded.
+pub(super) fn deadline(
+    dir: &DataDir,
+    boot_id: &str,
+    launch: &Launch,
+    started: BootTime,
+) -> Option<BootTime> {
+    launch.lost_after.or(launch.run_lease)?;
+    let contact = last_contact(dir, boot_id).unwrap_or(started);
+    let renewed = || last_renewal(dir, boot_id).unwrap_or_default().max(contact);
+    let lost = launch.lost_after.map(|length| contact + length);
+    lost.into_iter().chain(launch.run_lease.map(|length| renewed() + length)).min()
+}
+
+fn read(dir: &DataDir, name: &str, boot_id: &str) -> Option<BootTime> {
+    let file = File::open(dir.root().join(name)).ok()?;
     let mut bytes = vec![0; TIME_LENGTH + boot_id.len()];
     file.read_exact_at(&mut bytes, 0).ok()?;
     let time = read_stable_time(&file).ok()?;

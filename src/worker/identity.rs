@@ -11,7 +11,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::model::{AssignmentStamp, Epoch};
+use crate::model::{AssignmentStamp, Epoch, RenewalGrant, is_default};
 
 /// The contents of `worker.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +30,9 @@ pub struct Identity {
     /// `--join` have been replaced.
     #[serde(default)]
     pub controllers: Vec<String>,
+    /// The controllers that renew the worker's run lease. Saved so that jobs keep running if the agent restarts without a leader.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub renewal: RenewalGrant,
     /// The inode of the data directory, used to detect that the directory was copied. A worker started from a copy could pose as
     /// the unreachable original and run its jobs a second time.
     #[serde(default)]
@@ -102,6 +105,7 @@ impl Identity {
             cluster_id: None,
             stamp: AssignmentStamp::default(),
             controllers: Vec::new(),
+            renewal: RenewalGrant::default(),
             home: None,
         });
         if identity.home.is_some_and(|it| it != home) {

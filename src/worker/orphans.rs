@@ -135,6 +135,11 @@ fn signal_all(proof: Proof<'_>, signal: Signal, timeout: Duration) -> Vec<Proces
             // A process that cannot be signalled is returned as a survivor.
             let _ = orphan.signal(signal);
         }
+        if signal == Signal::KILL {
+            // In a frozen v1 cgroup, SIGKILL takes effect only after the thaw.
+            let groups = proof.prepared.iter().flat_map(|prepared| &prepared.launch.groups);
+            groups.for_each(|group| drop(group.set_frozen(false)));
+        }
         while orphans.iter().any(|orphan| orphan.is_alive()) {
             if began.elapsed() > timeout {
                 orphans.retain(|orphan| orphan.is_alive());

@@ -7,6 +7,8 @@ mod agent;
 mod clients;
 mod clock;
 mod cluster;
+mod failover;
+mod failover_tests;
 mod faults;
 mod hub;
 mod machine;
@@ -15,11 +17,13 @@ mod oracle;
 mod planted;
 mod rng;
 mod store;
+mod sweep;
 mod world;
 
-use std::{collections::BTreeMap, env, ops::Range, panic::catch_unwind};
+use std::ops::Range;
 
 use self::planted::Plant;
+use self::sweep::{Coverage, env_number, run_to_completion, seeds};
 use self::world::{HOUR, MINUTE, SECOND, World};
 
 /// Situations that a sweep of 100 or more seeds must cover.
@@ -89,19 +93,16 @@ const KNOWN_SEEDS: &[(Plant, u64)] = &[
 #[test]
 fn nothing_is_lost_or_run_twice_and_every_job_finishes() {
     if let Some(seed) = env_number("DRIGS_SEED") {
-        let coverage = run(seed, None, true);
+        let coverage = sweep::run(World::new(seed, None, true));
         return println!("{coverage:#?}");
     }
     let stops_early = seeds().is_none() && !test_support::is_extended();
     let seeds = seeds().unwrap_or(SEEDS);
-    let mut coverage: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut coverage = Coverage::new();
     let mut failed = Vec::new();
     for seed in seeds.clone() {
         match outcome(seed, None) {
-            Ok(once) => {
-                once.into_iter()
-                    .for_each(|(what, count)| *coverage.entry(what).or_default() += count);
-            }
+            Ok(once) => sweep::add(&mut coverage, once),
             Err(why) => failed.push(format!("{}\n    {why}", replay_command(seed))),
         }
         let is_covered = REQUIRED_COVERAGE.iter().all(|what| coverage.contains_key(what));
@@ -151,55 +152,10 @@ fn planted_faults_are_found() {
     assert!(missed.is_empty(), "not found: {missed:?}");
 }
 
-/// Runs one seed. Returns its coverage counts, or the first line of its panic.
-fn outcome(seed: u64, plant: Option<Plant>) -> Result<BTreeMap<&'static str, u64>, String> {
-    catch_unwind(|| run(seed, plant, false)).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        text.unwrap_or_default().lines().next().unwrap_or_default().to_owned()
-    })
-}
-
-/// Runs one seed from the first boot until the last job finishes, and returns its coverage counts.
-fn run(seed: u64, plant: Option<Plant>, trace: bool) -> BTreeMap<&'static str, u64> {
-    let mut world = World::new(seed, plant, trace);
-    let fault_period = world.rng.between(3, 15) * MINUTE;
-    world.run_until(fault_period);
-    world.stop_faults();
-    run_to_completion(world)
-}
-
-/// Runs without faults until all jobs finish, then checks the final state.
-fn run_to_completion(mut world: World) -> BTreeMap<&'static str, u64> {
-    let faults_ended = world.now;
-    let latest = world.now + 4 * HOUR;
-    let mut next_cleanup = world.now + 10 * MINUTE;
-    while !world.is_all_finished() && world.now < latest {
-        world.run_until(world.now + 10 * SECOND);
-        if world.now > next_cleanup {
-            next_cleanup += 10 * MINUTE;
-            world.unblock_jobs();
-        }
-        if world.now > faults_ended + 75 * MINUTE {
-            world.forget_lost_machines();
-        }
-    }
-    // Time for the last reports to be acknowledged.
-    world.run_until(world.now + 10 * MINUTE);
-    world.check_final_state();
-    world.coverage
+fn outcome(seed: u64, plant: Option<Plant>) -> Result<Coverage, String> {
+    sweep::outcome(|| World::new(seed, plant, false))
 }
 
 fn replay_command(seed: u64) -> String {
     format!("DRIGS_SEED={seed} cargo test --test it simulation::nothing -- --nocapture")
-}
-
-fn env_number(name: &str) -> Option<u64> {
-    env::var(name).ok().map(|text| text.parse().expect("a number of a seed"))
-}
-
-fn seeds() -> Option<Range<u64>> {
-    let text = env::var("DRIGS_SEEDS").ok()?;
-    let (first, end) = text.split_once("..").expect("seeds as in 1..1000");
-    Some(first.parse().expect("a number")..end.parse().expect("a number"))
 }

@@ -54,6 +54,7 @@ const PURE: &[&str] = &[
     "replay/",
     "controller/reconcile.rs",
     "controller/lease.rs",
+    "controller/failover.rs",
     "worker/reconcile.rs",
 ];
 

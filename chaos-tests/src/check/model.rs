@@ -100,6 +100,7 @@ pub enum Command {
     },
     RaiseFeatureLevel {},
     SetCapabilities {},
+    SetRenewers {},
     ChangeBlobs(Value),
 }
 
@@ -285,6 +286,7 @@ impl Model {
             Command::ReleaseJob { job } => self.unfinished(*job)?.held = false,
             Command::SetPriority {}
             | Command::RaiseFeatureLevel {}
+            | Command::SetRenewers {}
             | Command::SetCapabilities {} => {}
             Command::ChangeBlobs(change) => {
                 if change["AdvanceGcEpoch"]["from"] == self.gc_epoch {

@@ -95,6 +95,7 @@ impl Encoder {
             index: orders.stamp.index,
             lease_ms: orders.lease.0,
             orders: wire,
+            renewal: orders.renewal.to_proto(),
         }));
         messages.into_iter().map(|kind| proto::ControllerMessage { kind: Some(kind) }).collect()
     }
@@ -126,7 +127,7 @@ impl Encoder {
 fn same_body(one: &Assignment, other: &Assignment) -> bool {
     one.slice == other.slice
         && same_spec(&one.spec, &other.spec)
-        && one.lost_after == other.lost_after
+        && (one.lost_after, one.run_lease) == (other.lost_after, other.run_lease)
         && (one.node, one.nodes, one.world_size) == (other.node, other.nodes, other.world_size)
         && (one.begun, &one.master) == (other.begun, &other.master)
 }
@@ -140,6 +141,7 @@ fn body(order: &Assignment, spec: u64) -> proto::OrderBody {
         slice: order.slice.to_proto(),
         spec,
         lost_after: order.lost_after.to_proto(),
+        run_lease_ms: order.run_lease.to_proto(),
         node: order.node,
         nodes: order.nodes,
         world_size: order.world_size,
@@ -193,7 +195,8 @@ impl Decoder {
         let stamp = AssignmentStamp { term: wire.term, index: wire.index };
         // A lease of zero would stop every job at once.
         let lease = is_set(Millis(wire.lease_ms), "lease_ms")?;
-        let orders = Assignments { stamp, orders, lease };
+        let renewal = Wire::from_proto(wire.renewal, "renewal")?;
+        let orders = Assignments { stamp, orders, lease, renewal };
         Ok(ControllerMessage::Orders { answers: wire.answers, orders })
     }
 
@@ -220,6 +223,7 @@ impl Decoder {
             slice: Wire::from_proto(body.slice, "order.slice")?,
             spec: spec.clone(),
             lost_after: Wire::from_proto(body.lost_after, "order.lost_after")?,
+            run_lease: body.run_lease_ms.map(Millis),
             stop: None,
             prefetched: false,
             node: body.node,

@@ -60,6 +60,7 @@ oneof!(Command <=> command::Kind {
     PlaceTask(placement),
     SilenceWorker { worker, epoch },
     ReconnectWorker { worker, epoch },
+    SetRenewers { worker, controllers, confirmed },
     GiveUpAttempt { attempt, worker },
     RecallAttempt { attempt },
     PreemptAttempt { attempt },

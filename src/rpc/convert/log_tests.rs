@@ -43,7 +43,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 33, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 34, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -228,7 +228,7 @@ fn remote_samples(
     worker: WorkerId,
     epoch: Epoch,
 ) -> Vec<(&'static str, Command)> {
-    let (job, kind, capabilities) = (attempt.task.job, BlobKind::Log, Capabilities::ALL);
+    let (job, kind, capabilities) = (attempt.task.job, BlobKind::Log, Capabilities(7));
     let tree = TreeRef { root: BlobHash([7; 32]), size: Bytes(8) };
     let commit =
         BlobCommit { attempt, worker, epoch, kind, tree, sequence: 5, complete: true, gc_epoch: 6 };
@@ -247,6 +247,11 @@ fn remote_samples(
             Command::RegisterWorker(RegisterWorker { capabilities, ..registration() }),
         ),
         ("set_capabilities", Command::SetCapabilities { worker, epoch, capabilities }),
+        ("set_renewers", Command::SetRenewers { worker, controllers: [1, 3].into(), confirmed: 5 }),
+        (
+            "change_rules_failover",
+            Command::ChangeRules(RuleChange::Set(Setting::Failover { timeout: Some(Millis(9)) })),
+        ),
         ("change_blobs_commit", Command::ChangeBlobs(BlobChange::Commit(commit))),
         ("change_blobs_delete", Command::ChangeBlobs(BlobChange::Delete { job, kind: Some(kind) })),
         ("change_blobs_expire", Command::ChangeBlobs(BlobChange::Expire { job })),
@@ -283,6 +288,7 @@ fn name_of(command: &Command) -> &'static str {
     match command {
         Command::SubmitJob(_) => "submit_job",
         Command::SubmitJobWithFiles { .. } => "submit_stored_files",
+        Command::SetRenewers { .. } => "set_renewers",
         Command::SetCapabilities { .. } => "set_capabilities",
         Command::ChangeBlobs(_) => "change_blobs",
         Command::ChangeSecrets(_) => "change_secrets",

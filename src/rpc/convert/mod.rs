@@ -8,6 +8,7 @@ mod assignments;
 mod blob_service;
 mod calls;
 mod checks;
+mod failover;
 mod failure;
 mod log;
 mod model;

@@ -49,6 +49,7 @@ oneof!(Setting <=> setting::Kind {
     Retention(period),
     MaxFilesSize(size),
     PrivateJobs(enabled),
+    Failover { timeout: timeout_ms },
 });
 message!((Bytes, UserName) <=> UserStorageQuota { quota_bytes, user });
 // An absent message means the default settings, because older controllers send none.
@@ -61,6 +62,7 @@ convert!(
         retention_ms: settings.retention.0,
         max_files_bytes: settings.max_files_size.0,
         private_jobs: settings.private_jobs,
+        failover_ms: settings.failover.to_proto(),
     }),
     |settings, field| {
         let Some(settings) = settings else { return Ok(Settings::default()) };
@@ -70,6 +72,7 @@ convert!(
             retention: Wire::from_proto(settings.retention_ms, field)?,
             max_files_size: Bytes(settings.max_files_bytes),
             private_jobs: settings.private_jobs,
+            failover: Wire::from_proto(settings.failover_ms, field)?,
         })
     }
 );

@@ -42,6 +42,7 @@ fn settings_round_trip() {
             retention: Millis(9),
             max_files_size: Bytes(10),
             private_jobs: true,
+            failover: Some(Millis(11)),
         },
         ..samples::rules()
     };
@@ -100,6 +101,7 @@ fn wire_bytes_are_stable() {
         usage: Vec::new(),
         gpu_trouble: None,
         confinement: None,
+        renewal: None,
     };
     golden(
         &encode::<proto::WorkerMessage>(&WorkerMessage::Report(report)),

@@ -552,7 +552,12 @@ pub fn ending() -> Ending {
 pub fn orders_of_array(spec: JobSpec, tasks: u32) -> Assignments {
     let spec = Arc::new(spec);
     let orders = (0..tasks).map(|index| order(index, spec.clone())).collect();
-    Assignments { stamp: AssignmentStamp { term: 1, index: 2 }, orders, lease: Millis(10_000) }
+    Assignments {
+        stamp: AssignmentStamp { term: 1, index: 2 },
+        orders,
+        lease: Millis(10_000),
+        renewal: Default::default(),
+    }
 }
 
 pub fn order(index: u32, spec: Arc<JobSpec>) -> Assignment {
@@ -572,6 +577,7 @@ pub fn order(index: u32, spec: Arc<JobSpec>) -> Assignment {
         },
         spec,
         lost_after: LostAfter::After(Millis::from_hours(1)),
+        run_lease: None,
         stop: None,
         prefetched: false,
         node: 1,

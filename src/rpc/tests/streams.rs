@@ -22,8 +22,8 @@ use super::{
 };
 use crate::api::{Answer, Api, ApiError, ErrorKind, LogChunk};
 use crate::model::{
-    AssignmentStamp, Assignments, AttemptReport, Epoch, LostAfter, Millis, Phase, TokenHash,
-    TokenName, WorkerId,
+    AssignmentStamp, Assignments, AttemptReport, Epoch, LostAfter, Millis, Phase, RenewalGrant,
+    RenewalReport, TokenHash, TokenName, WorkerId,
 };
 use crate::rpc::{
     admit::WorkerPrincipal,
@@ -173,6 +173,7 @@ async fn session_messages_round_trip() {
             usage: Vec::new(),
             gpu_trouble: None,
             confinement: None,
+            renewal: None,
         }),
         WorkerMessage::Report(Report {
             number: 2,
@@ -185,6 +186,7 @@ async fn session_messages_round_trip() {
             settled: false,
             unwell: Some(String::from("its disk is full")),
             leaving: true,
+            renewal: Some(RenewalReport { machine: "boot".into(), version: 3 }),
             usage: vec![samples::gpu_usage()],
             gpu_trouble: Some(String::from("the driver does not answer")),
             confinement: Some(samples::confinement()),
@@ -215,6 +217,7 @@ async fn session_messages_round_trip() {
                 stamp: AssignmentStamp { term: 5, index: 8 },
                 orders: Vec::new(),
                 lease: Millis(10_000),
+                renewal: RenewalGrant { version: 3, controllers: [(1, "a:1".into())].into() },
             },
         },
     ];

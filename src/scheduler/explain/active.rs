@@ -72,6 +72,7 @@ impl Active<'_> {
 
     /// If the worker is unreachable, describes the attempt on it and when the attempt will be marked lost.
     fn describe_lost(&self, id: AttemptId, attempt: &Attempt, worker: WorkerId) -> Option<String> {
+        let run_lease = attempt.part_on(worker)?.run_lease;
         let (worker, view) = (self.state.workers.get(&worker)?, self.view);
         let Link::Silent { since } = worker.link else { return None };
         // The worker was marked unreachable one lease after its last heartbeat.
@@ -82,11 +83,18 @@ impl Active<'_> {
                 "is never marked lost automatically after a cluster recovery or restore",
             ),
             LostAfter::Keep => String::from("is never marked lost automatically (lost_after keep)"),
-            LostAfter::After(length) => {
+            LostAfter::After(length) => 'expiry: {
                 // The worker counts `lost_after` from its last contact with a leader.
                 let at = last_heartbeat.max(view.leading_since) + length + view.lease;
                 let at = expected_time(at, view.now);
-                format!("will otherwise be marked lost {at} (lost_after {length})")
+                let expiry = format!("will otherwise be marked lost {at} (lost_after {length})");
+                let Some(run_lease) = run_lease else { break 'expiry expiry };
+                let ids = worker.renewers.all().map(|id| id.to_string()).collect::<Vec<_>>();
+                format!(
+                    "{expiry}. It moves sooner, once it has had no contact for {run_lease}, if another worker can run it and \
+                     these controllers are reachable: {}",
+                    ids.join(", ")
+                )
             }
         };
         let action = if attempt.stop.is_some() { "stops" } else { "continues" };

@@ -49,8 +49,12 @@ impl State {
             placed_at: self.now(),
             started_at: None,
             parts: slices
-                .into_iter()
-                .map(|slice| Part { slice, status: PartStatus::Assigned })
+                .iter()
+                .map(|slice| Part {
+                    run_lease: self.run_lease_for(&job.spec, slice, &slices),
+                    slice: slice.clone(),
+                    status: PartStatus::Assigned,
+                })
                 .collect(),
             stop: None,
             prefetched,

@@ -6,13 +6,15 @@ use std::{
 };
 
 use crate::model::{
-    Attempt, AttemptId, DependencyKind, EndReason, Ending, FirstFailure, GpuFaults, Hold,
-    IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis, Queue, QueueName, StateSet, StopReason,
-    Task, TaskId, TaskState, TaskStatus, UserName,
+    Attempt, AttemptId, DEFAULT_FAILOVER, DependencyKind, EndReason, Ending, FirstFailure,
+    GpuFaults, Hold, IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis, Queue, QueueName,
+    StateSet, StopReason, Task, TaskId, TaskState, TaskStatus, UserName,
 };
 use crate::state::{
-    Command, Digest, Event, KeyUse, Outcome, Rejection, State, SubmitJob, Target, Touched,
+    Command, Digest, Event, KeyUse, Outcome, Rejection, SHARED_CLUSTER_LEVEL, State, SubmitJob,
+    Target, Touched,
     command::{PER_USER_KEYS, REQUEUE_DEPENDENCIES, REQUEUE_FILES, RULES, WORKER_TIMES},
+    machine::FIRST_LEVEL,
 };
 
 /// First feature level (version of the state machine's rules) that refuses to requeue a task while it is being cancelled. Earlier
@@ -474,6 +476,10 @@ impl State {
     pub(super) fn raise_feature_level(&mut self, level: u32) -> Outcome {
         if level <= self.counters.feature_level {
             return Err(Rejection::StaleFeatureLevel(level));
+        }
+        // Only a new cluster rises directly from the first level. An upgraded one keeps its behaviour until an admin changes it.
+        if self.counters.feature_level == FIRST_LEVEL && level >= SHARED_CLUSTER_LEVEL {
+            self.counters.rules.settings.failover = Some(DEFAULT_FAILOVER);
         }
         self.counters.feature_level = level;
         Ok(vec![Event::FeatureLevelRaised(level)])

@@ -2,6 +2,7 @@
 
 mod attempts;
 mod blobs;
+mod failover;
 mod files;
 mod generation;
 mod gpu_faults;
@@ -77,6 +78,9 @@ impl State {
             Command::PlaceTask(placement) => self.place_task(placement),
             Command::SilenceWorker { worker, epoch } => self.mark_unreachable(worker, epoch),
             Command::ReconnectWorker { worker, epoch } => self.reconnect_worker(worker, epoch),
+            Command::SetRenewers { worker, controllers, confirmed } => {
+                self.set_renewers(worker, controllers, confirmed)
+            }
             Command::GiveUpAttempt { attempt, worker } => self.give_up_attempt(attempt, worker),
             Command::RecallAttempt { attempt } => self.recall_attempt(attempt),
             Command::PreemptAttempt { attempt } => self.preempt_attempt(attempt),

@@ -31,6 +31,8 @@ impl State {
             WorkerId(self.counters.workers_registered)
         });
         let old_lease = known.as_ref().map_or(Millis(0), |(_, worker)| worker.lease);
+        let renewers = known.as_ref().map(|(_, worker)| worker.renewers.clone());
+        let renewers = self.reissue(renewers.unwrap_or_default());
         let (mode, old_epoch, was_ephemeral, was_unreconciled) = match known {
             Some((_, worker)) => (worker.mode, worker.epoch, worker.ephemeral, worker.estranged),
             None => (Mode::Active, registration.epoch, true, false),
@@ -64,10 +66,14 @@ impl State {
             estranged,
             lease: if is_idle { lease } else { lease.max(old_lease) },
             capabilities: registration.capabilities,
+            renewers,
         };
         self.put_worker(id, worker);
         self.unblock_if_reconciled();
         events.push(Event::WorkerRegistered(id));
+        if !registration.capabilities.contains(Capabilities::FREEZE) {
+            self.drop_run_leases(id);
+        }
         self.requeue_unsupported(id, registration.capabilities, &mut events);
         self.promote_prefetched(id, &mut events);
         Ok(events)
@@ -145,7 +151,8 @@ impl State {
         }
         // Another worker may have registered the same GPUs while this one was unreachable and idle.
         self.check_gpus(Some(id), &worker.gpus)?;
-        self.put_worker(id, Worker { link: Link::Connected, ..worker });
+        let renewers = self.reissue(worker.renewers.clone());
+        self.put_worker(id, Worker { link: Link::Connected, renewers, ..worker });
         Ok(vec![Event::WorkerBack(id)])
     }
 

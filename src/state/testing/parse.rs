@@ -114,6 +114,17 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             }
             Command::EndPart { attempt, worker, epoch, ending }
         }
+        "failover" => {
+            let timeout = (!words.take("off")).then(|| words.millis());
+            Command::ChangeRules(RuleChange::Set(Setting::Failover { timeout }))
+        }
+        "renewers" => {
+            let worker = words.worker(state);
+            let ids = words.next().split(',').map(|id| id.parse().expect("a controller id"));
+            let controllers = ids.collect();
+            let confirmed = if words.take("confirmed") { words.parse() } else { 0 };
+            Command::SetRenewers { worker, controllers, confirmed }
+        }
         "silence" => {
             let worker = words.worker(state);
             Command::SilenceWorker { worker, epoch: epoch(&mut words, state, worker) }

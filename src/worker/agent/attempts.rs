@@ -109,6 +109,13 @@ impl Attempts {
         self.entries.iter().filter(|(_, it)| it.outcome.is_none()).map(|(id, it)| (*id, &it.held))
     }
 
+    /// Returns the attempts that have been started, have not exited, and are not assigned to this worker.
+    pub fn unassigned(&self) -> Vec<AttemptId> {
+        let live = self.live().map(|(id, _)| id);
+        live.filter(|id| self.assignment(*id).is_none() && self.stage(*id) == Stage::Executing)
+            .collect()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

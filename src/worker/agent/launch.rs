@@ -113,6 +113,7 @@ impl LaunchBuilder {
         if spec.remote().interactive {
             launch.env.insert(INTERACTIVE.to_owned(), String::from("1"));
         }
+        launch.run_lease = assignment.run_lease;
         Ok(self.groups.confine(Launch { hooks: self.config.hooks.clone(), ..launch }))
     }
 

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use tracing::warn;
 
-use crate::model::AssignmentStamp;
 use crate::model::lineage::{Relation, relation};
+use crate::model::{AssignmentStamp, RenewalGrant};
 use crate::worker::identity::Identity;
 
 pub struct Membership {
@@ -37,6 +37,7 @@ impl Membership {
             // An operator has declared the previous cluster gone, and the new cluster's terms are unrelated.
             Some(Relation::Stranger) => identity.stamp = AssignmentStamp::default(),
         }
+        identity.renewal = RenewalGrant::default();
         identity.save(&self.data_dir)?;
         if self.identity.cluster_id.is_some() {
             warn!(
@@ -56,6 +57,20 @@ impl Membership {
                 warn!(%error, "cannot save the controller addresses; the worker will forget the new ones if it restarts");
             }
         }
+    }
+
+    /// Saves a new renewal grant, and returns whether it changed. If it cannot be saved, the worker keeps the old one.
+    pub fn set_renewal(&mut self, renewal: RenewalGrant) -> bool {
+        if renewal == self.identity.renewal {
+            return false;
+        }
+        let identity = Identity { renewal, ..self.identity.clone() };
+        if let Err(error) = identity.save(&self.data_dir) {
+            warn!(%error, "cannot save which controllers renew the run lease; jobs may pause while the cluster has no leader");
+            return false;
+        }
+        self.identity = identity;
+        true
     }
 
     /// Guards against outdated assignments, such as those of a former leader. `stamp` is the Raft term and index of an assignment

@@ -24,7 +24,7 @@ use crate::worker::{
     cgroup,
     clock::BootTime,
     config::Config,
-    contact::Contact,
+    contact::{Contact, last_renewal},
     driver::{docker, secrets::SecretEnv},
     gpu::{GpuSnapshot, Gpus, ReportedGpus, guard::Verdict},
     identity::Identity,
@@ -165,6 +165,7 @@ impl Runner {
             usage: self.gpus.usage(),
             gpu_trouble: snapshot.trouble,
             confinement: Some(self.builder.groups.confinement()),
+            renewal: None,
         }
     }
 
@@ -190,6 +191,21 @@ impl Runner {
         if let Err(error) = self.contact.record(sent) {
             warn!(%error, "cannot record the last contact with the leader on disk; jobs may be stopped as if contact were lost, because their disconnect timeout counts from the saved time");
         }
+    }
+
+    /// Requests the immediate kill of every attempt that may be frozen and is no longer assigned to this worker. Returns whether
+    /// all those requests are on disk, where a shim looks before it thaws its job.
+    pub async fn kill_unassigned(&mut self) -> bool {
+        let mut is_recorded = true;
+        for attempt in self.attempts.unassigned() {
+            let dir = self.dir().attempt(attempt);
+            let can_freeze = dir.prepared().is_ok_and(|it| it.launch.run_lease.is_some());
+            if can_freeze && !dir.must_be_killed() {
+                self.stop(attempt, StopCause::NotOurs).await;
+                is_recorded &= dir.must_be_killed();
+            }
+        }
+        is_recorded
     }
 
     pub fn prune(&mut self) {
@@ -393,7 +409,12 @@ impl Runner {
     /// task may be running elsewhere.
     fn is_leased(&self, assignment: &Assignment) -> bool {
         let silence = BootTime::now().since(self.contact.last());
+        let is_renewed = |length: Millis| {
+            let renewed = || last_renewal(self.dir(), &self.boot_id).unwrap_or_default();
+            silence < length || BootTime::now().since(renewed()) < length
+        };
         !matches!(assignment.lost_after, LostAfter::After(limit) if silence >= limit)
+            && assignment.run_lease.is_none_or(is_renewed)
     }
 
     /// Moves the directories of finished attempts to `finished/` in the background. If that fails, the worker reports those

@@ -342,6 +342,11 @@ impl AttemptDir {
         [file, self.read_from_claim()].into_iter().flatten().min_by_key(Intent::timeout)
     }
 
+    /// Whether the agent has requested that the attempt be killed without a grace period.
+    pub(crate) fn must_be_killed(&self) -> bool {
+        self.intent().is_some_and(|intent| intent.timeout() == Millis(0))
+    }
+
     /// Writes how the attempt ended to `exit.json`, and syncs it to disk. A temporary file is renamed into place before the sync,
     /// so that common file systems need only one journal commit.
     pub fn write_exit(&self, exit: &Exit) -> io::Result<()> {

@@ -4,6 +4,7 @@
 //! ```text
 //! DIR/                      the worker's data directory (0700)
 //!   contact                 time of the last contact with a leader
+//!   renewal                 time of the last renewal of the run lease by any controller
 //!   agent.sock              notifications from shims to the agent
 //!   launcher.sock .log      socket and log of the process that forks shims
 //!   cache/                  downloaded chunks

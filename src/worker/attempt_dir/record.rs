@@ -53,6 +53,10 @@ pub struct Launch {
     pub time_limit: Option<Millis>,
     /// Maximum run time without contact with a leader; `None` for no limit.
     pub lost_after: Option<Millis>,
+    /// If set, the job freezes after this long without contact with any controller. It also freezes, instead of being stopped,
+    /// after `lost_after`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_lease: Option<Millis>,
     pub stop_signal: i32,
     /// Time between the stop signal and SIGKILL.
     pub grace: Millis,

@@ -25,6 +25,7 @@ fn launch(job: u64) -> Launch {
         umask: 0o022,
         time_limit: Some(Millis(1000)),
         lost_after: None,
+        run_lease: None,
         stop_signal: 15,
         grace: Millis(500),
         lost_grace: Millis(400),

@@ -123,6 +123,19 @@ impl Group {
         members(&self.path)
     }
 
+    /// Freezes or thaws all processes in the cgroup.
+    ///
+    /// # Errors
+    /// The cgroup has no freezer, or this process may not use it.
+    pub(crate) fn set_frozen(&self, frozen: bool) -> io::Result<()> {
+        let (file, value) = match self.kind {
+            Kind::Unified => ("cgroup.freeze", if frozen { "1" } else { "0" }),
+            Kind::Freezer => ("freezer.state", if frozen { "FROZEN" } else { "THAWED" }),
+            Kind::Limits => return Err(ErrorKind::Unsupported.into()),
+        };
+        fs::write(self.path.join(file), value).map_err(|error| self.with_path(&error))
+    }
+
     /// Sends SIGKILL to all processes in the cgroup. Where the kernel allows it, no process can escape by forking.
     pub fn kill(&self) {
         let write = |file: &str, text: &str| fs::write(self.path.join(file), text);

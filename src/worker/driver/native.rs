@@ -62,6 +62,7 @@ fn launch_with(
         umask: submit_context::umask(&work.env).unwrap_or(DEFAULT_UMASK),
         time_limit: work.limits.time,
         lost_after: work.limits.lost_after,
+        run_lease: None,
         stop_signal: work.limits.stop_signal,
         grace: work.limits.grace,
         lost_grace: work.limits.lost_grace,

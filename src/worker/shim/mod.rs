@@ -4,6 +4,7 @@
 
 mod activate;
 pub(super) mod exec;
+mod freeze;
 mod hook;
 mod mask;
 mod members;
@@ -34,6 +35,7 @@ use rustix::{
 
 use self::{
     exec::ExecListener,
+    freeze::Freezer,
     mask::Masker,
     members::Members,
     oom_kills::OomKills,
@@ -52,7 +54,7 @@ use crate::{
         },
         cgroup::Group,
         clock::{BootTime, wall_clock},
-        contact::last_contact,
+        contact,
         driver::secrets::{self, SecretEnv},
         process::Process,
         symptom::{Finding, Symptom},
@@ -69,6 +71,7 @@ const RANK_FAILURE_DELAY: Millis = Millis::from_secs(1);
 /// How long background processes may continue after the main process, such as a `tee` that still has output to write.
 const BACKGROUND_GRACE: Millis = Millis::from_secs(2);
 const BACKGROUND_NOTICE: &str = "stopping background processes that outlived the job's command; end the script with `wait` to let them finish";
+const FREEZE_NOTICE: &str = "job paused, because its worker has no contact with the controllers; it resumes when contact returns, unless it has restarted on another worker";
 /// If a distributed job fails within this time of its start and prints that `MASTER_PORT` is in use, the failure is reported as a
 /// port conflict. Later, it counts as an ordinary job failure.
 const RENDEZVOUS_WINDOW: Millis = Millis::from_secs(600);
@@ -114,6 +117,7 @@ struct Shim {
     stopped: Option<Stopped>,
     timed_out: bool,
     lost_contact: bool,
+    freezer: Freezer,
     stalled: bool,
     /// The checkpoint signal that precedes the time limit has been sent.
     notified: bool,
@@ -185,8 +189,8 @@ fn cancellation(
     if let Some(intent) = dir.intent() {
         return Some(Stopped { cause: StopCause::Intent(intent.reason), by: intent.by });
     }
-    let contact = last_contact(data, boot_id).unwrap_or(began);
-    let is_lost = launch.lost_after.is_some_and(|length| BootTime::now() >= contact + length);
+    let deadline = contact::deadline(data, boot_id, launch, began);
+    let is_lost = deadline.is_some_and(|deadline| BootTime::now() >= deadline);
     let cause = match (is_lost, got_signal) {
         (true, _) => StopCause::LostContact,
         (false, true) => StopCause::Shutdown,
@@ -254,6 +258,7 @@ impl Shim {
             stopped: None,
             timed_out: false,
             lost_contact: false,
+            freezer: Freezer::default(),
             stalled: false,
             notified: false,
             escalation: None,
@@ -285,8 +290,11 @@ impl Shim {
                 self.await_shutdown_signal(deadline);
                 return self.finish(proof, tree);
             }
-            self.exec.accept(proof, &self.launch);
-            self.check_limits(now);
+            self.check_contact(now);
+            if !self.freezer.is_frozen() {
+                self.exec.accept(proof, &self.launch);
+                self.check_limits(now);
+            }
             self.oom_kills.forget_old(now);
             if self.escalate(now) == Some(StopStep::GiveUp) {
                 return self.finish(proof, Tree::Unkillable(pids_alive()));
@@ -297,8 +305,8 @@ impl Shim {
 
     /// Copies output until a signal or an exec request arrives or `timeout` has passed, then handles the next pending signal.
     fn wait_for_signal(&mut self, timeout: Duration) {
-        let wakers: Vec<_> =
-            self.exec.descriptor().into_iter().chain([self.signals.as_fd()]).collect();
+        let exec = self.exec.descriptor().filter(|_| !self.freezer.is_frozen());
+        let wakers: Vec<_> = exec.into_iter().chain([self.signals.as_fd()]).collect();
         self.members.copy_output_until(&wakers, timeout);
         let signal = sys::wait_signal(Duration::ZERO).and_then(Signal::from_named_raw);
         if matches!(signal, Some(Signal::TERM | Signal::INT)) {
@@ -508,8 +516,43 @@ impl Shim {
         self.dir.publish_exit(exit)
     }
 
-    /// Stops the job if it reaches its time limit, prints nothing for too long, or the worker loses contact with the leader. Each
-    /// limit triggers at most once. Lost contact also shortens a stop in progress.
+    /// Freezes the job when its run lease expires, and thaws it when the worker has contact again. Stops a job without a run lease
+    /// instead, which also shortens a stop in progress.
+    fn check_contact(&mut self, now: BootTime) {
+        let Some(deadline) = self.contact_lost_at() else { return };
+        match (now >= deadline, self.freezer.is_frozen()) {
+            (true, _) if self.launch.run_lease.is_none() => {
+                self.stop_without_contact(self.launch.lost_grace.min(LOST_CONTACT_GRACE))
+            }
+            // A job that is being stopped would have to execute to use its grace period.
+            (true, _) if self.escalation.is_some() => self.stop_without_contact(Millis(0)),
+            (true, false) => match self.freezer.freeze(&self.launch, now) {
+                Ok(()) => _ = self.dir.append_notice(FREEZE_NOTICE),
+                Err(error) => {
+                    let _ = self.dir.append_notice(&format!("killing the job, because its worker has no contact with the controllers and cannot pause it: {error}"));
+                    self.stop_without_contact(Millis(0));
+                }
+            },
+            // If the task has moved to another worker, the agent requests the kill before it records the contact.
+            (false, true) if self.dir.must_be_killed() => self.apply_intent(None),
+            (false, true) => {
+                if let Ok(length) = self.freezer.thaw(&self.launch, now) {
+                    let length = Millis::from_secs(length.0.div_ceil(1000));
+                    let _ =
+                        self.dir.append_notice(&format!("job resumed after a pause of {length}"));
+                }
+            }
+            (true, true) | (false, false) => {}
+        }
+    }
+
+    fn stop_without_contact(&mut self, grace: Millis) {
+        self.lost_contact = true;
+        self.stop(StopCause::LostContact, "the worker's loss of contact", Millis(0), grace);
+    }
+
+    /// Stops the job if it reaches its time limit or prints nothing for too long. Each limit triggers at most once, and time for
+    /// which the job was frozen does not count.
     fn check_limits(&mut self, now: BootTime) {
         if self.notice_at().is_some_and(|at| now >= at) {
             self.notified = true;
@@ -518,11 +561,6 @@ impl Shim {
         if self.time_limit_at().is_some_and(|limit| now >= limit) {
             self.timed_out = true;
             self.stop(StopCause::Timeout, "the time limit", Millis(0), self.launch.grace);
-        }
-        if self.contact_lost_at().is_some_and(|limit| now >= limit) {
-            self.lost_contact = true;
-            let grace = self.launch.lost_grace.min(LOST_CONTACT_GRACE);
-            self.stop(StopCause::LostContact, "the worker's loss of contact", Millis(0), grace);
         }
         if let Some(length) = self.launch.stall_after
             && self.stalled_at().is_some_and(|limit| now >= limit)
@@ -535,14 +573,18 @@ impl Shim {
 
     fn time_limit_at(&self) -> Option<BootTime> {
         let limit = self.launch.time_limit.filter(|_| !self.timed_out)?;
-        Some(self.started + limit)
+        Some(self.started + self.freezer.frozen_for + limit)
     }
 
     fn notice_at(&self) -> Option<BootTime> {
         let notice = self.launch.checkpoints.as_ref()?.notice?;
         let limit =
             self.launch.time_limit.filter(|_| !self.notified && self.escalation.is_none())?;
-        Some(self.started + Millis(limit.0.saturating_sub(notice.before.0)))
+        Some(
+            self.started
+                + self.freezer.frozen_for
+                + Millis(limit.0.saturating_sub(notice.before.0)),
+        )
     }
 
     fn request_checkpoint(&self) {
@@ -553,13 +595,13 @@ impl Shim {
     }
 
     fn contact_lost_at(&self) -> Option<BootTime> {
-        let lost_after = self.launch.lost_after.filter(|_| !self.lost_contact)?;
-        Some(last_contact(&self.data, &self.boot_id).unwrap_or(self.started) + lost_after)
+        contact::deadline(&self.data, &self.boot_id, &self.launch, self.started)
+            .filter(|_| !self.lost_contact)
     }
 
     fn stalled_at(&self) -> Option<BootTime> {
         let length = self.launch.stall_after.filter(|_| !self.stalled)?;
-        Some(self.members.last_output_at() + length)
+        Some(self.members.last_output_at().max(self.freezer.thawed_at) + length)
     }
 
     /// Stops the job if the agent has requested that in the attempt's `intent.json`. `otherwise` is a fallback cause, such as a
@@ -621,8 +663,8 @@ impl Shim {
         let limits =
             [self.notice_at(), self.time_limit_at(), self.contact_lost_at(), self.stalled_at()];
         let step = self.escalation.as_ref().map(Escalation::due);
-        let next =
-            limits.into_iter().flatten().chain(step).map(|at| at.since(now).to_duration()).min();
+        let limits = limits.into_iter().flatten().filter(|_| !self.freezer.is_frozen());
+        let next = limits.chain(step).map(|at| at.since(now).to_duration()).min();
         next.map_or(max, |next| next.min(max))
     }
 }

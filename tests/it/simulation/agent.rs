@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drigs::model::{
     Assignment, Assignments, AttemptId, AttemptReport, EndReason, Ending, GpuHealth, Millis, Phase,
-    StopReason, Timestamp,
+    RenewalReport, StopReason, Timestamp,
 };
 use drigs::worker::reconcile::{Action, Capacity, Local, StopCause, reconcile};
 
+use super::failover::FailoverEvent;
 use super::machine::Process;
 use super::messages::{Down, Up};
 use super::planted::Plant;
@@ -75,6 +76,9 @@ impl World {
         self.note(|| format!("machine {number}: the agent starts"));
         self.after(1, SimEvent::Dial(number, incarnation));
         self.after(2, SimEvent::ReportDue(number, incarnation));
+        if self.failover.is_some() && !self.machines[number].is_old {
+            self.after(3, SimEvent::Failover(FailoverEvent::RenewalDue(number, incarnation)));
+        }
     }
 
     pub fn crash_agent(&mut self, number: usize) {
@@ -170,12 +174,14 @@ impl World {
         let ended = it.disk.results.values().filter(|report| report.epoch == it.epoch).cloned();
         let attempts = running.chain(ended).collect();
         let gpus = it.gpus.clone();
+        let (machine, version) = (format!("machine-{number}"), it.disk.grant.version);
+        let renewal = (!it.is_old).then_some(RenewalReport { machine, version });
         if self.has(Plant::ResultForgottenOnceReported) {
             let it = &mut self.machines[number];
             it.disk.results.retain(|_, report| report.epoch < it.epoch);
         }
         let gpus = (!gpus.is_empty() && self.rng.one_in(10)).then_some(gpus);
-        self.send_up(session, Up::Report { number: report, attempts, gpus });
+        self.send_up(session, Up::Report { number: report, attempts, gpus, renewal });
     }
 
     pub fn on_controller_message(&mut self, session: usize, message: Down) {
@@ -237,6 +243,7 @@ impl World {
         };
         it.disk.contact = it.disk.contact.max(sent);
         it.disk.stamp = orders.stamp;
+        it.disk.grant = orders.renewal;
         let mut orders = orders.orders;
         if no_turns {
             orders.iter_mut().for_each(|order| order.prefetched = false);
@@ -246,7 +253,17 @@ impl World {
                 process.lost_after = order.lost_after;
             }
         }
+        let is_unassigned = |id: &AttemptId| orders.iter().all(|order| order.attempt != *id);
+        let can_freeze = it.processes.iter().filter(|(_, process)| process.run_lease.is_some());
+        let moved: Vec<_> = can_freeze.map(|(id, _)| *id).filter(is_unassigned).collect();
         agent.orders = Some(orders);
+        for attempt in moved {
+            if !self.has(Plant::ThawedBeforeTheKill) {
+                self.cover("frozen attempt killed");
+                self.observe_unassigned(number, attempt);
+                self.stop(number, attempt, EndReason::NodeLost, Millis(0));
+            }
+        }
         if self.reconcile_worker(number) {
             self.report(number);
         }
@@ -316,7 +333,10 @@ impl World {
     /// Starts an attempt, unless its assignment arrived so late that `lost_after` has passed. Returns whether it started.
     fn start(&mut self, number: usize, order: &Assignment) -> bool {
         let it = &self.machines[number];
-        let late = it.runs_until(order.lost_after).is_some_and(|end| end <= it.time(self.now));
+        let run_lease = order.run_lease.filter(|_| !it.is_old);
+        let late = it
+            .executes_until(order.lost_after, run_lease)
+            .is_some_and(|end| end <= it.time(self.now));
         if (late && !self.has(Plant::LateStartCountsFromItsStart)) || order.slice.epoch != it.epoch
         {
             self.cover("start refused as too late");
@@ -333,6 +353,8 @@ impl World {
             epoch: self.machines[number].epoch,
             slice: order.slice.clone(),
             lost_after: order.lost_after,
+            run_lease,
+            frozen_since: None,
             started: 0,
             time_limit: order.spec.time_limit,
             grace: order.spec.stop.grace,

@@ -27,7 +27,7 @@ struct ClientRequest {
 
 impl World {
     pub fn generate_request(&mut self) {
-        if self.faults_stopped {
+        if self.faults_stopped && !self.keeps_submitting {
             return;
         }
         let pause = self.rng.between(500, 20 * SECOND);
@@ -239,6 +239,9 @@ impl World {
     }
 
     fn random_lost_after(&mut self) -> Option<LostAfter> {
+        if self.failover.is_some() && self.rng.percent(70) {
+            return None;
+        }
         match self.rng.below(10) {
             0..3 => None,
             3..5 => Some(LostAfter::After(Millis(0))),

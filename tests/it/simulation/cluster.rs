@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use drigs::controller::failover::{Fences, Renewals};
 use drigs::controller::lease::Leases;
 use drigs::controller::reconcile::{self, Limits};
 use drigs::model::{AttemptId, LostAfter, Timestamp, WorkerId};
@@ -54,6 +55,7 @@ pub struct Controller {
     pub isolated: bool,
     pub lead: Option<Leadership>,
     pub sessions: BTreeMap<usize, Session>,
+    pub renewals: Renewals,
     clock: Clock,
     /// Total size of the wall clock's jumps. Correct code does not depend on it.
     pub wall_steps: u64,
@@ -102,6 +104,7 @@ impl Controller {
             isolated: false,
             lead: None,
             sessions: BTreeMap::new(),
+            renewals: Renewals::new(Fences::default(), Timestamp(wall)),
             clock: Clock::new(rate, wall),
             wall_steps: 0,
             flushed: None,
@@ -112,7 +115,12 @@ impl Controller {
         self.lead.as_ref().is_some_and(|lead| lead.term == term && lead.ready)
     }
 
-    fn time(&self, now: Time) -> Timestamp {
+    /// Reads the monotonic clock, which is unrelated to the one before the controller's last restart.
+    pub fn uptime_clock(&self, now: Time) -> Timestamp {
+        Timestamp(self.clock.read(now))
+    }
+
+    pub fn time(&self, now: Time) -> Timestamp {
         let clock_offset = self.lead.as_ref().map_or(0, |lead| lead.clock_offset);
         Timestamp(self.clock.read(now) + clock_offset + self.wall_steps)
     }
@@ -312,6 +320,7 @@ impl World {
         it.flushed = None;
         it.up = true;
         it.clock = Clock::new(10_000, wall);
+        self.reload_renewals(number);
         self.cover("snapshot reload");
         self.note(|| format!("controller {number} is back at entry {applied}"));
         self.catch_up(number);

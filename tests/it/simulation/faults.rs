@@ -14,6 +14,9 @@ impl World {
         let pause = self.rng.between(SECOND, 40 * SECOND);
         self.after(pause, SimEvent::Fault);
         let machine = self.rng.below(self.machines.len() as u64) as usize;
+        if self.failover.is_some() && self.rng.one_in(3) {
+            return self.inject_failover_fault(machine);
+        }
         match self.rng.below(16) {
             0..4 => self.fail_leader(),
             4 => self.fail_follower(),
@@ -38,7 +41,7 @@ impl World {
     fn may_lose_one(&self) -> bool {
         let able = |it: &&Controller| it.up && !it.isolated;
         let alive = self.controllers.iter().filter(able).count();
-        alive - 1 > self.controllers.len() / 2
+        alive.saturating_sub(1) > self.controllers.len() / 2
     }
 
     fn fail_leader(&mut self) {
@@ -54,6 +57,16 @@ impl World {
         if it.up && it.lead.is_none() && !it.isolated && self.may_lose_one() {
             self.crash_controller(number);
             let downtime = self.rng.between(SECOND, 60 * SECOND);
+            self.after(downtime, SimEvent::ControllerBack(number));
+        }
+    }
+
+    /// Stops a controller for `downtime`, if it is a follower and the others keep a quorum.
+    pub fn stop_follower(&mut self, number: usize, downtime: Time) {
+        let it = &self.controllers[number];
+        let is_follower = it.up && it.lead.is_none() && !it.isolated;
+        if is_follower && self.may_lose_one() && !self.faults_stopped {
+            self.crash_controller(number);
             self.after(downtime, SimEvent::ControllerBack(number));
         }
     }

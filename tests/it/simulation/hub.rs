@@ -30,7 +30,11 @@ impl World {
                 commands.insert(if late { 0 } else { commands.len() }, register);
                 self.propose(number, commands, Origin::Hello(session));
             }
-            Up::Report { number: report, attempts, gpus } => {
+            Up::Report { number: report, attempts, gpus, renewal } => {
+                let it = &mut self.controllers[number];
+                if let (Some(lead), Some(entry)) = (&mut it.lead, it.sessions.get(&session)) {
+                    lead.leases.failover.record_report(entry.worker, renewal);
+                }
                 self.on_report(number, session, report, attempts, gpus);
             }
         }
@@ -150,6 +154,7 @@ impl World {
             return;
         }
         let lease = self.lease_of(number);
+        let members = (0..self.controllers.len() as u64).map(|id| (id, String::new())).collect();
         let drops_stops = self.has(Plant::StopsAreNotPassedOn);
         let it = &mut self.controllers[number];
         let Some(lead) = &it.lead else { return };
@@ -163,7 +168,9 @@ impl World {
             orders.iter_mut().for_each(|order| order.stop = None);
         }
         let stamp = AssignmentStamp { term: lead.term, index: it.applied as u64 };
-        let orders = Assignments { stamp, orders, lease: lease.worker_part() };
+        let row = it.state.workers.get(&entry.worker).expect("it has orders");
+        let renewal = reconcile::renewal_grant(row, &members);
+        let orders = Assignments { stamp, orders, lease: lease.worker_part(), renewal };
         let answers = entry.answers;
         if lead.acknowledged_until.is_some() {
             self.cover("deposed orders");

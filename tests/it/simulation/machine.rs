@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drigs::model::{
     AssignmentStamp, AttemptId, AttemptReport, Backend, Bytes, Capabilities, EndReason, Ending,
-    Epoch, Gpu, GpuHealth, LostAfter, MilliCpus, Millis, Phase, Slice, Timestamp,
+    Epoch, Gpu, GpuHealth, LostAfter, MilliCpus, Millis, Phase, RenewalGrant, Slice, Timestamp,
 };
 use drigs::state::RegisterWorker;
 use uuid::Uuid;
@@ -27,6 +27,9 @@ pub struct Machine {
     pub lost: bool,
     pub epoch: Epoch,
     pub ephemeral: bool,
+    /// Whether the worker's version predates fast failover.
+    pub is_old: bool,
+    pub claims_freeze: bool,
     pub disk: Disk,
     pub processes: BTreeMap<AttemptId, Process>,
     pub agent: Option<Agent>,
@@ -45,6 +48,9 @@ pub struct Disk {
     pub results: BTreeMap<AttemptId, AttemptReport>,
     /// Send time of the latest answered report since boot, by this machine's clock.
     pub contact: Option<u64>,
+    /// Send time of the latest granted renewal since boot, by this machine's clock.
+    pub renewal: u64,
+    pub grant: RenewalGrant,
 }
 
 /// One attempt's processes under their shim.
@@ -54,6 +60,8 @@ pub struct Process {
     pub slice: Slice,
     /// Copied from the latest assignment.
     pub lost_after: LostAfter,
+    pub run_lease: Option<Millis>,
+    pub frozen_since: Option<Time>,
     /// Start time by the machine's clock.
     pub started: u64,
     pub time_limit: Option<Millis>,
@@ -100,6 +108,8 @@ impl Machine {
             lost: false,
             epoch: Epoch(0),
             ephemeral: rng.one_in(2),
+            is_old: true,
+            claims_freeze: false,
             disk: Disk::default(),
             processes: BTreeMap::new(),
             agent: None,
@@ -141,8 +151,18 @@ impl Machine {
             lease: None,
             topology: None,
             leaves_at: None,
-            capabilities: Capabilities::NONE,
+            capabilities: if self.claims_freeze {
+                Capabilities::FREEZE
+            } else {
+                Capabilities::NONE
+            },
         }
+    }
+
+    /// Like [`Machine::runs_until`], for an attempt that may also have a run lease.
+    pub fn executes_until(&self, lost_after: LostAfter, run_lease: Option<Millis>) -> Option<u64> {
+        let renewed = self.disk.contact.unwrap_or(0).max(self.disk.renewal);
+        self.runs_until(lost_after).into_iter().chain(run_lease.map(|it| renewed + it.0)).min()
     }
 
     /// Returns the time, by this machine's clock, until which an attempt may run without new contact.
@@ -162,7 +182,7 @@ impl World {
             return;
         }
         it.up = true;
-        it.disk.contact = None;
+        (it.disk.contact, it.disk.renewal) = (None, 0);
         if it.epoch == Epoch(0) || !keeps_epoch {
             it.epoch = Epoch(it.epoch.0 + 1);
         }
@@ -261,7 +281,7 @@ impl World {
     fn update_process(&mut self, number: usize, attempt: AttemptId) {
         let now = self.now;
         let process = self.machines[number].processes[&attempt].clone();
-        if process.ends_at <= now {
+        if process.ends_at <= now && process.frozen_since.is_none() {
             return self.process_ends(number, attempt, process.plan, EndKind::ByItself);
         }
         if let Some(stopping) = process.stopping
@@ -274,7 +294,9 @@ impl World {
         let lost_grace = LostAfter::GRACE;
         let dies_soon = |it: Stopping| it.dies_at <= now + lost_grace.0;
         let lost = self.lost_at(number, &process).is_some_and(|at| at <= now);
-        if lost && !process.stopping.is_some_and(dies_soon) {
+        if process.run_lease.is_some() && (lost || process.frozen_since.is_some()) {
+            self.freeze_or_thaw(number, attempt, lost);
+        } else if lost && !process.stopping.is_some_and(dies_soon) {
             self.cover("ended for loss of contact");
             self.stop(number, attempt, EndReason::NodeLost, lost_grace);
         } else if self.times_out_at(number, &process).is_some_and(|at| at <= now) {
@@ -283,12 +305,36 @@ impl World {
         }
     }
 
+    /// Acts as the shim of an attempt whose run lease has expired, or which is frozen.
+    fn freeze_or_thaw(&mut self, number: usize, attempt: AttemptId, is_expired: bool) {
+        let now = self.now;
+        let process = self.machines[number].processes.get_mut(&attempt).expect("it is running");
+        match (is_expired, process.frozen_since) {
+            (true, _) if process.stopping.is_some() => {
+                self.stop(number, attempt, EndReason::NodeLost, Millis(0))
+            }
+            (true, None) => {
+                process.frozen_since = Some(now);
+                self.note(|| format!("machine {number} freezes {attempt}"));
+                self.cover("freeze");
+            }
+            (false, Some(since)) => {
+                process.frozen_since = None;
+                process.ends_at += now - since;
+                process.started += now - since;
+                self.note(|| format!("machine {number} thaws {attempt}"));
+                self.observe_thaw(number, attempt);
+            }
+            (true, Some(_)) | (false, None) => {}
+        }
+    }
+
     fn lost_at(&self, number: usize, process: &Process) -> Option<Time> {
         let it = &self.machines[number];
         if it.agent.is_none() && self.has(Plant::ShimsNeedTheAgent) {
             return None;
         }
-        let ends = it.runs_until(process.lost_after)?;
+        let ends = it.executes_until(process.lost_after, process.run_lease)?;
         let ends = match (self.has(Plant::LateStartCountsFromItsStart), process.lost_after) {
             (true, LostAfter::After(length)) => ends.max(process.started + length.0),
             _ => ends,
@@ -321,6 +367,10 @@ impl World {
     pub fn schedule_process_check(&mut self, number: usize) {
         let dues = self.machines[number].processes.values().filter_map(|process| {
             let stop = process.stopping.map(|stopping| stopping.dies_at);
+            if process.frozen_since.is_some() {
+                let is_renewed = self.lost_at(number, process).is_none_or(|at| at > self.now);
+                return (is_renewed || stop.is_some()).then_some(self.now);
+            }
             // For a stopping process, a past loss of contact is already reflected in `dies_at`.
             let lost = self.lost_at(number, process).filter(|at| *at > self.now || stop.is_none());
             let limit = self.times_out_at(number, process);

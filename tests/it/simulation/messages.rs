@@ -1,12 +1,20 @@
 //! Messages between workers and controllers: those of `rpc::session` without the informational fields.
 
-use drigs::model::{Assignments, AttemptReport, Gpu};
+use drigs::model::{Assignments, AttemptReport, Gpu, RenewalReport};
 use drigs::state::RegisterWorker;
 
 #[derive(Clone, Debug)]
 pub enum Up {
-    Hello { registration: Box<RegisterWorker>, owed: Vec<AttemptReport> },
-    Report { number: u64, attempts: Vec<AttemptReport>, gpus: Option<Vec<Gpu>> },
+    Hello {
+        registration: Box<RegisterWorker>,
+        owed: Vec<AttemptReport>,
+    },
+    Report {
+        number: u64,
+        attempts: Vec<AttemptReport>,
+        gpus: Option<Vec<Gpu>>,
+        renewal: Option<RenewalReport>,
+    },
 }
 
 #[derive(Clone, Debug)]

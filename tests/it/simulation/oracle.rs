@@ -375,13 +375,19 @@ impl World {
     fn check_give_up(&mut self, attempt: AttemptId, machine: usize) {
         self.cover("give-up");
         let it = &self.machines[machine];
+        let process = it.processes.get(&attempt);
         assert!(
-            !it.processes.contains_key(&attempt) || self.oracle.is_forgotten(attempt, machine),
+            process.is_none_or(|it| it.frozen_since.is_some())
+                || self.oracle.is_forgotten(attempt, machine),
             "{attempt} is given up and lives on machine {machine}"
         );
+        let is_frozen = process.is_some();
         if it.up {
-            let order = self.lost_after(attempt);
-            if let Some(end) = it.runs_until(order) {
+            let end = match process {
+                Some(frozen) => it.executes_until(frozen.lost_after, frozen.run_lease),
+                None => it.runs_until(self.lost_after(attempt)),
+            };
+            if let Some(end) = end {
                 let gone = it.when(end + LostAfter::GRACE.0);
                 assert!(
                     it.disk.contact.is_none() || self.now > gone,
@@ -389,6 +395,9 @@ impl World {
                     gone - self.now
                 );
             }
+        }
+        if is_frozen {
+            self.cover("frozen attempt given up");
         }
         self.close(attempt, machine, Closed::GivenUp);
     }
@@ -452,10 +461,21 @@ impl World {
         self.check_capacity(number, process);
     }
 
+    /// Asserts that an attempt that thaws has not been given up.
+    pub fn observe_thaw(&mut self, number: usize, attempt: AttemptId) {
+        self.cover("thaw");
+        assert!(
+            self.oracle.live_on(attempt, number) || self.oracle.is_forgotten(attempt, number),
+            "{attempt} thaws on machine {number} after it was given up"
+        );
+    }
+
+    /// Returns the attempts that execute, which excludes frozen ones, with their machines.
     fn live_processes(&self) -> impl Iterator<Item = (AttemptId, usize)> + '_ {
-        self.machines
-            .iter()
-            .flat_map(|machine| machine.processes.keys().map(|attempt| (*attempt, machine.number)))
+        self.machines.iter().flat_map(|machine| {
+            let executing = machine.processes.iter().filter(|(_, it)| it.frozen_since.is_none());
+            executing.map(|(attempt, _)| (*attempt, machine.number))
+        })
     }
 
     /// Asserts that starting `fresh` does not overcommit the machine.

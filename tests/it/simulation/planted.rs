@@ -45,6 +45,17 @@ pub enum Plant {
     SnapshotLosesATask,
     SnapshotLosesTheCounters,
     RedeliveredBatchAppliedTwice,
+    // Faults of fast failover, which `failover_tests` plants.
+    FencedVoterRenews,
+    FencesForgottenAtRestart,
+    RestartTakenAsNoRenewal,
+    LastRenewalIgnored,
+    SilentVoterTakenAsFenced,
+    RemovedVoterTakenAsFenced,
+    RenewalCountedFromReceipt,
+    RenewalExtendsLostAfter,
+    ThawedBeforeTheKill,
+    OldWorkerClaimsToFreeze,
 }
 
 impl Plant {

@@ -7,6 +7,7 @@ use drigs::model::Millis;
 
 use super::clients::Clients;
 use super::cluster::{Controller, Log};
+use super::failover::{Failover, FailoverEvent};
 use super::machine::Machine;
 use super::messages::{Down, Up};
 use super::oracle::Oracle;
@@ -28,6 +29,9 @@ pub struct World {
     pub plant: Option<Plant>,
     pub trace: bool,
     pub faults_stopped: bool,
+    /// Whether clients send new requests although the faults have stopped.
+    pub keeps_submitting: bool,
+    pub failover: Option<Failover>,
     /// The shortest lease of any controller.
     pub lease: Lease,
     /// Whether controllers have different leases, as during a rolling restart that changes `--lease`.
@@ -81,6 +85,8 @@ pub enum SimEvent {
     NewRequest,
     Fault,
     Heal(usize),
+    FollowerFails(usize),
+    Failover(FailoverEvent),
 }
 
 impl World {
@@ -96,6 +102,8 @@ impl World {
             plant,
             trace,
             faults_stopped: false,
+            keeps_submitting: false,
+            failover: None,
             lease,
             leases_differ: seed.is_multiple_of(4),
             log: Log::default(),
@@ -176,6 +184,11 @@ impl World {
             SimEvent::NewRequest => self.generate_request(),
             SimEvent::Fault => self.inject_fault(),
             SimEvent::Heal(machine) => self.heal(machine),
+            SimEvent::FollowerFails(controller) => {
+                let downtime = self.rng.between(SECOND, 40 * SECOND);
+                self.stop_follower(controller, downtime);
+            }
+            SimEvent::Failover(event) => self.on_failover_event(event),
         }
     }
 
@@ -224,7 +237,7 @@ impl World {
         }
     }
 
-    fn is_lost(&mut self) -> bool {
+    pub fn is_lost(&mut self) -> bool {
         !self.faults_stopped && self.rng.one_in(100)
     }
 

@@ -54,6 +54,7 @@ fn launch(job: u64, argv: &[&str]) -> Launch {
         umask: 0o022,
         time_limit: None,
         lost_after: None,
+        run_lease: None,
         stop_signal: 15,
         grace: Millis(500),
         lost_grace: Millis(2000),

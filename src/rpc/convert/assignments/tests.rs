@@ -131,7 +131,7 @@ fn any_set() -> impl Strategy<Value = Assignments> {
         let mut seen = std::collections::BTreeSet::new();
         orders.retain(|order| seen.insert(order.attempt));
         let stamp = AssignmentStamp { term: 1, index: 2 };
-        Assignments { stamp, orders, lease: crate::model::Millis(5) }
+        Assignments { stamp, orders, lease: crate::model::Millis(5), renewal: Default::default() }
     })
 }
 

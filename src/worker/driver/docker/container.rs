@@ -19,11 +19,18 @@ pub const REFUSED: i32 = 125;
 /// The exit code of Docker 29 when it cannot connect to the daemon.
 const CLIENT_ERROR: i32 = 1;
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Contained {
     /// Kills and removes the container. A missing container is not an error.
     pub fn remove(&self, timeout: Duration) -> io::Result<()> {
         run(&self.client, &["rm", "--force", "--volumes", &self.name], timeout).map(drop)
+    }
+
+    /// Pauses or resumes all processes in the container. Gives up well within the time that the controllers allow for freezing.
+    pub(crate) fn set_paused(&self, paused: bool) -> io::Result<()> {
+        let command = if paused { "pause" } else { "unpause" };
+        run(&self.client, &[command, &self.name], PAUSE_TIMEOUT).map(drop)
     }
 
     /// Returns the container's properties that the Go template `format` selects. Blocks for up to five seconds.

@@ -1,0 +1,219 @@
+//! The decisions of fast failover: which controllers renew a worker's run lease, and when the lease has certainly expired.
+//!
+//! A worker freezes its attempts when no controller has renewed its run lease in time. The leader *fences* an unreachable worker
+//! by having each of those controllers durably stop renewing. See `docs/decisions/0043-fast-failover.md`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::model::{Millis, RenewalReport, Renewers, Timestamp, Worker, WorkerId};
+use crate::state::Command;
+
+/// What the leader has learned about run leases during its term.
+#[derive(Clone, Debug, Default)]
+pub struct Observations {
+    /// The boot id of each voter's machine, or `None` if the voter has not answered this leader.
+    voters: BTreeMap<u64, Option<String>>,
+    workers: BTreeMap<WorkerId, RenewalReport>,
+    /// For each worker and controller: the fenced version, and the latest time at which the controller may have renewed it.
+    fences: BTreeMap<(WorkerId, u64), (u64, Timestamp)>,
+}
+
+/// One controller's record of the run leases that it has renewed and fenced.
+#[derive(Clone, Debug)]
+pub struct Renewals {
+    fences: Fences,
+    renewed_at: BTreeMap<Uuid, Timestamp>,
+    /// Renewals before this time are not recorded, so any worker may have had one until then.
+    known_since: Timestamp,
+}
+
+/// The versions of run leases that a controller refuses to renew. They must be on disk before the leader is told.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fences {
+    /// Versions up to this one are refused for every worker.
+    floor: u64,
+    versions: BTreeMap<Uuid, u64>,
+}
+
+/// Maximum number of workers whose fences and renewals a controller records individually.
+const MAX_WORKERS: usize = 10_000;
+
+impl Observations {
+    pub fn set_voters(&mut self, voters: &BTreeSet<u64>) {
+        self.voters = voters.iter().map(|id| (*id, self.voters.remove(id).flatten())).collect();
+    }
+
+    /// Records the boot id of the machine on which `voter` runs.
+    pub fn record_machine(&mut self, voter: u64, machine: String) {
+        self.voters.entry(voter).and_modify(|known| *known = Some(machine));
+    }
+
+    pub fn record_report(&mut self, worker: WorkerId, report: Option<RenewalReport>) {
+        match report {
+            Some(report) => self.workers.insert(worker, report),
+            None => self.workers.remove(&worker),
+        };
+    }
+
+    /// Records that `controller` has durably fenced `version` of a worker's run lease, and last renewed it no later than `renewed`.
+    pub fn record_fence(
+        &mut self,
+        worker: WorkerId,
+        controller: u64,
+        version: u64,
+        renewed: Timestamp,
+    ) {
+        self.fences.insert((worker, controller), (version, renewed));
+    }
+
+    /// Returns the latest time at which `controller` may have renewed the worker's run lease, or `None` if it may still renew it.
+    pub fn fenced_at(&self, worker: WorkerId, controller: u64, version: u64) -> Option<Timestamp> {
+        let (fenced, renewed) = self.fences.get(&(worker, controller))?;
+        (*fenced >= version).then_some(*renewed)
+    }
+
+    /// Returns the latest time at which any controller may have renewed the worker's run lease, or `None` if one still may.
+    pub fn last_renewal(&self, worker: WorkerId, renewers: &Renewers) -> Option<Timestamp> {
+        renewers.all().try_fold(Timestamp(0), |latest, controller| {
+            Some(latest.max(self.fenced_at(worker, controller, renewers.version)?))
+        })
+    }
+
+    /// Returns the command, if one is needed, that brings a connected worker's renewers in line with the current voters.
+    pub fn renewers_command(&self, id: WorkerId, worker: &Worker) -> Option<Command> {
+        let report = self.workers.get(&id).filter(|_| !self.voters.is_empty())?;
+        let current = &worker.renewers;
+        let controllers = self.renewers_for(&report.machine, current);
+        let can_drop_former = !current.former.is_empty() && report.version == current.version;
+        let confirmed = report.version;
+        (can_drop_former || controllers != current.controllers).then_some(Command::SetRenewers {
+            worker: id,
+            controllers,
+            confirmed,
+        })
+    }
+
+    /// Chooses the voters that renew the run lease of a worker on `machine`. Voters on that machine are left out, because they
+    /// would die with the worker and could not be fenced. They stay if the cluster has no quorum without them anyway.
+    fn renewers_for(&self, machine: &str, current: &Renewers) -> BTreeSet<u64> {
+        let is_remote = |(id, known): &(&u64, &Option<String>)| match known {
+            Some(known) => known != machine,
+            None => current.version == 0 || current.controllers.contains(id),
+        };
+        let remote: BTreeSet<u64> = self.voters.iter().filter(is_remote).map(|it| *it.0).collect();
+        let local = self.voters.values().filter(|it| it.as_deref() == Some(machine)).count();
+        match 2 * local < self.voters.len() {
+            true => remote,
+            false => self.voters.keys().copied().collect(),
+        }
+    }
+}
+
+impl Renewals {
+    /// Creates the record of a controller that starts at `now` with the `fences` from its disk.
+    pub fn new(fences: Fences, now: Timestamp) -> Self {
+        Renewals { fences, renewed_at: BTreeMap::new(), known_since: now }
+    }
+
+    /// Renews the run lease of `worker`. Returns false, without renewing, if that version of the lease is fenced.
+    pub fn renew(&mut self, worker: Uuid, version: u64, now: Timestamp) -> bool {
+        if version <= self.fences.of(worker) {
+            return false;
+        }
+        if self.renewed_at.len() >= MAX_WORKERS {
+            (self.renewed_at, self.known_since) = (BTreeMap::new(), now);
+        }
+        self.renewed_at.insert(worker, now);
+        true
+    }
+
+    /// Stops renewing `version` and earlier versions of the run lease of `worker`. Returns the time since its last possible renewal.
+    pub fn fence(&mut self, worker: Uuid, version: u64, now: Timestamp) -> Millis {
+        self.fences.add(worker, version);
+        now.since(self.renewed_at.get(&worker).copied().unwrap_or(self.known_since))
+    }
+
+    pub fn fences(&self) -> &Fences {
+        &self.fences
+    }
+}
+
+impl Fences {
+    /// Returns fences that refuse every renewal, for a controller that cannot read its saved ones.
+    pub fn refuse_all() -> Fences {
+        Fences { floor: u64::MAX, versions: BTreeMap::new() }
+    }
+
+    fn of(&self, worker: Uuid) -> u64 {
+        self.versions.get(&worker).copied().unwrap_or(0).max(self.floor)
+    }
+
+    fn add(&mut self, worker: Uuid, version: u64) {
+        if version > self.of(worker) {
+            self.versions.insert(worker, version);
+        }
+        if self.versions.len() > MAX_WORKERS {
+            self.floor = self.versions.values().copied().min().unwrap_or(self.floor);
+            self.versions.retain(|_, version| *version > self.floor);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the renewers of a worker on machine `a`, given the machine of each voter. `?` is a voter that has not answered.
+    fn renewers(machines: &str, current: &[u64]) -> Vec<u64> {
+        let mut seen = Observations::default();
+        seen.set_voters(&(1..=machines.len() as u64).collect());
+        for (id, machine) in (1..).zip(machines.chars()).filter(|it| it.1 != '?') {
+            seen.record_machine(id, machine.to_string());
+        }
+        let (version, controllers) = (current.len() as u64, current.iter().copied().collect());
+        let current = Renewers { version, controllers, ..Renewers::default() };
+        seen.renewers_for("a", &current).into_iter().collect()
+    }
+
+    #[test]
+    fn voters_on_the_workers_machine_do_not_renew_unless_the_quorum_needs_them() {
+        assert_eq!(renewers("bcd", &[]), [1, 2, 3]);
+        assert_eq!(renewers("abc", &[1, 2, 3]), [2, 3]);
+        assert_eq!(renewers("aab", &[]), [1, 2, 3]);
+        assert_eq!(renewers("a", &[]), [1]);
+        assert_eq!(renewers("aabcd", &[]), [3, 4, 5]);
+    }
+
+    #[test]
+    fn a_voter_that_has_not_answered_keeps_its_role() {
+        assert_eq!(renewers("?bc", &[2, 3]), [2, 3]);
+        assert_eq!(renewers("?bc", &[1, 2, 3]), [1, 2, 3]);
+        assert_eq!(renewers("?bc", &[]), [1, 2, 3]);
+    }
+
+    #[test]
+    fn a_fence_refuses_its_version_and_reports_the_last_renewal() {
+        let (worker, other) = (Uuid::from_u128(1), Uuid::from_u128(2));
+        let mut renewals = Renewals::new(Fences::default(), Timestamp(100));
+        assert!(renewals.renew(worker, 4, Timestamp(130)));
+        assert_eq!(renewals.fence(worker, 5, Timestamp(200)), Millis(70));
+        assert_eq!(renewals.fence(other, 6, Timestamp(200)), Millis(100), "since the start");
+        let mut restarted = Renewals::new(renewals.fences().clone(), Timestamp(300));
+        let renewed = [4, 5, 6].map(|version| restarted.renew(worker, version, Timestamp(300)));
+        assert_eq!(renewed, [false, false, true]);
+    }
+
+    #[test]
+    fn fences_beyond_the_limit_still_refuse() {
+        let mut renewals = Renewals::new(Fences::default(), Timestamp(0));
+        let last = MAX_WORKERS as u64 + 5;
+        for version in 1..=last {
+            renewals.fence(Uuid::from_u128(version.into()), version, Timestamp(0));
+        }
+        assert_eq!(renewals.fences().versions.len(), MAX_WORKERS);
+        assert!((1..=last).all(|it| !renewals.renew(Uuid::from_u128(it.into()), it, Timestamp(0))));
+    }
+}

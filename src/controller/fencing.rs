@@ -1,0 +1,104 @@
+//! The leader's requests to the voters for fast failover: it asks on which machine each voter runs, and has them stop renewing the
+//! run leases of unreachable workers.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::api::ApiError;
+use crate::controller::{reconcile, renewer::Renewer, term::Term};
+use crate::model::{Recipient, RunLease, Timestamp, WorkerId};
+use crate::raft::Raft;
+use crate::rpc::{dialer::Dialer, failover};
+use crate::state::State;
+
+pub struct Fencer {
+    pub raft: Raft,
+    pub dialer: Dialer,
+    pub renewer: Renewer,
+}
+
+/// The leader's last request to one voter.
+#[derive(Clone, Copy)]
+struct Asked {
+    at: Instant,
+    /// Whether the voter failed to fence a worker, which is logged only once.
+    has_failed: bool,
+}
+
+const TICK: Duration = Duration::from_millis(500);
+/// Interval at which the leader asks each voter for its machine's boot id, which changes when the voter moves or reboots.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+impl Fencer {
+    /// Sends requests whenever this controller leads a cluster that uses fast failover.
+    pub async fn run(self, terms: watch::Receiver<Option<Arc<Term>>>, stopping: CancellationToken) {
+        let mut asked = BTreeMap::new();
+        while stopping.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
+            let term = terms.borrow().clone().filter(|_| self.raft.read(is_in_use));
+            match term {
+                Some(term) => {
+                    _ = term.ended.run_until_cancelled(self.round(&term, &mut asked)).await
+                }
+                None => asked.clear(),
+            }
+        }
+    }
+
+    async fn round(&self, term: &Term, asked: &mut BTreeMap<u64, Asked>) {
+        let members = self.raft.status().members;
+        let voters = members.iter().filter(|it| it.voter).map(|it| it.id).collect();
+        term.observe(|seen| seen.set_voters(&voters));
+        let leases = term.leases();
+        let pending = self.raft.read(|state| reconcile::pending_fences(state, &leases, term.now()));
+        let requests = members.iter().filter_map(|member| {
+            let workers = pending.get(&member.id).cloned().unwrap_or_default();
+            let last = asked.get(&member.id).copied();
+            let is_due = last.is_none_or(|last| last.at.elapsed() >= REFRESH_INTERVAL);
+            (is_due || !workers.is_empty()).then_some(async move {
+                let result = self.fence(term, member.id, &member.address, &workers).await;
+                let error = result.err().filter(|_| !workers.is_empty());
+                if let Some(error) = error.as_ref().filter(|_| last.is_none_or(|it| !it.has_failed)) {
+                    warn!(controller = member.id, %error, "a controller has not confirmed that it stopped renewing an unreachable worker's run lease; the worker's jobs move after it confirms, or after their lost_after time");
+                }
+                (member.id, Asked { at: Instant::now(), has_failed: error.is_some() })
+            })
+        });
+        let answered = join_all(requests).await;
+        asked.extend(answered);
+    }
+
+    async fn fence(
+        &self,
+        term: &Term,
+        controller: u64,
+        address: &str,
+        workers: &[(WorkerId, RunLease)],
+    ) -> Result<(), ApiError> {
+        let leases = workers.iter().map(|(_, lease)| *lease).collect();
+        let to = Recipient { cluster_id: self.raft.cluster_id(), controller };
+        let reply = match controller == self.raft.id() {
+            true => self.renewer.fence_locally(leases).await?,
+            false => failover::fence(&self.dialer, address, to, leases).await?,
+        };
+        let now = term.now();
+        term.observe(|seen| {
+            seen.record_machine(controller, reply.machine);
+            for ((worker, lease), age) in workers.iter().zip(reply.ages) {
+                info!(%worker, controller, "a controller stopped renewing the run lease of an unreachable worker");
+                let renewed = Timestamp(now.0.saturating_sub(age.0));
+                seen.record_fence(*worker, controller, lease.version, renewed);
+            }
+        });
+        Ok(())
+    }
+}
+
+/// Whether fast failover is on, or was on earlier, so that running attempts may have a run lease.
+fn is_in_use(state: &State) -> bool {
+    let was_on = state.counters.renewal_version > 0;
+    !state.workers.is_empty() && (was_on || state.settings().failover.is_some())
+}

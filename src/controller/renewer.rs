@@ -1,0 +1,165 @@
+//! Renews workers' run leases, with or without a quorum, until the leader fences them. The fences are kept in `fences.json`.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tracing::error;
+
+use crate::api::{ApiError, ErrorKind};
+use crate::controller::{
+    admission::Admission,
+    failover::{Fences, Renewals},
+};
+use crate::model::{FenceReply, Recipient, RunLease, Timestamp};
+use crate::raft::Raft;
+use crate::rpc::{
+    admit::{AdmitWorker as _, Credentials},
+    auth,
+    failover::RunLeaseHandler,
+};
+
+#[derive(Clone)]
+pub struct Renewer(Arc<Inner>);
+
+struct Inner {
+    raft: Raft,
+    admission: Admission,
+    /// The kernel's boot id.
+    machine: String,
+    started: Instant,
+    renewals: Mutex<Renewals>,
+    /// The fences that are on disk. The lock is held while they are written, so that an older copy never replaces a newer one.
+    saved: Mutex<Fences>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct FenceFile {
+    /// Versions of run leases mean nothing in another cluster, or in another generation of this one.
+    cluster_id: String,
+    fences: Fences,
+}
+
+const FILE: &str = "fences.json";
+
+impl Renewer {
+    pub fn open(raft: Raft, admission: Admission) -> Renewer {
+        let path = raft.dir().join(FILE);
+        let fences = read(&path, &raft.cluster_id()).unwrap_or_else(|error| {
+            error!(path = %path.display(), %error, "cannot read which workers are fenced, so this controller renews no run lease; once no worker is unreachable, delete the file and restart the controller");
+            Fences::refuse_all()
+        });
+        let machine = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        Renewer(Arc::new(Inner {
+            raft,
+            admission,
+            machine: machine.trim().to_owned(),
+            started: Instant::now(),
+            renewals: Mutex::new(Renewals::new(fences.clone(), Timestamp(0))),
+            saved: Mutex::new(fences),
+        }))
+    }
+
+    /// Stops renewing `leases`, and returns once that is on disk.
+    pub async fn fence_locally(&self, leases: Vec<RunLease>) -> Result<FenceReply, ApiError> {
+        let fence = |it: &RunLease| self.0.renewals().fence(it.worker, it.version, self.0.now());
+        let ages = leases.iter().map(fence).collect();
+        if !leases.is_empty() {
+            let inner = self.0.clone();
+            let saved = self.0.raft.executor().blocking(move || inner.save()).await;
+            saved.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into())).map_err(|error| {
+                ApiError::new(ErrorKind::Internal, format!("cannot write {FILE}: {error}"))
+            })?;
+        }
+        Ok(FenceReply { machine: self.0.machine.clone(), ages })
+    }
+
+    fn check_recipient(&self, to: &Recipient) -> Result<(), ApiError> {
+        if to.controller == self.0.raft.id() && to.cluster_id == self.0.raft.cluster_id() {
+            return Ok(());
+        }
+        let message =
+            "the request is meant for another controller, which no longer has this address";
+        Err(ApiError::new(ErrorKind::Conflict, message))
+    }
+}
+
+#[tonic::async_trait]
+impl RunLeaseHandler for Renewer {
+    async fn renew(
+        &self,
+        caller: Credentials,
+        to: Recipient,
+        lease: RunLease,
+    ) -> Result<(), ApiError> {
+        let admitted = self.0.admission.admit_worker_peer(caller.token.as_deref(), caller.peer);
+        if !admitted.await?.can_act_for(lease.worker) {
+            let message = "a worker can renew only its own run lease";
+            return Err(ApiError::new(ErrorKind::Denied, message));
+        }
+        self.check_recipient(&to)?;
+        match self.0.renewals().renew(lease.worker, lease.version, self.0.now()) {
+            true => Ok(()),
+            false => Err(ApiError::new(
+                ErrorKind::Conflict,
+                "the leader has marked this worker as unreachable; the worker must reconnect to the leader",
+            )),
+        }
+    }
+
+    async fn fence(
+        &self,
+        caller: Credentials,
+        to: Recipient,
+        leases: Vec<RunLease>,
+    ) -> Result<FenceReply, ApiError> {
+        if !self.0.admission.authenticate_unmetered(&caller).await?.is_cluster() {
+            return Err(auth::invalid_token());
+        }
+        self.check_recipient(&to)?;
+        self.fence_locally(leases).await
+    }
+}
+
+impl Inner {
+    /// Returns the time since this controller started, on a monotonic clock.
+    fn now(&self) -> Timestamp {
+        Timestamp(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
+    }
+
+    fn renewals(&self) -> MutexGuard<'_, Renewals> {
+        self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the fence file atomically, if the fences have changed.
+    fn save(&self) -> io::Result<()> {
+        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let fences = self.renewals().fences().clone();
+        if fences == *saved {
+            return Ok(());
+        }
+        let (dir, content) =
+            (self.raft.dir(), FenceFile { cluster_id: self.raft.cluster_id(), fences });
+        let draft = dir.join(format!("{FILE}.new"));
+        let mut file = File::create(&draft)?;
+        file.write_all(&serde_json::to_vec(&content)?)?;
+        file.sync_all()?;
+        fs::rename(draft, dir.join(FILE))?;
+        File::open(dir)?.sync_all()?;
+        *saved = content.fences;
+        Ok(())
+    }
+}
+
+fn read(path: &Path, cluster_id: &str) -> io::Result<Fences> {
+    let file: FenceFile = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Fences::default()),
+        text => serde_json::from_slice(&text?)?,
+    };
+    Ok(if file.cluster_id == cluster_id { file.fences } else { Fences::default() })
+}

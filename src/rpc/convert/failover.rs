@@ -1,0 +1,26 @@
+//! Conversions of the messages about run leases.
+
+use super::checks::valid_name;
+use super::wire::{Malformed, Wire};
+use crate::model::{FenceReply, Recipient, RenewalGrant, RenewalReport, RunLease, is_default};
+use crate::rpc::proto;
+
+message!(Recipient <=> Recipient { cluster_id, controller });
+message!(RunLease <=> RunLease in "lease." { worker, version });
+message!((Recipient, RunLease) <=> RenewRequest { to, lease });
+message!((Recipient, Vec<RunLease>) <=> FenceRequest { to, leases });
+message!(FenceReply <=> FenceReply { machine, ages: ages_ms });
+message!(RenewalReport <=> RenewalReport in "renewal." { machine where valid_name, version });
+// An absent message means that no controller renews the lease, because older controllers send none.
+convert!(
+    RenewalGrant,
+    Option<proto::RenewalGrant>,
+    |grant| (!is_default(grant)).then(|| proto::RenewalGrant {
+        version: grant.version,
+        controllers: grant.controllers.clone(),
+    }),
+    |grant, _| {
+        let proto::RenewalGrant { version, controllers } = grant.unwrap_or_default();
+        Ok(RenewalGrant { version, controllers })
+    }
+);

@@ -1,0 +1,106 @@
+//! The gRPC calls with which a worker renews its run lease, and the leader has other controllers stop renewing one.
+
+use std::{sync::Arc, time::Duration};
+
+use tonic::{Request, Response, Status, service::Routes};
+
+use crate::api::ApiError;
+use crate::model::{FenceReply, Recipient, RunLease};
+use crate::rpc::{
+    admit::Credentials,
+    convert::{Wire, to_status},
+    dialer::{Dialer, with_timeout},
+    proto::{
+        self,
+        fencing_client::FencingClient,
+        fencing_server::{Fencing, FencingServer},
+        run_leases_client::RunLeasesClient,
+        run_leases_server::{RunLeases, RunLeasesServer},
+    },
+    server::{Services, credentials},
+};
+
+/// Timeout of one renewal or fence request, including the time to connect.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The controller's side of the run lease services. Each method authenticates and authorizes its caller.
+#[tonic::async_trait]
+pub trait RunLeaseHandler: Send + Sync + 'static {
+    async fn renew(
+        &self,
+        caller: Credentials,
+        to: Recipient,
+        lease: RunLease,
+    ) -> Result<(), ApiError>;
+
+    async fn fence(
+        &self,
+        caller: Credentials,
+        to: Recipient,
+        leases: Vec<RunLease>,
+    ) -> Result<FenceReply, ApiError>;
+}
+
+/// Adds the run lease services. Over TLS, fencing requires a controller certificate.
+pub fn mount(services: Services, handler: Arc<dyn RunLeaseHandler>) -> Services {
+    services
+        .mount(Routes::new(RunLeasesServer::new(Service(handler.clone()))))
+        .merge(Routes::new(FencingServer::new(Service(handler))))
+}
+
+/// Asks the controller at `address` to renew this worker's run lease.
+pub async fn renew(
+    dialer: &Dialer,
+    address: &str,
+    to: Recipient,
+    lease: RunLease,
+) -> Result<(), ApiError> {
+    let (channel, _close) = dialer.closable_channel(address)?;
+    let request = dialer.request(Wire::<proto::RenewRequest>::to_proto(&(to, lease)));
+    with_timeout(TIMEOUT, address, RunLeasesClient::new(channel).renew(request)).await.map(drop)
+}
+
+/// Asks the controller at `address` to stop renewing `leases`.
+pub async fn fence(
+    dialer: &Dialer,
+    address: &str,
+    to: Recipient,
+    leases: Vec<RunLease>,
+) -> Result<FenceReply, ApiError> {
+    let (channel, _close) = dialer.closable_channel(address)?;
+    let request = dialer.request(Wire::<proto::FenceRequest>::to_proto(&(to, leases)));
+    let reply = with_timeout(TIMEOUT, address, FencingClient::new(channel).fence(request)).await?;
+    Ok(Wire::from_proto(reply.into_inner(), "reply")?)
+}
+
+struct Service(Arc<dyn RunLeaseHandler>);
+
+#[tonic::async_trait]
+impl RunLeases for Service {
+    async fn renew(
+        &self,
+        call: Request<proto::RenewRequest>,
+    ) -> Result<Response<proto::Nothing>, Status> {
+        let caller = credentials(&call);
+        let (to, lease) = decode(call)?;
+        self.0.renew(caller, to, lease).await.map_err(|error| to_status(&error))?;
+        Ok(Response::new(proto::Nothing {}))
+    }
+}
+
+#[tonic::async_trait]
+impl Fencing for Service {
+    async fn fence(
+        &self,
+        call: Request<proto::FenceRequest>,
+    ) -> Result<Response<proto::FenceReply>, Status> {
+        let caller = credentials(&call);
+        let (to, leases) = decode(call)?;
+        let reply = self.0.fence(caller, to, leases).await.map_err(|error| to_status(&error))?;
+        Ok(Response::new(reply.to_proto()))
+    }
+}
+
+fn decode<P, T: Wire<P>>(call: Request<P>) -> Result<T, Status> {
+    T::from_proto(call.into_inner(), "request").map_err(|error| to_status(&error.into()))
+}

@@ -1,0 +1,71 @@
+//! The replicated records of fast failover: which attempts freeze without contact, and which controllers renew a worker's run lease.
+
+use std::collections::BTreeSet;
+
+use crate::model::{
+    Capabilities, JobSpec, Millis, Renewers, Slice, TaskStatus, Worker, WorkerId, run_lease,
+};
+use crate::state::{Outcome, Rejection, State};
+
+impl State {
+    /// Returns the run lease for one of the `slices` of a new attempt. Returns `None` if the attempt must not freeze there: fast
+    /// failover is off, the job sets `lost_after`, the worker is too old, or no other worker could take over.
+    pub(super) fn run_lease_for(
+        &self,
+        spec: &JobSpec,
+        slice: &Slice,
+        slices: &[Slice],
+    ) -> Option<Millis> {
+        let failover = self.settings().failover.filter(|_| spec.lost_after.is_none())?;
+        let can_freeze =
+            self.workers.get(&slice.worker)?.capabilities.contains(Capabilities::FREEZE);
+        let is_spare = |id: &WorkerId| slices.iter().all(|used| used.worker != *id);
+        let mut others = self.workers.iter().filter(|(id, _)| is_spare(id));
+        (can_freeze && others.any(|(_, other)| other.could_run(spec, slice)))
+            .then(|| run_lease(failover))
+    }
+
+    pub(super) fn set_renewers(
+        &mut self,
+        id: WorkerId,
+        controllers: BTreeSet<u64>,
+        confirmed: u64,
+    ) -> Outcome {
+        let worker = self.workers.get(&id).ok_or(Rejection::UnknownWorker(id))?.clone();
+        let mut renewers = worker.renewers.clone();
+        if confirmed == renewers.version {
+            renewers.former.clear();
+        }
+        if controllers != renewers.controllers {
+            let former = renewers.all().filter(|id| !controllers.contains(id)).collect();
+            renewers = Renewers { version: self.next_renewal_version(), controllers, former };
+        }
+        self.put_worker(id, Worker { renewers, ..worker });
+        Ok(Vec::new())
+    }
+
+    /// Returns a reconnecting worker's renewers under a new version, because controllers may have fenced the old one.
+    pub(super) fn reissue(&mut self, renewers: Renewers) -> Renewers {
+        match renewers.version {
+            0 => renewers,
+            _ => Renewers { version: self.next_renewal_version(), ..renewers },
+        }
+    }
+
+    fn next_renewal_version(&mut self) -> u64 {
+        self.counters.renewal_version += 1;
+        self.counters.renewal_version
+    }
+
+    /// Records that the attempts on a downgraded worker may not freeze, so that they are given up only after `lost_after`.
+    pub(super) fn drop_run_leases(&mut self, worker: WorkerId) {
+        for id in self.attempts_on(worker).collect::<Vec<_>>() {
+            let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();
+            let TaskStatus::Active(attempt) = &mut task.status else { continue };
+            let mut parts = attempt.parts.iter_mut().filter(|part| part.slice.worker == worker);
+            if parts.any(|part| part.run_lease.take().is_some()) {
+                self.put_task(id.task, task);
+            }
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Renews the worker's run lease with any controller while the worker has no contact with a leader, so that its jobs do not freeze.
+
+use std::{io, time::Duration};
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{debug, warn};
+
+use crate::model::{Millis, Recipient, RunLease};
+use crate::rpc::{dialer::Dialer, failover};
+use crate::worker::{
+    attempt_dir::DataDir,
+    clock::BootTime,
+    contact::{Contact, last_contact},
+    identity::Identity,
+};
+
+/// Owns the task that renews the run lease.
+pub struct Renewal {
+    identity: watch::Sender<Identity>,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// The run lease is renewed once the last contact with any controller is this old. The shortest run lease is 22.5 s.
+const RENEW_AFTER: Millis = Millis::from_secs(4);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Renewal {
+    pub fn start(dir: DataDir, dialer: Dialer, identity: &Identity) -> io::Result<Renewal> {
+        let file = Contact::open_renewals(&dir, &identity.boot_id)?;
+        let (identity, updates) = watch::channel(identity.clone());
+        let task = tokio::spawn(run(dir, dialer, file, updates));
+        Ok(Renewal { identity, _task: AbortOnDropHandle::new(task) })
+    }
+
+    /// Applies the worker's current cluster and renewal grant.
+    pub fn update(&self, identity: &Identity) {
+        self.identity.send_replace(identity.clone());
+    }
+}
+
+async fn run(dir: DataDir, dialer: Dialer, mut file: Contact, updates: watch::Receiver<Identity>) {
+    loop {
+        // Read the time before the grant: once the worker has confirmed a new grant, the old one must not extend the lease.
+        let sent = BootTime::now();
+        let identity = updates.borrow().clone();
+        let contact = last_contact(&dir, &identity.boot_id);
+        let is_due = contact.is_some_and(|at| sent.since(at.max(file.last())) >= RENEW_AFTER);
+        if is_due
+            && renew_with_any(&dialer, &identity).await
+            && let Err(error) = file.record(sent)
+        {
+            warn!(%error, "cannot record the renewal of the run lease on disk; jobs may pause until the worker reaches a leader");
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Asks all controllers in the worker's grant at once. Returns whether one of them renewed the lease.
+async fn renew_with_any(dialer: &Dialer, identity: &Identity) -> bool {
+    let Some(cluster_id) = &identity.cluster_id else { return false };
+    let lease = RunLease { worker: identity.uuid, version: identity.renewal.version };
+    let mut requests = FuturesUnordered::new();
+    for (controller, address) in &identity.renewal.controllers {
+        let to = Recipient { cluster_id: cluster_id.clone(), controller: *controller };
+        requests.push(failover::renew(dialer, address, to, lease));
+    }
+    while let Some(result) = requests.next().await {
+        match result {
+            Ok(()) => return true,
+            Err(error) => debug!(%error, "a controller did not renew the run lease"),
+        }
+    }
+    false
+}
