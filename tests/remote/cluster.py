@@ -104,8 +104,12 @@ class Worker(Daemon):
         assert self.holder.stdout.readline() == b"ready\n", "cannot create the worker's namespaces"
         self.namespace = os.readlink(f"/proc/{self.holder.pid}/ns/net")
         self.prefix = ["nsenter", "--target", str(self.holder.pid), "--net", "--mount"]
-        shell(f"ip link add {self.link} up type veth peer name eth0 netns {self.holder.pid}; ip addr add {gateway}/24 dev {self.link}")
+        shell(f"ip link add {self.link} type veth peer name eth0 netns {self.holder.pid}; ip addr add {gateway}/24 dev {self.link}")
+        # Chromium aborts its requests when an interface changes. So the link gets no IPv6 address, which would be confirmed a second
+        # or two later, and the constructor waits for the carrier.
+        shell(f"[ ! -d /proc/sys/net/ipv6 ] || ip link set {self.link} addrgenmode none; ip link set {self.link} up")
         self.shell(f"ip link set lo up; ip addr add {self.host}/24 dev eth0; ip link set eth0 up; ip route add default via {gateway}")
+        wait_for("the link", lambda: b"state UP" in subprocess.check_output(["ip", "link", "show", self.link]))
         if not inbound:
             self.shell("iptables -w -A INPUT -i eth0 -p tcp --syn -j DROP")
 
