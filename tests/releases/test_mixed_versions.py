@@ -1,8 +1,10 @@
 """The current client with older workers or controllers. `rolling-upgrade` runs this with the release as `DRIGS_OLD_BIN`."""
 
 import os
+import time
 
 from cluster import DRIGS, ClusterTest, wait_for
+from failover_helpers import PAST_THE_LEASE, FailoverTest
 from terminal import Terminal
 
 
@@ -60,3 +62,17 @@ class OldController(MixedCluster):
         for line in (f"exec {job} true", "secret set KEY", f"cp {job}:note copy", *submissions):
             with self.subTest(line):
                 self.assertIn("upgrade", self.cluster.error(*line.split(), input="value"))
+
+
+class OldWorkerFailover(FailoverTest):
+    def test_job_on_an_old_worker_neither_freezes_nor_moves_early(self):
+        cluster = self.start(workers=1, controllers=1)
+        old = cluster.add_worker(program=os.environ["DRIGS_OLD_BIN"])
+        cluster.drigs("worker", "drain", "worker-1")
+        job, _ = self.submit_ticker()
+        cluster.drigs("worker", "resume", "worker-1")
+        old.kill()
+        time.sleep(PAST_THE_LEASE + 10)
+        self.assertTrue(self.is_executing())
+        old.start()
+        self.finish(job, [1])

@@ -4,6 +4,7 @@ import signal
 import time
 
 from cluster import shell, wait_for
+from docker_worker import add_docker_worker
 from failover_helpers import PAST_THE_LEASE, FailoverTest, has_job_processes
 
 TRAINING = """
@@ -102,3 +103,25 @@ class FailoverFaults(FailoverTest):
         self.assertTrue(self.is_executing())
         cluster.controllers[0].start()
         self.finish(job, [1])
+
+    def test_container_is_paused_and_resumed_or_removed(self):
+        cluster = self.start(workers=1)
+        worker = add_docker_worker(cluster)
+        cluster.wait_for_worker(worker)
+        job, _ = self.submit_ticker("--container", "small", "--volume", f"{self.shared}:{self.shared}")
+        for controller in cluster.controllers:
+            controller.kill()
+        wait_for("the container to pause", lambda: not self.is_executing())
+        for controller in cluster.controllers:
+            controller.start()
+        wait_for("the container to resume", self.is_executing)
+
+        rule = f"INPUT -i {worker.link} -j DROP"
+        shell(f"iptables -w -A {rule}")
+        wait_for("the container to pause again", lambda: not self.is_executing())
+        ticks = self.ticks()
+        cluster.drigs("worker", "forget", worker.name, "--yes")
+        cluster.drigs("cancel", job)
+        shell(f"iptables -w -D {rule}")
+        wait_for("the paused container to be removed", lambda: not has_job_processes(worker))
+        self.assertEqual(self.ticks(), ticks)
