@@ -107,9 +107,10 @@ impl StoredFiles {
             .flatten()
             .collect();
         let (what, when) = match kind == BlobKind::Checkpoint {
-            true => {
-                ("synced checkpoint", "with --checkpoint-sync uploads each complete checkpoint")
-            }
+            true => (
+                "synced checkpoint",
+                "with --checkpoint-sync uploads each complete checkpoint in $DRIGS_CHECKPOINT_DIR",
+            ),
             false => ("artifacts", "with --artifacts PATH uploads them when it ends"),
         };
         Err(Error::NotFound(format!(

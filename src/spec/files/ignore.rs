@@ -51,7 +51,7 @@ impl Ignore {
     }
 
     fn parse(text: &str) -> Ignore {
-        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']).map(str::trim);
         Ignore(
             lines
                 .filter(|line| !line.is_empty() && !line.starts_with('#'))
@@ -149,6 +149,7 @@ mod tests {
     fn patterns_work_as_in_gitignore() {
         for (text, excluded, kept) in [
             ("\u{feff}.env\r\n#a\r\n", "a/.env", "#a"),
+            ("*.pyc\r.env\r", ".env", "env"),
             ("*.py[cod]", "a/b.py.pyc", "a/b.py"),
             ("/data", "data", "src/data"),
             ("logs/", "a/logs/", "logs"),
