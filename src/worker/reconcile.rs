@@ -59,6 +59,8 @@ pub fn reconcile(
         })
         .collect();
     let mut free = FreeCapacity::new(local, &assigned, capacity);
+    let is_live = |it: &&Assignment| matches!(local.get(&it.attempt), Some(Local::Live { .. }));
+    free.started_ahead = assignments.iter().filter(is_live).any(|it| it.prefetched);
     for assignment in assignments {
         actions.extend(action_for(assignment, local.get(&assignment.attempt), &mut free));
     }
@@ -90,6 +92,8 @@ struct FreeCapacity {
     /// Whether an attempt that is no longer assigned to this worker is still running. The controllers consider its resources
     /// free, but its GPUs are still in use.
     leftovers: bool,
+    /// Whether a queued attempt has started here before the controllers allocated its CPUs and memory.
+    started_ahead: bool,
 }
 
 impl FreeCapacity {
@@ -99,7 +103,8 @@ impl FreeCapacity {
         capacity: Capacity,
     ) -> FreeCapacity {
         let Capacity { cpus, memory } = capacity;
-        let mut free = FreeCapacity { cpus, memory, blocked: false, leftovers: false };
+        let mut free =
+            FreeCapacity { cpus, memory, blocked: false, leftovers: false, started_ahead: false };
         for (attempt, local) in local {
             if let Local::Live { cpus, memory, .. } = local {
                 free.cpus = free.cpus - *cpus;
@@ -115,13 +120,14 @@ impl FreeCapacity {
     /// - A prefetched attempt was queued here before resources were free. It starts, in queue order, once it fits.
     /// - Any other attempt starts at once, because the controllers have checked that it fits. However, they do not count attempts
     ///   that are still running here after being unassigned. While there are any, it waits if it needs GPUs or does not fit.
+    ///   Nor do they count a prefetched attempt that has just started, so it must also fit beside such attempts.
     fn reserve(&mut self, assignment: &Assignment) -> bool {
         let slice = &assignment.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;
         let starts = match (assignment.prefetched, self.leftovers) {
             (true, _) => fits && !self.blocked,
             (false, true) => fits && slice.gpus.is_empty(),
-            (false, false) => true,
+            (false, false) => fits || !self.started_ahead,
         };
         self.blocked |= assignment.prefetched && !starts;
         if starts || !assignment.prefetched {
