@@ -103,7 +103,8 @@ pub enum Command {
         controllers: BTreeSet<u64>,
         confirmed: u64,
     },
-    /// Marks an attempt as lost on an unreachable worker, where it has certainly stopped or frozen.
+    /// Marks an attempt as lost on an unreachable worker. Proposed once the attempt's `lost_after` time or run lease has expired,
+    /// so that the worker has stopped or paused the attempt by itself.
     GiveUpAttempt {
         attempt: AttemptId,
         worker: WorkerId,

@@ -52,6 +52,13 @@ pub fn terminate(proof: Proof<'_>) -> Vec<Process> {
     }
 }
 
+/// Sends SIGKILL to the attempt's processes, also to those in a container, without waiting for them to exit.
+pub(super) fn kill(prepared: &Prepared) {
+    for process in find(Proof { prepared: Some(prepared), known: &[] }) {
+        let _ = process.signal(Signal::KILL);
+    }
+}
+
 /// Whether any process of the attempt is alive.
 pub fn any(prepared: &Prepared) -> bool {
     !find(Proof { prepared: Some(prepared), known: &[] }).is_empty()

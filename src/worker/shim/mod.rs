@@ -56,6 +56,7 @@ use crate::{
         clock::{BootTime, wall_clock},
         contact,
         driver::secrets::{self, SecretEnv},
+        orphans,
         process::Process,
         symptom::{Finding, Symptom},
         sys::{self, Reaped, SingleThreaded, Usage},
@@ -649,6 +650,12 @@ impl Shim {
                 tree::signal_all(Signal::TERM);
             }
             StopStep::KillTree => {
+                // Docker kills only the first process of a paused container before it resumes the others.
+                if self.freezer.is_frozen()
+                    && let Ok(prepared) = self.dir.prepared()
+                {
+                    orphans::kill(&prepared);
+                }
                 self.launch.groups.iter().for_each(Group::kill);
                 tree::kill();
             }

@@ -67,11 +67,12 @@ class FailoverFaults(FailoverTest):
         self.finish(job, [1])
 
     def test_job_waits_for_a_voter_that_is_down_and_fences_survive_restarts(self):
-        cluster = self.start()
+        # With five controllers, the leader keeps its quorum, so the voter that the worker reaches never leads.
+        cluster = self.start(controllers=5)
         job, worker = self.submit_ticker()
-        self.wait_for_renewers(worker, [1, 2, 3])
+        self.wait_for_renewers(worker, [1, 2, 3, 4, 5])
         leader = cluster.leader()
-        reachable, down = (it for it in cluster.controllers if it is not leader)
+        reachable, down, *_ = (it for it in cluster.controllers if it is not leader)
         down.kill()
         shell(f"iptables -w -A INPUT -i {worker.link} ! -d {reachable.host} -j DROP")
         wait_for("the fenced job to freeze", lambda: not self.is_executing())
