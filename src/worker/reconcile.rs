@@ -137,3 +137,25 @@ impl FreeCapacity {
         starts
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::rpc::tests::samples;
+
+    /// The leader recalls a prefetched attempt and allocates its CPU to another, while the worker has just started the first.
+    #[test]
+    fn an_attempt_waits_for_a_recalled_one_that_has_started() {
+        let [mut recalled, next] = [0, 1].map(|index| samples::order(index, Arc::default()));
+        (recalled.prefetched, recalled.stop) = (true, Some(StopReason::Preempted));
+        let (cpus, memory) = (next.slice.cpus, next.slice.memory);
+        let actions = |local| {
+            let local = [(recalled.attempt, local)].into();
+            reconcile(&[next.clone(), recalled.clone()], &local, Capacity { cpus, memory })
+        };
+        assert_eq!(actions(Local::Live { cpus, memory, stopping: true }), []);
+        assert_eq!(actions(Local::Ended), [Action::Start(next.attempt)]);
+    }
+}

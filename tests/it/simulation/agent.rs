@@ -310,6 +310,12 @@ impl World {
                 self.stop(number, attempt, end_reason(reason), Millis(u64::MAX));
                 true
             }
+            Action::Stop(attempt, StopCause::NotOurs)
+                if self.has(Plant::ThawedBeforeTheKill)
+                    && self.machines[number].processes[&attempt].frozen_since.is_some() =>
+            {
+                false
+            }
             Action::Stop(attempt, StopCause::NotOurs) => {
                 self.cover("stopped as not ours");
                 self.observe_unassigned(number, attempt);

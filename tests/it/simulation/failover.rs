@@ -84,7 +84,8 @@ impl World {
     /// Delivers a message after a random delay, unless it is lost.
     fn transmit(&mut self, event: FailoverEvent) {
         if !self.is_lost() {
-            let delay = self.delay();
+            let is_slow = !self.faults_stopped && self.rng.one_in(8);
+            let delay = if is_slow { self.rng.between(SECOND, 30 * SECOND) } else { self.delay() };
             self.after(delay, SimEvent::Failover(event));
         }
     }
