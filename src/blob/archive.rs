@@ -141,7 +141,9 @@ fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
     let mut extensions =
         member.pax_extensions().map_err(malformed)?.into_iter().flatten().flatten();
     if extensions.any(|extension| extension.key_bytes().starts_with(b"GNU.sparse.")) {
-        return refuse("a sparse file in pax format; create the archive without --sparse");
+        return refuse(
+            "a sparse file in pax format, which is not supported; create the archive without --sparse",
+        );
     }
     let kind = match entry_type {
         EntryType::Directory if path.as_os_str().is_empty() => return Ok(None),
@@ -155,9 +157,15 @@ fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
             Kind::Symlink { target: target.map(|it| it.into_owned()).unwrap_or_default() }
         }
         EntryType::Link => {
-            return refuse("a hard link; create the archive with --hard-dereference");
+            return refuse(
+                "a hard link, which is not supported; create the archive with --hard-dereference",
+            );
         }
-        _ => return refuse("not a file, directory or symbolic link; leave it out"),
+        _ => {
+            return refuse(
+                "not a file, directory or symbolic link; leave it out of the tar archive",
+            );
+        }
     };
     Ok(Some(Entry { path, kind }))
 }

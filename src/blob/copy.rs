@@ -156,7 +156,10 @@ impl Sink for Merger<'_> {
             entry.path == self.source_path && matches!(entry.kind, Kind::Symlink { .. });
         let below = entry.path.strip_prefix(&self.source_path).ok().filter(|_| !is_top_link);
         let below = below.ok_or_else(|| {
-            Error::Refused(format!("received `{}`, which was not requested", entry.path.display()))
+            Error::Refused(format!(
+                "the copy received `{}`, which was not requested: it is outside the source path",
+                entry.path.display()
+            ))
         })?;
         let mut renamed = Entry { path: below.to_owned(), kind: entry.kind.clone() };
         if let Err(error) = renamed.link_destination() {
@@ -175,7 +178,7 @@ impl Sink for Merger<'_> {
         if !self.seen.insert(self.seen.hasher().hash_one(below)) {
             if entry.kind != Kind::Directory {
                 let message = format!(
-                    "several nodes have `{}`; copied the first node's. Select another with --node",
+                    "several nodes have `{}`; copied the first node's file. Select another with --node",
                     entry.path.display()
                 );
                 note(&mut self.report.skipped, message);

@@ -222,7 +222,9 @@ async fn read(tree: &Tree, range: Range<u64>) -> Result<Vec<u8>> {
 }
 
 fn corrupt() -> Error {
-    Error::Corrupt(String::from("a log has an invalid record"))
+    Error::Corrupt(String::from(
+        "a job's stored output log contains a record that cannot be decoded",
+    ))
 }
 
 #[cfg(test)]

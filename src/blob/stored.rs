@@ -109,9 +109,9 @@ impl StoredFiles {
         let (what, when) = match kind == BlobKind::Checkpoint {
             true => (
                 "synced checkpoint",
-                "with --checkpoint-sync uploads each complete checkpoint in $DRIGS_CHECKPOINT_DIR",
+                "with --checkpoint-sync uploads each complete checkpoint that it writes to $DRIGS_CHECKPOINT_DIR",
             ),
-            false => ("artifacts", "with --artifacts PATH uploads them when it ends"),
+            false => ("artifacts", "with --artifacts PATH uploads the files at PATH when it ends"),
         };
         Err(Error::NotFound(format!(
             "job {job}{task} has no {what}{origin}; a job submitted {when}, and they expire after the retention period"

@@ -157,7 +157,7 @@ async fn running_attempt(
     if view.is_array && index.is_none() {
         let finished = view.tasks.completed + view.tasks.failed + view.tasks.cancelled;
         session.screen.note(format!(
-            "drigs: warning: job {job} has finished only {}; use {job}.TASK:PATH to read a running one",
+            "drigs: warning: array job {job} has finished only {} so far; use {job}.TASK:PATH to copy from a running task",
             counted(finished, "task")
         ));
         return Ok(None);

@@ -85,7 +85,9 @@ const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub async fn run(args: PortForwardArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     if args.stdio {
         let [PortPair { local: None, remote }] = args.ports[..] else {
-            return Err(Failure::usage("--stdio takes one port of the job, and no local port"));
+            return Err(Failure::usage(
+                "--stdio takes one port, the job's port; omit the LOCAL: part and any other ports",
+            ));
         };
         let stream = Forwarder::new(&args, session).await?.open_when_listening(remote).await?;
         return Ok(forward_stdio(stream).await?);

@@ -106,7 +106,7 @@ async fn list(owner: SecretOwner, session: &mut Session<'_>) -> Result<(), Failu
 async fn reset_key(force: bool, session: &mut Session<'_>) -> Result<(), Failure> {
     if !force {
         return Err(Failure::usage(
-            "this deletes the secrets of all users; pass --force to confirm",
+            "resetting the encryption key deletes the secrets of all users; pass --force to confirm",
         ));
     }
     session.api.reset_secret_key().await?;

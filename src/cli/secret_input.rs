@@ -37,7 +37,7 @@ fn read_from_terminal(prompt: &str, limit: u64, value: &mut Vec<u8>) -> io::Resu
         match rest.trim_ascii() {
             [] => Ok(()),
             _ => {
-                Err(io::Error::other("the prompt takes one line; redirect longer text from a file"))
+                Err(io::Error::other("the prompt takes one line; for a secret with several lines, redirect standard input from a file"))
             }
         }
     });

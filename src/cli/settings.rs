@@ -38,7 +38,7 @@ pub async fn run(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), Fa
                 // An older controller cannot decode the request.
                 Err(error) if error.kind == ErrorKind::Invalid => {
                     return Err(Failure::failed(
-                        "this cluster does not support the setting: upgrade all controllers",
+                        "this cluster does not support the setting, because a controller is too old: upgrade all controllers",
                     ));
                 }
                 result => result?,

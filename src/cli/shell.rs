@@ -87,7 +87,7 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
         job.spec = interactive;
     } else if job.has_files() || job.spec.container.is_some() {
         return Err(Failure::failed(
-            "no upgraded worker can run this shell, and older ones do not support --files or --container; upgrade the controllers and workers",
+            "no upgraded worker can run this shell, and older workers do not support --files or --container in `drigs shell`; upgrade the controllers and workers",
         ));
     } else {
         listener = Some(legacy::Listener::bind(&mut job.spec, &args.words, session.api).await?);

@@ -184,7 +184,9 @@ impl SimulateArgs {
             }
         }
         let missing = match () {
-            () if trace.jobs.is_empty() => "has no jobs; pass a machine list with --machines",
+            () if trace.jobs.is_empty() => {
+                "has no jobs; if this file is a list of machines, pass it with --machines and give a job trace instead"
+            }
             () if trace.machines.is_empty() => {
                 "has no machines: pass --machines FILE or --cluster 8x8xV100"
             }

@@ -115,7 +115,7 @@ fn show_status(controllers: &[StorageStatus], session: &mut Session<'_>) -> Resu
         if !damaged_jobs.is_empty() {
             let jobs = damaged_jobs.iter().map(JobId::to_string).collect::<Vec<_>>().join(" ");
             session.screen.note(format!(
-                "controller {controller} lacks data of these jobs: {jobs}. If no controller has it, remove the rest with `drigs storage delete JOB`"
+                "controller {controller} lacks data of these jobs: {jobs}. If no other controller has a copy, delete the remaining data of each job with `drigs storage delete JOB`"
             ));
         }
     }

@@ -43,7 +43,10 @@ pub async fn find(raft: &Raft, id: AttemptId) -> Result<LiveAttempt, ApiError> {
         let missing = ApiError::new(ErrorKind::NotFound, format!("attempt {id} does not exist"));
         return raft.read(|state| look_up(state, id)).unwrap_or(Err(missing));
     }
-    let message = format!("controller {} does not know attempt {id} yet", raft.id());
+    let message = format!(
+        "controller {} does not know attempt {id} yet; it may be behind the leader, so retry",
+        raft.id()
+    );
     Err(ApiError::new(ErrorKind::Unavailable, message))
 }
 

@@ -242,11 +242,11 @@ fn parse_peers(text: &str) -> anyhow::Result<BTreeMap<u64, String>> {
         ensure!(port.is_some(), "`{address}` has no port: write HOST:PORT");
         ensure!(
             !peers.values().any(|known| known == address),
-            "{address} is named twice: each controller needs its own address"
+            "{address} is named twice in the list of controllers: each controller needs its own address"
         );
         ensure!(
             peers.insert(id, address.to_owned()).is_none(),
-            "controller {id} is named twice: each controller needs its own ID"
+            "controller {id} is named twice in the list of controllers: each controller needs its own ID"
         );
     }
     ensure!(!peers.is_empty(), "the list of controllers is empty");

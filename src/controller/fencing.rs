@@ -62,7 +62,7 @@ impl Fencer {
                 let result = self.fence(term, member.id, &member.address, &workers).await;
                 let error = result.err().filter(|_| !workers.is_empty());
                 if let Some(error) = error.as_ref().filter(|_| last.is_none_or(|it| !it.has_failed)) {
-                    warn!(controller = member.id, %error, "a controller has not confirmed that it stopped renewing an unreachable worker's run lease; the worker's jobs move after it confirms, or after their lost_after time");
+                    warn!(controller = member.id, %error, "failover of an unreachable worker's jobs is delayed: a controller has not confirmed that it stopped renewing the lease that lets them run. The jobs are requeued when it confirms, or after their lost_after timeout");
                 }
                 (member.id, Asked { at: Instant::now(), has_failed: error.is_some() })
             })
@@ -88,7 +88,7 @@ impl Fencer {
         term.observe(|seen| {
             seen.record_machine(controller, reply.machine);
             for ((worker, lease), age) in workers.iter().zip(reply.ages) {
-                info!(%worker, controller, "a controller stopped renewing the run lease of an unreachable worker");
+                info!(%worker, controller, "a controller stopped renewing the lease that lets an unreachable worker run jobs");
                 let renewed = Timestamp(now.0.saturating_sub(age.0));
                 seen.record_fence(*worker, controller, lease.version, renewed);
             }

@@ -227,7 +227,7 @@ impl Sessions {
                 Err(ControllerMessage::Redirect { leader: None })
             }
             Relation::Rival => Err(refuse(format!(
-                "cluster {own} was recovered twice, and the worker belongs to the other recovered cluster, {worker_cluster}"
+                "cluster {own} was recovered twice, which split it into two clusters, and the worker belongs to the other one, {worker_cluster}; check the worker's --join"
             ))),
             Relation::Stranger if self.raft.adopts(worker_cluster) => Ok(()),
             Relation::Stranger => Err(refuse(format!(

@@ -89,7 +89,7 @@ impl Principal {
         if self.is_cluster() || self.worker().is_some() {
             return Ok(());
         }
-        Err(denied(format!("this call is for workers, and {self} has a user token or none")))
+        Err(denied(format!("this call is for workers, and {self} did not present a worker token")))
     }
 
     /// Checks that the caller is the given worker or holds the cluster secret.

@@ -51,7 +51,7 @@ impl Renewer {
     pub fn open(raft: Raft, admission: Admission) -> Renewer {
         let path = raft.dir().join(FILE);
         let fences = read(&path, &raft.cluster_id()).unwrap_or_else(|error| {
-            error!(path = %path.display(), %error, "cannot read which workers are fenced, so this controller renews no run lease; once no worker is unreachable, delete the file and restart the controller");
+            error!(path = %path.display(), %error, "cannot read the file that lists fenced workers, so this controller refuses to renew any worker's lease to run jobs; when all workers are reachable, delete the file and restart the controller");
             Fences::refuse_all()
         });
         let machine = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
@@ -84,7 +84,7 @@ impl Renewer {
             return Ok(());
         }
         let message =
-            "the request is meant for another controller, which no longer has this address";
+            "the request is meant for another controller, which is no longer at this address";
         Err(ApiError::new(ErrorKind::Conflict, message))
     }
 }
@@ -99,7 +99,7 @@ impl RunLeaseHandler for Renewer {
     ) -> Result<(), ApiError> {
         let admitted = self.0.admission.admit_worker_peer(caller.token.as_deref(), caller.peer);
         if !admitted.await?.can_act_for(lease.worker) {
-            let message = "a worker can renew only its own run lease";
+            let message = "a worker can renew only its own lease to run jobs";
             return Err(ApiError::new(ErrorKind::Denied, message));
         }
         self.check_recipient(&to)?;

@@ -41,7 +41,7 @@ pub(super) async fn checks() -> (Vec<Check>, bool) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             checks.push(Check::skipped(
                 smi::NAME,
-                "not in PATH, so the GPU readings from NVML were not cross-checked",
+                "nvidia-smi is not in PATH, so the GPU readings from NVML were not cross-checked",
             ));
         }
         Err(error) => checks.push(Check::warning(

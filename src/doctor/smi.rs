@@ -77,7 +77,10 @@ impl Report {
             }
         }
         if checks.is_empty() {
-            checks.push(Check::ok(NAME, "agrees with the NVML readings of DRIGS"));
+            checks.push(Check::ok(
+                NAME,
+                "nvidia-smi agrees with the GPU readings that DRIGS gets from NVML",
+            ));
         }
         if let Err(error) = &self.processes {
             checks.push(Check::skipped(

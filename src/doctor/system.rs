@@ -67,7 +67,7 @@ fn docker(service: Option<&Service>, has_gpus: bool) -> Check {
     const NAME: &str = "docker";
     const JOIN_GROUP: &str = "add the worker's user to the group docker, which grants root access (usermod -aG docker drigs), and restart the worker";
     let Some(probed) = Docker::probe(has_gpus) else {
-        return Check::skipped(NAME, "not installed; only jobs with --container need Docker");
+        return Check::skipped(NAME, "Docker is not installed; only jobs with --container need it");
     };
     let service = service.filter(|_| env::var_os("DOCKER_HOST").is_none());
     let service_has_access =
@@ -75,7 +75,7 @@ fn docker(service: Option<&Service>, has_gpus: bool) -> Check {
     if service_has_access == Some(false) {
         return Check::warning(
             NAME,
-            format!("drigs-worker.service may not use {DOCKER_SOCKET}"),
+            format!("drigs-worker.service has no permission to use {DOCKER_SOCKET}"),
             JOIN_GROUP,
         );
     }
@@ -166,7 +166,10 @@ fn shared_memory() -> Check {
         }
         Ok(free) => Check::warning(
             PATH,
-            format!("only {} MiB free; data loaders and NCCL need more", free.0 >> 20),
+            format!(
+                "only {} MiB of shared memory is free; data loaders and NCCL need more",
+                free.0 >> 20
+            ),
             "enlarge /dev/shm (mount -o remount,size=8G /dev/shm; for a container: --shm-size 8g)",
         ),
         Err(error) => Check::warning(PATH, error.to_string(), "mount a tmpfs at /dev/shm"),
@@ -179,7 +182,7 @@ fn clock() -> Check {
         Ok(answer) if answer.trim() == "yes" => Check::ok(NAME, "synchronized"),
         Ok(_) => Check::warning(
             NAME,
-            "not synchronized; job times and certificate checks may be wrong",
+            "the clock is not synchronized; job times and certificate checks may be wrong",
             "enable NTP (timedatectl set-ntp true), or install chrony",
         ),
         Err(_) => Check::skipped(

@@ -196,7 +196,9 @@ impl JobSpec {
             );
         }
         match (&files.packed, &self.working_dir) {
-            (None, _) => invalid("files", "the request does not include the file archive"),
+            (None, _) => {
+                invalid("files", "the request does not include the archive of the job's files")
+            }
             (Some(_), Some(_)) => invalid("files", FILES_WITH_WORKING_DIR),
             (Some(_), None) => Ok(()),
         }

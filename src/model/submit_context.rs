@@ -239,10 +239,10 @@ fn override_reason(spec: &JobSpec, name: &str) -> Option<&'static str> {
             return None;
         }
         "CUDA_MPS_PINNED_DEVICE_MEM_LIMIT" if spec.request.gpus.sharing => {
-            "DRIGS sets it from --gpu-mem"
+            "DRIGS sets this variable from --gpu-mem"
         }
         "MASTER_ADDR" if is_gang => {
-            "DRIGS sets it to `distribution.master_addr`, or else to the worker of rank 0"
+            "DRIGS sets this variable to `distribution.master_addr`, or else to the address of the worker that runs rank 0"
         }
         "MASTER_PORT" if is_gang && has_port_setting => {
             "`distribution.master_port` takes precedence"
@@ -251,10 +251,10 @@ fn override_reason(spec: &JobSpec, name: &str) -> Option<&'static str> {
             "to choose the port, pass -e MASTER_PORT=N with N from 1 to 65535"
         }
         _ if GPU_VARIABLES.contains(&name) => {
-            "DRIGS sets it for the allocated GPUs; request GPUs with --gpus"
+            "DRIGS sets this variable for the allocated GPUs; request GPUs with --gpus"
         }
         _ if has_ranks && RANK_VARIABLES.contains(&name) => {
-            "DRIGS sets it for each rank; choose the number of ranks with --ranks"
+            "DRIGS sets this variable for each rank; choose the number of ranks with --ranks"
         }
         _ if name.starts_with(RESERVED_PREFIX) => {
             "names that start with DRIGS_ are reserved; use another name"

@@ -196,7 +196,7 @@ impl<'a> Matrix<'a> {
                 return invalid(
                     line,
                     format!(
-                        "{from} to {to} is {found}; X is required for a GPU paired with itself, and invalid elsewhere"
+                        "the link from {from} to {to} is {found}; the topology matrix must have X on its diagonal and nowhere else"
                     ),
                 );
             }
@@ -206,7 +206,7 @@ impl<'a> Matrix<'a> {
                 return invalid(
                     line,
                     format!(
-                        "{from} to {to} is {found}, but the reverse is {back}; GPU links must be symmetric"
+                        "the link from {from} to {to} is {found}, but the reverse is {back}; GPU links must be symmetric"
                     ),
                 );
             }
@@ -342,13 +342,13 @@ mod tests {
         check(
             "GPU0 GPU1\nGPU0 X NV1\nGPU1 NV2 X",
             expect![
-                "line 3: GPU1 to GPU0 is NV2, but the reverse is NV1; GPU links must be symmetric"
+                "line 3: the link from GPU1 to GPU0 is NV2, but the reverse is NV1; GPU links must be symmetric"
             ],
         );
         check(
             "GPU0 GPU1\nGPU0 X X\nGPU1 X X",
             expect![
-                "line 2: GPU0 to GPU1 is X; X is required for a GPU paired with itself, and invalid elsewhere"
+                "line 2: the link from GPU0 to GPU1 is X; the topology matrix must have X on its diagonal and nowhere else"
             ],
         );
         check(

@@ -84,7 +84,7 @@ fn warn_unreachable(peers: &Peers, configured: &str, steps_down: bool) {
     let action = if steps_down {
         "stepping down"
     } else {
-        "it remains the leader because there is no quorum to elect another leader"
+        "this controller remains the leader because there is no quorum to elect another leader"
     };
     warn!(
         "the other controllers cannot reach this leader at its registered address {known}; {action}. \

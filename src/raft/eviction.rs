@@ -117,7 +117,7 @@ impl Evictor {
                  To reuse this machine, move {dir} away, start a controller with a new ID, then run `drigs cluster add`"
             ),
             Eviction::Superseded(newer) => format!(
-                "cluster {own} was recovered without controller {id}, as {newer} (generation {}): changes that only this controller has are not in the recovered cluster. \
+                "cluster {own} was recovered without controller {id} and now has the ID {newer} (generation {}). The recovered cluster lacks any changes that only this controller stored. \
                  Keep {dir} until you are sure that no data is missing. To reuse this machine, start a controller with an empty directory and a new ID, then run `drigs cluster add`",
                 lineage::generation(newer)
             ),

@@ -386,7 +386,7 @@ impl Applier {
         if state.counters.feature_level > self.max_level {
             let (found, max_level) = (state.counters.feature_level, self.max_level);
             let reason = format!(
-                "the entry sets feature level {found}, but this controller supports up to {max_level}"
+                "the Raft log entry sets feature level {found}, but this controller supports up to {max_level}"
             );
             return Err(store::Error::NewerEntry { index, why: reason });
         }

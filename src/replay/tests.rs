@@ -292,7 +292,7 @@ fn openb() {
     check_read(
         &format!("{pods}c,1,1"),
         expect![[r#"
-        line 2: 3 fields, but the header has 11 columns
+        line 2: the row has 3 fields, but the header has 11 columns
     "#]],
     );
     check_read(

@@ -169,7 +169,7 @@ impl SelectQuery {
         let SelectQuery { path, kind, task, attempt, node } = self;
         if task.zip(target.index()).is_some_and(|(query, path)| query != path) {
             return Err(Problem::invalid(format!(
-                "`task` contradicts the task ID {target}; omit it"
+                "the query parameter `task` contradicts the task ID {target} in the URL path; omit the parameter"
             )));
         }
         let path = blob::relative_path(Path::new(&path.unwrap_or_default()))?;

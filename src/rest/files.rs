@@ -79,8 +79,9 @@ pub(super) async fn upload(
         let unreadable = |error| blob::Error::io("cannot read the archive", error);
         reader.by_ref().take(4).read_to_end(&mut start).map_err(unreadable)?;
         if let Some((name, _)) = COMPRESSED.iter().find(|(_, magic)| start.starts_with(magic)) {
-            let message =
-                format!("the body is in {name} format; send a tar archive without compression");
+            let message = format!(
+                "the request body is in {name} format; send a tar archive without compression"
+            );
             return Err(blob::Error::Refused(message));
         }
         blob::read_tar(&mut start.as_slice().chain(&mut reader), limits, sink)?;

@@ -10,7 +10,7 @@ pub fn integer<'de, D: Deserializer<'de>, N: TryFrom<u64>>(from: D) -> Result<N,
     let fitting = integer.and_then(|integer| N::try_from(integer).ok());
     fitting.ok_or_else(|| {
         D::Error::custom(format!(
-            "{number} is not an integer in range; it is negative, fractional or too large"
+            "{number} is negative, fractional or too large; expected a whole number of 0 or more"
         ))
     })
 }

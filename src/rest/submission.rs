@@ -65,7 +65,7 @@ const MAX_KEY_LEN: usize = 128;
 
 /// Submit a job, as JSON or YAML.
 #[utoipa::path(post, path = "/v1/jobs", tag = "jobs",
-    params(SubmitQuery, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a key within a day returns the same job")),
+    params(SubmitQuery, ("Idempotency-Key" = Option<String>, Header, description = "A request that repeats this key within a day returns the original job instead of submitting another")),
     request_body(content((Submission = "application/json"), (String = "application/yaml"))),
     responses((status = 201, body = Accepted), (status = 200, body = Accepted, description = "A dry run"), Problem))]
 pub(super) async fn submit(

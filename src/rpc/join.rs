@@ -88,7 +88,10 @@ impl JoinString {
             "the join string is truncated or damaged: copy the whole line that `drigs token create` printed",
         )?;
         let command = join.audience.command();
-        ensure!(join.audience == audience, "this join string is for `{command}`");
+        ensure!(
+            join.audience == audience,
+            "this join string is for `{command}`; pass it to that command instead"
+        );
         Ok(join)
     }
 

@@ -117,7 +117,7 @@ async fn root_or_self_only(request: Call, next: Next) -> Response {
         return next.run(request).await;
     }
     deny(
-        "controllers without a secret must run as the same user on one machine: give all controllers the same --token-file",
+        "controllers without a shared token must run as the same user on one machine: give all controllers the same --token-file",
     )
 }
 

@@ -92,7 +92,7 @@ impl Draft {
             (Some(each), _) => Ok(each),
             (None, Some(total)) if total % nodes.max(1) != 0 => Err(self.error(
                 "gpus",
-                format!("{total} GPUs do not divide over {nodes} nodes; set the GPUs per node"),
+                format!("{total} GPUs cannot be split evenly over {nodes} nodes; set the GPUs per node"),
             )),
             (None, Some(total)) => Ok(total / nodes.max(1)),
             (None, None) => Ok(u32::from(has_constraint)),

@@ -90,7 +90,7 @@ fn read_section(
 /// Returns the hint that follows "unknown key": the right section, a similar key, or all valid keys.
 fn suggestion(name: &str, known: &[&str]) -> String {
     if names_under("").contains(&name) {
-        return String::from(" here; it belongs at the top");
+        return String::from(" here; it belongs at the top level of the job file");
     }
     let mut nested = keys().filter_map(|(_, key)| key.path.split_once('.'));
     match (nested.find(|(_, key)| *key == name), nearest(&name.to_lowercase(), known)) {

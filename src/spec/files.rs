@@ -165,7 +165,7 @@ fn expand(
     while let Some(path) = pending.pop() {
         if found.len() + pending.len() >= MAX_FILES {
             return Err(io::Error::other(format!(
-                "it has more than the limit of {MAX_FILES} files"
+                "the directory has more than the limit of {MAX_FILES} files"
             )));
         }
         let metadata = match fs::symlink_metadata(&path) {

@@ -10,7 +10,10 @@ impl State {
     /// An invariant is violated, which means that `apply` has a bug.
     pub fn check_invariants(&self) {
         let rebuilt = Indexes::build(&self.workers, &self.jobs, &self.tasks, &self.keys);
-        assert_eq!(self.indexes, rebuilt, "an index does not match the rows");
+        assert_eq!(
+            self.indexes, rebuilt,
+            "the state's indexes differ from those rebuilt from its workers, jobs and tasks"
+        );
         self.check_every_task_has_one_state();
         self.check_allocations();
         self.check_prefetch_queues();
@@ -24,14 +27,24 @@ impl State {
 
     fn check_blobs(&self) {
         let rebuilt = BlobIndex::build(&self.blobs, &self.retained_jobs);
-        assert_eq!(self.blob_index, rebuilt, "the blob index does not match the rows");
+        assert_eq!(
+            self.blob_index, rebuilt,
+            "the blob index differs from the one rebuilt from the state's blob records"
+        );
         let jobs = self.blobs.keys().map(|key| key.job);
         let finished: BTreeSet<JobId> =
             jobs.filter(|id| self.jobs.get(id).is_none_or(|job| job.is_finished())).collect();
-        assert!(self.retained_jobs.keys().eq(&finished), "the wrong jobs have a retention period");
+        assert!(
+            self.retained_jobs.keys().eq(&finished),
+            "the jobs with a retention period differ from the finished jobs that have stored data"
+        );
         for (id, job) in self.jobs.iter().filter(|(_, job)| !job.is_finished()) {
             let stored = self.blobs.get(&BlobKey::files(*id)).map(|blob| blob.tree);
-            assert_eq!(stored, job.spec.remote().files, "job {id} has lost its files");
+            assert_eq!(
+                stored,
+                job.spec.remote().files,
+                "the stored files of unfinished job {id} differ from those in its spec"
+            );
         }
     }
 
@@ -83,7 +96,7 @@ impl State {
                 let worker = worker.unwrap_or_else(|| panic!("{id} is on a removed worker"));
                 assert_eq!(
                     slice.epoch, worker.epoch,
-                    "{id} is on an old epoch of {}",
+                    "attempt {id} is assigned to an earlier incarnation (epoch) of worker {}",
                     slice.worker
                 );
                 if !attempt.prefetched {
@@ -101,7 +114,7 @@ impl State {
             let fits = used.cpus <= worker.cpus || added.cpus == MilliCpus(0);
             assert!(fits, "the CPUs of {id} are overcommitted");
             let fits = used.memory <= worker.memory || added.memory == Bytes(0);
-            assert!(fits, "the memory of {id} is overcommitted");
+            assert!(fits, "the memory of worker {id} is overcommitted");
         }
     }
 
@@ -124,13 +137,19 @@ impl State {
             for waiting in self.prefetched(*id) {
                 jobs.insert(waiting.task.job);
             }
-            assert!(jobs.len() <= 1, "several jobs are prefetched on {id}: {jobs:?}");
+            assert!(
+                jobs.len() <= 1,
+                "tasks of more than one job are queued in advance (prefetched) on worker {id}: {jobs:?}"
+            );
             assert!(self.prefetched_on(*id) <= MAX_PREFETCHED, "too many prefetches on {id}");
             let Some(first) = self.prefetched(*id).next() else { continue };
             let part = self.live_attempt(first).and_then(|attempt| attempt.part_on(*id));
             let slice = &part.expect("the attempt is prefetched on this worker").slice;
             let free = self.free(*id).expect("listed by the loop");
-            assert!(!free.has_room_for(slice, worker), "{first} waits on {id} although it fits");
+            assert!(
+                !free.has_room_for(slice, worker),
+                "attempt {first} is still queued on worker {id}, although the worker has enough free resources for it"
+            );
         }
     }
 
@@ -139,7 +158,11 @@ impl State {
         for (id, worker) in self.workers.iter().filter(|(id, _)| !self.is_abandoned(**id)) {
             for gpu in &worker.gpus {
                 let other = claimants.insert(&gpu.uuid, id);
-                assert_eq!(other, None, "{} is claimed by {id} as well", gpu.uuid);
+                assert_eq!(
+                    other, None,
+                    "GPU {} is claimed by both worker {id} and another worker",
+                    gpu.uuid
+                );
             }
         }
     }

@@ -294,11 +294,11 @@ fn decode(
     }
     let at_eof = source.inner.read(&mut [0])? == 0;
     if file_hash != stored_hash || !at_eof {
-        return Err(invalid("the file checksum does not match"));
+        return Err(invalid("the backup file does not match its checksum"));
     }
     writer
         .finish(u64::from_le_bytes(length), &hash)
-        .map_err(|_| invalid("the database checksum does not match"))?;
+        .map_err(|_| invalid("the database in the backup does not match its checksum"))?;
     Ok(header)
 }
 

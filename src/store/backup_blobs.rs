@@ -100,7 +100,9 @@ impl<'a> Writer<'a> {
 
 /// Verifies the chunks that follow the state in a backup. With `data_dir`, also extracts them there durably.
 pub fn read(source: &mut dyn Read, data_dir: Option<&Path>) -> io::Result<()> {
-    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the stored job data is damaged");
+    let damaged = || {
+        io::Error::new(io::ErrorKind::InvalidData, "the stored job data is damaged in this backup")
+    };
     let mut hasher = blake3::Hasher::new();
     let mut fill = |buffer: &mut [u8]| -> io::Result<()> {
         source.read_exact(buffer)?;

@@ -91,8 +91,9 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let dialer = credential.dialer(config.join.clone())?;
     let mut agent = Agent {
         streams: Listener::start(supervisor.dir().clone(), dialer.clone(), &identity),
-        renewal: Renewal::start(supervisor.dir().clone(), dialer.clone(), &identity)
-            .context("cannot write the file that records renewals of the run lease")?,
+        renewal: Renewal::start(supervisor.dir().clone(), dialer.clone(), &identity).context(
+            "cannot write the file that records renewals of the worker's lease to run jobs",
+        )?,
         credential,
         dialer,
         runner: Runner::open(&config, &identity, supervisor, events, &found).await?,

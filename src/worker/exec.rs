@@ -94,9 +94,9 @@ fn explain(error: &io::Error, request: &ExecRequest) -> ApiError {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, NotFound, UnexpectedEof};
 
     let cause = match error.kind() {
-        NotFound if request.attach => "it was not started by `drigs shell`",
+        NotFound if request.attach => "the job was not started by `drigs shell`",
         NotFound => {
-            "it started before its worker was upgraded, or while the worker's disk was full; restart it with `drigs requeue`"
+            "the job started before its worker was upgraded, or while the worker's disk was full; restart the job with `drigs requeue`"
         }
         ConnectionRefused | ConnectionReset | UnexpectedEof => "it has finished",
         _ => &error.to_string(),

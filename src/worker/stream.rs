@@ -114,7 +114,7 @@ impl Server {
                     }
                 }
                 Err(error) => {
-                    debug!(controller = address, %error, "cannot listen for streams; retrying");
+                    debug!(controller = address, %error, "cannot listen for client connections to jobs (exec, port forwarding) relayed by a controller; retrying");
                     let is_denied = error.kind == ErrorKind::Denied;
                     backoff = if is_denied { DENIED_BACKOFF } else { MAX_BACKOFF.min(backoff * 2) };
                 }

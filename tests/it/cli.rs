@@ -447,7 +447,7 @@ fn a_lab_is_started_once_and_stopped_by_name() {
         ["controller-1", "controller-2", "controller-3", "worker-1"].map(|it| lab.pid(it)).into();
     let second = lab.drigs(&["lab", "--detach", "--dir", &lab_dir]);
     assert_eq!(second.status.code(), Some(1));
-    for word in ["a lab is already running in", "drigs lab stop --dir"] {
+    for word in ["a local test cluster is already running in", "drigs lab stop --dir"] {
         assert!(text(&second).contains(word), "`{word}` is missing in: {}", text(&second));
     }
     assert!(pids.iter().all(|pid| crate::lab::alive(*pid)), "the first lab keeps running");
@@ -458,5 +458,5 @@ fn a_lab_is_started_once_and_stopped_by_name() {
     assert!(pids.iter().all(|pid| !crate::lab::alive(*pid)), "nothing is left");
     let again = lab.drigs(&["lab", "status", "--dir", &lab_dir]);
     assert_eq!(again.status.code(), Some(1));
-    assert!(text(&again).contains("no lab is running in"), "{}", text(&again));
+    assert!(text(&again).contains("no local test cluster is running in"), "{}", text(&again));
 }

@@ -224,7 +224,7 @@ fn check_complete(incomplete_uploads: u64) -> Result<(), Failure> {
     match incomplete_uploads {
         0 => Ok(()),
         count => Err(Failure::failed(format!(
-            "the backup lacks data of {} (files, artifacts, checkpoints or logs), but has everything else; see `drigs storage status`",
+            "the backup lacks data of {} (job files, artifacts, checkpoints or logs); the rest of the backup is complete; see `drigs storage status`",
             counted(count, "upload")
         ))),
     }

@@ -172,7 +172,7 @@ async fn catch_up(
 
 fn progress(member: &MemberView, last: Option<u64>) -> String {
     match (member.reachable, member.matched, last) {
-        (Some(false), ..) => String::from("the leader cannot reach it"),
+        (Some(false), ..) => String::from("the leader cannot reach the new controller"),
         (_, Some(matched), Some(last)) if last > 0 => {
             format!("replicated {matched} of {last} entries ({}%)", percent(matched, last))
         }

@@ -81,7 +81,7 @@ async fn check_peers_lost(survivor: &SurvivorView, session: &Session<'_>) -> Res
                 None => continue,
             },
             Err(error) if error.kind == ErrorKind::Denied => String::from(
-                "but rejects the token; pass the cluster secret with --token-file so that its status can be checked",
+                "but rejects the token; pass the cluster secret with --token-file so that the status of that controller can be checked",
             ),
             Err(_) => continue,
         };
@@ -133,7 +133,7 @@ fn abort_reason(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String
         )),
         Relation::Rival if has_quorum(cluster) => Some(format!(
             "in cluster {peer_cluster}, which was recovered from another controller and has a quorum. Keep only one of the two clusters: \
-             restart the other's controllers with empty data directories and unused IDs, then run `drigs cluster add` for each"
+             restart the controllers of the discarded cluster with empty data directories and unused IDs, then run `drigs cluster add` for each"
         )),
         Relation::Same | Relation::Rival | Relation::Older | Relation::Stranger => None,
     }

@@ -114,7 +114,7 @@ impl Sink for StreamSink<'_> {
             });
         }
         if self.out.is_terminal() {
-            let message = "a directory is written as a tar archive; redirect it, or pipe it to tar";
+            let message = "a directory is written as a tar archive, which cannot go to a terminal; redirect standard output to a file, or pipe it to tar";
             return Err(Error::Refused(message.into()));
         }
         self.archive.add(entry, contents)

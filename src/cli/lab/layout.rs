@@ -78,7 +78,7 @@ impl Layout {
         let path = dir.join(FILE);
         let text = fs::read_to_string(&path).with_context(|| {
             format!(
-                "{} is not a lab's directory; pass the --dir that `drigs lab` was started with",
+                "{} is not the directory of a local test cluster; pass the --dir that `drigs lab` was started with",
                 dir.display()
             )
         })?;

@@ -57,7 +57,7 @@ pub async fn run(args: LabArgs) -> anyhow::Result<()> {
     let running = processes::running_names(&layout);
     ensure!(
         running.is_empty(),
-        "a lab is already running in {0} ({1}); see `drigs lab status --dir {0}`, or stop it with `drigs lab stop --dir {0}`, which keeps its job queue",
+        "a local test cluster is already running in {0} ({1}); see `drigs lab status --dir {0}`, or stop it with `drigs lab stop --dir {0}`, which keeps its job queue",
         layout.dir.display(),
         running.join(", ")
     );
@@ -119,13 +119,13 @@ async fn wait_until_ready(
     let deadline = tokio::time::Instant::now() + START_TIMEOUT;
     loop {
         if let Some(dead) = processes.first_exited() {
-            bail!("{dead} exited while the lab was starting");
+            bail!("{dead} exited while the local test cluster was starting");
         }
         let status = tokio::time::timeout_at(deadline, client.status(Consistency::Linearizable));
         match status.await {
             Ok(Ok(status)) if status.workers_ready as usize >= workers => return Ok(()),
             Ok(Ok(_) | Err(_)) if tokio::time::Instant::now() < deadline => {}
-            _ => bail!("the lab is not ready after {} s", START_TIMEOUT.as_secs()),
+            _ => bail!("the local test cluster is not ready after {} s", START_TIMEOUT.as_secs()),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -136,7 +136,7 @@ async fn start(layout: &Layout, names: &[String]) -> anyhow::Result<()> {
     let mut processes = Processes::restart(layout, names).await?;
     let (started, began) = (processes.all(), Instant::now());
     if started.is_empty() {
-        say!("All lab processes are already running.");
+        say!("All processes of the local test cluster are already running.");
     }
     let client = client(layout)?;
     for (name, pid) in started {
@@ -174,7 +174,7 @@ fn print_usage(layout: &Layout) {
     let env = layout.env_file();
     say!("The lab is ready: {}", layout.url());
     say!();
-    say!("  . {}        # point `drigs` at the lab", env.display());
+    say!("  . {}        # point `drigs` at the test cluster", env.display());
     say!("  drigs submit -G 1 -- printenv CUDA_VISIBLE_DEVICES");
     say!("  drigs submit -a 0-9 -- sh -c 'echo task $DRIGS_TASK_ID; sleep 2'");
     say!("  drigs jobs --watch");

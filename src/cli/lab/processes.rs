@@ -53,7 +53,10 @@ impl Processes {
             let known = recorded.iter().find(|(it, _)| it == name);
             let (_, pid) = known.with_context(|| {
                 let all: Vec<&str> = recorded.iter().map(|(name, _)| name.as_str()).collect();
-                format!("the lab has no process `{name}`; choose from {}", all.join(", "))
+                format!(
+                    "the local test cluster has no process `{name}`; choose from {}",
+                    all.join(", ")
+                )
             })?;
             ensure!(!is_running(*pid, layout), "{name} is already running (pid {pid})");
         }
@@ -238,7 +241,7 @@ async fn stop_child(name: &str, mut child: Child) {
 impl Pids {
     fn read(layout: &Layout) -> anyhow::Result<Pids> {
         let text = fs::read_to_string(layout.pids_file())
-            .with_context(|| format!("no lab is running in {}", layout.dir.display()))?;
+            .with_context(|| format!("no local test cluster is running in {}; start one with `drigs lab`, or check --dir", layout.dir.display()))?;
         serde_json::from_str(&text)
             .context("the test cluster's process list, pids.json, is corrupt")
     }

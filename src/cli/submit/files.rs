@@ -67,7 +67,7 @@ impl Upload {
             if let Some(earlier) = files.get(&name).filter(|earlier| earlier.path != file.path) {
                 let (later, earlier) = (file.path.display(), earlier.path.display());
                 warnings.push(format!(
-                    "`{later}` replaces `{earlier}`, because both get the same name"
+                    "`{later}` replaces `{earlier}`, because both get the same name in the job's working directory"
                 ));
             }
             files.insert(name, file);

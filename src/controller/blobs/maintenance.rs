@@ -312,7 +312,7 @@ impl Collector {
             warn!(
                 missing,
                 trees = damaged.len(),
-                "cannot restore some chunks; see `drigs storage status`"
+                "cannot restore some chunks of stored job data from other copies; see `drigs storage status`"
             );
         }
         self.node.options.metrics.missing_chunks.set(missing.unwrap_or(0) as i64);

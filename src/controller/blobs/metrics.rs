@@ -24,7 +24,7 @@ impl StorageMetrics {
         registry.register("used_bytes", "Size of the stored job data", self.used_bytes.clone());
         registry.register(
             "missing_chunks",
-            "Chunks that repair could not restore",
+            "Missing chunks of job data that could not be restored from another copy",
             self.missing_chunks.clone(),
         );
         let counters = [
@@ -32,8 +32,16 @@ impl StorageMetrics {
             ("read_bytes", "Job data read", &self.read_bytes),
             ("collected_chunks", "Chunks deleted by garbage collection", &self.collected_chunks),
             ("repaired_chunks", "Chunks restored from another copy", &self.repaired_chunks),
-            ("damaged_chunks", "Stored chunks found corrupt or gone", &self.damaged_chunks),
-            ("refused_writes", "Writes refused for lack of space or quota", &self.refused_writes),
+            (
+                "damaged_chunks",
+                "Stored chunks of job data that were found corrupt or missing",
+                &self.damaged_chunks,
+            ),
+            (
+                "refused_writes",
+                "Writes of job data refused for lack of space or quota",
+                &self.refused_writes,
+            ),
         ];
         for (name, help, counter) in counters {
             registry.register(name, help, counter.clone());

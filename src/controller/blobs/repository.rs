@@ -293,7 +293,7 @@ impl Repository {
         if self.index().mark_damaged(key) {
             warn!(
                 chunk = key.0.path(key.1),
-                "stored chunk is corrupt or gone; scheduling a repair"
+                "a stored chunk of job data is corrupt or missing; scheduling a repair"
             );
             self.options.metrics.damaged_chunks.inc();
             self.options.repair_needed.notify_one();

@@ -108,7 +108,7 @@ impl Storage {
         if verified.tree != tree {
             let (actual, stated) = (verified.tree.size.0, tree.size.0);
             return Err(invalid(format!(
-                "the uploaded files have {actual} bytes, but their handle says {stated}; use the handle that the upload returned"
+                "the uploaded files have {actual} bytes, but the size in the upload handle (HASH:SIZE) is {stated}; use the handle that the upload returned"
             )));
         }
         Ok(verified)

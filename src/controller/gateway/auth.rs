@@ -74,7 +74,7 @@ impl Authenticator {
         let gateway = url.split_once("://").map_or("", |(_, authority)| authority);
         if without_port(gateway) != host || gateway == dashboard {
             let message = format!(
-                "a browser can open services only if the dashboard ({dashboard}) has the same host name as the gateway ({url}), and another port"
+                "a browser can open services only if the dashboard ({dashboard}) has the same host name as the service gateway ({url}) but a different port"
             );
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }

@@ -114,8 +114,9 @@ impl Endpoint {
         mut request: Request,
     ) -> Result<Response<ResponseBody>, SendError> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
-            let message =
-                format!("a task can have at most {MAX_REQUESTS} concurrent requests; retry later");
+            let message = format!(
+                "a service task can have at most {MAX_REQUESTS} concurrent requests; retry later"
+            );
             return Err(SendError::Unsent(
                 Box::new(request),
                 ApiError::new(ErrorKind::Overloaded, message),
@@ -215,7 +216,7 @@ impl Endpoint {
         let Target { attempt, port, .. } = self.target;
         let request = StreamRequest { attempt, node: 0, target: StreamTarget::Port(port) };
         let opened = timeout(CONNECT_TIMEOUT, self.relay.connect(request)).await;
-        opened.map_err(|_| unavailable("the worker does not respond"))?
+        opened.map_err(|_| unavailable("the worker that runs the service does not respond"))?
     }
 
     async fn connect(&self) -> Result<Connection, ApiError> {

@@ -106,7 +106,7 @@ impl Proxy {
             return Ok(response.map(Body::new));
         }
         let client = upgrade
-            .ok_or_else(|| bad_gateway(&url, "it switched protocols without being asked"))?;
+            .ok_or_else(|| bad_gateway(&url, "the service switched protocols (HTTP 101), but the client did not request an upgrade"))?;
         let task = upgrade::on(&mut response)
             .await
             .map_err(|error| bad_gateway(&url, &error.to_string()))?;

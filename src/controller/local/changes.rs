@@ -176,7 +176,7 @@ fn artifacts_warning(spec: &JobSpec) -> Option<String> {
     let uses_submit_dir =
         spec.env.contains_key(submit_context::SUBMIT_DIR) && !spec.uses_container();
     let may_share = !spec.has_files() && (uses_submit_dir || spec.working_dir.is_some());
-    let message = "tasks that share a working directory store each other's artifacts; use --files to give each task its own directory";
+    let message = "tasks that share a working directory will upload each other's artifacts; use --files to give each task its own directory";
     (may_share && spec.tasks() > 1 && !spec.remote().artifacts.is_empty())
         .then(|| message.to_owned())
 }

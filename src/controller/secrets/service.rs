@@ -34,13 +34,17 @@ impl SecretHandler for SecretService {
         self.require_controller(&caller).await?;
         let key = self.keyring.read(&id).await?.map(|key| key.bytes().clone());
         key.ok_or_else(|| {
-            ApiError::new(ErrorKind::NotFound, "this controller does not have the key")
+            ApiError::new(
+                ErrorKind::NotFound,
+                "this controller does not have the requested encryption key for secrets",
+            )
         })
     }
 
     async fn put_key(&self, caller: Credentials, key: SecretValue) -> Result<String, ApiError> {
         self.require_controller(&caller).await?;
-        let key = Key::from_bytes(key).ok_or_else(|| invalid("the key has the wrong length"))?;
+        let key = Key::from_bytes(key)
+            .ok_or_else(|| invalid("the encryption key for secrets has the wrong length"))?;
         let id = key.id();
         self.keyring.save(key).await.map(|()| id)
     }

@@ -162,7 +162,9 @@ impl PeerService {
             return Err(Status::failed_precondition("the snapshot belongs to another cluster"));
         }
         if snapshot.applied().position.map(wire::from_position) != meta.last_log_id {
-            return Err(Status::invalid_argument("the snapshot does not match its header"));
+            return Err(Status::invalid_argument(
+                "the last log entry in the received Raft snapshot does not match its header",
+            ));
         }
         let installed = self.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         let answer = installed.map_err(stopped)?;
@@ -235,7 +237,7 @@ impl Peer for PeerService {
         let term = vote.vote.leader_id.term;
         if !self.claims.admit(candidate, term, process) {
             return Err(Status::failed_precondition(format!(
-                "two processes requested a vote as controller {candidate}: one uses a copy of the other's data directory"
+                "two processes requested a vote as controller {candidate}: one uses a copy of the other's data directory; stop the duplicate"
             )));
         }
         let answer = self.core.vote(vote).await.map_err(stopped)?;

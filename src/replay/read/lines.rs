@@ -299,7 +299,7 @@ struct OneOrMore<T>(Vec<T>);
 #[derive(Deserialize)]
 #[serde(
     untagged,
-    expecting = "a value is null, a boolean, a list or an object; expected a number or a string"
+    expecting = "a value in the trace must be a number or a string, not null, a boolean, a list or an object"
 )]
 enum Scalar {
     Number(f64),

@@ -87,15 +87,15 @@ impl<'a> Table<'a> {
                 .iter()
                 .any(|word| row.record[0].trim_end_matches(':').eq_ignore_ascii_case(word))
             {
-                return Err(row.error("this is a row of totals; remove it"));
+                return Err(row.error("this is a row of totals; remove it from the CSV file"));
             }
             let fields = row.record.len();
             if fields < columns
                 || row.record.iter().skip(self.names.len()).any(|field| !field.is_empty())
             {
-                return Err(
-                    row.error(format!("{fields} fields, but the header has {columns} columns"))
-                );
+                return Err(row.error(format!(
+                    "the row has {fields} fields, but the header has {columns} columns"
+                )));
             }
             each(&row)?;
         }

@@ -116,9 +116,11 @@ convert!(
     |proto::IndexSet { bounds }, field| {
         let mut set = IndexSet::new();
         for range in bounds.chunks(2) {
-            let [first, last] = *range else { return invalid(field, "an odd number of bounds") };
+            let [first, last] = *range else {
+                return invalid(field, "a list of index ranges whose last range has no end");
+            };
             if first > last {
-                return invalid(field, "a range that ends before it begins");
+                return invalid(field, "an index range that ends before it begins");
             }
             set.insert_range(first, last);
         }

@@ -125,7 +125,7 @@ async fn receive(
             Some(Kind::Abort(failure)) => return Err(ApiError::from_proto(failure, "abort")?),
             Some(Kind::Opened(_)) => {}
             Some(Kind::Request(_) | Kind::Answer(_)) => {
-                let problem = "not allowed on an open stream";
+                let problem = "a frame type that is not allowed on an open stream";
                 return Err(Malformed::Invalid { field: "frame.kind", problem }.into());
             }
             None => return Ok(()),

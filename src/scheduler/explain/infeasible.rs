@@ -108,7 +108,9 @@ fn shortage(state: &State, class: &JobClass) -> String {
         problems.push(format!("the eligible workers have {}", describe_gpus(0, request)));
     } else if class.layout == Layout::Anywhere {
         let total = max_per_network(&admitted, |it| class.matching_gpus(it).count());
-        problems.push(format!("{gpus} requested, but the largest network of workers has {total}"));
+        problems.push(format!(
+            "{gpus} requested, but the largest group of workers that share a network has {total}"
+        ));
     } else if request.gpus.count as usize > max_gpus {
         problems.push(format!("{gpus} requested, but the largest worker has {max_gpus}"));
     }

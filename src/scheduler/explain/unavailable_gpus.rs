@@ -72,7 +72,7 @@ fn describe_excess(vram: &GpuCapacity, gpu: &str) -> String {
     } else if vram.others > Bytes(0) {
         format!("foreign processes use {} of {gpu}", vram.others)
     } else if vram.is_allocated() {
-        format!("jobs exceed their VRAM shares of {gpu} by {by_jobs}")
+        format!("the jobs that share {gpu} exceed their VRAM requests by {by_jobs}")
     } else {
         format!("{by_jobs} of {gpu} is still in use, although the GPU is not allocated")
     }

@@ -230,7 +230,7 @@ fn nodes_any_spreads_gpus_over_workers() {
             2.0 -> b gpu 0 gpu 1 gpu 2 gpu 3 ranks 0..4 + a gpu 1 ranks 4..5
             1 wait: INFEASIBLE
             3: QUEUED INFEASIBLE
-              no worker can run this job: 7 GPUs requested, but the largest network of workers has 6
+              no worker can run this job: 7 GPUs requested, but the largest group of workers that share a network has 6
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
             job 1 finished: COMPLETED

@@ -143,7 +143,7 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
             1.0 -> a gpu 0 (8G)
             2: QUEUED RESOURCES
               1 worker (a): insufficient GPUs (1 requested, 0 free)
-              jobs exceed their VRAM shares of gpu-0 on a by 1G
+              the jobs that share gpu-0 on a exceed their VRAM requests by 1G
               1.0.1 is using 1 GPU, 1 CPU on a; no time limit
         "#]],
     );

@@ -16,7 +16,9 @@ fn job_file_errors_have_locations() {
     );
     file(
         "resources: {queue: x}",
-        expect!["job.yaml:1:13: unknown key `queue` here; it belongs at the top"],
+        expect![
+            "job.yaml:1:13: unknown key `queue` here; it belongs at the top level of the job file"
+        ],
     );
     file(
         "stop: {colour: red}",
@@ -243,7 +245,7 @@ fn scripts() {
     script(
         "#!/bin/sh\n#DRIGS -N 2 -G 3\nls",
         expect![[
-            r#"bin/job.sh:2: --gpus: 3 GPUs do not divide over 2 nodes; set the GPUs per node"#
+            r#"bin/job.sh:2: --gpus: 3 GPUs cannot be split evenly over 2 nodes; set the GPUs per node"#
         ]],
     );
     script("#!/bin/sh\n#DRIGS -J 'x\nls", expect!["bin/job.sh:2: unclosed quote"]);

@@ -254,7 +254,7 @@ fn flags_for_resources() {
     flags("-N 0", expect!["--nodes: must be at least 1"]);
     flags(
         "-N 2 -G 3",
-        expect![[r#"--gpus: 3 GPUs do not divide over 2 nodes; set the GPUs per node"#]],
+        expect![[r#"--gpus: 3 GPUs cannot be split evenly over 2 nodes; set the GPUs per node"#]],
     );
     flags(
         "-N 2 -G 6 --gpus-per-node 2",

@@ -51,7 +51,7 @@ async fn run(dir: DataDir, dialer: Dialer, mut file: Contact, updates: watch::Re
             && renew_with_any(&dialer, &identity).await
             && let Err(error) = file.record(sent)
         {
-            warn!(%error, "cannot record the renewal of the run lease on disk; jobs may pause until the worker reaches a leader");
+            warn!(%error, "cannot record the renewal of this worker's lease to run jobs on disk; jobs may pause until the worker reaches a leader");
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -69,7 +69,9 @@ async fn renew_with_any(dialer: &Dialer, identity: &Identity) -> bool {
     while let Some(result) = requests.next().await {
         match result {
             Ok(()) => return true,
-            Err(error) => debug!(%error, "a controller did not renew the run lease"),
+            Err(error) => {
+                debug!(%error, "a controller did not renew this worker's lease to run jobs")
+            }
         }
     }
     false

@@ -101,7 +101,7 @@ impl DataDir {
     pub fn create(root: &Path) -> io::Result<Self> {
         if !is_empty(root)? && !DataDir::exists(root)? {
             return Err(io::Error::other(
-                "the directory is not empty, and not a worker's data directory; pass a new or empty one as --data-dir",
+                "the directory is not empty, and not a worker's data directory; pass a new or empty directory as --data-dir",
             ));
         }
         let mut builder = DirBuilder::new();

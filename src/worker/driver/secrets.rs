@@ -33,7 +33,10 @@ impl SecretEnv {
                 return Err(invalid(name, "has a name that jobs cannot set; choose another name"));
             }
             if value.contains(&0) || std::str::from_utf8(value).is_err() {
-                return Err(invalid(name, "is not UTF-8 text without NUL; encode it with base64"));
+                return Err(invalid(
+                    name,
+                    "contains a NUL byte or invalid UTF-8; encode the secret with base64",
+                ));
             }
             [name.as_bytes(), b"=", value, b"\0"].iter().try_for_each(|it| file.write_all(it))?;
         }

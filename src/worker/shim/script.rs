@@ -123,7 +123,7 @@ impl<'a> Script<'a> {
         let is_displaced = in_place.is_none() && self.original.is_some();
         Ok((is_displaced && SELF_REFERENCES.iter().any(|it| text.contains(it))).then(|| {
             format!(
-                "`{}` runs as `{path}`, because its directory is missing or read-only on this worker; \
+                "the script `{}` runs from a copy at `{path}`, because its directory is missing or read-only on this worker; \
                  submit with `--files` if the script needs the files beside it",
                 self.typed
             )

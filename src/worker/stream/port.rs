@@ -86,7 +86,9 @@ impl Container {
         let format = "{{.Id}} {{.State.Pid}} {{.HostConfig.NetworkMode}} {{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}";
         let text = container.inspect(format)?;
         Container::parse(&text).ok_or_else(|| {
-            io::Error::other("its container is not running, or the worker cannot see its processes")
+            io::Error::other(
+                "the job's container is not running, or the worker cannot see its processes",
+            )
         })
     }
 
@@ -109,7 +111,7 @@ impl Container {
             (Ok(()), _) => owner.connect(port, None),
             (Err(_), Some(address)) => owner.connect(port, Some(address)),
             (Err(_), None) => Err(io::Error::other(
-                "its container has no IP address, so only a worker that runs as root can reach it",
+                "the job's container has no IP address, so only a worker that runs as root can reach it",
             )),
         };
         // Connect on a new thread, because the thread stays in the container's network namespace.
@@ -128,7 +130,7 @@ impl Owner {
         let bound: Vec<IpAddr> = own.map(|socket| socket.local.ip()).collect();
         let mut failure = io::Error::other(match (bound.is_empty(), only) {
             (true, _) if open.is_incomplete => {
-                "the worker cannot verify that the port is the job's, because it may not inspect some of the job's processes"
+                "the worker cannot verify that the port belongs to the job, because it lacks permission to inspect some of the job's processes"
             }
             (true, _) => "no process of the job listens on that port",
             (false, Some(_)) => {

@@ -364,7 +364,7 @@ impl Watcher {
             Ok(true) => self.conclude(attempt, Ended::WorkerFailed { message }).await,
             Ok(false) => {}
             Err(error) => {
-                warn!(%attempt, %error, "an attempt did not start, and marking it as abandoned failed; check the worker's data directory")
+                warn!(%attempt, %error, "an attempt did not start, and the worker cannot record that on disk; check the worker's data directory")
             }
         }
     }

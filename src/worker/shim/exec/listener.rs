@@ -59,7 +59,7 @@ impl ExecListener {
         self.sessions.retain(|session| session.is_alive());
         let refusal = if self.sessions.len() >= MAX_SESSIONS {
             ExitStatus::failed(format!(
-                "it already runs the maximum of {MAX_SESSIONS} commands; wait for one to finish"
+                "the job already runs the maximum of {MAX_SESSIONS} `drigs exec` commands; wait for one to finish"
             ))
         } else {
             match start::fork_helper(proof, || serve(proof, &socket, job)) {
