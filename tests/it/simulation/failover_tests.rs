@@ -24,16 +24,16 @@ const REQUIRED_COVERAGE: &[&str] = &[
 /// Each planted fault, with a seed to try first. An outdated seed only costs time; the test prints the current ones.
 const PLANTS: &[(Plant, u64)] = &[
     (Plant::FencedVoterRenews, 1),
-    (Plant::FencesForgottenAtRestart, 1),
-    (Plant::RestartTakenAsNoRenewal, 1),
+    (Plant::FencesForgottenAtRestart, 24),
+    (Plant::RestartTakenAsNoRenewal, 262),
     (Plant::LastRenewalIgnored, 1),
-    (Plant::SilentVoterTakenAsFenced, 1),
-    (Plant::RemovedVoterTakenAsFenced, 1),
-    (Plant::RenewalCountedFromReceipt, 1),
-    (Plant::RenewalExtendsLostAfter, 1),
+    (Plant::SilentVoterTakenAsFenced, 97),
+    (Plant::RemovedVoterTakenAsFenced, 10),
+    (Plant::RenewalCountedFromReceipt, 36),
+    (Plant::RenewalExtendsLostAfter, 21),
     (Plant::ThawedBeforeTheKill, 1),
-    (Plant::OldWorkerClaimsToFreeze, 1),
-    (Plant::ShimsNeedTheAgent, 1),
+    (Plant::OldWorkerClaimsToFreeze, 25),
+    (Plant::ShimsNeedTheAgent, 14),
 ];
 
 #[test]
