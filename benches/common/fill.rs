@@ -84,7 +84,12 @@ impl Store<'_> {
                 ranks: 1,
             };
             commands.extend([
-                Command::PlaceTask(Placement { task, slices: vec![slice], prefetch: false }),
+                Command::PlaceTask(Placement {
+                    task,
+                    slices: vec![slice],
+                    prefetch: false,
+                    revision: 0,
+                }),
                 Command::StartPart { attempt, worker, epoch: EPOCH },
                 Command::EndPart { attempt, worker, epoch: EPOCH, ending },
             ]);

@@ -60,6 +60,7 @@ class AsyncClient:
     hold = _later(Client.hold)
     release = _later(Client.release)
     requeue = _later(Client.requeue)
+    update = _later(Client.update)
     workers = _later(Client.workers)
     gpus = _later(Client.gpus)
     queues = _later(Client.queues)

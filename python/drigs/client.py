@@ -180,10 +180,12 @@ class Client:
         spec: bool = False,
         page_size: int | None = None,
         page: int = 100,
+        since: str | None = None,
     ) -> Iterator[Job]:
         """The newest first, with their specs only if asked for. `active` leaves out those that are over, `name` may be a part of it.
 
         Fetches `page_size` jobs at a time (default 100), as they are needed. `page` is the older name of `page_size`.
+        `since` (`7d`, a day in UTC, or a time) leaves out the jobs that finished earlier.
         """
         query: dict[str, str | int | bool | None] = {
             "status": status and str(status),
@@ -191,6 +193,7 @@ class Client:
             "queue": queue,
             "name": name,
             "active": active,
+            "since": since,
             "spec": spec,
             "limit": page if page_size is None else page_size,
         }
@@ -287,9 +290,18 @@ class Client:
     def release(self, job: str | Job) -> None:
         self._act(job, "release")
 
-    def requeue(self, job: str | Job) -> None:
-        """Stops what runs of it, and runs it again."""
-        self._act(job, "requeue", twice=False)
+    def requeue(self, job: str | Job, *, status: JobStatus | str | None = None) -> None:
+        """Stops what runs of it, and runs it again. With `status`, such as `"failed"`, requeues only the tasks in that state."""
+        self._json("POST", _path(job, "requeue"), query={"status": status and str(status)}, twice=False)
+
+    def update(self, job: str | Job, **settings: str | float | Sequence[str]) -> None:
+        """Changes the settings of an unfinished job, like `drigs update`: `update(job, time_limit="8h")`.
+
+        `time_limit`, `priority`, `max_running` and `exclude` can change while the job runs. `queue`, `depends_on`, `begin`, `cpus`,
+        `memory`, `gpus`, `gpus_per_node`, `gpu_memory`, `gpu_sharing`, `min_compute_capability` and `nodes` can change while it waits.
+        """
+        for warning in self._json("PATCH", _path(job), body=settings).get("warnings", ()):
+            warnings.warn(f"job {job}: {warning}", stacklevel=2)
 
     def workers(self) -> list[WorkerInfo]:
         return [read(WorkerInfo, it) for it in self._json("GET", "/v1/workers")]
@@ -412,8 +424,8 @@ class Client:
         """That, or the first one of a job."""
         return cast("dict[str, Any]", self._json("GET", _path(task, "tasks"), query={"limit": 1})[0])
 
-    def _act(self, job: str | Job, action: str, *, twice: bool = True) -> None:
-        self._json("POST", _path(job, action), twice=twice)
+    def _act(self, job: str | Job, action: str) -> None:
+        self._json("POST", _path(job, action))
 
     def _json(self, method: str, path: str, **how: Any) -> Any:
         return self._transport.read(method, path, **how).said

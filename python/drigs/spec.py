@@ -29,7 +29,7 @@ PART_OF = {
 }
 TIME_KEYS = ("begin", "time_limit", "grace", "lost_after", "stall_after")
 #: Keys whose values are text, even where they look like numbers, booleans or dates.
-TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", *TIME_KEYS)
+TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "exclude", "sweep", *TIME_KEYS)
 
 
 class SpecParseError(ValueError):
@@ -127,7 +127,7 @@ def _loader(yaml: Any) -> Any:
     def value(loader: Any, node: Any, *, is_text: bool) -> object:
         if is_text and isinstance(node, yaml.MappingNode):
             loader.flatten_mapping(node)
-            return {str(key.value): as_typed(loader, item) for key, item in node.value}
+            return {str(key.value): value(loader, item, is_text=True) for key, item in node.value}
         if is_text and isinstance(node, yaml.SequenceNode):
             return [as_typed(loader, item) for item in node.value]
         return as_typed(loader, node) if is_text else loader.construct_object(node, deep=True)

@@ -25,6 +25,21 @@ class Cluster(unittest.TestCase):
         self.assertEqual((over.status, over.name), (JobStatus.COMPLETED, "where"))
         self.assertEqual(list(self.client.logs(job)), [str(Path.cwd()), "7"])
 
+    def test_a_waiting_job_is_updated_and_its_cancelled_tasks_requeued(self) -> None:
+        job = self.client.submit("true", extra={"array": "0-1", "begin": "now+1h"})
+        self.client.cancel(f"{job}.1")
+        with self.assertWarnsRegex(UserWarning, "no worker can run this job"):
+            self.client.update(job, cpus=99_999, time_limit="2h")
+        with self.assertRaisesRegex(drigs.DrigsError, "cannot depend on itself"):
+            self.client.update(job, depends_on=[f"afterok:{job}"])
+        self.client.update(job, cpus=0.5, begin="now")
+        self.assertEqual(self.client.wait(job).status, JobStatus.CANCELLED)
+        self.client.requeue(job, status=JobStatus.CANCELLED)
+        self.assertEqual(self.client.wait(job).status, JobStatus.COMPLETED)
+        self.assertEqual(next(self.client.tasks(job))["attempt"], 1)
+        self.assertIn(job, [str(it) for it in self.client.jobs(since="1h")])
+        self.assertNotIn(job, [str(it) for it in self.client.jobs(since="2999-01-01")])
+
     def test_output_is_followed_to_its_end(self) -> None:
         job = self.client.submit("sh -c 'for i in 1 2 3; do echo $i; sleep 0.1; done'")
         self.assertEqual(list(self.client.logs(job, follow=True)), ["1", "2", "3"])

@@ -11,6 +11,7 @@ use super::declare::{Answer, CallInfo, CallKind, Consistency, Routing, interrupt
 use super::error::{ApiError, ErrorKind, Position};
 use super::secret::{SecretOwner, SecretValue, SecretView};
 use super::stream::{Duplex, StreamRequest};
+use super::update::{UpdateRequest, Updated};
 use super::views::{
     BlobView, ClusterView, EventView, GpuView, JobDetail, JobView, LogChunk, QueueView, StatusView,
     StorageUsage, TaskView, TokenView, UsageReport, WorkerView,
@@ -56,6 +57,12 @@ declare_calls! {
         }
     }
 
+    /// Changes the settings of an unfinished job, once per idempotency key.
+    Unary UpdateJob: fn update_job(request: UpdateRequest) -> Updated {
+        let write = CallInfo::write(User, "update jobs", request.job);
+        CallInfo { owned_job: Some(request.job), read_barrier: true, ..write }
+    }
+
     /// Returns when all the jobs have finished, or after `timeout` (at most a minute) with their current state.
     LongPoll Wait: fn wait(jobs: Vec<JobId>, timeout: Duration) -> WaitAnswer {
         let read = CallInfo::read(Viewer, "wait for jobs", &Consistency::Linearizable);
@@ -98,6 +105,11 @@ declare_calls! {
     /// Creates or replaces a queue.
     Unary PutQueue: fn put_queue(name: String, queue: Queue) -> () {
         CallInfo::write(Admin, "change queues", name)
+    }
+
+    /// Deletes a queue that has no unfinished jobs.
+    Unary DeleteQueue: fn delete_queue(name: String) -> () {
+        CallInfo::write(Admin, "delete queues", name)
     }
 
     /// Returns the scheduling policy, the user quotas and the reservations.
@@ -288,6 +300,8 @@ pub struct JobFilter {
     pub limit: u32,
     /// Pagination cursor: list only jobs older than this one. Use the `next` field of the previous page.
     pub before: Option<JobId>,
+    /// Omit the jobs that finished before this time. Setting it includes the other finished jobs.
+    pub since: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -412,6 +426,8 @@ pub enum JobAction {
     SetPriority(u32),
     /// Cancels only the tasks in these states. All controllers must be new enough to support this action (feature level 8).
     CancelInStates(StateSet),
+    /// Requeues only the tasks in these states. Needs feature level 10.
+    RequeueInStates(StateSet),
 }
 
 impl JobAction {
@@ -421,7 +437,7 @@ impl JobAction {
             JobAction::Cancel | JobAction::CancelInStates(_) => "cancel jobs",
             JobAction::Hold => "hold jobs",
             JobAction::Release => "release jobs",
-            JobAction::Requeue => "requeue jobs",
+            JobAction::Requeue | JobAction::RequeueInStates(_) => "requeue jobs",
             JobAction::SetPriority(_) => "update jobs",
         }
     }

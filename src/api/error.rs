@@ -50,7 +50,8 @@ impl From<Rejection> for ApiError {
             Rejection::TokenSpent(_)
             | Rejection::QueueOfOthers { .. }
             | Rejection::InputOfOthers(_) => ErrorKind::Denied,
-            Rejection::UnknownQueue(_)
+            Rejection::InvalidValue(_)
+            | Rejection::UnknownQueue(_)
             | Rejection::QueueClosed(_)
             | Rejection::UnknownDependency(_)
             | Rejection::BookingInThePast
@@ -59,7 +60,8 @@ impl From<Rejection> for ApiError {
             | Rejection::NoArtifacts(_)
             | Rejection::TooManyInputs(_)
             | Rejection::SecretNotSet { .. } => ErrorKind::Invalid,
-            Rejection::KeyReused { .. }
+            Rejection::Conflict(_)
+            | Rejection::KeyReused { .. }
             | Rejection::JobFinished(_)
             | Rejection::NothingToRequeue(_)
             | Rejection::BeingCancelled(_)

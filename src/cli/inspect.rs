@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
 use crate::cli::{Cell, Failure, Screen, Session, Table, jobs, workers};
-use crate::model::{Backend, JobSpec, Layout, LostAfter, counted, submit_context};
+use crate::model::{Backend, JobSpec, Layout, LostAfter, Sweep, counted, submit_context};
 use crate::spec::shell_entrypoint;
 
 #[derive(Args, Clone, Debug)]
@@ -55,7 +55,7 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
             let gpus = gpus_of(slice::from_ref(task), session).await?;
             // Do not truncate the row of a single task.
             session.screen.width = None;
-            session.screen.show(task, |screen| tasks(slice::from_ref(task), &gpus, screen))
+            session.screen.show(task, |screen| tasks(slice::from_ref(task), &gpus, None, screen))
         }
     }
 }
@@ -91,10 +91,12 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Resources", resources(spec));
     line("VRAM guard", unenforced_gpus(detail, gpus));
     line("Labels", workers::labels(&spec.labels).join(" "));
+    line("Excludes", joined(spec.constraints().exclude.iter()));
     line("Array", array(detail));
+    line("Sweep", sweep(spec));
     line("Limits", limits(spec));
     remote_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
-    line("Depends on", dependencies(spec));
+    line("Depends on", joined(spec.dependency_texts()));
     line("Waits for", joined(detail.waits_for.iter()));
     line("Held by", joined(detail.held_by.iter()));
     line("Begins", spec.begin.map(|at| screen.time_and_age(at)).unwrap_or_default());
@@ -104,7 +106,7 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Environment", submit_context::variable_names(spec).join(" "));
     if !detail.task_list.is_empty() {
         text.push('\n');
-        text.push_str(&tasks(&detail.task_list, gpus, screen));
+        text.push_str(&tasks(&detail.task_list, gpus, spec.sweep.as_deref(), screen));
     }
     text
 }
@@ -204,9 +206,10 @@ fn state(detail: &JobDetail) -> String {
     text
 }
 
-fn dependencies(spec: &JobSpec) -> String {
-    let each = spec.dependencies.iter();
-    joined(each.map(|on| format!("{}:{}", on.kind.as_str(), on.job)))
+/// Formats the parameters of a sweep, such as `lr=0.1,0.01 seed=1,2`.
+fn sweep(spec: &JobSpec) -> String {
+    let parameters = spec.sweep.iter().flat_map(|sweep| &sweep.0);
+    joined(parameters.map(|(name, values)| format!("{name}={}", values.join(","))))
 }
 
 pub(super) fn resources(spec: &JobSpec) -> String {
@@ -280,7 +283,16 @@ fn limits(spec: &JobSpec) -> String {
     parts.join(", ")
 }
 
-fn tasks(tasks: &[TaskView], gpus: &[GpuView], screen: &Screen<'_>) -> String {
+fn tasks(
+    tasks: &[TaskView],
+    gpus: &[GpuView],
+    sweep: Option<&Sweep>,
+    screen: &Screen<'_>,
+) -> String {
+    let values = |task: &TaskView| {
+        let values = sweep.into_iter().flat_map(|sweep| sweep.values(task.index));
+        joined(values.map(|(name, value)| format!("{name}={value}")))
+    };
     let run_time = |task: &TaskView| task.started_at.map(|at| screen.elapsed(at, task.ended_at));
     Table::new(tasks)
         .column(">TASK", |task| &task.task_id)
@@ -294,6 +306,8 @@ fn tasks(tasks: &[TaskView], gpus: &[GpuView], screen: &Screen<'_>) -> String {
             |task| if screen.is_wide() { task.gpus.join(",") } else { gpu_names(task, gpus) },
         )
         .column("~END", |task| Cell::optional(task.ended.as_ref().map(outcome)))
+        .when(sweep.is_some())
+        .column("~VALUES", values)
         .draw(screen)
 }
 

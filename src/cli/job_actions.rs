@@ -1,18 +1,20 @@
-//! Job actions: `drigs cancel`, `hold`, `release`, `requeue` and `update`.
+//! Job actions: `drigs cancel`, `hold`, `release` and `requeue`.
 
 use clap::Args;
 use serde::Serialize;
 
 use crate::api::{ApiError, ErrorKind, JobAction, JobFilter, JobView, TargetRef, TaskFilter};
 use crate::cli::{Failure, Session};
-use crate::model::{JobId, StateSet, TaskId, TaskState};
-use crate::spec;
+use crate::model::{StateSet, TaskId, TaskState};
 
 #[derive(Args, Clone, Debug)]
-pub struct Targets {
+pub struct RequeueArgs {
     /// Job or task IDs, such as 12 or 12.3
     #[arg(value_name = "ID", required = true)]
     targets: Vec<TargetRef>,
+    /// Requeue only tasks in these states, comma-separated: failed, cancelled, completed or running
+    #[arg(short, long = "state", value_name = "STATES", value_delimiter = ',')]
+    states: Vec<StateSet>,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -40,16 +42,6 @@ pub struct CancelArgs {
     /// Cancel jobs in this queue
     #[arg(short = 'p', long, alias = "partition", value_name = "QUEUE")]
     queue: Option<String>,
-}
-
-#[derive(Args, Clone, Debug)]
-pub struct UpdateArgs {
-    /// Job IDs
-    #[arg(value_name = "ID", required = true)]
-    ids: Vec<JobId>,
-    /// New priority, 0 to 1000000; higher runs first
-    #[arg(long, value_name = "N", required = true, value_parser = spec::priority, allow_negative_numbers = true)]
-    priority: Option<u32>,
 }
 
 /// Page size for listing the jobs or tasks that match a filter.
@@ -159,17 +151,17 @@ pub async fn release(args: JobTargets, session: &mut Session<'_>) -> Result<(), 
     apply_to_all("released", args.targets, JobAction::Release, session).await
 }
 
-pub async fn requeue(args: Targets, session: &mut Session<'_>) -> Result<(), Failure> {
-    // A job depends only on jobs with lower ids, which must be requeued first.
+pub async fn requeue(args: RequeueArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    // A job is submitted after the jobs that it depends on, which must be requeued first.
     let mut targets = args.targets;
     targets.sort_by_key(|target| target.job());
-    apply_to_all("requeued", targets, JobAction::Requeue, session).await
-}
-
-pub async fn update(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let priority = args.priority.unwrap_or_default();
-    let targets = args.ids.into_iter().map(TargetRef::Job).collect();
-    apply_to_all("updated", targets, JobAction::SetPriority(priority), session).await
+    let states: Vec<TaskState> = args.states.into_iter().flat_map(StateSet::iter).collect();
+    let action = if states.is_empty() {
+        JobAction::Requeue
+    } else {
+        JobAction::RequeueInStates(states.into())
+    };
+    apply_to_all("requeued", targets, action, session).await
 }
 
 /// One successful action, such as "job 12 was cancelled", as printed in JSON, YAML or CSV output.
@@ -180,7 +172,7 @@ struct ActionResult<'a> {
 }
 
 /// Applies an action, such as hold, to each job or task. An error that concerns only one job does not stop the rest.
-async fn apply_to_all(
+pub(super) async fn apply_to_all(
     done: &str,
     targets: Vec<TargetRef>,
     action: JobAction,
@@ -194,18 +186,37 @@ async fn perform_all(
     actions: Vec<(TargetRef, JobAction)>,
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
+    let send = async |target: TargetRef, action, session: &mut Session<'_>| {
+        perform(target, action, session).await?;
+        Ok(match action {
+            JobAction::CancelInStates(states) | JobAction::RequeueInStates(states) => {
+                format!("the {states} tasks of {target}")
+            }
+            JobAction::Cancel
+            | JobAction::Hold
+            | JobAction::Release
+            | JobAction::Requeue
+            | JobAction::SetPriority(_) => target.to_string(),
+        })
+    };
+    send_all(done, actions, send, session).await
+}
+
+/// Sends one request for each job or task, and reports the results. `send` returns a description of what it changed. An error that
+/// concerns only one job does not stop the rest.
+pub(super) async fn send_all<R>(
+    done: &str,
+    requests: Vec<(TargetRef, R)>,
+    send: impl AsyncFn(TargetRef, R, &mut Session<'_>) -> Result<String, ApiError>,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
     let mut results = Vec::new();
     let mut failed: Option<Failure> = None;
-    for (target, action) in actions {
-        let id = target.to_string();
-        match perform(target, action, session).await {
-            Ok(()) => {
-                if let JobAction::CancelInStates(states) = action {
-                    session.screen.note(format!("{done} the {states} tasks of {id}"));
-                } else {
-                    session.screen.note(format!("{done} {id}"));
-                }
-                results.push(ActionResult { id, done });
+    for (target, request) in requests {
+        match send(target, request, session).await {
+            Ok(changed) => {
+                session.screen.note(format!("{done} {changed}"));
+                results.push(ActionResult { id: target.to_string(), done });
             }
             Err(error) if is_fatal(&error) => {
                 failed = Some(error.into());

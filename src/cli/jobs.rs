@@ -5,6 +5,7 @@ use clap::Args;
 use crate::api::{EndingView, JobFilter, JobPage, JobView};
 use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
 use crate::model::{JobId, Millis, StateSet, TaskState};
+use crate::spec;
 
 #[derive(Args, Clone, Debug)]
 pub struct JobsArgs {
@@ -26,6 +27,9 @@ pub struct JobsArgs {
     /// Show jobs whose name contains this text
     #[arg(long, value_name = "TEXT")]
     name: Option<String>,
+    /// Also show the jobs that finished since a duration ago (1h), a time of day (09:00) or a date (2026-01-31)
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
     /// Maximum number of jobs; the newest are shown
     #[arg(short = 'n', long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
@@ -34,23 +38,31 @@ pub struct JobsArgs {
 }
 
 pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let screen = &session.screen;
+    let since =
+        args.since.as_deref().map(|it| spec::past_time(it, screen.now(), &screen.time_zone));
+    let since = since.transpose().map_err(|error| Failure::usage(format!("--since: {error}")))?;
     let filter = JobFilter {
         ids: args.ids,
         states: args.states.into_iter().flat_map(StateSet::iter).collect(),
         user: args.user,
         queue: args.queue,
         name: args.name,
-        finished: args.all,
+        finished: args.all || since.is_some(),
         limit: args.limit,
         before: None,
+        since,
     };
     let is_filtered = !filter.states.is_empty()
         || filter.user.is_some()
         || filter.queue.is_some()
-        || filter.name.is_some();
+        || filter.name.is_some()
+        || since.is_some();
     args.watch
         .run(session, async |session| {
-            let page = session.api.jobs(filter.clone(), session.consistency).await?;
+            let mut page = session.api.jobs(filter.clone(), session.consistency).await?;
+            // Older controllers ignore `since`.
+            page.jobs.retain(|job| job.completed_at.is_none_or(|at| Some(at) >= since));
             session.screen.show(&page.jobs, |screen| table(&page.jobs, screen))?;
             note_omissions(&page, session);
             if is_filtered { Ok(()) } else { check_all_found(&filter.ids, &page) }

@@ -40,6 +40,7 @@ mod submit;
 mod table;
 mod token;
 mod top;
+mod update;
 mod usage;
 mod wait;
 mod watch;
@@ -123,9 +124,9 @@ enum Command {
     /// Release held jobs
     Release(job_actions::JobTargets),
     /// Restart jobs or tasks
-    Requeue(job_actions::Targets),
-    /// Change the priority of unfinished jobs
-    Update(job_actions::UpdateArgs),
+    Requeue(job_actions::RequeueArgs),
+    /// Change the time limit, queue, resources or other settings of jobs
+    Update(Box<update::UpdateArgs>),
     /// List workers
     #[command(visible_alias = "nodes")]
     Workers(Watch),
@@ -135,7 +136,7 @@ enum Command {
     Gpus(gpus::GpusArgs),
     /// List queues
     Queues(Watch),
-    /// Create or update a queue
+    /// Create, update or delete a queue
     QueueSet(queues::QueueSetArgs),
     /// Show or set the scheduling policy
     Policy(rules::PolicyArgs),
@@ -320,7 +321,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Hold(args) => job_actions::hold(args, session).await,
         Command::Release(args) => job_actions::release(args, session).await,
         Command::Requeue(args) => job_actions::requeue(args, session).await,
-        Command::Update(args) => job_actions::update(args, session).await,
+        Command::Update(args) => update::run(*args, session).await,
         Command::Workers(args) => workers::list(args, session).await,
         Command::Worker(args) => workers::act(args, session).await,
         Command::Gpus(args) => gpus::run(args, session).await,

@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::api::QueueView;
 use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
-use crate::model::{Queue, UserName, check_user, counted};
+use crate::model::{Millis, Queue, QueueLimits, UserName, WorkerName, check_user, counted};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
@@ -28,12 +28,58 @@ pub struct QueueSetArgs {
     /// Users allowed to submit, comma-separated; `all` for everyone
     #[arg(long, value_name = "USERS", value_parser = users)]
     users: Option<Users>,
+    /// Time limit of jobs that set none: 30m, 4h or 2d; `none` to use --max-time
+    #[arg(long, value_name = "TIME", value_parser = time_limit)]
+    default_time: Option<Limit<Millis>>,
+    /// Longest time limit that a job may have; `none` for no limit
+    #[arg(long, value_name = "TIME", value_parser = time_limit)]
+    max_time: Option<Limit<Millis>>,
+    /// Highest priority that a job may have; `none` for no limit
+    #[arg(long, value_name = "N", value_parser = max_priority, allow_negative_numbers = true)]
+    max_priority: Option<Limit<u32>>,
+    /// Workers on which the queue's jobs may start: gpu1,gpu2 or `gpu[1-4]`; `all` for every worker
+    #[arg(long, value_name = "WORKERS", value_parser = workers)]
+    workers: Option<BTreeSet<WorkerName>>,
     /// Reject new jobs; existing jobs still run
     #[arg(long, conflicts_with = "open")]
     close: bool,
     /// Accept new jobs
     #[arg(long)]
     open: bool,
+    /// Delete the queue, which must have no unfinished jobs
+    #[arg(long, conflicts_with_all = [
+        "priority", "weight", "max_gpus", "guaranteed_gpus", "users", "default_time", "max_time", "max_priority", "workers", "close", "open",
+    ])]
+    delete: bool,
+}
+
+/// The value of a flag that sets a limit, or removes it with `none`.
+#[derive(Clone, Copy, Debug)]
+struct Limit<T>(Option<T>);
+
+fn time_limit(text: &str) -> Result<Limit<Millis>, String> {
+    (text != "none").then(|| spec::time_limit(text)).transpose().map(Limit)
+}
+
+fn max_priority(text: &str) -> Result<Limit<u32>, String> {
+    (text != "none").then(|| spec::priority(text)).transpose().map(Limit)
+}
+
+fn workers(text: &str) -> Result<BTreeSet<WorkerName>, String> {
+    if text == "all" { Ok(BTreeSet::new()) } else { spec::worker_names(text) }
+}
+
+impl QueueSetArgs {
+    /// Returns the queue's new limits, or `None` if no flag changes them.
+    fn limits(&self, old: &QueueLimits) -> Option<QueueLimits> {
+        let limits = QueueLimits {
+            default_time: self.default_time.map_or(old.default_time, |it| it.0),
+            max_time: self.max_time.map_or(old.max_time, |it| it.0),
+            max_priority: self.max_priority.map_or(old.max_priority, |it| it.0),
+            workers: self.workers.as_ref().unwrap_or(&old.workers).clone(),
+        };
+        (limits != *old).then_some(limits)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -87,6 +133,11 @@ fn table(queues: &[QueueView], screen: &Screen<'_>) -> String {
         .column(">GUARANTEED", |it| it.queue.guaranteed_gpus)
         .column(">WAITING", |it| it.waiting_jobs)
         .column(">ACTIVE", |it| it.active_tasks)
+        .when(queues.iter().any(|it| it.queue.limits.is_some()))
+        .column(">DEFAULT TIME", |it| Cell::optional(it.queue.limits().default_time))
+        .column(">MAX TIME", |it| Cell::optional(it.queue.limits().max_time))
+        .column(">MAX PRIORITY", |it| Cell::optional(it.queue.limits().max_priority))
+        .column("~WORKERS", |it| worker_list(&it.queue.limits().workers))
         .when(screen.is_wide())
         .column("USERS", |it| {
             if it.queue.users.is_empty() { String::from("all") } else { user_list(&it.queue.users) }
@@ -96,6 +147,27 @@ fn table(queues: &[QueueView], screen: &Screen<'_>) -> String {
 
 pub fn user_list(users: &BTreeSet<UserName>) -> String {
     users.iter().map(UserName::as_str).collect::<Vec<_>>().join(",")
+}
+
+fn worker_list(workers: &BTreeSet<WorkerName>) -> String {
+    let names: Vec<_> = workers.iter().map(WorkerName::as_str).collect();
+    if names.is_empty() { String::from("all") } else { names.join(",") }
+}
+
+/// Warns about names that no worker has. They are allowed, because a worker may join later.
+async fn warn_if_unknown(
+    mut names: BTreeSet<WorkerName>,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let workers = session.api.workers(session.consistency).await?;
+    names.retain(|name| workers.iter().all(|worker| worker.name != name.as_str()));
+    if !names.is_empty() {
+        session.screen.note(format!(
+            "drigs: warning: no worker is named {}; `drigs workers` lists them",
+            worker_list(&names)
+        ));
+    }
+    Ok(())
 }
 
 /// Warns if the queues' guarantees add up to more GPUs than the cluster has.
@@ -112,13 +184,18 @@ async fn warn_if_overcommitted(session: &mut Session<'_>) -> Result<(), Failure>
     Ok(())
 }
 
-/// Creates or updates a queue. Settings without a flag keep their values.
+/// Creates, updates or deletes a queue. Settings without a flag keep their values.
 pub async fn set(args: QueueSetArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    if args.delete {
+        session.api.delete_queue(args.name.clone()).await?;
+        return report(&args.name, "deleted", session);
+    }
     let existing = session.api.queues(session.consistency).await?;
     let existing = existing.into_iter().find(|view| view.name == args.name);
     let verb = if existing.is_some() { "changed" } else { "created" };
     let old = existing.map(|view| view.queue).unwrap_or_default();
     let queue = Queue {
+        limits: args.limits(old.limits()),
         priority: args.priority.unwrap_or(old.priority),
         weight: args.weight.unwrap_or(old.weight),
         max_gpus: args.max_gpus.map_or(old.max_gpus, |max| max.0),
@@ -137,6 +214,13 @@ pub async fn set(args: QueueSetArgs, session: &mut Session<'_>) -> Result<(), Fa
     if args.guaranteed_gpus.is_some() {
         warn_if_overcommitted(session).await?;
     }
-    session.screen.note(format!("{verb} queue {}", args.name));
-    session.screen.report(&serde_json::json!({ "queue": args.name, "done": verb }))
+    if let Some(names) = args.workers {
+        warn_if_unknown(names, session).await?;
+    }
+    report(&args.name, verb, session)
+}
+
+fn report(name: &str, verb: &str, session: &mut Session<'_>) -> Result<(), Failure> {
+    session.screen.note(format!("{verb} queue {name}"));
+    session.screen.report(&serde_json::json!({ "queue": name, "done": verb }))
 }

@@ -116,6 +116,7 @@ impl Access {
                 owner.user = self.owner(&owner.user, owner.explicit, info.action)?;
             }
             (Call::ActOnJob { request }, Some(user)) => request.by = user.clone(),
+            (Call::UpdateJob { request }, Some(user)) => request.by = user.clone(),
             _ => {}
         }
         Ok(())

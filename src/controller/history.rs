@@ -34,6 +34,7 @@ impl History {
             queue: filter.queue,
             name: filter.name,
             before: filter.before,
+            since: filter.since,
             limit: filter.limit.saturating_add(1),
         };
         self.store.jobs(query).await

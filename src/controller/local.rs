@@ -5,6 +5,7 @@ mod blobs;
 mod changes;
 mod jobs;
 mod tasks;
+mod updates;
 
 use std::sync::Arc;
 
@@ -95,6 +96,9 @@ impl LocalApi {
             Call::ListTasks { filter, .. } => Reply::ListTasks(jobs.list_tasks(filter).await?),
             Call::Explain { target, .. } => Reply::Explain(jobs.explain(target).await?),
             Call::ActOnJob { request } => Reply::ActOnJob(changes.act_on_job(request).await?),
+            Call::UpdateJob { request } => {
+                Reply::UpdateJob(Box::pin(updates::update_job(replica, request)).await?)
+            }
             Call::Wait { jobs: ids, timeout } => Reply::Wait(jobs.wait(ids, timeout).await?),
             Call::ReadLog { request } => Reply::ReadLog(output.open_logs(request).await?),
             Call::ListWorkers { .. } => Reply::ListWorkers(self.list_workers()),
@@ -106,6 +110,9 @@ impl LocalApi {
             Call::ListQueues { .. } => Reply::ListQueues(raft.read(views::queues)),
             Call::PutQueue { name, queue } => {
                 Reply::PutQueue(changes.put_queue(name, queue).await?)
+            }
+            Call::DeleteQueue { name } => {
+                Reply::DeleteQueue(updates::delete_queue(replica, name).await?)
             }
             Call::GetRules { .. } => Reply::GetRules(raft.read(|state| state.rules().clone())),
             Call::ChangeRules { change } => Reply::ChangeRules(changes.change_rules(change).await?),

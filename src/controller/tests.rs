@@ -133,7 +133,7 @@ impl TestNode {
             first_rank: 0,
             ranks: 1,
         };
-        let placement = Placement { task, slices: vec![slice], prefetch: false };
+        let placement = Placement { task, slices: vec![slice], prefetch: false, revision: 0 };
         self.run(Command::PlaceTask(placement)).await;
         let number =
             self.local.replica.raft.read(|state| state.jobs.get(&job).unwrap().highest_attempt);

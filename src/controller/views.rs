@@ -384,7 +384,11 @@ pub fn all_counts(state: &State, now: Timestamp) -> TaskCountsView {
     for id in state.pending() {
         let Some(job) = state.jobs.get(&id) else { continue };
         match state.is_eligible(job, now) {
-            true => counts.queued += job.queued.len(),
+            true => {
+                let ready = job.ready_tasks().len();
+                counts.queued += ready;
+                counts.pending += job.queued.len() - ready;
+            }
             false => counts.pending += job.queued.len(),
         }
     }

@@ -1,6 +1,6 @@
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Bytes, Epoch, GpuUuid, MilliCpus, TaskId, WorkerId};
+use crate::model::{Bytes, Epoch, GpuUuid, MilliCpus, TaskId, WorkerId, is_default};
 
 /// The CPUs, memory and GPUs that one attempt (one run of a task) holds on one worker. A multi-node attempt has one such slice on
 /// each of its workers.
@@ -34,4 +34,7 @@ pub struct Placement {
     /// Whether the attempt is sent to the worker before there is room for it. It waits there, holding no resources, until another
     /// attempt of its job ends. This saves a round trip to the controller between short tasks.
     pub prefetch: bool,
+    /// The [revision](crate::model::Job::revision) of the job for which the placement was planned.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub revision: u32,
 }

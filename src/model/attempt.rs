@@ -58,6 +58,10 @@ pub struct Attempt {
     /// Whether the attempt was sent to a busy worker in advance, to start as soon as an earlier attempt ends. Such an attempt
     /// holds no resources yet.
     pub prefetched: bool,
+    /// Whether the attempt's workers could change time limits when it was placed. Upgrading a worker later does not help, because
+    /// the process that supervises the attempt keeps its version.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub adjustable: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

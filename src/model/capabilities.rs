@@ -17,7 +17,10 @@ impl Capabilities {
     /// Transfers of files, artifacts, checkpoints and logs through the blob store.
     pub const BLOBS: Self = Self(2);
     pub const SECRETS: Self = Self(4);
-    pub const ALL: Self = Self(Self::STREAMS.0 | Self::BLOBS.0 | Self::SECRETS.0);
+    /// Changing the time limit of a running attempt, and sweeps.
+    pub const JOB_UPDATES: Self = Self(16);
+    pub const ALL: Self =
+        Self(Self::STREAMS.0 | Self::BLOBS.0 | Self::SECRETS.0 | Self::JOB_UPDATES.0);
 
     pub fn contains(self, other: Self) -> bool {
         other.without(self) == Self::NONE
@@ -42,6 +45,7 @@ impl fmt::Display for Capabilities {
             (Self::STREAMS, "exec and ports"),
             (Self::BLOBS, "file transfers"),
             (Self::SECRETS, "secrets"),
+            (Self::JOB_UPDATES, "sweeps and time limit changes"),
         ];
         let names = names.into_iter().filter_map(|(bit, name)| self.contains(bit).then_some(name));
         f.pad(&names.collect::<Vec<_>>().join(", "))

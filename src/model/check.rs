@@ -60,8 +60,10 @@ impl JobSpec {
         self.check_distribution()?;
         self.check_times()?;
         self.check_retry_and_stop()?;
+        self.check_sweep()?;
         self.check_array()?;
         self.check_dependencies()?;
+        self.check_constraints()?;
         self.labels.iter().try_for_each(|(key, value)| check_label(key, value))
     }
 
@@ -329,13 +331,6 @@ impl JobSpec {
     }
 
     fn check_dependencies(&self) -> Check {
-        if self.dependencies.len() > Self::MAX_DEPENDENCIES {
-            let count = self.dependencies.len();
-            return invalid(
-                "depends_on",
-                format!("{count} dependencies exceed the limit of {}", Self::MAX_DEPENDENCIES),
-            );
-        }
         let mut seen = BTreeSet::new();
         for dependency in &self.dependencies {
             if dependency.job == JobId(0) {
@@ -385,7 +380,7 @@ pub fn check_user(name: &str) -> Check {
     check_name("user", "the user's name", name)
 }
 
-fn check_name(field: &'static str, what: &str, name: &str) -> Check {
+pub(super) fn check_name(field: &'static str, what: &str, name: &str) -> Check {
     if name.trim().is_empty() {
         return invalid(field, format!("{what} is empty"));
     }
@@ -451,6 +446,7 @@ impl Queue {
         at_most("guaranteed_gpus", self.guaranteed_gpus.into(), MAX_GPUS)?;
         at_most("users", self.users.len() as u64, MAX_USERS)?;
         self.users.iter().try_for_each(|user| check_user(user.as_str()))?;
+        self.limits().check()?;
         check_weight(self.weight)
     }
 }
@@ -528,7 +524,11 @@ pub(super) fn find_control(text: &str) -> Option<&'static str> {
     })
 }
 
-fn at_most<T: PartialOrd + std::fmt::Display>(field: &'static str, value: T, max: T) -> Check {
+pub(super) fn at_most<T: PartialOrd + std::fmt::Display>(
+    field: &'static str,
+    value: T,
+    max: T,
+) -> Check {
     match value > max {
         true => invalid(field, format!("{value} exceeds the limit of {max}")),
         false => Ok(()),

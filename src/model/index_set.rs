@@ -114,6 +114,13 @@ impl IndexSet {
         common
     }
 
+    /// Returns the indices of this set that are not in `other`.
+    pub fn without(&self, other: &IndexSet) -> IndexSet {
+        let mut rest = self.clone();
+        other.ranges().for_each(|(first, last)| rest.remove_range(first, last));
+        rest
+    }
+
     pub fn extend(&mut self, other: &IndexSet) {
         for (first, last) in other.ranges() {
             self.insert_range(first, last);

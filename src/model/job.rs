@@ -1,12 +1,16 @@
 //! A job and the progress of its tasks.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Millis, Timestamp, UserName,
-    is_default,
+    Blockers, DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Millis, Timestamp,
+    UserName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -45,6 +49,12 @@ pub struct Job {
     pub latest_end: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_faults: Option<Box<GpuFaults>>,
+    /// The conditions in the job's spec that are not satisfied yet. `None` if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blockers: Option<Box<Blockers>>,
+    /// Number of times that the job was updated. A placement that was planned for an earlier revision is rejected.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub revision: u32,
 }
 
 /// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
@@ -94,11 +104,40 @@ impl Job {
             first_failure: None,
             latest_end: None,
             gpu_faults: None,
+            blockers: None,
+            revision: 0,
         }
     }
 
     pub fn is_finished(&self) -> bool {
         self.finished_at.is_some()
+    }
+
+    /// Whether a dependency blocks all of the job's tasks. `aftercorr` blocks only single tasks; see [`Job::ready_tasks`].
+    pub fn is_blocked(&self) -> bool {
+        let mut blockers = self.blockers.iter().flat_map(|it| it.values());
+        !self.waits_for.is_empty() || blockers.any(|blocker| blocker.tasks.is_empty())
+    }
+
+    /// Returns the unstarted tasks that do not wait for a corresponding task of another job (`aftercorr`).
+    pub fn ready_tasks(&self) -> Cow<'_, IndexSet> {
+        let blockers = self.blockers.iter().flat_map(|it| it.values());
+        blockers.fold(Cow::Borrowed(&self.queued), |ready, blocker| {
+            Cow::Owned(ready.without(&blocker.tasks))
+        })
+    }
+
+    /// Returns the unstarted tasks that wait for a corresponding task of another job (`aftercorr`).
+    pub fn blocked_tasks(&self) -> IndexSet {
+        self.blockers
+            .as_ref()
+            .map_or_else(IndexSet::new, |_| self.queued.without(&self.ready_tasks()))
+    }
+
+    /// Returns the jobs that this job still waits for, with any kind of dependency.
+    pub fn awaited_jobs(&self) -> BTreeSet<JobId> {
+        let blockers = self.blockers.iter().flat_map(|it| it.values());
+        self.waits_for.keys().copied().chain(blockers.map(|blocker| blocker.job)).collect()
     }
 
     /// Returns the number of finished tasks.

@@ -9,8 +9,10 @@ mod attempt;
 mod blob;
 mod capabilities;
 mod check;
+mod check_constraints;
 mod check_remote;
 mod cluster_event;
+mod condition;
 mod explanation;
 mod files;
 mod gpu;
@@ -29,10 +31,12 @@ mod settings;
 mod spec;
 mod state_set;
 pub mod submit_context;
+mod sweep;
 pub mod text;
 mod token;
 pub mod topology;
 mod unit;
+mod update;
 mod usage;
 mod worker;
 
@@ -48,8 +52,10 @@ pub use self::blob::{
 };
 pub use self::capabilities::Capabilities;
 pub use self::check::{SpecError, check_queue, check_token, check_user};
+pub(crate) use self::check_constraints::MAX_LISTED_WORKERS;
 pub use self::check_remote::check_secret_name;
 pub use self::cluster_event::{ClusterEvent, EventKind, Note};
+pub use self::condition::{Blocker, Blockers, Condition, Constraints};
 pub(crate) use self::encoding::is_default;
 pub use self::explanation::{Explanation, WaitReason};
 pub use self::files::Files;
@@ -63,7 +69,7 @@ pub use self::index_set::{IndexSet, ParseIndexSetError};
 pub use self::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::key::IdempotencyKey;
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
-pub use self::queue::Queue;
+pub use self::queue::{Queue, QueueLimits};
 pub use self::remote::{Input, Remote, Service};
 pub use self::rules::{Reservation, RuleChange, Rules, UserRule};
 pub use self::secret::{Secret, SecretChange, SecretId};
@@ -74,8 +80,10 @@ pub use self::spec::{
     JobSpec, Launcher, Layout, LostAfter, Notice, Pull, Request, Retry, RetryCause, Stop,
 };
 pub use self::state_set::StateSet;
+pub use self::sweep::Sweep;
 pub use self::token::{Grant, Role, Token, TokenChange, TokenHash};
 pub use self::unit::{Bytes, MilliCpus, Millis, ParseUnitError, Timestamp, counted};
+pub use self::update::{Dependencies, JobUpdate, ResourceUpdate};
 pub use self::usage::{Account, Usage, UsageBy, quarter_from, quarter_of, quarters};
 pub use self::worker::{Isolation, Link, Mode, Worker};
 

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{UserName, is_default};
+use crate::model::{Millis, UserName, WorkerName, is_default};
 
 /// A job queue with its own limits, weight and priority, like a Slurm partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +21,42 @@ pub struct Queue {
     /// The users who can submit to the queue. Empty means everyone.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub users: BTreeSet<UserName>,
+    /// The limits for the queue's jobs. In a request that replaces the queue, `None` keeps the current limits, so that clients
+    /// which do not know this field cannot erase it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<QueueLimits>,
+}
+
+/// A queue's limits for each of its jobs. Time limits and priorities are checked when a job is submitted or updated.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueLimits {
+    /// The time limit of jobs that set none. Defaults to `max_time`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub default_time: Option<Millis>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_time: Option<Millis>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_priority: Option<u32>,
+    /// Names of the workers on which the queue's jobs may start. Empty means all workers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub workers: BTreeSet<WorkerName>,
+}
+
+impl QueueLimits {
+    /// Returns the limits of a queue that has none.
+    pub fn none() -> &'static QueueLimits {
+        static NONE: QueueLimits = QueueLimits {
+            default_time: None,
+            max_time: None,
+            max_priority: None,
+            workers: BTreeSet::new(),
+        };
+        &NONE
+    }
+
+    pub fn allows_worker(&self, name: &WorkerName) -> bool {
+        self.workers.is_empty() || self.workers.contains(name)
+    }
 }
 
 impl Default for Queue {
@@ -32,11 +68,16 @@ impl Default for Queue {
             guaranteed_gpus: 0,
             open: true,
             users: BTreeSet::new(),
+            limits: None,
         }
     }
 }
 
 impl Queue {
+    pub fn limits(&self) -> &QueueLimits {
+        self.limits.as_ref().unwrap_or(QueueLimits::none())
+    }
+
     pub fn is_for(&self, user: &UserName) -> bool {
         self.users.is_empty() || self.users.contains(user)
     }

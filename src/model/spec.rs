@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Bytes, Capabilities, ComputeCapability, Files, Gpu, IndexSet, JobId, MilliCpus, Millis,
-    QueueName, Remote, Timestamp, is_default, remote::EMPTY,
+    Bytes, Capabilities, ComputeCapability, Constraints, Files, Gpu, IndexSet, JobId, MilliCpus,
+    Millis, QueueName, Remote, Sweep, Timestamp, condition::NO_CONSTRAINTS, is_default,
+    remote::EMPTY,
 };
 
 /// A complete job specification. Rarely used fields are boxed, because millions of specs can be in memory.
@@ -48,6 +49,12 @@ pub struct JobSpec {
     /// Data transfers, secrets, ports and the service. `None` if the job uses none of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<Box<Remote>>,
+    /// Dependencies on starts, single tasks and job names, and excluded workers. `None` if the job has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub constraints: Option<Box<Constraints>>,
+    /// The parameter values that the tasks of an array get.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sweep: Option<Box<Sweep>>,
 }
 
 /// The compact stored form of a [`JobSpec`], which omits default values. It is used once the cluster's feature level (the version
@@ -102,6 +109,10 @@ pub(crate) struct ShortSpec {
     files: Option<Box<Files>>,
     #[serde(default, skip_serializing_if = "is_default")]
     remote: Option<Box<Remote>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    constraints: Option<Box<Constraints>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    sweep: Option<Box<Sweep>>,
 }
 
 /// The resources that a job requests per node.
@@ -341,6 +352,17 @@ impl JobSpec {
         self.remote.get_or_insert_default()
     }
 
+    /// Returns the job's conditions and excluded workers, which are empty for most jobs.
+    pub fn constraints(&self) -> &Constraints {
+        self.constraints.as_deref().unwrap_or(&NO_CONSTRAINTS)
+    }
+
+    /// Returns all dependencies as users write them, such as `afterok:12` and `singleton`.
+    pub fn dependency_texts(&self) -> impl Iterator<Item = String> + '_ {
+        let jobs = self.dependencies.iter().map(|it| format!("{}:{}", it.kind, it.job));
+        jobs.chain(self.constraints().conditions.iter().map(ToString::to_string))
+    }
+
     /// Whether the job runs in a copy of uploaded files, sent either inline or through the blob store.
     pub fn has_files(&self) -> bool {
         self.files.is_some() || self.remote().files.is_some()
@@ -348,7 +370,8 @@ impl JobSpec {
 
     /// Returns the features that a worker must support to run the job.
     pub fn required_capabilities(&self) -> Capabilities {
-        self.remote.as_deref().map_or(Capabilities::NONE, Remote::required_capabilities)
+        let sweep = self.sweep.as_ref().map_or(Capabilities::NONE, |_| Capabilities::JOB_UPDATES);
+        self.remote.as_deref().map_or(Capabilities::NONE, Remote::required_capabilities) | sweep
     }
 
     /// Adds an `afterok` dependency on each job whose artifacts are an input, unless there is already a dependency on that job.
@@ -459,6 +482,8 @@ impl Default for JobSpec {
             preemptible: false,
             files: None,
             remote: None,
+            constraints: None,
+            sweep: None,
         }
     }
 }

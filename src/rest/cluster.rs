@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::{
     Json,
     extract::{Path, rejection::JsonRejection},
-    http::HeaderMap,
+    http::{HeaderMap, StatusCode},
     response::Response,
 };
 use serde::{Deserialize, Deserializer, Serialize};
@@ -23,7 +23,8 @@ use super::{
     responses::{Job, Worker},
 };
 use crate::api::{Consistency, JobFilter, json};
-use crate::model::{self, Timestamp, UserName};
+use crate::model::{self, QueueLimits, Timestamp, UserName, WorkerName, is_default};
+use crate::spec;
 
 /// Maximum number of jobs in `active_jobs` of `/v1/cluster`, a field from DRIGS 0.1.
 const MAX_ACTIVE: u32 = 1000;
@@ -38,6 +39,10 @@ pub(super) struct Queue {
     open: bool,
     #[schema(value_type = BTreeSet<String>)]
     users: BTreeSet<UserName>,
+    /// The limits for the queue's jobs: `default_time`, `max_time`, `max_priority` and `workers`. Omitted if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    limits: Option<Value>,
 }
 
 /// Queue settings to change. Omitted fields keep their values, or get defaults in a new queue.
@@ -68,6 +73,49 @@ pub(super) struct QueueChange {
     #[serde(default, deserialize_with = "present")]
     #[schema(schema_with = names)]
     users: Option<BTreeSet<UserName>>,
+    #[serde(default)]
+    limits: LimitsChange,
+}
+
+/// Limits for a queue's jobs to change. Omitted fields keep their values.
+#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LimitsChange {
+    /// Time limit of jobs that set none, such as `4h`; `null` to use `max_time`.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<String>)]
+    default_time: Option<Option<String>>,
+    /// Longest time limit that a job may have, such as `2d`; `null` for no limit.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<String>)]
+    max_time: Option<Option<String>>,
+    /// Highest priority that a job may have; `null` for no limit.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(minimum = 0, maximum = 1_000_000, value_type = Option<u32>)]
+    max_priority: Option<Option<Integer>>,
+    /// Names of the workers on which the queue's jobs may start; an empty list allows all workers.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Vec<String>, max_items = 1000)]
+    workers: Option<BTreeSet<WorkerName>>,
+}
+
+impl LimitsChange {
+    fn apply_to(self, old: &QueueLimits) -> Result<QueueLimits, Problem> {
+        let time = |name, new: Option<Option<String>>, old| match new {
+            None => Ok(old),
+            Some(text) => text
+                .filter(|text| text != "none")
+                .map(|text| spec::time_limit(&text))
+                .transpose()
+                .map_err(|error| Problem::invalid(format!("{name}: {error}"))),
+        };
+        Ok(QueueLimits {
+            default_time: time("default_time", self.default_time, old.default_time)?,
+            max_time: time("max_time", self.max_time, old.max_time)?,
+            max_priority: self.max_priority.map_or(old.max_priority, |max| max.map(|it| it.0)),
+            workers: self.workers.unwrap_or_else(|| old.workers.clone()),
+        })
+    }
 }
 
 /// Deserializes an optional field so that an explicit `null` differs from an omitted field.
@@ -76,22 +124,28 @@ fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Op
 }
 
 impl QueueChange {
-    fn apply_to(self, old: model::Queue) -> model::Queue {
-        model::Queue {
+    fn apply_to(self, old: model::Queue) -> Result<model::Queue, Problem> {
+        let limits = self.limits.apply_to(old.limits())?;
+        Ok(model::Queue {
+            // A request without limits also works below feature level 10.
+            limits: (old.limits.is_some() || !is_default(&limits)).then_some(limits),
             priority: self.priority.map_or(old.priority, |it| it.0),
             weight: self.weight.map_or(old.weight, |it| it.0),
             max_gpus: self.max_gpus.map_or(old.max_gpus, |max| max.map(|it| it.0)),
             guaranteed_gpus: self.guaranteed_gpus.map_or(old.guaranteed_gpus, |it| it.0),
             open: self.open.unwrap_or(old.open),
             users: self.users.unwrap_or(old.users),
-        }
+        })
     }
 }
 
 impl From<model::Queue> for Queue {
     fn from(queue: model::Queue) -> Queue {
-        let model::Queue { priority, weight, max_gpus, guaranteed_gpus, open, users } = queue;
-        Queue { priority, weight, max_gpus, guaranteed_gpus, open, users }
+        let model::Queue { priority, weight, max_gpus, guaranteed_gpus, open, users, limits } =
+            queue;
+        let limits =
+            limits.filter(|limits| !is_default(limits)).map(|limits| json::to_value(&limits));
+        Queue { priority, weight, max_gpus, guaranteed_gpus, open, users, limits }
     }
 }
 
@@ -120,9 +174,21 @@ pub(super) async fn put_queue(
     let Json(change) = body?;
     let existing = api.queues(Consistency::Linearizable).await?;
     let existing = existing.into_iter().find(|view| view.name == name);
-    let queue = change.apply_to(existing.map(|view| view.queue).unwrap_or_default());
+    let queue = change.apply_to(existing.map(|view| view.queue).unwrap_or_default())?;
     api.put_queue(name, queue.clone()).await?;
     Ok(Json(Queue::from(queue)))
+}
+
+/// Delete a queue that has no unfinished jobs.
+#[utoipa::path(delete, path = "/v1/queues/{name}", tag = "cluster",
+    params(("name" = String, Path, description = "Queue name", pattern = "^[\\p{L}\\p{N}_.-]+$")),
+    responses((status = 204, description = "The queue was deleted"), Problem))]
+pub(super) async fn delete_queue(
+    Caller(api): Caller,
+    Path(name): Path<String>,
+) -> Result<StatusCode, Problem> {
+    api.delete_queue(name).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Get the scheduling policy, user quotas and reservations.

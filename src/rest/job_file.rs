@@ -73,6 +73,9 @@ fn with_key(object: ObjectBuilder, name: &str, kind: Kind, help: &str) -> Object
         Kind::Number => number(Type::Number, KnownFormat::Double),
         Kind::Text => typed(Type::String),
         Kind::TextMap => map().additional_properties(Some(String::schema())),
+        Kind::TextListMap => {
+            map().additional_properties(Some(ArrayBuilder::new().items(String::schema())))
+        }
         Kind::IntegerMap => map().additional_properties(Some(i64::schema())),
         Kind::TextList | Kind::CountList => {
             let item =

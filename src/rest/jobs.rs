@@ -15,8 +15,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::{
     AppState, Problem,
     etag::with_etag,
-    extract::{Caller, Params, Target, cursor, page_size},
-    number::integer,
+    extract::{Caller, Params, Target, cursor, page_size, parse_time},
     responses::{Details, Job, Task},
 };
 use crate::api::{
@@ -38,6 +37,8 @@ pub(super) struct ListQuery {
     queue: Option<String>,
     /// Return only jobs whose name contains this text.
     name: Option<String>,
+    /// Omit the jobs that finished before this time: a duration ago (`7d`), a date or a time.
+    since: Option<String>,
     /// Omit finished jobs.
     #[serde(default)]
     active: bool,
@@ -70,6 +71,7 @@ pub(super) async fn list(
     Params(query): Params<ListQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
+    let since = query.since.as_deref().map(|text| parse_time("since", text)).transpose()?;
     let limit = page_size(query.limit)?;
     let filter = JobFilter {
         ids: Vec::new(),
@@ -80,6 +82,7 @@ pub(super) async fn list(
         finished: !query.active,
         limit,
         before: query.cursor.as_deref().map(cursor).transpose()?,
+        since: since.filter(|_| !query.active),
     };
     let page = api.jobs(filter, Consistency::Linearizable).await?;
     let jobs = match query.spec.unwrap_or(true) {
@@ -104,6 +107,7 @@ impl ListQuery {
             ("user", self.user.clone()),
             ("queue", self.queue.clone()),
             ("name", self.name.clone()),
+            ("since", self.since.clone()),
             flag("active", self.active),
             ("limit", self.limit.map(|limit| limit.to_string())),
             ("spec", self.spec.map(|spec| spec.to_string())),
@@ -139,7 +143,7 @@ async fn with_details(api: &Arc<dyn Api>, views: Vec<JobView>) -> Result<Vec<Job
 }
 
 /// Fetches a job's details from this controller's own state, and asks the leader only if the job is missing there. A stale read
-/// is enough, because a job's spec never changes.
+/// is enough for a list: at worst it shows the spec from just before an update.
 async fn look_up(api: &Arc<dyn Api>, id: JobId) -> Result<JobDetail, ApiError> {
     match api.job(id, Consistency::Stale).await {
         Err(error) if error.kind == ErrorKind::NotFound => {
@@ -341,10 +345,27 @@ pub(super) async fn wait(
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Done)]
 pub(super) struct ActionResult {
-    job_id: String,
+    pub job_id: String,
     /// Job state after the action. A cancelled job is reported as CANCELLED even while it is still stopping.
-    status: String,
-    message: String,
+    pub status: String,
+    pub message: String,
+    /// Warnings for the user, for example that no worker could ever run the updated job. Omitted if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
+}
+
+impl ActionResult {
+    /// Returns a result without warnings. `word` says what happened to the job, such as `held`.
+    pub fn new(target: TargetRef, status: TaskState, word: &str) -> ActionResult {
+        let message = format!("Job {target} is {word}.");
+        ActionResult {
+            job_id: target.to_string(),
+            status: status.to_string(),
+            message,
+            warnings: Vec::new(),
+        }
+    }
 }
 
 macro_rules! action {
@@ -375,12 +396,40 @@ action!(
     /// Release a held job.
     release, "/v1/jobs/{id}/release", JobAction::Release, "released"
 );
-action!(
-    /// Requeue a job or task. Running tasks are stopped first.
-    requeue, "/v1/jobs/{id}/requeue", JobAction::Requeue, "requeued"
-);
 
-async fn act(
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct RequeueQuery {
+    /// Requeue only the tasks in these comma-separated states, such as `FAILED`.
+    #[param(
+        pattern = "^(WAITING|PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED)(,(WAITING|PENDING|QUEUED|SCHEDULED|RUNNING|RECOVERING|COMPLETED|FAILED|CANCELLED))*$"
+    )]
+    status: Option<String>,
+}
+
+/// Requeue a job or task. Running tasks are stopped first.
+#[utoipa::path(post, path = "/v1/jobs/{id}/requeue", tag = "jobs",
+    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), RequeueQuery),
+    responses((status = 200, body = ActionResult), Problem))]
+pub(super) async fn requeue(
+    app: axum::extract::State<AppState>,
+    caller: Caller,
+    target: Target,
+    Params(query): Params<RequeueQuery>,
+) -> Result<Json<ActionResult>, Problem> {
+    let action = match (&query.status, states(query.status.as_deref())?) {
+        (None, _) => JobAction::Requeue,
+        (Some(_), states) if states.is_empty() => {
+            return Err(Problem::invalid(
+                "status: is empty; name a state, or omit it to requeue all tasks",
+            ));
+        }
+        (Some(_), states) => JobAction::RequeueInStates(states.into()),
+    };
+    act(&app, caller, target, action, "requeued").await
+}
+
+pub(super) async fn act(
     app: &AppState,
     Caller(api): Caller,
     Target(target): Target,
@@ -397,39 +446,8 @@ async fn act(
         | JobAction::Hold
         | JobAction::Release
         | JobAction::Requeue
+        | JobAction::RequeueInStates(_)
         | JobAction::SetPriority(_) => job.status,
     };
-    Ok(Json(ActionResult {
-        job_id: target.to_string(),
-        status: status.to_string(),
-        message: format!("Job {target} is {word}."),
-    }))
-}
-
-/// The job fields that can be updated.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Change {
-    /// Job priority; higher runs first.
-    #[serde(deserialize_with = "integer")]
-    #[schema(minimum = 0, maximum = 1_000_000)]
-    priority: u32,
-}
-
-/// Change a job's priority.
-#[utoipa::path(patch, path = "/v1/jobs/{id}", tag = "jobs",
-    params(("id" = String, Path, description = "Job ID")), request_body = Change,
-    responses((status = 200, body = ActionResult), Problem))]
-pub(super) async fn change(
-    app: axum::extract::State<AppState>,
-    caller: Caller,
-    target: Target,
-    body: Result<Json<Change>, axum::extract::rejection::JsonRejection>,
-) -> Result<Json<ActionResult>, Problem> {
-    let Json(Change { priority }) = body?;
-    if priority > crate::model::JobSpec::MAX_PRIORITY {
-        let detail = format!("priority {priority} is out of range: 0 to 1000000");
-        return Err(Problem::invalid(detail));
-    }
-    act(&app, caller, target, JobAction::SetPriority(priority), "changed").await
+    Ok(Json(ActionResult::new(target, status, word)))
 }

@@ -21,6 +21,7 @@ mod secrets;
 mod services;
 mod state;
 mod submission;
+mod update;
 mod usage;
 mod watch;
 
@@ -111,7 +112,7 @@ pub fn router(app: AppState) -> Router {
 fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
     let router = OpenApiRouter::with_openapi(ApiDoc::openapi())
         .routes(routes!(jobs::list, submission::submit))
-        .routes(routes!(jobs::show, jobs::change))
+        .routes(routes!(jobs::show, update::change))
         .routes(routes!(jobs::tasks))
         .routes(routes!(jobs::explain))
         .routes(routes!(jobs::diagnose))
@@ -136,7 +137,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(fleet::heartbeat))
         .routes(routes!(fleet::deregister))
         .routes(routes!(cluster::queues))
-        .routes(routes!(cluster::put_queue))
+        .routes(routes!(cluster::put_queue, cluster::delete_queue))
         .routes(routes!(cluster::policy))
         .routes(routes!(usage::usage))
         .routes(routes!(events::events))

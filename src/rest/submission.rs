@@ -76,7 +76,7 @@ pub(super) async fn submit(
     body: Result<Bytes, BytesRejection>,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
     let spec = read(&body?)?;
-    let held = spec.held || spec.begin.is_some() || !spec.dependencies.is_empty();
+    let held = spec.held || spec.begin.is_some() || spec.dependency_texts().next().is_some();
     let explicit = query.user.as_deref().map(parse_user).transpose()?;
     let default = query.default_user.as_deref().map(parse_user).transpose()?;
     let request = SubmitRequest {

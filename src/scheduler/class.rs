@@ -1,11 +1,14 @@
 //! Job classes. Jobs with the same resource request and constraints share their cached placement results.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash, Hasher},
 };
 
-use crate::model::{Backend, Bytes, Capabilities, Gpu, JobSpec, Layout, Request, Worker};
+use crate::model::{
+    Backend, Bytes, Capabilities, Gpu, JobSpec, Layout, Request, Worker, WorkerName,
+};
+use crate::state::State;
 
 /// Name of the label that dedicates a worker to certain jobs, like a Kubernetes taint. A worker labelled `taint=x` accepts only
 /// jobs labelled `taint=x`. Those jobs may also run on untainted workers.
@@ -28,6 +31,10 @@ pub(super) struct JobClass {
     pub labels: BTreeMap<String, String>,
     /// The features that the worker's version must support.
     pub capabilities: Capabilities,
+    /// Names of the workers that the job's queue may use. Empty means all workers.
+    pub queue_workers: BTreeSet<WorkerName>,
+    /// Names of the workers that the job excludes.
+    pub excluded: BTreeSet<WorkerName>,
 }
 
 /// Hash that identifies a job class. Never stored or sent to another process.
@@ -35,13 +42,17 @@ pub(super) struct JobClass {
 pub(super) struct ClassId(u64);
 
 impl ClassId {
-    pub fn new(spec: &JobSpec) -> Self {
+    pub fn new(state: &State, spec: &JobSpec) -> Self {
         let mut hasher = DefaultHasher::new();
         (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels)
             .hash(&mut hasher);
         let capabilities = spec.required_capabilities();
         if capabilities != Capabilities::NONE {
             capabilities.hash(&mut hasher);
+        }
+        let names = [&state.queue_limits(&spec.queue).workers, &spec.constraints().exclude];
+        if names.iter().any(|names| !names.is_empty()) {
+            names.hash(&mut hasher);
         }
         ClassId(hasher.finish())
     }
@@ -53,7 +64,7 @@ impl ClassId {
 }
 
 impl JobClass {
-    pub fn new(spec: &JobSpec) -> Self {
+    pub fn new(state: &State, spec: &JobSpec) -> Self {
         JobClass {
             request: spec.request.clone(),
             layout: spec.layout,
@@ -61,15 +72,19 @@ impl JobClass {
             containerized: containerized(spec),
             labels: spec.labels.clone(),
             capabilities: spec.required_capabilities(),
+            queue_workers: state.queue_limits(&spec.queue).workers.clone(),
+            excluded: spec.constraints().exclude.clone(),
         }
     }
 
-    pub fn matches(&self, spec: &JobSpec) -> bool {
+    pub fn matches(&self, state: &State, spec: &JobSpec) -> bool {
         self.request == spec.request
             && self.layout == spec.layout
             && (self.backend, self.containerized) == (spec.backend, containerized(spec))
             && self.labels == spec.labels
             && self.capabilities == spec.required_capabilities()
+            && self.queue_workers == state.queue_limits(&spec.queue).workers
+            && self.excluded == spec.constraints().exclude
     }
 
     /// Returns the minimum number of workers that one task runs on at once.
@@ -85,16 +100,25 @@ impl JobClass {
         u64::from(self.request.gpus.count) * self.nodes() as u64
     }
 
-    /// Whether the worker's version, backends, labels and taint allow jobs of this class, regardless of free resources.
+    /// Whether the worker's name, version, backends, labels and taint allow jobs of this class, regardless of free resources.
     pub fn admits(&self, worker: &Worker) -> bool {
         worker.capabilities.contains(self.capabilities) && self.admits_if_upgraded(worker)
     }
 
-    /// Whether the worker's backends, labels and taint allow jobs of this class, regardless of its version.
+    /// Whether the worker's name, backends, labels and taint allow jobs of this class, regardless of its version.
     pub fn admits_if_upgraded(&self, worker: &Worker) -> bool {
         self.missing_backend(worker).is_none()
             && self.missing_label(worker).is_none()
             && self.taint(worker).is_none()
+            && self.exclusion(worker).is_none()
+    }
+
+    /// Returns the reason why the job's queue or its `--exclude` rules out the worker, if one does.
+    pub fn exclusion(&self, worker: &Worker) -> Option<&'static str> {
+        if !self.queue_workers.is_empty() && !self.queue_workers.contains(&worker.name) {
+            return Some("not among the workers of the job's queue");
+        }
+        self.excluded.contains(&worker.name).then_some("excluded by the job (--exclude)")
     }
 
     pub fn missing_backend(&self, worker: &Worker) -> Option<Backend> {

@@ -107,7 +107,8 @@ impl Forecast {
                 let gpus = eligible_gpus(class, worker);
                 gpus.is_some_and(|gpus| gpus.len() >= class.request.gpus.count as usize)
             };
-            let suitable = latest.iter().rev().map(|job| JobClass::new(&job.spec)).filter(suits);
+            let suitable =
+                latest.iter().rev().map(|job| JobClass::new(state, &job.spec)).filter(suits);
             split_rollouts(placed.chain(suitable.map(|class| Demand::new(&class.request))))
         });
         let rollouts = rollouts.collect();

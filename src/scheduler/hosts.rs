@@ -47,12 +47,12 @@ pub(super) struct Hosts {
 
 impl ClassCache {
     /// Returns the id of the job's class, which all jobs with identical requirements share. Adds the class if it is new.
-    pub fn intern(&mut self, spec: &JobSpec) -> ClassId {
-        let mut class_id = ClassId::new(spec);
-        while self.0.get(&class_id).is_some_and(|hosts| !hosts.class.matches(spec)) {
+    pub fn intern(&mut self, state: &State, spec: &JobSpec) -> ClassId {
+        let mut class_id = ClassId::new(state, spec);
+        while self.0.get(&class_id).is_some_and(|hosts| !hosts.class.matches(state, spec)) {
             class_id = class_id.next();
         }
-        self.0.entry(class_id).or_insert_with(|| Hosts::new(JobClass::new(spec)));
+        self.0.entry(class_id).or_insert_with(|| Hosts::new(JobClass::new(state, spec)));
         class_id
     }
 

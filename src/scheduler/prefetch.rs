@@ -65,7 +65,7 @@ pub(super) fn prefetch(
             let Some(task) = waiting.next().filter(|_| !cx.is_budget_spent()) else { return };
             // The resources that the task will hold once it starts.
             let slices = vec![Resources::without_gpus(request).slice(worker, row)];
-            cx.push(Placement { task, slices, prefetch: true });
+            cx.push(Placement { task, slices, prefetch: true, revision: job.revision });
         }
     }
 }
@@ -130,7 +130,7 @@ pub(super) fn recall_stalled(cx: &mut Context) {
 
 fn fits_elsewhere(cx: &mut Context, attempt: AttemptId, current: WorkerId) -> bool {
     let Some(job) = cx.state.jobs.get(&attempt.task.job) else { return false };
-    let class_id = cx.classes.intern(&job.spec);
+    let class_id = cx.classes.intern(cx.state, &job.spec);
     let (hosts, fleet) = cx.refresh_hosts(class_id);
     hosts.offer(fleet, |slot, _| fleet.capacity(slot).id != current)
 }

@@ -164,8 +164,8 @@ impl<'a> Round<'a> {
         let skipped = self.place_requeued(candidate)?;
         let Candidate { id, job, .. } = *candidate;
         let next = self.cx.placed.get(&id).and_then(BTreeSet::last).map_or(0, |last| last + 1);
-        let mut tasks =
-            job.queued.iter_from(next).map(|index| TaskId { job: id, index }).peekable();
+        let ready = job.ready_tasks();
+        let mut tasks = ready.iter_from(next).map(|index| TaskId { job: id, index }).peekable();
         while let Some(task) = tasks.peek() {
             let blocked = self.blocked.len();
             if let Err(reason) = self.place_task(candidate, *task) {
@@ -246,7 +246,7 @@ impl<'a> Round<'a> {
             slices.push(resources.slice(id, worker));
         }
         assign_ranks(&mut slices, &job.spec);
-        cx.push(Placement { task, slices, prefetch: false });
+        cx.push(Placement { task, slices, prefetch: false, revision: job.revision });
         Ok(())
     }
 

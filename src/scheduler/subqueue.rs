@@ -128,7 +128,7 @@ impl Subqueues {
             }
             blocked_state(state, id, job, retry, now).or_else(|| {
                 let owner = self.intern_owner(&job.spec.queue, &job.user);
-                let class = classes.intern(&job.spec);
+                let class = classes.intern(state, &job.spec);
                 let subqueue = Subqueue { owner, class, limit: job.spec.time_limit };
                 Some(WaitState::Queued(subqueue, rank(state, estimator, id, job)))
             })
@@ -192,13 +192,14 @@ fn blocked_state(
     now: Timestamp,
 ) -> Option<WaitState> {
     let is_at_limit = || max_running(job).is_some_and(|max| state.active_of(id) as usize >= max);
+    let has_ready = !job.ready_tasks().is_empty();
     let (reason, until) = match () {
         () if state.is_in_doubt(id) => (WaitReason::Recovering, None),
         () if job.hold.is_some() => (WaitReason::Held, None),
-        () if !job.waits_for.is_empty() => (WaitReason::Dependency, None),
+        () if job.is_blocked() || (!has_ready && retry.is_none()) => (WaitReason::Dependency, None),
         () if job.spec.begin > Some(now) => (WaitReason::BeginTime, job.spec.begin),
         () if is_at_limit() => (WaitReason::MaxRunning, None),
-        () if job.queued.is_empty() && retry > Some(now) => (WaitReason::Backoff, retry),
+        () if !has_ready && retry > Some(now) => (WaitReason::Backoff, retry),
         () => return None,
     };
     Some(WaitState::Blocked(reason, until))

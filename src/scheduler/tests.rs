@@ -11,6 +11,7 @@ mod liveness;
 mod placing;
 mod policies;
 mod prefetch;
+mod updates;
 mod vram;
 
 use std::{cell::RefCell, collections::BTreeMap, fmt::Write as _};

@@ -55,6 +55,8 @@ pub enum Kind {
     TextList,
     CountList,
     TextMap,
+    /// A map from names to lists of texts.
+    TextListMap,
     IntegerMap,
     /// A reference to the OpenAPI schema with this name.
     Named(&'static str),

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::model::{
-    Backend, Files, JobSpec, Launcher, Layout, Timestamp,
+    Array, Backend, Files, IndexSet, JobSpec, Launcher, Layout, Timestamp,
     submit_context::{self, SUBMIT_DIR},
 };
 use crate::spec::{Draft, InputError, Span, builder::Merge, fields::FIELDS, files, remote};
@@ -53,6 +53,7 @@ impl Draft {
             return Err(self.error("retry_on", message));
         }
         spec.request.gpus.count = self.resolve_gpu_count(&spec)?;
+        self.resolve_array(&mut spec)?;
         self.resolve_distribution(&mut spec);
         self.resolve_context(&mut spec, context)?;
         if let Some(enabled) = self.checkpoint.enabled {
@@ -71,6 +72,26 @@ impl Draft {
         submit_context::remove_secret_values(&mut spec);
         spec.check().map_err(|error| self.error(error.field, error.message))?;
         Ok(spec)
+    }
+
+    /// Gives a sweep one task for each combination, unless the user selected some, and applies `--max-running`.
+    fn resolve_array(&self, spec: &mut JobSpec) -> Result<(), InputError> {
+        if let (Some(sweep), None) = (&spec.sweep, &spec.array) {
+            // Validation rejects a sweep that has no combinations or too many.
+            let last = sweep.combinations().clamp(1, JobSpec::MAX_TASKS) as u32 - 1;
+            spec.array =
+                Some(Box::new(Array { indices: IndexSet::from_range(0, last), max_running: None }));
+        }
+        match (&mut spec.array, self.max_running) {
+            (None, Some(_)) => {
+                return Err(
+                    self.error("max_running", "requires an array (--array) or a sweep (--sweep)")
+                );
+            }
+            (Some(array), max) => array.max_running = max.or(array.max_running),
+            (None, None) => {}
+        }
+        Ok(())
     }
 
     /// Returns the number of GPUs per node. A GPU constraint without a count implies one GPU.

@@ -17,13 +17,14 @@ use clap::ArgAction;
 use serde_json::json;
 
 use crate::model::{
-    Array, Backend, Bytes, ComputeCapability, Container, Dependency, Input, JobSpec, Launcher,
-    LostAfter, MilliCpus, Millis, Notice, Pull, QueueName, RetryCause, TreeRef,
-    submit_context::Export,
+    Array, Backend, Bytes, ComputeCapability, Condition, Container, Dependencies, Dependency,
+    Input, JobSpec, Launcher, LostAfter, MilliCpus, Millis, Notice, Pull, QueueName, RetryCause,
+    TreeRef, WorkerName, submit_context::Export,
 };
 use crate::spec::{
     InputError, Span,
     builder::{Builder, Environment, Field, Kind, Merge, job_fields},
+    constraints,
     entrypoint::Entrypoint,
     format,
     node::{Node, Value},
@@ -66,12 +67,24 @@ job_fields! {
             .key("array", Kind::Text, value::array)
             .write(|spec| json!(spec.array.as_deref().map(format::array)))
             .apply(|spec, array| spec.array = Some(Box::new(array)));
-        /// Jobs to wait for, with afterok, afterany or afternotok: afterok:12:13,afterany:14.
+        /// The values of each parameter of a sweep. The job gets one task for each combination of values.
+        sweep: BTreeMap<String, Vec<String>> => custom_key("sweep", Kind::TextListMap, read_sweep)
+            .write_some(|spec| Some(json!(spec.sweep.as_ref()?)))
+            .help("Run one task per value, such as lr=0.1,0.01 (repeatable: all combinations). Sets $lr, and replaces {lr} in arguments")
+            .custom_flag(JOB, "--sweep NAME=VALUES", add_parameter)
+            .clap(|arg| arg.action(ArgAction::Append))
+            .apply(|spec, parameter| spec.sweep.get_or_insert_default().0.extend([parameter]));
+        /// Maximum number of tasks of an array or sweep that run at once.
+        max_running: Option<u32> => flag(JOB, "--max-running N", value::max_running)
+            .key("max_running", Kind::Count, value::max_running);
+        /// Jobs or tasks to wait for, with afterok, afterany, afternotok, after or aftercorr, or `singleton`: afterok:12:13.2,after:14.
         dependencies: Option<Vec<Dependency>> => named("depends_on")
-            .flag(JOB, "-d --dependency LIST", value::dependencies)
-            .node_key("depends_on", Kind::TextList, |node| node.parse_all(value::dependencies))
-            .write(|spec| spec.dependencies.iter().map(|it| format!("{}:{}", it.kind.as_str(), it.job)).collect())
+            .custom_flag(JOB, "-d --dependency LIST", |draft, text, _| constraints::dependencies(text).map(|all| set_dependencies(draft, all)))
+            .custom_key("depends_on", Kind::TextList, read_dependencies)
+            .write(|spec| spec.dependency_texts().collect())
             .apply(|spec, jobs| spec.dependencies = jobs);
+        /// The dependencies on starts, single tasks and job names. Always set together with `dependencies`.
+        conditions: Option<Vec<Condition>> => apply(set_conditions);
         /// Earliest start time: now+1h, 16:00 or 2026-01-31T16:00.
         begin: Option<Begin> => flag(JOB, "--begin TIME", value::begin)
             .key("begin", Kind::Text, value::begin)
@@ -91,6 +104,11 @@ job_fields! {
             .custom_key("labels", Kind::TextMap, |draft, node| node.pairs().map(|labels| draft.labels = labels))
             .write(|spec| json!(spec.labels))
             .apply(|spec, label| spec.labels.extend([label]));
+        /// Names of workers on which the job must not run: gpu1,gpu2 or `gpu[1-4]`.
+        exclude: Option<BTreeSet<WorkerName>> => flag(JOB, "-x --exclude WORKERS", constraints::worker_names)
+            .node_key("exclude", Kind::TextList, |node| node.parse_all(constraints::worker_names))
+            .write_some(|spec| remote::text_list(&Vec::from_iter(&spec.constraints().exclude)))
+            .apply(set_exclude);
 
         /// CPUs per node; fractions are allowed.
         cpus: Option<MilliCpus> => flag(RESOURCES, "-c --cpus-per-task --cpus N", value::cpus)
@@ -376,6 +394,48 @@ job_fields! {
             .write_some(|spec| Some(json!(spec.remote().service.as_ref()?.shared)))
             .apply(|spec, shared| spec.remote_mut().service.get_or_insert_default().shared = shared);
     }
+}
+
+fn set_dependencies(draft: &mut Draft, all: Dependencies) {
+    (draft.dependencies, draft.conditions) = (Some(all.jobs), Some(all.conditions));
+}
+
+fn read_dependencies(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
+    let mut all = Dependencies::default();
+    for item in node.items() {
+        let part = item.parse(constraints::dependencies)?;
+        all.jobs.extend(part.jobs);
+        all.conditions.extend(part.conditions);
+    }
+    set_dependencies(draft, all);
+    Ok(())
+}
+
+fn set_conditions(spec: &mut JobSpec, conditions: Vec<Condition>) {
+    if !conditions.is_empty() {
+        spec.constraints.get_or_insert_default().conditions = conditions;
+    }
+}
+
+fn set_exclude(spec: &mut JobSpec, workers: BTreeSet<WorkerName>) {
+    if !workers.is_empty() {
+        spec.constraints.get_or_insert_default().exclude = workers;
+    }
+}
+
+fn add_parameter(draft: &mut Draft, text: &str, _: Environment<'_>) -> Parsed<()> {
+    let (name, values) = constraints::parameter(text)?;
+    match draft.sweep.insert(name.clone(), values) {
+        Some(_) => Err(format!("`{name}` is given twice; list all its values at once")),
+        None => Ok(()),
+    }
+}
+
+fn read_sweep(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
+    for (name, _, values) in node.entries()? {
+        draft.sweep.insert(name.clone(), values.texts()?);
+    }
+    Ok(())
 }
 
 fn set_checkpoint_sync(spec: &mut JobSpec, enabled: bool) {

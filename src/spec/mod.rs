@@ -4,6 +4,7 @@
 //! override defaults) and then validated, so that every error can name its flag or line.
 
 mod builder;
+mod constraints;
 mod draft;
 mod entrypoint;
 mod error;
@@ -17,9 +18,11 @@ mod remote;
 mod sbatch;
 mod script;
 mod slurm;
+mod update;
 mod value;
 
 pub(crate) use self::builder::Kind;
+pub(crate) use self::constraints::worker_names;
 pub use self::draft::SubmitContext;
 pub(crate) use self::draft::absolute;
 pub use self::entrypoint::shell_entrypoint;
@@ -31,6 +34,7 @@ pub use self::files::pack_texts;
 pub use self::flags::{SpecFlags, one_line_error};
 pub use self::node::{MAX_TEXT, parse_error};
 pub use self::script::read_script;
+pub(crate) use self::update::{Syntax, UpdateDraft, time_limit};
 pub use self::value::{Begin, begin, nonzero_seconds, past_time, priority, seconds};
 
 /// Removes a UTF-8 byte order mark, which would hide a `#!` line or a directive.

@@ -23,6 +23,8 @@ enum Rule {
     Nodes,
     /// The `sbatch` option names the nodes to run on. DRIGS supports only a single name.
     NodeList,
+    /// The `sbatch` option lists nodes to avoid. An empty list is allowed.
+    Exclude,
     /// The number of processes that `srun` would start. Only used to set `SLURM_NTASKS`.
     Tasks,
     TasksPerNode,
@@ -30,7 +32,9 @@ enum Rule {
     Ignored(&'static str),
 }
 
-use Rule::{Flag, Gres, Ignored, NodeList, Nodes, Signal, Switch, Tasks, TasksPerNode, Time};
+use Rule::{
+    Exclude, Flag, Gres, Ignored, NodeList, Nodes, Signal, Switch, Tasks, TasksPerNode, Time,
+};
 
 /// The known `sbatch` options: long name, short name and translation.
 const OPTIONS: &[(&str, char, Rule)] = &[
@@ -44,6 +48,7 @@ const OPTIONS: &[(&str, char, Rule)] = &[
     ("gres", ' ', Gres),
     ("nodes", 'N', Nodes),
     ("nodelist", 'w', NodeList),
+    ("exclude", 'x', Exclude),
     ("time", 't', Time),
     ("array", 'a', Flag("--array")),
     ("dependency", 'd', Flag("--dependency")),
@@ -131,6 +136,8 @@ impl Translated {
             NodeList => self.flag("--label", &format!("worker={value}")),
             Time if ["0", "-1", "UNLIMITED", "INFINITE"].contains(&value) => {}
             Time => self.flag("--time", value),
+            Exclude if value.is_empty() => {}
+            Exclude => self.flag("--exclude", value),
             Gres => self.gres(word, value),
             Signal => self.signal(value),
             Tasks => {

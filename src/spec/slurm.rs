@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::{JobSpec, Layout};
+use crate::model::JobSpec;
 
 /// The `#SBATCH` settings that have no DRIGS flag.
 #[derive(Clone, Debug, Default)]
@@ -77,28 +77,10 @@ impl Slurm {
         spec: &JobSpec,
         submitted_from: Option<&String>,
     ) -> BTreeMap<String, String> {
-        let (request, nodes) = (&spec.request, spec.nodes());
-        let cpus = (request.cpus.0 / 1000).max(1).to_string();
-        let mut set = vec![
-            ("SLURM_JOB_NAME", spec.name.clone()),
-            ("SLURM_JOB_PARTITION", spec.queue.to_string()),
-            ("SLURM_CPUS_ON_NODE", cpus.clone()),
-            ("SLURM_CPUS_PER_TASK", cpus),
-        ];
+        let nodes = spec.nodes();
+        let mut set = spec.slurm_variables();
+        set.push(("SLURM_JOB_NAME", spec.name.clone()));
         set.extend(submitted_from.map(|directory| ("SLURM_SUBMIT_DIR", directory.clone())));
-        if request.memory.0 > 0 {
-            set.push(("SLURM_MEM_PER_NODE", (request.memory.0 >> 20).to_string()));
-        }
-        if request.gpus.count > 0 {
-            set.push(("SLURM_GPUS", (request.gpus.count * nodes).to_string()));
-        }
-        // With `nodes: any`, these values depend on the placement.
-        if spec.layout != Layout::Anywhere {
-            set.push(("SLURM_GPUS_ON_NODE", request.gpus.count.to_string()));
-            set.extend(
-                ["SLURM_JOB_NUM_NODES", "SLURM_NNODES"].map(|name| (name, nodes.to_string())),
-            );
-        }
         if let Some(array) = &spec.array {
             let (first, last) = (array.indices.first(), array.indices.last());
             set.push(("SLURM_ARRAY_TASK_COUNT", array.indices.len().to_string()));

@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use jiff::{civil, tz::TimeZone};
 
 use crate::model::{
-    Array, Backend, Bytes, ComputeCapability, Dependency, DependencyKind, IndexSet, JobId, JobSpec,
-    Launcher, Layout, LostAfter, MilliCpus, Millis, Notice, Pull, RetryCause, Timestamp,
-    text::whole_number,
+    Array, Backend, Bytes, ComputeCapability, IndexSet, JobSpec, Launcher, Layout, LostAfter,
+    MilliCpus, Millis, Notice, Pull, RetryCause, Timestamp, text::whole_number,
 };
 
 pub type Parsed<T> = Result<T, String>;
@@ -172,38 +171,18 @@ pub fn array(text: &str) -> Parsed<Array> {
     };
     let error = || format!("`{text}` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4)");
     let max_running = max.map(str::parse).transpose().map_err(|_| error())?;
-    let indices: IndexSet = indices.parse().map_err(|_| error())?;
+    let has_values = indices.contains(|c: char| c == '.' || c.is_alphabetic());
+    let hint = if has_values { "; for other values, use --sweep NAME=VALUE,VALUE" } else { "" };
+    let indices: IndexSet = indices.parse().map_err(|_| error() + hint)?;
     if indices.is_empty() {
         return Err(error());
     }
     Ok(Array { indices, max_running })
 }
 
-/// Parses dependencies such as `afterok:12:13,afterany:14`. A job id alone means `afterok`.
-pub fn dependencies(text: &str) -> Parsed<Vec<Dependency>> {
-    let mut dependencies = Vec::new();
-    for part in text.split(',') {
-        dependencies.extend(dependency(part)?);
-    }
-    Ok(dependencies)
-}
-
-fn dependency(part: &str) -> Parsed<Vec<Dependency>> {
-    let words: Vec<&str> = part.trim().split(':').collect();
-    let (kind, ids) = match (DependencyKind::from_name(words[0]), &words[1..]) {
-        (Some(kind), []) => return Err(format!("`{part}` needs a job id (such as {kind}:12)")),
-        (Some(kind), ids) => (kind, ids),
-        (None, _) if words[0].parse::<JobId>().is_ok() => (DependencyKind::AfterOk, &words[..]),
-        (None, _) => {
-            let examples = "afterok:12:13, afterany:14 or afternotok:15";
-            return Err(format!("`{part}` is not a dependency (such as {examples})"));
-        }
-    };
-    let parse = |id: &&str| match id.parse() {
-        Ok(job) => Ok(Dependency { kind, job }),
-        Err(_) => Err(format!("`{id}` in `{part}` is not a job id (a number such as 12)")),
-    };
-    ids.iter().map(parse).collect()
+/// Parses the maximum number of array tasks that run concurrently.
+pub fn max_running(text: &str) -> Parsed<u32> {
+    number_in(text, "a number of tasks", 1, JobSpec::MAX_TASKS as u32)
 }
 
 /// Parses a factor such as `1.5` into a percentage.

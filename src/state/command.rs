@@ -7,9 +7,9 @@ use uuid::Uuid;
 
 use crate::model::{
     AttemptId, Backend, BlobChange, Bytes, Capabilities, Ending, Epoch, Gpu, IdempotencyKey, JobId,
-    JobSpec, Launcher, MilliCpus, Millis, Placement, Queue, QueueName, RetryCause, RuleChange,
-    SecretChange, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId, WorkerName,
-    topology::Topology,
+    JobSpec, JobUpdate, Launcher, MilliCpus, Millis, Placement, Queue, QueueName, RetryCause,
+    RuleChange, SecretChange, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId,
+    WorkerName, topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -53,6 +53,17 @@ pub enum Command {
     SetPriority {
         job: JobId,
         priority: u32,
+    },
+    /// Requeues only the tasks of `target` that are in one of `states` when the command is applied.
+    RequeueInStates {
+        target: Target,
+        states: StateSet,
+    },
+    /// Changes the settings of an unfinished job.
+    UpdateJob {
+        job: JobId,
+        update: Box<JobUpdate>,
+        by: UserName,
     },
 
     /// Wraps a command on a job with an idempotency key. A repeat with the same key has no effect, so clients can retry safely.
@@ -136,6 +147,10 @@ pub enum Command {
         name: QueueName,
         queue: Queue,
     },
+    /// Deletes a queue that has no unfinished jobs.
+    DeleteQueue {
+        name: QueueName,
+    },
     ChangeRules(RuleChange),
     ChangeTokens(TokenChange),
     ChangeBlobs(BlobChange),
@@ -217,13 +232,19 @@ impl Command {
         match self {
             Command::Once { command, .. } => command.level(),
             Command::SubmitJob(submission) => spec_level(&submission.spec),
-            Command::SubmitJobWithFiles { .. }
-            | Command::SetCapabilities { .. }
+            Command::SubmitJobWithFiles { submission, .. } => {
+                spec_level(&submission.spec).max(REMOTE_LEVEL)
+            }
+            Command::SetCapabilities { .. }
             | Command::ChangeBlobs(_)
             | Command::ChangeSecrets(_)
             | Command::ChangeRules(RuleChange::Set(_)) => REMOTE_LEVEL,
             Command::RegisterWorker(it) if it.capabilities != Capabilities::NONE => REMOTE_LEVEL,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
+            Command::RequeueInStates { .. }
+            | Command::UpdateJob { .. }
+            | Command::DeleteQueue { .. } => SHARED_CLUSTER_LEVEL,
+            Command::PutQueue { queue, .. } if queue.limits.is_some() => SHARED_CLUSTER_LEVEL,
             Command::VacateWorker { .. } => CHECKPOINT_SIGNALS,
             Command::ChangeTokens(_) => TOKENS,
             Command::PutQueue { queue, .. } if !queue.users.is_empty() => RESTRICTED_QUEUES,
@@ -250,6 +271,7 @@ fn spec_level(spec: &JobSpec) -> u32 {
         (OOM_CAUSES, oom_causes.iter().any(|cause| spec.retry.on.contains(cause))),
         (CONTAINER_OPTIONS, spec.container.as_ref().is_some_and(|it| it.is_tuned())),
         (REMOTE_LEVEL, spec.remote.is_some()),
+        (SHARED_CLUSTER_LEVEL, spec.constraints.is_some() || spec.sweep.is_some()),
     ];
     features.into_iter().filter_map(|(level, is_used)| is_used.then_some(level)).max().unwrap_or(1)
 }

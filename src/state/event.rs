@@ -4,6 +4,7 @@ use crate::model::{
     AttemptId, Bytes, DependencyKind, Ending, IdempotencyKey, IndexSet, JobId, QueueName, TaskId,
     TaskState, TokenName, UserName, WorkerId, WorkerName,
 };
+use crate::state::{Conflict, InvalidValue};
 
 /// The result of applying one command.
 pub type Outcome = Result<Vec<Event>, Rejection>;
@@ -20,6 +21,7 @@ pub enum Event {
     JobFinished(JobId, TaskState),
     JobRetired(JobId),
     PriorityChanged(JobId),
+    JobUpdated(JobId),
     TaskRequeued(TaskId),
     /// A user requeued finished tasks.
     TasksQueuedAgain(JobId, IndexSet),
@@ -50,6 +52,10 @@ pub enum Event {
 /// The reason why a command was rejected. A rejected command changes nothing, on any replica.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
+    #[error(transparent)]
+    InvalidValue(#[from] InvalidValue),
+    #[error(transparent)]
+    Conflict(#[from] Conflict),
     #[error("no job {0}; `drigs jobs -a` lists them")]
     UnknownJob(JobId),
     #[error("job {0} has no task {1}")]

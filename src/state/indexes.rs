@@ -57,6 +57,10 @@ pub(super) struct Indexes {
     /// Jobs with at least one task that waits to be started.
     pub pending: BTreeSet<JobId>,
     pub dependents: BTreeMap<JobId, BTreeSet<JobId>>,
+    /// Unsatisfied conditions, as the awaited job, the awaited task index if there is one, and the waiting job.
+    pub waiters: BTreeSet<(JobId, Option<u32>, JobId)>,
+    /// Jobs whose conditions the current command must evaluate again. Empty between commands.
+    pub marked: BTreeSet<JobId>,
     /// Unfinished preemptible jobs.
     pub preemptible: BTreeSet<JobId>,
     /// Total size of the uploaded files of unfinished jobs.
@@ -162,6 +166,7 @@ impl Indexes {
         self.files += upload_size(job);
         self.update_kept_files(id, job, true);
         self.update_remote(id, job, true);
+        self.update_waiters(id, job, true);
         for on in job.waits_for.keys() {
             self.dependents.entry(*on).or_default().insert(id);
         }
@@ -178,6 +183,12 @@ impl Indexes {
         toggle(&mut self.kept_files, (at, id), add);
         let total = self.kept_files_size;
         self.kept_files_size = if add { total + files.size } else { total - files.size };
+    }
+
+    fn update_waiters(&mut self, id: JobId, job: &Job, add: bool) {
+        for (condition, blocker) in job.blockers.iter().flat_map(|it| it.iter()) {
+            toggle(&mut self.waiters, (blocker.job, condition.index(), id), add);
+        }
     }
 
     fn update_remote(&mut self, id: JobId, job: &Job, add: bool) {
@@ -202,6 +213,7 @@ impl Indexes {
         self.files = self.files - upload_size(job);
         self.update_kept_files(id, job, false);
         self.update_remote(id, job, false);
+        self.update_waiters(id, job, false);
         self.pending.remove(&id);
         self.preemptible.remove(&id);
         for on in job.waits_for.keys() {

@@ -64,6 +64,18 @@ impl State {
                 "job {id} has a wrong `finished_at`"
             );
             assert!(!job.is_finished() || job.waits_for.is_empty(), "job {id} ended while blocked");
+            assert!(
+                job.is_finished() || self.queues.contains(&job.spec.queue),
+                "job {id} has no queue"
+            );
+            for (condition, blocker) in job.blockers.iter().flat_map(|it| it.iter()) {
+                assert!(!job.is_finished(), "job {id} ended while waiting for {condition}");
+                let is_live = self.jobs.get(&blocker.job).is_some_and(|it| !it.is_finished());
+                assert!(
+                    is_live || self.pending().all(|it| it != *id),
+                    "job {id} waits forever for {condition}"
+                );
+            }
         }
     }
 

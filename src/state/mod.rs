@@ -12,6 +12,7 @@ mod invariants;
 mod machine;
 mod projection;
 mod query;
+mod refusal;
 mod table;
 mod usage;
 
@@ -26,6 +27,7 @@ pub use self::feed::{Bookmark, Touched};
 pub use self::indexes::Free;
 pub use self::machine::{Changes, Counters, State};
 pub use self::query::TaskCounts;
+pub use self::refusal::{Conflict, InvalidValue};
 pub use self::table::{Change, Table};
 
 #[cfg(test)]

@@ -98,6 +98,13 @@ impl State {
             }
             Command::ReleaseJob { job: id } => job("RELEASE", *id, format!("job {id}")),
             Command::RequeueTasks { target } => job("REQUEUE", target.job(), name(*target)),
+            Command::RequeueInStates { target, states } => {
+                job("REQUEUE", target.job(), format!("{} (tasks in state {states})", name(*target)))
+            }
+            Command::UpdateJob { job: id, update, by: user } => {
+                by(job("UPDATE", *id, format!("job {id} by {user}: {update}")), user)
+            }
+            Command::DeleteQueue { name } => Note::new("QUEUE", format!("queue {name} deleted")),
             Command::SetPriority { job: id, priority } => {
                 job("PRIORITY", *id, format!("job {id}: {priority}"))
             }
@@ -167,6 +174,7 @@ impl State {
             | Event::JobUnblocked(_)
             | Event::JobRetired(_)
             | Event::PriorityChanged(_)
+            | Event::JobUpdated(_)
             | Event::TaskRequeued(_)
             | Event::TasksQueuedAgain(..)
             | Event::TaskEnded(..)

@@ -211,12 +211,10 @@ impl State {
 
     /// Whether the job can be scheduled: it is not held, and not waiting for a dependency or its begin time.
     pub fn is_eligible(&self, job: &Job, now: Timestamp) -> bool {
-        job.hold.is_none()
-            && job.waits_for.is_empty()
-            && job.spec.begin.is_none_or(|begin| begin <= now)
+        job.hold.is_none() && !job.is_blocked() && job.spec.begin.is_none_or(|begin| begin <= now)
     }
 
-    /// Returns the state of a job's unstarted tasks: QUEUED if the job can be scheduled, and PENDING otherwise.
+    /// Returns the state of a job's [ready tasks](Job::ready_tasks): QUEUED if the job can be scheduled, and PENDING otherwise.
     pub fn unstarted_state(&self, job: &Job, now: Timestamp) -> TaskState {
         if self.is_eligible(job, now) { TaskState::Queued } else { TaskState::Pending }
     }
@@ -280,7 +278,9 @@ impl State {
             cancelled: job.cancelled.len(),
             ..TaskCounts::default()
         };
-        *counts.count_mut(self.unstarted_state(job, now)) = job.queued.len();
+        let ready = job.ready_tasks().len();
+        counts.pending = job.queued.len() - ready;
+        *counts.count_mut(self.unstarted_state(job, now)) += ready;
         for (id, task) in self.tasks_of(id) {
             *counts.count_mut(self.state_of(*id, task)) += 1;
         }

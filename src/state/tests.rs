@@ -3,6 +3,7 @@
 mod any_command;
 mod attempts;
 mod cluster_events;
+mod conditions;
 mod dependencies;
 mod gangs;
 mod generations;
@@ -13,5 +14,6 @@ mod prefetch;
 mod remote;
 mod scale;
 mod tokens;
+mod updates;
 mod usage;
 mod workers;

@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::model::{
-    BlobRef, DependencyKind, FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId, JobSpec, Millis,
-    Queue, Secret, Task, Timestamp, Token, UserName, Worker, is_default,
+    BlobRef, Blockers, DependencyKind, FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId,
+    JobSpec, Millis, Queue, Secret, Task, Timestamp, Token, UserName, Worker, is_default,
 };
 use crate::state::KeyUse;
 
@@ -130,6 +130,10 @@ struct ShortJob {
     latest_end: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "is_default")]
     gpu_faults: Option<Box<GpuFaults>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    blockers: Option<Box<Blockers>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    revision: u32,
 }
 
 mod shared_spec {

@@ -12,9 +12,10 @@ use rusqlite::{Connection, OptionalExtension as _, ToSql, params};
 use tokio::sync::{Semaphore, watch};
 
 use crate::blocking::BlockingExecutor;
-use crate::model::{Job, JobId, Task, TaskId, TaskState};
+use crate::model::{Job, JobId, Task, TaskId, TaskState, Timestamp};
 use crate::store::{
-    Error, StateDb, UsageQuery, UsageSums, body::Body, sqlite, state_db::StateFiles, usage,
+    Error, StateDb, UsageQuery, UsageSums, body::Body, rows::rfc3339, sqlite, state_db::StateFiles,
+    usage,
 };
 
 /// Queries the state database through a small pool of read-only connections. Clones share the pool.
@@ -46,6 +47,8 @@ pub struct JobQuery {
     pub name: Option<String>,
     /// Matches only jobs with a lower ID, for pagination.
     pub before: Option<JobId>,
+    /// Matches only jobs that finished at or after this time.
+    pub since: Option<Timestamp>,
     pub limit: u32,
 }
 
@@ -197,7 +200,9 @@ impl Reader {
                   OR ('CANCELLED' IN (SELECT value FROM json_each(?3)) AND state = 'FAILED' \
                       AND json_extract(body, '$.cancelled') <> '')) \
              AND (?4 IS NULL OR user = ?4) AND (?5 IS NULL OR queue = ?5) \
-             AND (?6 IS NULL OR instr(name, ?6) > 0) ORDER BY id DESC LIMIT ?7";
+             AND (?6 IS NULL OR instr(name, ?6) > 0) \
+            AND (?8 IS NULL OR julianday(finished_at) >= julianday(?8)) \
+            ORDER BY id DESC LIMIT ?7";
         let before = query.before.map_or(i64::MAX, |id| id.0 as i64);
         let rows = self.list(
             select,
@@ -208,7 +213,8 @@ impl Reader {
                 query.user,
                 query.queue,
                 query.name,
-                query.limit
+                query.limit,
+                query.since.map(rfc3339)
             ],
         )?;
         Ok(rows.into_iter().map(|(id, job)| (JobId(id as u64), job)).collect())

@@ -409,7 +409,7 @@ fn job_state(job: &Job) -> TaskState {
         true if !job.cancelled.is_empty() => TaskState::Cancelled,
         true => TaskState::Completed,
         false if job.started_at.is_some() => TaskState::Running,
-        false if job.hold.is_some() || !job.waits_for.is_empty() => TaskState::Pending,
+        false if job.hold.is_some() || job.is_blocked() => TaskState::Pending,
         false => TaskState::Queued,
     }
 }
@@ -454,7 +454,7 @@ fn worker_columns(worker: &Worker) -> WorkerColumns {
 }
 
 /// Formats a timestamp as RFC 3339, such as `2026-05-01T12:00:00.123Z`.
-fn rfc3339(at: Timestamp) -> String {
+pub(super) fn rfc3339(at: Timestamp) -> String {
     let millis = i64::try_from(at.0).ok();
     let instant = millis.and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
     // An out-of-range timestamp is shown as raw milliseconds.

@@ -10,6 +10,7 @@ mod runner;
 mod startup;
 mod tails;
 mod termination;
+mod time_limits;
 
 use std::{
     collections::{BTreeMap, VecDeque},

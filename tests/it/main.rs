@@ -36,4 +36,5 @@ mod third_party;
 mod tidy;
 mod tls;
 mod traces;
+mod updates;
 mod worker_settings;

@@ -312,6 +312,35 @@ fn a_queue_update_keeps_omitted_fields() {
     assert_eq!(lab.expect("the entry exists")["users"], json!(["ann"]));
 }
 
+#[test]
+fn queue_limits_and_job_settings_can_be_changed() {
+    let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
+    let send = |method, path, body: Value| call(&lab, 1, method, path, &body.to_string());
+    send("PUT", "/v1/queues/lab", json!({"limits": {"max_time": "2h", "max_priority": 5}}));
+    let queue =
+        send("PUT", "/v1/queues/lab", json!({"limits": {"max_priority": null, "workers": ["a"]}}));
+    assert_eq!(queue.json()["limits"], json!({"max_time": "7200s", "workers": ["a"]}));
+
+    let job = lab.submit(shell("job", "true"));
+    let patch = |body| send("PATCH", "/v1/jobs/1", body).status;
+    assert_eq!(patch(json!({"queue": "lab", "time_limit": "3h", "gpus": 2})), 400);
+    assert_eq!(patch(json!({"gpus": "-1"})), 400);
+    assert_eq!(patch(json!({})), 400);
+    assert_eq!(lab.job(job).spec, shell("job", "true"));
+    assert_eq!(
+        patch(json!({"queue": "lab", "gpus": 2, "exclude": ["b", "c"], "depends_on": []})),
+        200
+    );
+    let spec = lab.job(job).spec;
+    assert_eq!((spec.time_limit.unwrap().0, spec.request.gpus.count), (7_200_000, 2));
+    assert_eq!(spec.constraints().exclude.len(), 2);
+
+    assert_eq!(call(&lab, 1, "DELETE", "/v1/queues/lab", "").status, 409);
+    assert_eq!(call(&lab, 1, "POST", "/v1/jobs/1/cancel", "").status, 200);
+    assert_eq!(call(&lab, 1, "POST", "/v1/jobs/1/requeue?status=FAILED", "").status, 409);
+    assert_eq!(call(&lab, 1, "DELETE", "/v1/queues/lab", "").status, 204);
+}
+
 #[track_caller]
 fn check(actual: &str, expected: Expect) {
     expected.assert_eq(actual);

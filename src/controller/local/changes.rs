@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::SystemTime};
 
+use super::updates;
 use crate::api::{
     ActRequest, Acted, ApiError, ErrorKind, JobAction, MemberAction, Position, SubmitRequest,
     Submitted, TargetRef, WorkerAction,
@@ -17,7 +18,7 @@ use crate::model::{
     UserName, Worker, WorkerId, check_queue, check_token, check_user, submit_context,
 };
 use crate::scheduler;
-use crate::state::{Command, Event, REMOTE_LEVEL, State, SubmitJob};
+use crate::state::{Command, Event, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL, State, SubmitJob};
 
 #[derive(Debug)]
 pub struct Changes {
@@ -36,6 +37,9 @@ impl Changes {
         if spec.remote.is_some() {
             self.replica.require_level(REMOTE_LEVEL).await?;
         }
+        if spec.constraints.is_some() || spec.sweep.is_some() {
+            self.replica.require_level(SHARED_CLUSTER_LEVEL).await?;
+        }
         if strict || dry_run {
             self.replica.read_barrier().await?;
         }
@@ -50,6 +54,8 @@ impl Changes {
         let warnings = infeasible
             .into_iter()
             .chain(submit_context::override_warnings(&spec))
+            .chain(self.replica.raft.read(|state| updates::exclude_warning(state, &spec)))
+            .chain(updates::sweep_warning(&spec))
             .chain(port_warning(&spec))
             .chain(artifacts_warning(&spec))
             .collect();
@@ -206,6 +212,7 @@ fn command_for(target: TargetRef, action: JobAction, by: UserName) -> Result<Com
         JobAction::Cancel => Command::CancelTasks { target, by },
         JobAction::CancelInStates(states) => Command::CancelInStates { target, states, by },
         JobAction::Requeue => Command::RequeueTasks { target },
+        JobAction::RequeueInStates(states) => Command::RequeueInStates { target, states },
         JobAction::Hold => Command::HoldJob { job: whole_job("held", "hold")?, by },
         JobAction::Release => Command::ReleaseJob { job: whole_job("released", "release")? },
         JobAction::SetPriority(priority) => {

@@ -122,7 +122,7 @@ impl JobQueries {
         Ok(JobDetail {
             job: summary,
             spec: job.spec.without_file_contents(),
-            waits_for: job.waits_for.keys().copied().collect(),
+            waits_for: job.awaited_jobs().into_iter().collect(),
             held_by: job.hold.as_ref().map(|hold| hold.by.clone()),
             task_list,
             at: Some(at),
@@ -269,12 +269,16 @@ fn failed_task(id: JobId, job: &Job, index: Option<u32>) -> Option<(TaskId, Targ
 }
 
 fn wants_finished(filter: &JobFilter) -> bool {
-    filter.finished || !filter.ids.is_empty() || filter.states.iter().any(|it| it.is_final())
+    filter.finished
+        || filter.since.is_some()
+        || !filter.ids.is_empty()
+        || filter.states.iter().any(|it| it.is_final())
 }
 
 fn may_match(filter: &JobFilter, id: JobId, job: &Job) -> bool {
     (filter.ids.is_empty() || filter.ids.contains(&id))
         && (wants_finished(filter) || !job.is_finished())
+        && job.finished_at.is_none_or(|at| Some(at) >= filter.since)
         && filter.user.as_ref().is_none_or(|user| user == job.user.as_str())
         && filter.queue.as_ref().is_none_or(|queue| queue == job.spec.queue.as_str())
         && filter.name.as_ref().is_none_or(|name| job.spec.name.contains(name.as_str()))

@@ -22,8 +22,10 @@ pub(super) fn page(state: &State, job: &Job, filter: &TaskFilter, now: Timestamp
         .map(|(id, task)| views::task(state, *id, task))
         .take(limit + 1)
         .collect();
+    let (ready, blocked) = (job.ready_tasks(), job.blocked_tasks());
     let sets = [
-        (&job.queued, state.unstarted_state(job, now)),
+        (&*ready, state.unstarted_state(job, now)),
+        (&blocked, TaskState::Pending),
         (&job.completed, TaskState::Completed),
         (&job.failed, TaskState::Failed),
         (&job.cancelled, TaskState::Cancelled),

@@ -92,6 +92,7 @@ bind! {
     ListTasks(filter, consistency): ListTasksRequest -> one TaskPage;
     Explain(target, consistency): ExplainRequest -> one Explanation;
     ActOnJob(request): ActOnJobRequest -> one Acted;
+    UpdateJob(request): UpdateJobRequest -> one Updated;
     Wait(jobs, timeout): WaitRequest -> one WaitAnswer;
     ReadLog(request): LogRequest -> stream LogChunk;
     ListWorkers(consistency): ListRequest -> one WorkerList;
@@ -100,6 +101,7 @@ bind! {
     ListServices(consistency): ListRequest -> one ServiceList;
     ListQueues(consistency): ListRequest -> one QueueList;
     PutQueue(name, queue): PutQueueRequest -> one Nothing;
+    DeleteQueue(name): DeleteQueueRequest -> one Nothing;
     GetRules(consistency): ListRequest -> one Rules;
     ChangeRules(change): RuleChange -> one Nothing;
     ListTokens(consistency): ListRequest -> one TokenList;
@@ -133,8 +135,8 @@ convert!(
     SubmitRequest,
     proto::SubmitRequest,
     |SubmitRequest { spec, user, key, strict, dry_run, user_is_meant }| proto::SubmitRequest {
-        spec: spec.remote.is_none().then(|| spec.to_proto()),
-        remote_spec: spec.remote.is_some().then(|| spec.to_proto()),
+        spec: (!has_new_fields(spec)).then(|| spec.to_proto()),
+        remote_spec: has_new_fields(spec).then(|| spec.to_proto()),
         user: user.to_proto(),
         key: key.to_proto(),
         strict: *strict,
@@ -154,6 +156,7 @@ message!(Submitted <=> Submitted { job_id, tasks, warnings, at });
 message!(JobFilter + Consistency <=> ListJobsRequest {
     ids where job_ids,
     states, user, queue, name, finished, before,
+    since: since_ms,
     limit where page_size,
 } + stale);
 message!(JobPage <=> JobPage { jobs, next });
@@ -235,6 +238,7 @@ convert!(
 oneof!(JobAction <=> act_on_job_request::Action {
     Cancel(), Hold(), Release(), Requeue(),
     CancelInStates(states),
+    RequeueInStates(states),
     SetPriority(set_priority where within(..=JobSpec::MAX_PRIORITY, "above 1,000,000")),
 });
 message!(Acted <=> Acted { at });
@@ -275,7 +279,20 @@ message!(GpuView <=> GpuView {
 });
 wrapper!(Vec<QueueView> => QueueList.queues);
 message!(QueueView <=> QueueView { name, queue, waiting_jobs, active_tasks });
-message!((String, Queue) <=> PutQueueRequest { name where is_set, queue where valid_queue });
+convert!(
+    (String, Queue),
+    proto::PutQueueRequest,
+    |(name, queue)| proto::PutQueueRequest {
+        name: name.clone(),
+        queue: queue.limits.is_none().then(|| queue.to_proto()),
+        limited_queue: queue.limits.is_some().then(|| queue.to_proto()),
+    },
+    |request, _| Ok((
+        is_set(request.name, "name")?,
+        valid_queue(Wire::from_proto(request.limited_queue.or(request.queue), "queue")?, "queue")?,
+    ))
+);
+wrapper!(String => DeleteQueueRequest.name);
 wrapper!(Vec<TokenView> => TokenList.tokens);
 message!(TokenView <=> TokenView in "token." {
     name, grant,
@@ -360,6 +377,11 @@ oneof!(MemberAction <=> act_on_members_request::Action {
     TransferLeader { to },
 });
 wrapper!(Bytes => BackupChunk.data);
+
+/// Whether a spec has fields that a released controller would drop without an error.
+fn has_new_fields(spec: &JobSpec) -> bool {
+    spec.remote.is_some() || spec.constraints.is_some() || spec.sweep.is_some()
+}
 
 fn page_size(limit: u32, field: &'static str) -> Checked<u32> {
     within(1..=MAX_PAGE_SIZE, "not within 1 to 10,000")(limit, field)

@@ -48,7 +48,7 @@ pub(crate) fn to_status(error: &ApiError) -> Status {
 pub(crate) fn from_status(status: &Status) -> Failure {
     let error = |kind, message: &str| Failure::Answered(ApiError::new(kind, message));
     if let Some(kind) = marked_kind(status) {
-        let error = ApiError::new(kind, reword_missing_spec(status.message()));
+        let error = ApiError::new(kind, reword_missing_field(status.message()));
         return Failure::Answered(ApiError { at: position(status), ..error });
     }
     match status.code() {
@@ -77,15 +77,24 @@ pub(crate) fn from_status(status: &Status) -> Failure {
     }
 }
 
-/// Explains the error with which an older controller rejects a job that uses newer features. This client always sends a spec,
-/// but for such a job in the field `remote_spec`, which that controller does not know.
-fn reword_missing_spec(message: &str) -> &str {
-    match message.ends_with("field `spec` is missing") {
-        true => {
-            "artifacts, inputs, checkpoint sync, secrets, ports and services need feature level 9: upgrade all controllers"
-        }
-        false => message,
-    }
+/// Explains the error with which an older controller rejects a request that uses newer features. This client always sends the
+/// spec, queue or action, but for such a request in a field that the controller does not know, such as `remote_spec`.
+fn reword_missing_field(message: &str) -> &str {
+    let explanations = [
+        (
+            "field `spec` is missing",
+            "artifacts, inputs, checkpoint sync, secrets, ports and services need feature level 9, and sweeps, --exclude and the newer kinds of dependency need level 10: upgrade all controllers",
+        ),
+        ("field `queue` is missing", "queue limits need feature level 10: upgrade all controllers"),
+        (
+            "field `action` is missing",
+            "the controller does not support this action: upgrade all controllers",
+        ),
+    ];
+    explanations
+        .into_iter()
+        .find(|(end, _)| message.ends_with(end))
+        .map_or(message, |(_, text)| text)
 }
 
 fn code(kind: ErrorKind) -> Code {

@@ -43,7 +43,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 33, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 36, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -219,6 +219,7 @@ fn samples() -> Vec<(&'static str, Command)> {
         ("raise_feature_level", Command::RaiseFeatureLevel { level: 2 }),
     ];
     samples.extend(remote_samples(attempt, worker, epoch));
+    samples.extend(update_samples(task));
     samples
 }
 
@@ -228,7 +229,7 @@ fn remote_samples(
     worker: WorkerId,
     epoch: Epoch,
 ) -> Vec<(&'static str, Command)> {
-    let (job, kind, capabilities) = (attempt.task.job, BlobKind::Log, Capabilities::ALL);
+    let (job, kind, capabilities) = (attempt.task.job, BlobKind::Log, Capabilities(7));
     let tree = TreeRef { root: BlobHash([7; 32]), size: Bytes(8) };
     let commit =
         BlobCommit { attempt, worker, epoch, kind, tree, sequence: 5, complete: true, gc_epoch: 6 };
@@ -258,6 +259,69 @@ fn remote_samples(
         ("change_rules_retention", set(Setting::Retention(Millis(10)))),
         ("change_rules_max_files_size", set(Setting::MaxFilesSize(Bytes(11)))),
         ("change_rules_private_jobs", set(Setting::PrivateJobs(true))),
+    ]
+}
+
+/// Returns the commands for job updates, queue limits, constraints and sweeps.
+fn update_samples(task: TaskId) -> Vec<(&'static str, Command)> {
+    use crate::model::{Constraints, Dependencies, JobUpdate, QueueLimits, ResourceUpdate, Sweep};
+    let texts = ["after:1", "after:2.0", "afterany:3.0", "aftercorr:4", "singleton"];
+    let conditions = || texts.iter().map(|text| text.parse().unwrap()).collect();
+    let workers = || [WorkerName::from("gpu-1")].into();
+    let spec = JobSpec {
+        constraints: Some(Box::new(Constraints { conditions: conditions(), exclude: workers() })),
+        sweep: Some(Box::new(Sweep([("lr".into(), vec!["0.1".into()])].into()))),
+        ..JobSpec::default()
+    };
+    let resources = ResourceUpdate {
+        cpus: Some(MilliCpus(1)),
+        memory: Some(Bytes(2)),
+        gpus: Some(4),
+        gpus_per_node: Some(2),
+        gpu_model: Some("A100".into()),
+        gpu_memory: Some(Bytes(0)),
+        gpu_sharing: Some(false),
+        min_compute_capability: "8.0".parse().ok(),
+        layout: Some(Layout::Nodes(2)),
+    };
+    let update = Box::new(JobUpdate {
+        priority: Some(0),
+        time_limit: Some(Millis(5)),
+        max_running: Some(6),
+        exclude: Some(workers()),
+        queue: Some("night".into()),
+        begin: Some(Timestamp(7)),
+        dependencies: Some(Dependencies {
+            jobs: full_spec().dependencies,
+            conditions: conditions(),
+        }),
+        resources,
+    });
+    let limits = Some(QueueLimits {
+        default_time: Some(Millis(1)),
+        max_time: Some(Millis(2)),
+        max_priority: Some(3),
+        workers: workers(),
+    });
+    vec![
+        ("submit_job_with_constraints", submission(spec)),
+        ("update_job", Command::UpdateJob { job: task.job, update, by: "ada".into() }),
+        (
+            "place_task_of_updated_job",
+            Command::PlaceTask(Placement { revision: 3, ..placement(task) }),
+        ),
+        (
+            "requeue_in_states",
+            Command::RequeueInStates {
+                target: Target::Task(task),
+                states: "failed".parse().unwrap(),
+            },
+        ),
+        (
+            "put_queue_with_limits",
+            Command::PutQueue { name: "night".into(), queue: Queue { limits, ..queue() } },
+        ),
+        ("delete_queue", Command::DeleteQueue { name: "night".into() }),
     ]
 }
 
@@ -292,6 +356,9 @@ fn name_of(command: &Command) -> &'static str {
         Command::ReleaseJob { .. } => "release_job",
         Command::RequeueTasks { .. } => "requeue_tasks",
         Command::SetPriority { .. } => "set_priority",
+        Command::UpdateJob { .. } => "update_job",
+        Command::RequeueInStates { .. } => "requeue_in_states",
+        Command::DeleteQueue { .. } => "delete_queue",
         Command::Once { .. } => "once",
         Command::RegisterWorker(_) => "register_worker",
         Command::StartPart { .. } => "start_part",
@@ -530,7 +597,7 @@ fn placement(task: TaskId) -> Placement {
         ranks: 1,
     };
     let slices = vec![slice(7, 0, vec![whole]), slice(8, 1, vec![shared])];
-    Placement { task, slices, prefetch: true }
+    Placement { task, slices, prefetch: true, revision: 0 }
 }
 
 fn outcome() -> Ending {

@@ -49,7 +49,7 @@ convert!(
     |set, _| Vec::<TaskState>::from_proto(set.states, "states").map(StateSet::from)
 );
 
-message!(Placement <=> Placement in "placement." { task, slices, prefetch });
+message!(Placement <=> Placement in "placement." { task, slices, prefetch, revision });
 message!(Slice <=> Slice {
     worker, epoch, gpus, first_rank, ranks,
     cpus: milli_cpus,
@@ -99,7 +99,7 @@ convert!(
     |reason, _| Ok(reason.map_or(GpuHealth::Healthy, |reason| GpuHealth::Quarantined { reason }))
 );
 
-message!(Queue <=> Queue { priority, weight, max_gpus, open, guaranteed_gpus, users });
+message!(Queue <=> Queue { priority, weight, max_gpus, open, guaranteed_gpus, users, limits });
 message!(Rules <=> Rules in "rules." { policy, users, bookings, settings });
 message!(Policy <=> Policy in "policy." { order, placement, ageing: ageing_ms, preemptions });
 enumeration!(QueueOrder { Fifo, Priority, Drf, Srsf, Las });

@@ -226,6 +226,7 @@ proptest! {
             finished,
             limit,
             before: before.map(JobId),
+since: before.map(crate::model::Timestamp),
         };
         let request = (filter, Consistency::from(stale));
         let bytes = encode::<proto::ListJobsRequest>(&request).encode_to_vec();

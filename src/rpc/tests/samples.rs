@@ -162,6 +162,7 @@ pub fn filter() -> JobFilter {
         finished: true,
         limit: 50,
         before: Some(JobId(99)),
+        since: Some(Timestamp(5)),
     }
 }
 
@@ -366,6 +367,7 @@ pub fn queue() -> Queue {
         guaranteed_gpus: 4,
         open: true,
         users: [UserName::from("ada")].into(),
+        limits: Some(crate::model::QueueLimits { max_time: Some(Millis(5)), ..Default::default() }),
     }
 }
 

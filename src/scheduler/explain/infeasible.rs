@@ -1,6 +1,6 @@
 //! Detects and explains requests that this cluster can never satisfy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::obstacle::describe_gpus;
 use crate::{
@@ -17,12 +17,12 @@ use crate::{
 /// Returns why the registered workers could not run the job even if idle and healthy. Returns `None` if they could, or if no
 /// worker is registered.
 pub fn infeasible(state: &State, spec: &JobSpec) -> Option<String> {
-    infeasible_class(state, &JobClass::new(spec))
+    infeasible_class(state, &JobClass::new(state, spec))
 }
 
 /// Returns a message if the job alone exceeds the GPU quota of its queue or user.
 pub fn beyond_quota(state: &State, user: &UserName, spec: &JobSpec) -> Option<String> {
-    let requested = JobClass::new(spec).total_gpus();
+    let requested = JobClass::new(state, spec).total_gpus();
     let (owner, max) = match gpu_quotas(state, &spec.queue, user) {
         [Some(max), _] if requested > max => (format!("queue `{}`", spec.queue), max),
         [_, Some(max)] if requested > max => (format!("user `{user}`"), max),
@@ -42,7 +42,9 @@ pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) ->
     {
         return None;
     }
-    let shortage = shortage(state, class);
+    let mut shortage = shortage(state, class);
+    let restriction = restriction(state, class);
+    shortage += &restriction;
     Some(match (nodes, suitable.len()) {
         (1, _) => format!("no worker can run this job: {shortage}"),
         (_, 0) => format!("no worker can run a node of this {nodes}-node job: {shortage}"),
@@ -50,10 +52,19 @@ pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) ->
             "{nodes} nodes requested, but no {nodes} suitable workers share a network (label `network`)"
         ),
         (_, suitable) => format!(
-            "{nodes} nodes requested, but the cluster has only {}",
+            "{nodes} nodes requested, but the cluster has only {}{restriction}",
             counted(suitable, "suitable worker")
         ),
     })
+}
+
+/// Returns a remark on how many workers the job's queue and `--exclude` leave. It is empty if they leave all workers or none.
+fn restriction(state: &State, class: &JobClass) -> String {
+    let all = state.workers.values().count();
+    match state.workers.values().filter(|it| class.exclusion(it).is_none()).count() {
+        allowed if allowed == 0 || allowed == all => String::new(),
+        allowed => format!(" (the job's queue and --exclude allow {allowed} of {all} workers)"),
+    }
 }
 
 /// Whether the job may spread its GPUs over several workers (`--nodes any`), and would fit that way if they were idle. The
@@ -134,6 +145,13 @@ fn vram_shortage(workers: &[&Worker], request: &Request) -> Option<String> {
 }
 
 fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
+    let allowed: Vec<&Worker> =
+        workers.iter().copied().filter(|it| class.exclusion(it).is_none()).collect();
+    if allowed.is_empty() {
+        let reasons: BTreeSet<_> = workers.iter().filter_map(|it| class.exclusion(it)).collect();
+        return format!("every worker is {}", Vec::from_iter(reasons).join(" or "));
+    }
+    let workers = allowed;
     if let Some(worker) = workers.iter().find(|it| class.admits_if_upgraded(it)) {
         let missing = class.capabilities.without(worker.capabilities);
         return format!("the matching workers need a DRIGS upgrade to support {missing}");

@@ -40,6 +40,7 @@ pub fn explain(
         (Some(index), _) if job.completed.contains(index) => TaskState::Completed,
         (Some(index), _) if job.cancelled.contains(index) => TaskState::Cancelled,
         (Some(index), _) if job.failed.contains(index) => TaskState::Failed,
+        (Some(index), None) if job.blocked_tasks().contains(index) => TaskState::Pending,
         (Some(_), None) => state.unstarted_state(job, view.now),
     };
     let mut result = Explanation {
@@ -71,6 +72,10 @@ pub fn explain(
         && state.is_eligible(job, view.now)
     {
         result.reason = Some(WaitReason::Backoff);
+    }
+    if index.is_some() && status == TaskState::Pending && state.is_eligible(job, view.now) {
+        // Other tasks of the array can start, but this task waits for its corresponding task.
+        result.reason = Some(WaitReason::Dependency);
     }
     let is_waiting = !job.queued.is_empty() || state.requeued_of(id).next().is_some();
     if let Some(reason) = result.reason.filter(|_| is_waiting) {

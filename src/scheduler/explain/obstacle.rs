@@ -57,6 +57,9 @@ pub(super) fn obstacle(state: &State, view: &View, id: WorkerId, class: &JobClas
 
 fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String> {
     let request @ Request { cpus, memory, gpus, .. } = &class.request;
+    if let Some(reason) = class.exclusion(worker) {
+        return Some(reason.to_owned());
+    }
     if let Some(backend) = class.missing_backend(worker) {
         return Some(format!("{backend:?} jobs not supported").to_lowercase());
     }

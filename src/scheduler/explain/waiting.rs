@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     model::{
-        Job, JobId, Layout, Reservation, TaskId, TaskStatus, Timestamp, WaitReason, WorkerId,
-        counted,
+        Blocker, Condition, Job, JobId, Layout, Reservation, TaskId, TaskStatus, Timestamp,
+        WaitReason, WorkerId, counted,
     },
     scheduler::{
         Reasons,
@@ -84,7 +84,7 @@ impl Waiting<'_> {
     /// Returns when the job would fit if running jobs used their full time limits and no other job started.
     fn first_fit(&self) -> Option<Timestamp> {
         let (state, view) = (self.state, self.reasons.view);
-        let class = JobClass::new(&self.job.spec);
+        let class = JobClass::new(self.state, &self.job.spec);
         let (window, now) = (self.window(), view.now);
         let estimates = (0..).zip(&view.in_touch).filter_map(|(slot, id)| {
             let worker = state.workers.get(id).filter(|row| view.accepts_tasks(*id, row))?;
@@ -132,12 +132,34 @@ impl Waiting<'_> {
             let status = counts.map_or("no longer known".into(), |it| it.summary().to_string());
             format!("waiting for job {id} ({}), which is {status}", kind.as_str())
         });
-        lines.chain(more(self.job.waits_for.len(), "in the dependency list")).collect()
+        let blockers = self.job.blockers.iter().flat_map(|it| it.iter());
+        let total = self.job.waits_for.len() + blockers.clone().count();
+        let lines =
+            lines.chain(blockers.map(|(condition, blocker)| self.condition(*condition, blocker)));
+        lines.take(MAX_LISTED).chain(more(total, "in the dependency list")).collect()
+    }
+
+    fn condition(&self, condition: Condition, Blocker { job, tasks }: &Blocker) -> String {
+        let awaited = match condition.index() {
+            Some(index) => format!("task {job}.{index}"),
+            None => format!("job {job}"),
+        };
+        match condition {
+            Condition::Started { .. } => format!("waiting for {awaited} to start (after)"),
+            Condition::Task { kind, .. } => format!("waiting for {awaited} to finish ({kind})"),
+            Condition::Corresponding(_) => format!(
+                "waiting for {} of {awaited} to succeed (aftercorr); each releases the task with the same index",
+                counted(tasks.len(), "task")
+            ),
+            Condition::Singleton => format!(
+                "waiting for {awaited}, which has the same name and user, to finish (singleton)"
+            ),
+        }
     }
 
     fn quota(&self) -> Vec<String> {
         let (queue, user) = (&self.job.spec.queue, &self.job.user);
-        let requested = JobClass::new(&self.job.spec).total_gpus();
+        let requested = JobClass::new(self.state, &self.job.spec).total_gpus();
         let owners = [
             (format!("queue `{queue}`"), self.gpus_held(|job| job.spec.queue == *queue)),
             (format!("user `{user}`"), self.gpus_held(|job| job.user == *user)),
@@ -175,7 +197,7 @@ impl Waiting<'_> {
     }
 
     fn gang_needs(&self) -> Vec<String> {
-        let nodes = JobClass::new(&self.job.spec).nodes();
+        let nodes = JobClass::new(self.state, &self.job.spec).nodes();
         let gpus = self.job.spec.request.gpus.count;
         if nodes > 1 {
             vec![format!("the job needs free resources on {nodes} workers at the same time")]
@@ -245,7 +267,7 @@ impl Waiting<'_> {
     /// Returns what one worker must provide to run part of the job. This is the per-node request or, for a `--nodes any` job, one
     /// GPU with its share of the CPUs and memory.
     fn per_worker_class(&self) -> JobClass {
-        let mut class = JobClass::new(&self.job.spec);
+        let mut class = JobClass::new(self.state, &self.job.spec);
         if class.layout == Layout::Anywhere {
             // With `--nodes any`, a worker may contribute a single GPU.
             class.request = scale_request(&class.request, 1);

@@ -1,6 +1,6 @@
 //! Commands for the lifecycle of an attempt: placement, start, end and retry.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, iter};
 
 use crate::model::{
     Attempt, AttemptId, EndReason, Ending, Epoch, GpuFaults, Job, JobId, Millis, Part, PartStatus,
@@ -8,11 +8,11 @@ use crate::model::{
     Worker, WorkerId,
 };
 use crate::state::{
-    Event, Outcome, Rejection, State,
+    Conflict, Event, Outcome, Rejection, State,
     apply::{gpu_faults, vram::Demand},
     command::{
         ATTEMPTS_FROM_ONE, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LOG_TAILS, MACHINE_FAULT_FIRST,
-        OOM_CAUSES, RULES, WORKER_TIMES,
+        OOM_CAUSES, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
     },
 };
 
@@ -26,8 +26,11 @@ pub const MAX_PREFETCHED: usize = 256;
 
 impl State {
     pub(super) fn place_task(&mut self, placement: Placement) -> Outcome {
-        let Placement { task: id, slices, prefetch } = placement;
+        let Placement { task: id, slices, prefetch, revision } = placement;
         let job = self.job(id.job)?;
+        if revision != job.revision {
+            return Err(Conflict::StalePlacement(id.job).into());
+        }
         let task = self.waiting_task(id, job)?;
         if let Some(array) = &job.spec.array
             && array.max_running.is_some_and(|max| self.active_of(id.job) >= max)
@@ -37,6 +40,9 @@ impl State {
         self.check_not_in_doubt(id.job)?;
         let prefetched = self.check_slices(id, &slices, prefetch)?;
         self.check_capabilities(job, &slices)?;
+        self.check_queue_workers(job, &slices)?;
+        let adjustable = self.counters.feature_level >= SHARED_CLUSTER_LEVEL
+            && slices.iter().all(|slice| self.can_adjust_time_limits(slice.worker));
 
         let is_new =
             self.counters.feature_level >= ATTEMPTS_FROM_ONE && self.is_after_recovery(id.job);
@@ -54,6 +60,7 @@ impl State {
                 .collect(),
             stop: None,
             prefetched,
+            adjustable,
         };
         job.queued.remove(id.index);
         job.highest_attempt = job.highest_attempt.max(number);
@@ -70,7 +77,7 @@ impl State {
         match self.tasks.get(&id) {
             Some(task) if task.attempt().is_none() => Ok(task.clone()),
             Some(_) => Err(Rejection::TaskNotQueued(id)),
-            None if job.queued.contains(id.index) => Ok(Task {
+            None if job.ready_tasks().contains(id.index) => Ok(Task {
                 attempts: job.attempt_base,
                 failures: 0,
                 cluster_failures: 0,
@@ -126,6 +133,15 @@ impl State {
         too_old.map_or(Ok(()), |id| Err(Rejection::WorkerNotReady(id)))
     }
 
+    /// Rejects a placement on a worker that was removed from the job's queue after the placement was planned.
+    fn check_queue_workers(&self, job: &Job, slices: &[Slice]) -> Result<(), Rejection> {
+        let limits = self.queue_limits(&job.spec.queue);
+        let is_outside =
+            |id: &WorkerId| self.workers.get(id).is_some_and(|it| !limits.allows_worker(&it.name));
+        let outside = slices.iter().map(|slice| slice.worker).find(is_outside);
+        outside.map_or(Ok(()), |id| Err(Rejection::WorkerNotReady(id)))
+    }
+
     /// Whether a task can be queued on a busy worker in advance. Tasks that need GPUs cannot.
     ///
     /// The worker must be running an attempt of the same job with at least as many CPUs and as much memory, and have no other
@@ -165,6 +181,7 @@ impl State {
         }
         self.put_task(id.task, task);
         self.record_job_start(id.task.job);
+        self.mark_waiters(id.task.job, iter::once((id.task.index, id.task.index)));
         Ok(if first { vec![Event::AttemptStarted(id)] } else { Vec::new() })
     }
 
@@ -289,6 +306,7 @@ impl State {
                 self.emit_start(id, attempt);
             }
             self.record_job_start(id.task.job);
+            self.mark_waiters(id.task.job, iter::once((id.task.index, id.task.index)));
         }
         if let Some((start, _)) = run {
             self.correct_start(id.task.job, attempt, start);

@@ -2,17 +2,22 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    iter,
     sync::Arc,
 };
 
 use crate::model::{
     Attempt, AttemptId, DependencyKind, EndReason, Ending, FirstFailure, GpuFaults, Hold,
-    IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis, Queue, QueueName, StateSet, StopReason,
-    Task, TaskId, TaskState, TaskStatus, UserName,
+    IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis, QueueName, StateSet, StopReason, Task,
+    TaskId, TaskState, TaskStatus, UserName,
 };
 use crate::state::{
-    Command, Digest, Event, KeyUse, Outcome, Rejection, State, SubmitJob, Target, Touched,
-    command::{PER_USER_KEYS, REQUEUE_DEPENDENCIES, REQUEUE_FILES, RULES, WORKER_TIMES},
+    Command, Conflict, Digest, Event, KeyUse, Outcome, Rejection, State, SubmitJob, Target,
+    Touched,
+    command::{
+        PER_USER_KEYS, REQUEUE_DEPENDENCIES, REQUEUE_FILES, RULES, SHARED_CLUSTER_LEVEL,
+        WORKER_TIMES,
+    },
 };
 
 /// First feature level (version of the state machine's rules) that refuses to requeue a task while it is being cancelled. Earlier
@@ -21,7 +26,7 @@ const NO_REQUEUE_OF_CANCELLED: u32 = 3;
 
 impl State {
     pub(super) fn submit_job(&mut self, submission: SubmitJob, gc_epoch: Option<u64>) -> Outcome {
-        let SubmitJob { spec, user, key } = submission;
+        let SubmitJob { mut spec, user, key } = submission;
         let whole = Digest::of(&(&spec, &user));
         let (own_key, digest) = match self.counters.feature_level >= PER_USER_KEYS {
             true => (key.scoped_to(&user), digest_without_begin(&spec, &user).unwrap_or(whole)),
@@ -44,7 +49,11 @@ impl State {
         self.counters.jobs_submitted += 1;
         let id = JobId(self.counters.jobs_submitted);
         self.put_key(own_key, KeyUse { job: id, at: now, digest });
-        let job = Job::new(spec, user, now);
+        spec.time_limit = self.time_limit_in_queue(&spec);
+        let mut job = Job::new(spec, user, now);
+        let (blockers, failed) = self.new_blockers(id, &job);
+        job.blockers = blockers;
+        self.indexes.marked.extend(failed.map(|_| id));
         self.reference_files(id, &job);
         let awaited: Vec<JobId> = job.waits_for.keys().copied().collect();
         self.put_job(id, job);
@@ -84,10 +93,13 @@ impl State {
         let job = self.unfinished_job(id)?;
         let targets = self.targets(target)?;
         let mut events = Vec::new();
-        let never_started = match states.contains(self.unstarted_state(job, self.now())) {
-            true => job.queued.intersection(&targets),
+        let mut never_started = match states.contains(self.unstarted_state(job, self.now())) {
+            true => job.ready_tasks().intersection(&targets),
             false => IndexSet::new(),
         };
+        if states.contains(TaskState::Pending) {
+            never_started.extend(&job.blocked_tasks().intersection(&targets));
+        }
         let mut started: Vec<TaskId> = self.started_among(id, &targets);
         started.retain(|id| {
             self.tasks.get(id).is_some_and(|task| states.contains(self.state_of(*id, task)))
@@ -100,7 +112,7 @@ impl State {
         Ok(events)
     }
 
-    fn unfinished_job(&self, id: JobId) -> Result<&Job, Rejection> {
+    pub(super) fn unfinished_job(&self, id: JobId) -> Result<&Job, Rejection> {
         Some(self.job(id)?).filter(|job| !job.is_finished()).ok_or(Rejection::JobFinished(id))
     }
 
@@ -145,27 +157,38 @@ impl State {
 
     pub(super) fn set_priority(&mut self, id: JobId, priority: u32) -> Outcome {
         let job = self.unfinished_job(id)?;
+        self.check_max_priority(&job.spec.queue, priority)?;
         let spec = Arc::new(JobSpec { priority, ..(*job.spec).clone() });
         self.put_job(id, Job { spec, ..job.clone() });
         Ok(vec![Event::PriorityChanged(id)])
     }
 
-    /// Requeues finished tasks immediately, and running tasks after stopping them.
-    pub(super) fn requeue_tasks(&mut self, target: Target) -> Outcome {
+    /// Requeues the tasks that are in one of `states`: finished tasks immediately, and running tasks after stopping them.
+    pub(super) fn requeue_tasks(&mut self, target: Target, states: StateSet) -> Outcome {
         let id = target.job();
         let job = self.job(id)?;
         let targets = self.targets(target)?;
         let mut finished = IndexSet::new();
-        for set in [&job.completed, &job.failed, &job.cancelled] {
+        let sets = [
+            (&job.completed, TaskState::Completed),
+            (&job.failed, TaskState::Failed),
+            (&job.cancelled, TaskState::Cancelled),
+        ];
+        for (set, _) in sets.into_iter().filter(|(_, state)| states.contains(*state)) {
             finished.extend(&set.intersection(&targets));
         }
+        let is_selected =
+            |task: &Task| task.attempt().is_some() && states.contains(self.task_state(task));
         let active: Vec<TaskId> = self
             .started_among(id, &targets)
             .into_iter()
-            .filter(|task| self.tasks.get(task).is_some_and(|task| task.attempt().is_some()))
+            .filter(|task| self.tasks.get(task).is_some_and(is_selected))
             .collect();
         if finished.is_empty() && active.is_empty() {
-            return Err(Rejection::NothingToRequeue(id));
+            return Err(match states == StateSet::ALL {
+                true => Rejection::NothingToRequeue(id),
+                false => Conflict::NoTasksInState { job: id, states: states.to_string() }.into(),
+            });
         }
         let is_cancelled = |task: &&TaskId| {
             let attempt = self.tasks.get(task).and_then(Task::attempt);
@@ -176,12 +199,15 @@ impl State {
         {
             return Err(Rejection::BeingCancelled(*task));
         }
+        if !self.queues.contains(&job.spec.queue) {
+            return Err(Conflict::QueueDeleted { job: id, queue: job.spec.queue.clone() }.into());
+        }
         if job.is_finished() {
             self.check_files_kept(id, &job.spec)?;
             self.check_remote(job.spec.remote(), &job.user)?;
         }
         let restored = match self.counters.feature_level >= REQUEUE_DEPENDENCIES {
-            true => Some(self.unfinished_dependencies(id, job)?),
+            true => Some(self.restored_dependencies(id, job, &finished)?),
             false => None,
         };
         let mut events = Vec::new();
@@ -191,11 +217,33 @@ impl State {
         if !finished.is_empty() {
             self.requeue_finished(id, &finished, &mut events);
         }
-        if let Some(waits_for) = restored {
+        if let Some(Job { waits_for, blockers, .. }) = restored {
             let job = self.jobs.get(&id).expect("looked up above").clone();
-            self.put_job(id, Job { waits_for, gpu_faults: None, ..job });
+            self.put_job(id, Job { waits_for, blockers, gpu_faults: None, ..job });
         }
         Ok(events)
+    }
+
+    /// Returns a copy of `job` with the dependencies and conditions that it must wait for once its `finished` tasks are requeued.
+    fn restored_dependencies(
+        &self,
+        id: JobId,
+        job: &Job,
+        finished: &IndexSet,
+    ) -> Result<Job, Rejection> {
+        let mut job = Job { waits_for: self.unfinished_dependencies(id, job)?, ..job.clone() };
+        job.queued.extend(finished);
+        self.check_conditions(&job.spec)?;
+        let (blockers, failed) = self.new_blockers(id, &job);
+        if let Some(condition) = failed {
+            return Err(Conflict::ConditionFailed { job: id, condition }.into());
+        }
+        job.blockers = blockers;
+        // Without updates and conditions, jobs wait only for lower ids, so earlier feature levels have no cycles.
+        if self.counters.feature_level >= SHARED_CLUSTER_LEVEL && self.is_awaited(id) {
+            self.check_no_cycle(id, &job)?;
+        }
+        Ok(job)
     }
 
     /// Returns the unfinished jobs that `job` depends on, and must wait for when it is requeued. Fails if a dependency can no
@@ -214,7 +262,7 @@ impl State {
         Ok(dependencies)
     }
 
-    fn failed_dependency(
+    pub(super) fn failed_dependency(
         &self,
         dependencies: &BTreeMap<JobId, DependencyKind>,
     ) -> Option<(JobId, DependencyKind)> {
@@ -234,6 +282,7 @@ impl State {
     /// of its dependencies failed while it was still running. Both rules apply from feature level 8.
     pub(super) fn fail_blocked_tasks(&mut self, id: JobId, events: &mut Vec<Event>) {
         let job = self.jobs.get(&id).expect("looked up by the caller");
+        self.indexes.marked.extend(job.blockers.as_ref().map(|_| id));
         let ending = if job.gpu_faults.as_deref() == Some(&GpuFaults::LimitReached) {
             let message = Some(String::from("not started: two GPUs failed under this job"));
             Ending { message, ..Ending::new(EndReason::GpuFault, self.now()) }
@@ -247,7 +296,12 @@ impl State {
     }
 
     /// Fails all tasks of a job that are waiting to be placed. The caller must then check whether the whole job has finished.
-    fn fail_waiting_tasks(&mut self, id: JobId, ending: Ending, events: &mut Vec<Event>) {
+    pub(super) fn fail_waiting_tasks(
+        &mut self,
+        id: JobId,
+        ending: Ending,
+        events: &mut Vec<Event>,
+    ) {
         for task in self.requeued_of(id).collect::<Vec<_>>() {
             self.record_task_end(task, None, ending.clone(), events);
         }
@@ -296,12 +350,13 @@ impl State {
             job.served = Millis(job.served.0 + task_served.0 + ran);
         }
         events.push(Event::TaskEnded(id, ending));
+        self.mark_waiters(id.job, iter::once((id.index, id.index)));
         self.put_job(id.job, job);
     }
 
     /// Records the same final outcome for a set of tasks that never started. Consecutive task indices are handled as one range,
     /// so ending a large job array is cheap.
-    fn end_never_started(&mut self, id: JobId, indices: &IndexSet, ending: Ending) {
+    pub(super) fn end_never_started(&mut self, id: JobId, indices: &IndexSet, ending: Ending) {
         if indices.is_empty() {
             return;
         }
@@ -313,6 +368,9 @@ impl State {
             job.latest_end = Some(self.now());
         }
         self.record_ending(&mut job, indices, &ending);
+        self.mark_waiters(id, indices.ranges());
+        // The job's own `aftercorr` conditions no longer concern these tasks.
+        self.indexes.marked.extend(job.blockers.as_ref().map(|_| id));
         self.put_job(id, job);
     }
 
@@ -354,6 +412,7 @@ impl State {
         let mut job = job.clone();
         job.finished_at = Some(job.latest_end.take().unwrap_or(self.now()));
         job.waits_for.clear();
+        job.blockers = None;
         job.hold = None;
         if job.spec.files.is_some() && self.counters.feature_level < REQUEUE_FILES {
             job.spec = Arc::new(job.spec.without_file_contents());
@@ -382,14 +441,14 @@ impl State {
         }
         let mut job = job.clone();
         job.waits_for.remove(&on);
-        if job.waits_for.is_empty() {
+        if job.waits_for.is_empty() && job.blockers.is_none() {
             events.push(Event::JobUnblocked(id));
         }
         self.put_job(id, job);
     }
 
     /// Returns whether all tasks of a job succeeded, or `None` if the job is unfinished.
-    fn job_succeeded(&self, id: JobId) -> Option<bool> {
+    pub(super) fn job_succeeded(&self, id: JobId) -> Option<bool> {
         match self.jobs.get(&id) {
             Some(job) if job.is_finished() => {
                 Some(job.failed.is_empty() && job.cancelled.is_empty())
@@ -405,6 +464,8 @@ impl State {
     /// Returns the rejection that the submission would get.
     pub fn check_job(&self, spec: &JobSpec, user: &UserName) -> Result<(), Rejection> {
         self.check_queue(&spec.queue, user)?;
+        self.check_queue_limits(spec)?;
+        self.check_conditions(spec)?;
         spec.dependencies
             .iter()
             .try_for_each(|dependency| self.check_dependency(dependency.job))?;
@@ -412,7 +473,7 @@ impl State {
         self.check_remote(spec.remote(), user)
     }
 
-    fn check_queue(&self, name: &QueueName, user: &UserName) -> Result<(), Rejection> {
+    pub(super) fn check_queue(&self, name: &QueueName, user: &UserName) -> Result<(), Rejection> {
         let queue = self.queues.get(name).ok_or_else(|| Rejection::UnknownQueue(name.clone()))?;
         if !queue.open {
             return Err(Rejection::QueueClosed(name.clone()));
@@ -464,11 +525,6 @@ impl State {
             events.push(Event::JobRetired(id));
         }
         events
-    }
-
-    pub(super) fn put_queue(&mut self, name: QueueName, queue: Queue) -> Vec<Event> {
-        self.queues.insert(name.clone(), queue);
-        vec![Event::QueueChanged(name)]
     }
 
     pub(super) fn raise_feature_level(&mut self, level: u32) -> Outcome {

@@ -2,14 +2,17 @@
 
 mod attempts;
 mod blobs;
+mod conditions;
 mod files;
 mod generation;
 mod gpu_faults;
 mod jobs;
+mod queues;
 mod remote;
 mod rules;
 mod secrets;
 mod tokens;
+mod update;
 mod vram;
 mod workers;
 
@@ -51,6 +54,12 @@ impl State {
     /// # Errors
     /// The command is invalid in the current state. It changes nothing, and every replica rejects it in the same way.
     pub fn apply(&mut self, command: Command) -> Outcome {
+        let mut events = self.dispatch(command)?;
+        self.resolve_conditions(&mut events);
+        Ok(events)
+    }
+
+    fn dispatch(&mut self, command: Command) -> Outcome {
         match command {
             Command::SubmitJob(submission) => self.submit_job(*submission, None),
             Command::SubmitJobWithFiles { submission, gc_epoch } => {
@@ -60,7 +69,10 @@ impl State {
             Command::CancelInStates { target, states, by: _ } => self.cancel_tasks(target, states),
             Command::HoldJob { job, by } => self.hold_job(job, by),
             Command::ReleaseJob { job } => self.release_job(job),
-            Command::RequeueTasks { target } => self.requeue_tasks(target),
+            Command::RequeueTasks { target } => self.requeue_tasks(target, StateSet::ALL),
+            Command::RequeueInStates { target, states } => self.requeue_tasks(target, states),
+            Command::UpdateJob { job, update, by: _ } => self.update_job(job, &update),
+            Command::DeleteQueue { name } => self.delete_queue(name),
             Command::SetPriority { job, priority } => self.set_priority(job, priority),
             Command::Once { key, job, command } => self.apply_once(key, job, *command),
             Command::RegisterWorker(registration) => self.register_worker(registration),

@@ -11,9 +11,9 @@ use crate::{
     model::{
         Array, AttemptId, Backend, BlobChange, BlobCommit, BlobHash, BlobKind, Bytes, Capabilities,
         Dependency, DependencyKind, Distribution, EndReason, Ending, Epoch, Files, Gpu, GpuGrant,
-        GpuHealth, GpuUuid, Grant, IdempotencyKey, Input, JobId, JobSpec, Layout, LostAfter,
-        MilliCpus, Millis, Placement, Policy, Queue, QueueName, Reservation, RetryCause, Role,
-        RuleChange, SecretChange, SecretId, Setting, Slice, TaskId, Timestamp, TokenChange,
+        GpuHealth, GpuUuid, Grant, IdempotencyKey, Input, JobId, JobSpec, JobUpdate, Layout,
+        LostAfter, MilliCpus, Millis, Placement, Policy, Queue, QueueName, Reservation, RetryCause,
+        Role, RuleChange, SecretChange, SecretId, Setting, Slice, TaskId, Timestamp, TokenChange,
         TokenHash, TokenName, TreeRef, UserName, UserRule, WorkerId, WorkerName,
     },
     state::{Command, RegisterWorker, State, SubmitJob, Target},
@@ -68,6 +68,10 @@ impl<'a> Words<'a> {
     /// Parses the name and size of a directory snapshot. Equal names give equal hashes.
     fn tree(&mut self) -> TreeRef {
         TreeRef { root: BlobHash::of(self.next().as_bytes()), size: self.bytes() }
+    }
+
+    fn names(&mut self) -> BTreeSet<WorkerName> {
+        self.next().split(',').map(WorkerName::from).collect()
     }
 
     fn secret_id(&mut self) -> SecretId {
@@ -161,6 +165,11 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let target = target(&mut words);
             once(&mut words, target, Command::RequeueTasks { target })
         }
+        "requeue-in" => {
+            Command::RequeueInStates { target: target(&mut words), states: words.parse() }
+        }
+        "update" => update(&mut words),
+        "delete-queue" => Command::DeleteQueue { name: QueueName::from(words.next()) },
         "prio" => Command::SetPriority { job: words.parse(), priority: words.parse() },
         "preempt" => Command::PreemptAttempt { attempt: words.parse() },
         "policy" => {
@@ -356,18 +365,44 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         }
         "secret" => spec.remote_mut().secrets.push(words.parse()),
         "service" => spec.remote_mut().service.get_or_insert_default().name = words.parse(),
+        "when" => spec.constraints.get_or_insert_default().conditions.push(words.parse()),
+        "exclude" => spec.constraints.get_or_insert_default().exclude = words.names(),
         "held" => spec.held = true,
         "preemptible" => spec.preemptible = true,
         "label" => spec.labels.extend([label(words)]),
         "lost" if words.take("keep") => spec.lost_after = Some(LostAfter::Keep),
         "lost" => spec.lost_after = Some(LostAfter::After(words.millis())),
-        "after" => {
-            let kind = DependencyKind::from_name(&format!("after{}", words.next()))
-                .expect("ok, any or notok");
-            spec.dependencies.push(Dependency { kind, job: words.parse() });
-        }
+        "after" => spec.dependencies.push(dependency(words)),
         word => panic!("unknown job option `{word}`"),
     }
+}
+
+/// Parses `update 1 limit 1h queue night gpus 2 after ok 3 when singleton`. `free` removes all dependencies.
+fn update(words: &mut Words) -> Command {
+    let (job, mut update) = (words.parse(), Box::<JobUpdate>::default());
+    while words.rest.peek().is_some() {
+        match words.next() {
+            "limit" => update.time_limit = Some(words.millis()),
+            "prio" => update.priority = Some(words.parse()),
+            "queue" => update.queue = Some(QueueName::from(words.next())),
+            "max-running" => update.max_running = Some(words.parse()),
+            "exclude" => update.exclude = Some(words.names()),
+            "cpus" => update.resources.cpus = Some(words.cpus()),
+            "gpus" => update.resources.gpus = Some(words.parse()),
+            "nodes" => update.resources.layout = Some(Layout::Nodes(words.parse())),
+            "free" => update.dependencies = Some(Default::default()),
+            "after" => update.dependencies.get_or_insert_default().jobs.push(dependency(words)),
+            "when" => update.dependencies.get_or_insert_default().conditions.push(words.parse()),
+            word => panic!("unknown update option `{word}`"),
+        }
+    }
+    Command::UpdateJob { job, update, by: UserName::from("ann") }
+}
+
+fn dependency(words: &mut Words) -> Dependency {
+    let kind =
+        DependencyKind::from_name(&format!("after{}", words.next())).expect("ok, any or notok");
+    Dependency { kind, job: words.parse() }
 }
 
 fn array(text: &str) -> Array {
@@ -405,6 +440,13 @@ fn queue(words: &mut Words) -> Command {
             "guaranteed" => queue.guaranteed_gpus = words.parse(),
             "weight" => queue.weight = words.parse(),
             "closed" => queue.open = false,
+            "default-time" => {
+                queue.limits.get_or_insert_default().default_time = Some(words.millis())
+            }
+            "max-time" => queue.limits.get_or_insert_default().max_time = Some(words.millis()),
+            "max-prio" => queue.limits.get_or_insert_default().max_priority = Some(words.parse()),
+            "on" => queue.limits.get_or_insert_default().workers = words.names(),
+            "unlimited" => queue.limits = Some(Default::default()),
             "for" => queue.users = words.next().split(',').map(UserName::from).collect(),
             word => panic!("unknown queue option `{word}`"),
         }
@@ -484,6 +526,7 @@ fn place(words: &mut Words, state: &State) -> Command {
     let request = state.jobs.get(&task.job).map(|job| job.spec.request.clone()).unwrap_or_default();
     let mut slices: Vec<Slice> = Vec::new();
     let mut prefetch = false;
+    let mut revision = state.jobs.get(&task.job).map_or(0, |job| job.revision);
     while words.rest.peek().is_some() {
         let word = words.next();
         if word == "on" {
@@ -508,6 +551,7 @@ fn place(words: &mut Words, state: &State) -> Command {
             "epoch" => slice.epoch = Epoch(words.parse()),
             "cpus" => slice.cpus = words.cpus(),
             "mem" => slice.memory = words.bytes(),
+            "revision" => revision = words.parse(),
             "gpu" => {
                 let worker = state.workers.get(&slice.worker).expect("a known worker");
                 let uuid = |place: &str| {
@@ -524,7 +568,7 @@ fn place(words: &mut Words, state: &State) -> Command {
             word => panic!("unknown placement option `{word}`"),
         }
     }
-    Command::PlaceTask(Placement { task, slices, prefetch })
+    Command::PlaceTask(Placement { task, slices, prefetch, revision })
 }
 
 /// Parses an optional `on WORKER` and `epoch N`. Defaults to the first worker on which the attempt has not ended.

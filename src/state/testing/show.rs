@@ -34,6 +34,7 @@ pub(super) fn event(event: &Event, state: &State) -> String {
         Event::JobFinished(job, state) => format!("job {job} finished: {state}"),
         Event::JobRetired(job) => format!("job {job} retired"),
         Event::PriorityChanged(job) => format!("job {job} has another priority"),
+        Event::JobUpdated(job) => format!("job {job} updated"),
         Event::TaskRequeued(task) => format!("task {task} waits again"),
         Event::TasksQueuedAgain(job, tasks) => format!("tasks {job}.{tasks} are queued again"),
         Event::TaskEnded(task, ending) => format!("task {task} finished: {}", show_outcome(ending)),
@@ -131,6 +132,12 @@ fn show_job(state: &State, id: JobId, job: &Job) -> String {
     }
     for (on, kind) in &job.waits_for {
         let _ = write!(text, ", waits {}:{on}", kind.as_str());
+    }
+    for (condition, blocker) in job.blockers.iter().flat_map(|it| it.iter()) {
+        let _ = write!(text, ", waits {condition}");
+        if !blocker.tasks.is_empty() {
+            let _ = write!(text, " with {}", blocker.tasks);
+        }
     }
     if let Some(failure) = &job.first_failure {
         let _ = write!(text, ", first failure {} {}", failure.index, show_outcome(&failure.ending));

@@ -186,7 +186,9 @@ fn placement() -> impl Strategy<Value = Command> {
         },
     );
     (task_id(), prop::collection::vec(slice, 0..3), any::<bool>()).prop_map(
-        |(task, slices, prefetch)| Command::PlaceTask(Placement { task, slices, prefetch }),
+        |(task, slices, prefetch)| {
+            Command::PlaceTask(Placement { task, slices, prefetch, revision: 0 })
+        },
     )
 }
 
@@ -221,19 +223,23 @@ fn users() -> impl Strategy<Value = Command> {
         },
     );
     prop_oneof![
-        6 => submission(),
-        1 => target().prop_map(|target| Command::CancelTasks { target, by: "ann".into() }),
-        1 => job_id().prop_map(|job| Command::HoldJob { job, by: "ann".into() }),
-        1 => job_id().prop_map(|job| Command::ReleaseJob { job }),
-        2 => target().prop_map(|target| Command::RequeueTasks { target }),
-        1 => (job_id(), 0u32..3).prop_map(|(job, priority)| Command::SetPriority { job, priority }),
-        1 => (target(), "waiting|running|pending").prop_map(|(target, states)| Command::CancelInStates {
-            target, states: states.parse().unwrap(), by: "ann".into()
-        }),
-        1 => queue,
-        1 => token(),
-        1 => (0..=FEATURE_LEVEL).prop_map(|level| Command::RaiseFeatureLevel { level }),
-    ]
+            6 => submission(),
+            1 => target().prop_map(|target| Command::CancelTasks { target, by: "ann".into() }),
+            1 => job_id().prop_map(|job| Command::HoldJob { job, by: "ann".into() }),
+            1 => job_id().prop_map(|job| Command::ReleaseJob { job }),
+            2 => target().prop_map(|target| Command::RequeueTasks { target }),
+            1 => (job_id(), 0u32..3).prop_map(|(job, priority)| Command::SetPriority { job, priority }),
+            1 => (target(), "waiting|running|pending").prop_map(|(target, states)| Command::CancelInStates {
+                target, states: states.parse().unwrap(), by: "ann".into()
+            }),
+            1 => queue,
+    1 => Just(Command::DeleteQueue { name: QueueName::from("q") }),
+    1 => (target(), "failed|running|cancelled").prop_map(|(target, states)| Command::RequeueInStates {
+                target, states: states.parse().unwrap()
+            }),
+            1 => token(),
+            1 => (0..=FEATURE_LEVEL).prop_map(|level| Command::RaiseFeatureLevel { level }),
+        ]
 }
 
 fn workers() -> impl Strategy<Value = Command> {
@@ -300,6 +306,20 @@ fn remote_step() -> impl Strategy<Value = Step> {
     prop_oneof![6 => line.prop_map(Step::Line), 1 => Just(Step::Plan), 3 => step().boxed()]
 }
 
+/// Generates steps that update jobs and use queue limits and conditions, mixed with all other steps.
+fn update_step() -> impl Strategy<Value = Step> {
+    let line = prop_oneof![
+        6 => "job [jk]( array 0-2)?( queue q)?( limit 1m)?( after (ok|any) [1-4])?( when (singleton|after:[1-4]|aftercorr:[1-4]|after(ok|any|notok)?:[1-4][.][01])){0,2}( exclude a)?",
+        3 => "update [1-5]( free| after (ok|any) [1-5]| when (singleton|after:[1-5]|aftercorr:[1-5]|afterok:[1-5][.]0))",
+        3 => "update [1-5]( limit (0|1s|1h)| queue (q|default)| cpus [19]| gpus [0-3]| nodes [12]| max-running [01]| exclude [ab]| prio [05]){1,2}",
+        2 => "queue q( max-time 10m| default-time 5m| max-prio 1| on [ab]| unlimited){0,2}|delete-queue (q|default)",
+        3 => "(cancel|requeue|retire) [1-5]|cancel [1-5][.][01]|(cancel-in [1-5] pending|requeue-in [1-5] (failed|cancelled))",
+    ];
+    let report = (any::<usize>(), prop::option::of(end_reason()))
+        .prop_map(|(index, ending)| Step::Report { index, ending });
+    prop_oneof![8 => line.prop_map(Step::Line), 3 => Just(Step::Plan), 4 => report, 1 => step().boxed()]
+}
+
 fn run_step(world: &mut World, step: Step) {
     match step {
         Step::Command(command) => drop(world.apply(*command)),
@@ -310,14 +330,17 @@ fn run_step(world: &mut World, step: Step) {
     }
 }
 
-/// Checks that `apply` accepts a whole plan made from the current state.
-fn apply_plan(world: &mut World) {
-    let view = View {
+fn view_of(world: &World) -> View {
+    View {
         now: world.now,
         in_touch: world.state.workers.keys().copied().collect(),
         ..View::default()
-    };
-    let plan = Planner::default().plan(&world.state, &view, 5);
+    }
+}
+
+/// Checks that `apply` accepts a whole plan made from the current state.
+fn apply_plan(world: &mut World) {
+    let plan = Planner::default().plan(&world.state, &view_of(world), 5);
     for attempt in plan.recalls {
         world.apply(Command::RecallAttempt { attempt }).expect("the recall is accepted");
     }
@@ -360,6 +383,20 @@ proptest! {
         }
         for step in steps {
             run_step(&mut world, step);
+        }
+    }
+
+    #[test]
+    fn invariants_hold_with_updates_and_conditions(steps in prop::collection::vec(update_step(), 1..80)) {
+        let (mut world, mut planner) = (World::default(), Planner::default());
+        for line in ["level 10", "worker a capable", "worker b", "queue q"] {
+            world.run(line);
+        }
+        for step in steps {
+            run_step(&mut world, step);
+            let (state, view) = (&world.state, view_of(&world));
+            let fresh = Planner::default().plan(state, &view, 5);
+            prop_assert_eq!(planner.plan(state, &view, 5), fresh, "a cache of the planner is outdated");
         }
     }
 

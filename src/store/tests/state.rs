@@ -268,6 +268,10 @@ async fn history_returns_archived_jobs() {
     assert_eq!(ids(history.jobs(page).await.unwrap()), [3, 2]);
     let named = JobQuery { name: Some("b 3".to_owned()), ..query() };
     assert_eq!(ids(history.jobs(named).await.unwrap()), [3]);
+    for (since, count) in [(at.0 - 1, 4), (at.0, 4), (at.0 + 1, 0)] {
+        let recent = JobQuery { since: Some(Timestamp(since)), ..query() };
+        assert_eq!(history.jobs(recent).await.unwrap().len(), count, "since {since}");
+    }
     let chosen = JobQuery { ids: vec![JobId(1), JobId(5)], ..query() };
     assert_eq!(ids(history.jobs(chosen).await.unwrap()), [1]);
     let failed = JobQuery { states: vec![TaskState::Failed], ..query() };

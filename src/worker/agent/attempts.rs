@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::tails::TailLimiter;
-use crate::model::{Assignment, AttemptId, AttemptReport, EndReason, Ending, Epoch, Phase};
+use crate::model::{Assignment, AttemptId, AttemptReport, EndReason, Ending, Epoch, Millis, Phase};
 use crate::worker::{
     attempt_dir::{Found, FoundState, Held, Launch, outcome_now},
     clock::BootTime,
@@ -34,6 +34,8 @@ struct Entry {
     stopping: bool,
     stage: Stage,
     outcome: Option<Ending>,
+    /// The time limit in the attempt's directory. The outer `None` means that it is unknown, as after a restart of the agent.
+    time_limit: Option<Option<Millis>>,
 }
 
 /// The progress of an attempt that has no outcome yet. It holds its resources in every stage.
@@ -150,7 +152,28 @@ impl Attempts {
     }
 
     pub fn insert(&mut self, launch: &Launch) {
-        self.entries.insert(launch.attempt, Entry::new(launch));
+        let entry = Entry { time_limit: Some(launch.time_limit), ..Entry::new(launch) };
+        self.entries.insert(launch.attempt, entry);
+    }
+
+    /// Returns the executing attempts whose assigned time limit may differ from the one in their directory, with the assigned limit.
+    pub fn changed_time_limits(&self) -> Vec<(AttemptId, Option<Millis>)> {
+        let is_changed = |(attempt, limit): &(AttemptId, Option<Millis>)| {
+            let entry = self
+                .entries
+                .get(attempt)
+                .filter(|it| it.outcome.is_none() && it.stage == Stage::Executing);
+            entry.is_some_and(|entry| entry.time_limit != Some(*limit))
+        };
+        self.assignments
+            .iter()
+            .map(|it| (it.attempt, it.spec.time_limit))
+            .filter(is_changed)
+            .collect()
+    }
+
+    pub fn set_time_limit(&mut self, attempt: AttemptId, limit: Option<Millis>) {
+        self.entries.entry(attempt).and_modify(|entry| entry.time_limit = Some(limit));
     }
 
     /// Reserves the resources of an attempt whose data is about to be downloaded.

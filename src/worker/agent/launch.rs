@@ -150,6 +150,8 @@ impl LaunchBuilder {
     fn work(&self, assignment: &Assignment) -> Work {
         let Assignment { spec, slice, .. } = assignment;
         let mut env = spec.env.clone();
+        let (sweep, index) = (spec.sweep.as_deref(), assignment.attempt.task.index);
+        env.extend(sweep.into_iter().flat_map(|sweep| sweep.values(index)));
         let port = spec.remote().service_port(assignment.attempt);
         env.extend(port.map(|port| (SERVICE_PORT.to_owned(), port.to_string())));
         Work {
@@ -158,7 +160,8 @@ impl LaunchBuilder {
             worker: self.config.name.to_string(),
             user: assignment.user.as_ref().map(ToString::to_string),
             account: None,
-            argv: spec.command.clone(),
+            argv: sweep
+                .map_or_else(|| spec.command.clone(), |sweep| sweep.command(&spec.command, index)),
             env,
             working_dir: spec.working_dir.clone(),
             files: None,

@@ -14,6 +14,7 @@ use super::{
     launch::LaunchBuilder,
     startup,
     termination::Termination,
+    time_limits,
 };
 use crate::model::{
     Assignment, AttemptId, EndReason, Ending, Epoch, LostAfter, Millis, StopReason,
@@ -338,6 +339,7 @@ impl Runner {
         {
             error!(%error, "cannot start new attempts: the worker's process supervisor is unavailable");
         }
+        time_limits::publish(&mut self.attempts, self.supervisor.dir());
         if !committed.is_empty() {
             self.archive(committed);
         }

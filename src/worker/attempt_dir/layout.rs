@@ -20,6 +20,7 @@ use crate::worker::clock::{BootTime, wall_clock};
 use crate::worker::{orphans, process::Process};
 
 const OUTPUT: &str = "output";
+const TIME_LIMIT: &str = "time_limit.json";
 const PROBE_BYTES: usize = 1 << 18;
 /// How long a new attempt may lack `shim.json` before the worker suspects that the file was deleted, and searches `/proc` for the
 /// job. The job's supervising process normally creates the file within milliseconds.
@@ -340,6 +341,16 @@ impl AttemptDir {
     pub fn intent(&self) -> Option<Intent> {
         let file: Option<Intent> = read_complete(&self.path.join("intent.json"));
         [file, self.read_from_claim()].into_iter().flatten().min_by_key(Intent::timeout)
+    }
+
+    /// Writes the time limit that replaces the one in `launch.json`. `None` means no limit.
+    pub(crate) fn write_time_limit(&self, limit: Option<Millis>) -> io::Result<()> {
+        self.replace(TIME_LIMIT, &limit).map(drop)
+    }
+
+    /// Reads the time limit that replaces the one in `launch.json`. The outer `None` means that the limit was never replaced.
+    pub(crate) fn time_limit(&self) -> Option<Option<Millis>> {
+        read_complete(&self.path.join(TIME_LIMIT))
     }
 
     /// Writes how the attempt ended to `exit.json`, and syncs it to disk. A temporary file is renamed into place before the sync,

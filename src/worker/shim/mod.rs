@@ -14,6 +14,7 @@ pub(super) mod script;
 mod shutdown;
 mod start;
 mod stop;
+mod time_limit;
 pub mod times;
 mod tree;
 
@@ -511,6 +512,7 @@ impl Shim {
     /// Stops the job if it reaches its time limit, prints nothing for too long, or the worker loses contact with the leader. Each
     /// limit triggers at most once. Lost contact also shortens a stop in progress.
     fn check_limits(&mut self, now: BootTime) {
+        self.notified &= !time_limit::reload(&self.dir, &mut self.launch, now.since(self.started));
         if self.notice_at().is_some_and(|at| now >= at) {
             self.notified = true;
             self.request_checkpoint();

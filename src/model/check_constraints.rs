@@ -1,0 +1,109 @@
+//! Validation of a job's conditions, excluded workers and sweep, and of a queue's limits.
+
+use std::collections::BTreeSet;
+
+use crate::model::{
+    Bytes, JobId, JobSpec, Millis, QueueLimits, WorkerName,
+    check::{Check, at_most, check_name, find_control, invalid},
+};
+
+/// Maximum number of workers that a job excludes or a queue lists.
+pub const MAX_LISTED_WORKERS: usize = 1000;
+/// Maximum combined size of a sweep's names and values, in bytes, counting a separator after each.
+const MAX_SWEEP_SIZE: usize = 64 << 10;
+
+impl JobSpec {
+    pub(super) fn check_constraints(&self) -> Check {
+        let constraints = self.constraints();
+        let (count, max) =
+            (self.dependencies.len() + constraints.conditions.len(), Self::MAX_DEPENDENCIES);
+        if count > max {
+            return invalid(
+                "depends_on",
+                format!("{count} dependencies exceed the limit of {max}"),
+            );
+        }
+        let mut seen = BTreeSet::new();
+        for condition in &constraints.conditions {
+            if condition.job() == Some(JobId(0)) {
+                return invalid("depends_on", "there is no job 0; job ids start at 1");
+            }
+            if !seen.insert(condition) {
+                return invalid("depends_on", format!("{condition} is listed twice"));
+            }
+        }
+        check_workers("exclude", &constraints.exclude)
+    }
+
+    pub(super) fn check_sweep(&self) -> Check {
+        let Some(sweep) = &self.sweep else { return Ok(()) };
+        let error = |message: String| invalid("sweep", message);
+        let mut size = 0;
+        for (name, values) in &sweep.0 {
+            let is_variable = name.starts_with(|first: char| !first.is_ascii_digit())
+                && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+            if !is_variable || name.starts_with("DRIGS_") {
+                return error(format!(
+                    "{name:?} is not a parameter name; use letters, digits and `_`, not starting with a digit or DRIGS_"
+                ));
+            }
+            if self.env.contains_key(name) || self.remote().secrets.contains(name) {
+                return error(format!(
+                    "`{name}` is also an environment variable or secret of the job; rename one"
+                ));
+            }
+            if values.is_empty() {
+                return error(format!("`{name}` has no values"));
+            }
+            if let Some(control) = values.iter().find_map(|value| find_control(value)) {
+                return error(format!("a value of `{name}` contains a {control}"));
+            }
+            size += values.iter().chain([name]).map(|text| text.len() + 1).sum::<usize>();
+        }
+        at_most("sweep", Bytes(size as u64), Bytes(MAX_SWEEP_SIZE as u64))?;
+        let (count, max) = (sweep.combinations(), Self::MAX_TASKS);
+        match self.indices().last() {
+            _ if count > max => {
+                error(format!("{count} combinations exceed the limit of {max} tasks"))
+            }
+            Some(last) if u64::from(last) >= count => invalid(
+                "array",
+                format!(
+                    "the sweep has the tasks 0-{}, but no task {last}; leave out the indices",
+                    count - 1
+                ),
+            ),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+impl QueueLimits {
+    pub(super) fn check(&self) -> Check {
+        for (field, time) in [("default_time", self.default_time), ("max_time", self.max_time)] {
+            if time == Some(Millis(0)) {
+                return invalid(field, "must be longer than 0");
+            }
+        }
+        if let Some((default, max)) = self.default_time.zip(self.max_time)
+            && default > max
+        {
+            let message = format!(
+                "{default} exceeds the queue's maximum time limit of {max}; change one of them"
+            );
+            return invalid("default_time", message);
+        }
+        at_most("max_priority", self.max_priority.unwrap_or(0), JobSpec::MAX_PRIORITY)?;
+        check_workers("workers", &self.workers)
+    }
+}
+
+fn check_workers(field: &'static str, names: &BTreeSet<WorkerName>) -> Check {
+    if names.len() > MAX_LISTED_WORKERS {
+        return invalid(
+            field,
+            format!("{} workers exceed the limit of {MAX_LISTED_WORKERS}", names.len()),
+        );
+    }
+    names.iter().try_for_each(|name| check_name(field, "a worker's name", name.as_str()))
+}

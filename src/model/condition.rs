@@ -1,0 +1,108 @@
+//! Dependencies on starts, on single tasks and on job names, and the workers that a job excludes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    str::FromStr,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{DependencyKind, IndexSet, JobId, ParseIdError, TaskId, WorkerName, is_default};
+
+/// Restrictions on when and where a job may start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Constraints {
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub conditions: Vec<Condition>,
+    /// Names of the workers on which the job must not run.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub exclude: BTreeSet<WorkerName>,
+}
+
+/// The constraints of a job that has none.
+pub(super) static NO_CONSTRAINTS: Constraints =
+    Constraints { conditions: Vec::new(), exclude: BTreeSet::new() };
+
+/// A dependency on anything but the outcome of a whole job, which is a [`Dependency`](crate::model::Dependency). The two types are
+/// separate because older workers and clients reject a spec with an unknown [`DependencyKind`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Condition {
+    /// `after:12` or `after:12.3`: the job or task has started, or has finished without starting.
+    Started { job: JobId, index: Option<u32> },
+    /// `afterok:12.3`, `afterany:12.3` or `afternotok:12.3`: the task has finished with a matching outcome.
+    Task { kind: DependencyKind, task: TaskId },
+    /// `aftercorr:12`: each task waits until the task with the same index in the other job has succeeded.
+    Corresponding(JobId),
+    /// `singleton`: all earlier jobs with the same name and user have finished.
+    Singleton,
+}
+
+/// A condition that a job still waits for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Blocker {
+    /// The job whose progress can change the condition.
+    pub job: JobId,
+    /// For `aftercorr`, the tasks that still wait. Empty for the other conditions, which block all tasks.
+    #[serde(default, skip_serializing_if = "IndexSet::is_empty")]
+    pub tasks: IndexSet,
+}
+
+/// The conditions that a job still waits for.
+pub type Blockers = BTreeMap<Condition, Blocker>;
+
+impl Condition {
+    /// Returns the job that the condition names.
+    pub fn job(self) -> Option<JobId> {
+        match self {
+            Condition::Started { job, .. } | Condition::Corresponding(job) => Some(job),
+            Condition::Task { task, .. } => Some(task.job),
+            Condition::Singleton => None,
+        }
+    }
+
+    /// Returns the index of the task that the condition names.
+    pub fn index(self) -> Option<u32> {
+        match self {
+            Condition::Started { index, .. } => index,
+            Condition::Task { task, .. } => Some(task.index),
+            Condition::Corresponding(_) | Condition::Singleton => None,
+        }
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Condition::Started { job, index: None } => write!(f, "after:{job}"),
+            Condition::Started { job, index: Some(index) } => write!(f, "after:{job}.{index}"),
+            Condition::Task { kind, task } => write!(f, "{kind}:{task}"),
+            Condition::Corresponding(job) => write!(f, "aftercorr:{job}"),
+            Condition::Singleton => f.write_str("singleton"),
+        }
+    }
+}
+
+impl FromStr for Condition {
+    type Err = ParseIdError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIdError> {
+        let parse = || match text.split_once(':') {
+            None => (text == "singleton").then_some(Condition::Singleton),
+            Some(("aftercorr", id)) => id.parse().ok().map(Condition::Corresponding),
+            Some(("after", id)) => Some(match id.parse() {
+                Ok(TaskId { job, index }) => Condition::Started { job, index: Some(index) },
+                Err(_) => Condition::Started { job: id.parse().ok()?, index: None },
+            }),
+            Some((kind, id)) => Some(Condition::Task {
+                kind: DependencyKind::from_name(kind)?,
+                task: id.parse().ok()?,
+            }),
+        };
+        let expected = "a dependency (such as after:12, afterok:12.3, aftercorr:12 or singleton)";
+        parse().ok_or_else(|| ParseIdError { text: text.to_owned(), expected })
+    }
+}
+
+string_conversions!(Condition);

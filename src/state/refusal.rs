@@ -1,0 +1,81 @@
+//! The reasons for rejecting job updates, queue changes and dependencies on tasks.
+
+use crate::model::{Condition, JobId, Millis, QueueName, SpecError, TaskId, WorkerName};
+
+/// A request whose values are not allowed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidValue {
+    #[error(transparent)]
+    Spec(SpecError),
+    #[error(
+        "queue `{queue}` allows time limits of at most {max}; choose a shorter --time, or another queue"
+    )]
+    TimeAboveMax { queue: QueueName, max: Millis },
+    #[error(
+        "queue `{queue}` allows priorities of at most {max}; choose a lower --priority, or another queue"
+    )]
+    PriorityAboveMax { queue: QueueName, max: u32 },
+    #[error(
+        "queue `{queue}` gives jobs a time limit of {limit}, which is not longer than the checkpoint signal's lead time; set --time, or a shorter lead time"
+    )]
+    LeadTimeAboveDefault { queue: QueueName, limit: Millis },
+    #[error("cannot depend on {condition}: job {} has no task {}", task.job, task.index)]
+    NoSuchTask { condition: Condition, task: TaskId },
+    #[error(
+        "cannot depend on {0}: that job is archived, and the outcomes of its single tasks are no longer kept; submit the job without this dependency"
+    )]
+    OutcomeArchived(Condition),
+    #[error(
+        "a job cannot depend on itself, directly or through other jobs ({0}); remove one of these dependencies"
+    )]
+    DependencyCycle(String),
+    #[error(
+        "queue `default` cannot be deleted, because jobs that name no queue use it; close it with `drigs queue-set default --close`"
+    )]
+    DefaultQueue,
+}
+
+/// A request that conflicts with the current state of a job or queue.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Conflict {
+    #[error(
+        "job {job} has started, so its {setting} cannot be changed; to restart it with other settings, run `drigs hold {job}` and `drigs requeue {job}`, then update and release it"
+    )]
+    JobStarted { job: JobId, setting: &'static str },
+    #[error(
+        "task {task} has already run for {elapsed}; choose a longer time limit, or cancel the task"
+    )]
+    TimeElapsed { task: TaskId, elapsed: Millis },
+    #[error(
+        "job {0} has reached its time limit and is being stopped; `drigs requeue {0}` restarts it"
+    )]
+    TimedOut(JobId),
+    #[error(
+        "task {task} was started on {worker} by a DRIGS version that cannot change its time limit; upgrade the worker if necessary, and requeue the task"
+    )]
+    FixedTimeLimit { task: TaskId, worker: WorkerName },
+    #[error(
+        "task {task} would run into a reservation of {worker} for other users; choose a time limit of at most {max}"
+    )]
+    ReservationAhead { task: TaskId, worker: WorkerName, max: Millis },
+    #[error(
+        "job {job} depends on {condition}, which can no longer be satisfied; requeue the awaited tasks first, or submit the job again without the dependency"
+    )]
+    ConditionFailed { job: JobId, condition: Condition },
+    #[error(
+        "the dependency {0} can no longer be satisfied; requeue the awaited tasks first, or leave the dependency out"
+    )]
+    DependencyFailed(String),
+    #[error("job {0} was updated after this placement was planned")]
+    StalePlacement(JobId),
+    #[error("job {job} has no tasks in state {states} to requeue")]
+    NoTasksInState { job: JobId, states: String },
+    #[error(
+        "queue `{queue}` has unfinished jobs, such as job {job}; wait for them, cancel them, or move them with `drigs update --queue`"
+    )]
+    QueueInUse { queue: QueueName, job: JobId },
+    #[error(
+        "queue `{queue}` of job {job} was deleted; submit the job to another queue, or create the queue again with `drigs queue-set {queue}`"
+    )]
+    QueueDeleted { job: JobId, queue: QueueName },
+}

@@ -1,0 +1,244 @@
+//! Job updates, queue limits and the deletion of queues.
+
+use expect_test::expect;
+
+use crate::model::{JobId, JobSpec, JobUpdate, Layout, Millis, ResourceUpdate};
+use crate::state::testing::{World, check};
+
+fn world(script: &str) -> World {
+    let mut world = World::default();
+    for line in script.split(';') {
+        let printed = world.run(line.trim());
+        assert!(!printed.contains("NO,"), "{printed}");
+    }
+    world
+}
+
+fn time_limit(world: &World, job: u64) -> Option<Millis> {
+    world.state.jobs.get(&JobId(job)).unwrap().spec.time_limit
+}
+
+#[test]
+fn a_running_job_gets_any_time_limit_that_is_ahead_and_allowed() {
+    check(
+        "level 10
+        worker a capable
+        queue short max-time 2h
+        job j queue short limit 1h
+        place 1.0 on a
+        start 1.0.1
+        +30m
+        update 1 limit 30m
+        update 1 limit 3h
+        update 1 limit 0
+        update 1 limit 2h cpus 2
+        update 1 queue default
+        update 1 free
+        update 1 limit 2h
+        update 1 limit 31m
+        +1m
+        update 1 limit 2h
+        end 1.0.1 TIMEOUT
+        update 1 limit 2h",
+        expect![""],
+    );
+}
+
+#[test]
+fn a_new_time_limit_is_sent_to_all_workers_of_the_job() {
+    let mut world =
+        world("level 10; worker a capable; worker b capable; job j nodes 2; place 1.0 on a on b");
+    let versions = |world: &World| -> Vec<u64> {
+        world.state.workers.keys().map(|id| world.state.assignment_version(*id)).collect()
+    };
+    let before = versions(&world);
+    world.run("update 1 limit 1h");
+    assert!(versions(&world).iter().zip(before).all(|(new, old)| *new > old));
+}
+
+#[test]
+fn an_attempt_from_an_old_worker_keeps_its_time_limit() {
+    check(
+        "level 10
+        worker a
+        job j limit 1h
+        place 1.0 on a
+        update 1 limit 2h
+        upgrade a
+        update 1 limit 2h
+        requeue 1
+        end 1.0.1 PREEMPTED
+        place 1.0 on a
+        update 1 limit 2h",
+        expect![""],
+    );
+}
+
+#[test]
+fn an_extension_cannot_run_into_a_reservation() {
+    check(
+        "level 10
+        worker a capable
+        book demo a for bob from 14:00:00 until 15:00:00
+        job j limit 1h
+        place 1.0 on a
+        start 1.0.1
+        update 1 limit 3h
+        update 1 limit 0
+        update 1 limit 2h",
+        expect![""],
+    );
+}
+
+#[test]
+fn either_the_update_or_the_start_wins() {
+    check(
+        "level 10
+        worker a
+        job j array 0-1
+        update 1 cpus 2
+        place 1.0 on a cpus 1 revision 0
+        place 1.0 on a
+        update 1 cpus 3
+        update 1 max-running 1
+        place 1.1 on a
+        update 1 max-running 0
+        place 1.1 on a",
+        expect![""],
+    );
+}
+
+#[test]
+fn updates_cannot_create_dependency_cycles() {
+    check(
+        "level 10
+        job first
+        job second after ok 1
+        job third when after:2
+        job first when singleton
+        job other
+        update 1 after any 1
+        update 1 when afterok:3.0
+        update 1 after ok 4
+        update 1 after ok 9
+        update 1 after ok 5
+        cancel 5
+        update 4 after ok 5
+        update 3 after ok 5",
+        expect![""],
+    );
+}
+
+#[test]
+fn a_requeue_cannot_restore_a_dependency_cycle() {
+    check(
+        "level 10
+        job a
+        job b array 0-1 after any 1
+        cancel 1
+        cancel 2.0
+        requeue 1
+        update 1 after any 2
+        requeue 2",
+        expect![""],
+    );
+}
+
+#[test]
+fn queues_bound_time_limits_and_priorities() {
+    let mut world = world(
+        "level 10; queue q default-time 1h max-time 2h max-prio 5; queue capped max-time 3h;
+        job a queue q; job b queue capped; job c queue q limit 2h prio 5; job d; job e prio 6",
+    );
+    world.run("update 4 queue q");
+    let limits = [1, 2, 3, 4].map(|job| time_limit(&world, job));
+    assert_eq!(limits, [1, 3, 2, 1].map(|hours| Some(Millis::from_hours(hours))));
+    let lines = [
+        "job f queue q limit 121m",
+        "job f queue q prio 6",
+        "prio 1 6",
+        "update 5 queue q",
+        "update 2 queue q",
+        "update 2 queue q limit 1h",
+    ];
+    expect![""].assert_eq(&lines.map(|line| world.run(line)).concat());
+}
+
+#[test]
+fn a_queue_change_without_limits_keeps_them() {
+    let mut world = world("level 10; queue q max-time 1h; queue q prio 3; job a queue q");
+    assert_eq!(time_limit(&world, 1), Some(Millis::from_hours(1)));
+    world.run("queue q unlimited");
+    assert_eq!(world.state.queues.get(&"q".into()).unwrap().limits, None);
+}
+
+#[test]
+fn a_retried_submission_survives_a_change_of_the_default_time_limit() {
+    let world = world(
+        "level 10; queue q default-time 1h; job a queue q key k; queue q max-time 1m; job a queue q key k",
+    );
+    assert_eq!(world.state.jobs.len(), 1);
+}
+
+#[test]
+fn only_an_unused_queue_can_be_deleted() {
+    check(
+        "level 10
+        queue q
+        job j queue q
+        delete-queue q
+        delete-queue default
+        cancel 1
+        delete-queue q
+        delete-queue q
+        job k queue q
+        requeue 1
+        queue q
+        requeue 1",
+        expect![""],
+    );
+}
+
+#[test]
+fn tasks_are_requeued_by_state() {
+    check(
+        "level 10
+        worker a
+        job j array 0-3
+        requeue-in 1 failed
+        place 1.0 on a
+        place 1.1 on a
+        place 1.2 on a
+        end 1.0.1 ok
+        end 1.1.1 exit 1
+        start 1.2.1
+        cancel 1.3
+        requeue-in 1 failed
+        requeue-in 1 running
+        show",
+        expect![""],
+    );
+}
+
+#[test]
+fn ranks_and_slurm_variables_follow_new_resources() {
+    let mut spec = JobSpec { distribution: Some(Box::default()), ..JobSpec::default() };
+    spec.env
+        .extend(spec.slurm_variables().into_iter().map(|(name, value)| (name.to_owned(), value)));
+    spec.env.insert("SLURM_NNODES".into(), "mine".into());
+    let update = |gpus| JobUpdate {
+        resources: ResourceUpdate {
+            gpus: Some(gpus),
+            layout: Some(Layout::Nodes(2)),
+            ..Default::default()
+        },
+        ..JobUpdate::default()
+    };
+    let new = update(8).apply_to(&spec).unwrap();
+    assert_eq!((new.request.gpus.count, new.world_size()), (4, 8));
+    let variables =
+        ["SLURM_GPUS", "SLURM_JOB_NUM_NODES", "SLURM_NNODES"].map(|name| &new.env[name]);
+    assert_eq!(variables, ["8", "2", "mine"]);
+    let error = update(3).apply_to(&spec).unwrap_err();
+    assert_eq!(error.message, "3 GPUs do not divide over 2 nodes; set the GPUs per node");
+}
