@@ -160,7 +160,7 @@ fn job_listings() {
             16  held                       ada   default  PENDING  -   0  -  HELD
             15  a-very-long-name-of-a-jo…  ada   default  QUEUED   -  16  -  RESOURCES
             ! (showing the newest 2 jobs; use -n to show more)
-            ? jobs JobFilter { ids: [JobId(3), JobId(4)], states: [Running, Pending], user: Some("eve"), queue: Some("night"), name: Some("x"), finished: false, limit: 5, before: None } Linearizable
+            ? jobs JobFilter { ids: [JobId(3), JobId(4)], states: [Running, Pending], user: Some("eve"), queue: Some("night"), name: Some("x"), finished: false, limit: 5, before: None, since: None } Linearizable
         "#]],
     );
     check(
@@ -689,15 +689,15 @@ fn job_actions() {
     check_calls(
         "cancel -u eve",
         expect![[r#"
-        ! cancelled 16
-        ! cancelled 15
-        ! cancelled 14
-        ? jobs JobFilter { ids: [], states: [], user: Some("eve"), queue: None, name: None, finished: false, limit: 1000, before: None } Linearizable
-        ? jobs JobFilter { ids: [], states: [], user: Some("eve"), queue: None, name: None, finished: false, limit: 1000, before: Some(JobId(15)) } Linearizable
-        ? act Job(JobId(16)) Cancel by ada
-        ? act Job(JobId(15)) Cancel by ada
-        ? act Job(JobId(14)) Cancel by ada
-    "#]],
+            ! cancelled 16
+            ! cancelled 15
+            ! cancelled 14
+            ? jobs JobFilter { ids: [], states: [], user: Some("eve"), queue: None, name: None, finished: false, limit: 1000, before: None, since: None } Linearizable
+            ? jobs JobFilter { ids: [], states: [], user: Some("eve"), queue: None, name: None, finished: false, limit: 1000, before: Some(JobId(15)), since: None } Linearizable
+            ? act Job(JobId(16)) Cancel by ada
+            ? act Job(JobId(15)) Cancel by ada
+            ? act Job(JobId(14)) Cancel by ada
+        "#]],
     );
     check(
         "cancel",

@@ -162,7 +162,7 @@ pub fn filter() -> JobFilter {
         finished: true,
         limit: 50,
         before: Some(JobId(99)),
-        since: Some(Timestamp(5)),
+        since: None,
     }
 }
 

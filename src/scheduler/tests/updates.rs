@@ -19,7 +19,21 @@ fn updates_reach_waiting_jobs_and_deadlines() {
         plan
         update 2 gpus 1
         plan",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            1.0 -> a gpu 0
+            1.0.1 started
+            1 wait: RESOURCES
+            1 wait: RESERVED
+            a reserved for 2 until 13:00:00
+            job 1 updated
+            3.0 -> a gpu 1
+            1 wait: RESOURCES
+            a reserved for 2 until 14:00:00
+            job 2 updated
+            2.0 -> a gpu 1
+            1 wait: PRIORITY
+        "#]],
     );
 }
 
@@ -42,7 +56,28 @@ fn jobs_run_only_on_their_queues_workers_that_they_do_not_exclude() {
         plan
         update 1 exclude c
         plan",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            1.0 -> b
+            1 wait: PRIORITY
+            1.1: QUEUED RESOURCES
+              1 worker (b): insufficient CPUs (1 requested, 0 free)
+              1 worker (a): excluded by the job (--exclude)
+              1 worker (c): not among the workers of the job's queue
+              1.0.1 is using 1 CPU on b; no time limit
+            2: QUEUED INFEASIBLE
+              no worker can run this job: every worker is excluded by the job (--exclude) or not among the workers of the job's queue
+            3: QUEUED INFEASIBLE
+              no worker can run this job: 2 CPUs requested, but the largest worker has 1 (the job's queue and --exclude allow 2 of 3 workers)
+            1.1 -> c
+            2.0 -> c
+            1 wait: PRIORITY
+            job 1 updated
+            2.0 -> c
+            1 wait: RESOURCES
+            1 wait: PRIORITY
+            b reserved for 1 until some time
+        "#]],
     );
 }
 
@@ -61,6 +96,30 @@ fn explain_names_each_condition() {
         explain 3.1
         follow
         explain 3",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            2: PENDING DEPENDENCY
+              waiting for job 1 to start (after)
+              waiting for task 1.2 to start (after)
+              waiting for task 1.1 to finish (afterany)
+              waiting for job 1, which has the same name and user, to finish (singleton)
+            3: PENDING DEPENDENCY
+              3 tasks: 3 pending
+              waiting for 3 tasks of job 1 to succeed (aftercorr); each releases the task with the same index
+            1.0 -> a
+            2 wait: DEPENDENCY
+            1 wait: PRIORITY
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            3.1: PENDING DEPENDENCY
+              waiting for 2 tasks of job 1 to succeed (aftercorr); each releases the task with the same index
+            3.0 -> a
+            1 wait: DEPENDENCY
+            1 wait: PRIORITY
+            3: SCHEDULED DEPENDENCY
+              3 tasks: 1 starting, 2 pending
+              waiting for 2 tasks of job 1 to succeed (aftercorr); each releases the task with the same index
+              3.0.1 is starting on a, scheduled 0s ago
+        "#]],
     );
 }

@@ -70,5 +70,20 @@ fn invalid_values_are_explained() {
         &too_large,
     ];
     let errors = lines.map(|line| flags(line).and_then(finish).unwrap_err() + "\n");
-    expect_test::expect![""].assert_eq(&errors.concat());
+    expect_test::expect![[r#"
+        line: --dependency: `1.2` in `aftercorr:1.2` is not a job id (a number such as 12)
+        --dependency: there is no job 0; job ids start at 1
+        --dependency: singleton is listed twice
+        line: --dependency: `singleton:1` is not a dependency (such as afterok:12:13, afterany:14.2, afternotok:15, after:16, aftercorr:17 or singleton)
+        line: --exclude: `g[1-` is not a list of at most 1000 workers (such as gpu1,gpu2 or gpu[1-4])
+        line: --array: `0.1,0.01` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4); for other values, use --sweep NAME=VALUE,VALUE
+        line: --sweep: `0.1,0.01` is not NAME=VALUE,VALUE (such as lr=0.1,0.01)
+        --sweep: "l-r" is not a parameter name; use letters, digits and `_`, not starting with a digit or DRIGS_
+        --sweep: `a` is given twice; list all its values at once
+        --sweep: `a` is also an environment variable or secret of the job; rename one
+        --array: the sweep has the tasks 0-1, but no task 2; leave out the indices
+        --max-running: requires an array (--array) or a sweep (--sweep)
+        --sweep: 1002001 combinations exceed the limit of 1000000 tasks
+        --sweep: 68.3K exceeds the limit of 64K
+    "#]].assert_eq(&errors.concat());
 }

@@ -74,7 +74,7 @@ fn job_file_errors_have_locations() {
     );
     file(
         "execution: {entrypoint: ls}\ndepends_on:\n - 12\n - afterok:x",
-        expect!["job.yaml:4:4: `x` in `afterok:x` is not a job id (a number such as 12)"],
+        expect!["job.yaml:4:4: `x` in `afterok:x` is not a job or task id (such as 12 or 12.3)"],
     );
     file(
         "execution: {entrypoint: ls, backend: slurm}",

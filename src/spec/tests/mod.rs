@@ -352,15 +352,16 @@ fn flags_for_the_job() {
     );
     flags(
         "-d singleton",
-        expect![[
-            r#"line: --dependency: `singleton` is not a dependency (such as afterok:12:13, afterany:14 or afternotok:15)"#
-        ]],
+        expect![[r#"
+            constraints = {"conditions":["singleton"]}
+            name = "true"
+        "#]],
     );
     flags(
         "-d afterok:12+5",
-        expect![[
-            r#"line: --dependency: `12+5` in `afterok:12+5` is not a job id (a number such as 12)"#
-        ]],
+        expect![
+            "line: --dependency: `12+5` in `afterok:12+5` is not a job or task id (such as 12 or 12.3)"
+        ],
     );
     flags("-d afterok:12,afterok:12", expect!["--dependency: job 12 is listed twice"]);
     flags("-a 1-3%0", expect!["--array: the concurrency limit after `%` must be at least 1"]);

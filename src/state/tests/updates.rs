@@ -40,7 +40,24 @@ fn a_running_job_gets_any_time_limit_that_is_ahead_and_allowed() {
         update 1 limit 2h
         end 1.0.1 TIMEOUT
         update 1 limit 2h",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            1.0.1 placed
+            1.0.1 started
+            update 1 limit 30m: NO, task 1.0 has already run for 30m; choose a longer time limit, or cancel the task
+            update 1 limit 3h: NO, queue `short` allows time limits of at most 2h; choose a shorter --time, or another queue
+            update 1 limit 0: NO, queue `short` allows time limits of at most 2h; choose a shorter --time, or another queue
+            update 1 limit 2h cpus 2: NO, job 1 has started, so its resources cannot be changed; to restart it with other settings, run `drigs hold 1` and `drigs requeue 1`, then update and release it
+            update 1 queue default: NO, job 1 has started, so its queue cannot be changed; to restart it with other settings, run `drigs hold 1` and `drigs requeue 1`, then update and release it
+            update 1 free: NO, job 1 has started, so its dependencies cannot be changed; to restart it with other settings, run `drigs hold 1` and `drigs requeue 1`, then update and release it
+            job 1 updated
+            job 1 updated
+            update 1 limit 2h: NO, job 1 has reached its time limit and is being stopped; `drigs requeue 1` restarts it
+            1.0.1 ended: TIMEOUT
+            task 1.0 finished: TIMEOUT
+            job 1 finished: FAILED
+            update 1 limit 2h: NO, job 1 is already finished
+        "#]],
     );
 }
 
@@ -70,7 +87,18 @@ fn an_attempt_from_an_old_worker_keeps_its_time_limit() {
         end 1.0.1 PREEMPTED
         place 1.0 on a
         update 1 limit 2h",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            1.0.1 placed
+            update 1 limit 2h: NO, task 1.0 was started on a by a DRIGS version that cannot change its time limit; upgrade the worker if necessary, and requeue the task
+            upgrade a: nothing
+            update 1 limit 2h: NO, task 1.0 was started on a by a DRIGS version that cannot change its time limit; upgrade the worker if necessary, and requeue the task
+            1.0.1 must stop
+            1.0.1 ended: PREEMPTED
+            task 1.0 waits again
+            1.0.2 placed
+            job 1 updated
+        "#]],
     );
 }
 
@@ -86,7 +114,14 @@ fn an_extension_cannot_run_into_a_reservation() {
         update 1 limit 3h
         update 1 limit 0
         update 1 limit 2h",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            1.0.1 placed
+            1.0.1 started
+            update 1 limit 3h: NO, task 1.0 would run into a reservation of a for other users; choose a time limit of at most 2h
+            update 1 limit 0: NO, task 1.0 would run into a reservation of a for other users; choose a time limit of at most 2h
+            job 1 updated
+        "#]],
     );
 }
 
@@ -104,7 +139,17 @@ fn either_the_update_or_the_start_wins() {
         place 1.1 on a
         update 1 max-running 0
         place 1.1 on a",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            job 1 updated
+            place 1.0 on a cpus 1 revision 0: NO, job 1 was updated after this placement was planned
+            1.0.1 placed
+            update 1 cpus 3: NO, job 1 has started, so its resources cannot be changed; to restart it with other settings, run `drigs hold 1` and `drigs requeue 1`, then update and release it
+            job 1 updated
+            place 1.1 on a: NO, job array 1 is at its concurrency limit
+            job 1 updated
+            1.1.1 placed
+        "#]],
     );
 }
 
@@ -125,7 +170,21 @@ fn updates_cannot_create_dependency_cycles() {
         cancel 5
         update 4 after ok 5
         update 3 after ok 5",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            update 1 after any 1: NO, a job cannot depend on itself, directly or through other jobs (1 -> 1); remove one of these dependencies
+            update 1 when afterok:3.0: NO, a job cannot depend on itself, directly or through other jobs (1 -> 3 -> 2 -> 1); remove one of these dependencies
+            update 1 after ok 4: NO, a job cannot depend on itself, directly or through other jobs (1 -> 4 -> 1); remove one of these dependencies
+            update 1 after ok 9: NO, cannot depend on job 9: no such job
+            job 1 updated
+            job 5 finished: CANCELLED
+            job 1 finished: FAILED
+            job 2 finished: FAILED
+            job 3 unblocked
+            job 4 unblocked
+            update 4 after ok 5: NO, the dependency afterok:5 can no longer be satisfied; requeue the awaited tasks first, or leave the dependency out
+            update 3 after ok 5: NO, the dependency afterok:5 can no longer be satisfied; requeue the awaited tasks first, or leave the dependency out
+        "#]],
     );
 }
 
@@ -140,7 +199,15 @@ fn a_requeue_cannot_restore_a_dependency_cycle() {
         requeue 1
         update 1 after any 2
         requeue 2",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            job 1 finished: CANCELLED
+            job 2 unblocked
+            cancel 2.0: nothing
+            tasks 1.0 are queued again
+            job 1 updated
+            requeue 2: NO, a job cannot depend on itself, directly or through other jobs (2 -> 1 -> 2); remove one of these dependencies
+        "#]],
     );
 }
 
@@ -161,7 +228,14 @@ fn queues_bound_time_limits_and_priorities() {
         "update 2 queue q",
         "update 2 queue q limit 1h",
     ];
-    expect![""].assert_eq(&lines.map(|line| world.run(line)).concat());
+    expect![[r#"
+        job f queue q limit 121m: NO, queue `q` allows time limits of at most 2h; choose a shorter --time, or another queue
+        job f queue q prio 6: NO, queue `q` allows priorities of at most 5; choose a lower --priority, or another queue
+        prio 1 6: NO, queue `q` allows priorities of at most 5; choose a lower --priority, or another queue
+        update 5 queue q: NO, queue `q` allows priorities of at most 5; choose a lower --priority, or another queue
+        update 2 queue q: NO, queue `q` allows time limits of at most 2h; choose a shorter --time, or another queue
+        job 2 updated
+    "#]].assert_eq(&lines.map(|line| world.run(line)).concat());
 }
 
 #[test]
@@ -195,7 +269,17 @@ fn only_an_unused_queue_can_be_deleted() {
         requeue 1
         queue q
         requeue 1",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            delete-queue q: NO, queue `q` has unfinished jobs, such as job 1; wait for them, cancel them, or move them with `drigs update --queue`
+            delete-queue default: NO, queue `default` cannot be deleted, because jobs that name no queue use it; close it with `drigs queue-set default --close`
+            job 1 finished: CANCELLED
+            queue q changed
+            delete-queue q: NO, no queue `q`; `drigs queues` lists them
+            job k queue q: NO, no queue `q`; `drigs queues` lists them
+            requeue 1: NO, queue `q` of job 1 was deleted; submit the job to another queue, or create the queue again with `drigs queue-set q`
+            tasks 1.0 are queued again
+        "#]],
     );
 }
 
@@ -216,7 +300,24 @@ fn tasks_are_requeued_by_state() {
         requeue-in 1 failed
         requeue-in 1 running
         show",
-        expect![""],
+        expect![[r#"
+            feature level 10
+            requeue-in 1 failed: NO, job 1 has no tasks in state FAILED to requeue
+            1.0.1 placed
+            1.1.1 placed
+            1.2.1 placed
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            1.1.1 ended: EXIT 1
+            task 1.1 finished: EXIT 1
+            1.2.1 started
+            cancel 1.3: nothing
+            tasks 1.1 are queued again
+            1.2.1 must stop
+            job 1 j: RUNNING, queued 1, completed 0, cancelled 3
+            task 1.2: RUNNING as 1 on a running, stopping (Requeue)
+            worker a w1 e1: 7/8 CPUs, 16G/16G memory
+        "#]],
     );
 }
 
