@@ -19,7 +19,11 @@ impl Capabilities {
     pub const SECRETS: Self = Self(4);
     /// Freezing attempts when the worker's run lease expires.
     pub const FREEZE: Self = Self(8);
-    pub const ALL: Self = Self(Self::STREAMS.0 | Self::BLOBS.0 | Self::SECRETS.0 | Self::FREEZE.0);
+    /// Changing the time limit of a running attempt, and sweeps.
+    pub const JOB_UPDATES: Self = Self(16);
+    pub const ALL: Self = Self(
+        Self::STREAMS.0 | Self::BLOBS.0 | Self::SECRETS.0 | Self::FREEZE.0 | Self::JOB_UPDATES.0,
+    );
 
     pub fn contains(self, other: Self) -> bool {
         other.without(self) == Self::NONE
@@ -45,6 +49,7 @@ impl fmt::Display for Capabilities {
             (Self::BLOBS, "file transfers"),
             (Self::SECRETS, "secrets"),
             (Self::FREEZE, "fast failover"),
+            (Self::JOB_UPDATES, "sweeps and time limit changes"),
         ];
         let names = names.into_iter().filter_map(|(bit, name)| self.contains(bit).then_some(name));
         f.pad(&names.collect::<Vec<_>>().join(", "))

@@ -3,6 +3,7 @@
 mod any_command;
 mod attempts;
 mod cluster_events;
+mod conditions;
 mod dependencies;
 mod failover;
 mod gangs;
@@ -14,5 +15,6 @@ mod prefetch;
 mod remote;
 mod scale;
 mod tokens;
+mod updates;
 mod usage;
 mod workers;

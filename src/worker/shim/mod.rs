@@ -15,6 +15,7 @@ pub(super) mod script;
 mod shutdown;
 mod start;
 mod stop;
+mod time_limit;
 pub mod times;
 mod tree;
 
@@ -555,6 +556,7 @@ impl Shim {
     /// Stops the job if it reaches its time limit or prints nothing for too long. Each limit triggers at most once, and time for
     /// which the job was frozen does not count.
     fn check_limits(&mut self, now: BootTime) {
+        self.notified &= !time_limit::reload(&self.dir, &mut self.launch, now.since(self.started));
         if self.notice_at().is_some_and(|at| now >= at) {
             self.notified = true;
             self.request_checkpoint();
