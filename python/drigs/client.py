@@ -304,6 +304,10 @@ class Client:
         """The cluster at a glance."""
         return cast("dict[str, Any]", self._json("GET", "/v1/status"))
 
+    def share(self) -> dict[str, Any]:
+        """Returns the fair-share standings: the rank, weight and recent usage of each queue, and of each user in it."""
+        return cast("dict[str, Any]", self._json("GET", "/v1/share"))
+
     def usage(
         self, *, by: str = "user", since: str = "30d", until: str | None = None, user: str | None = None, limit: int = 100
     ) -> dict[str, Any]:

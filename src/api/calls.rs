@@ -18,8 +18,8 @@ use super::views::{
 use crate::model::{
     BlobKey, BlobKind, Explanation, IdempotencyKey, JobId, JobSpec, ParseIdError, Queue,
     Role::{self, Admin, User, Viewer},
-    RuleChange, Rules, StateSet, TaskId, TaskState, Timestamp, TokenChange, TokenName, UsageBy,
-    UserName,
+    RuleChange, Rules, Standings, StateSet, TaskId, TaskState, Timestamp, TokenChange, TokenName,
+    UsageBy, UserName,
 };
 use crate::state::Target;
 
@@ -161,6 +161,11 @@ declare_calls! {
     /// Replaces the key that encrypts secrets, and deletes the secrets of all users.
     Slow ResetSecretKey: fn reset_secret_key() -> () {
         CallInfo { read_barrier: true, ..CallInfo::write(Admin, "reset the secrets key", "") }
+    }
+
+    /// Returns the fair-share standings of queues and users.
+    Unary GetShares: fn shares(consistency: Consistency) -> Standings {
+        CallInfo::read(Viewer, "read the fair shares", consistency)
     }
 
     Unary GetUsage: fn usage(filter: UsageFilter, consistency: Consistency) -> UsageReport {

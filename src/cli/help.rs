@@ -13,7 +13,10 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Files and secrets", &["cp", "artifacts", "secret"]),
     ("Manage jobs", &["cancel", "hold", "release", "requeue", "update"]),
     ("Monitor the cluster", &["status", "top", "workers", "gpus", "queues", "events", "usage"]),
-    ("Scheduling", &["queue-set", "policy", "quota", "reserve", "reservations", "simulate"]),
+    (
+        "Scheduling",
+        &["queue-set", "policy", "quota", "share", "reserve", "reservations", "simulate"],
+    ),
     ("Run a cluster", &["lab", "server", "controller", "worker"]),
     ("Administration", &["cluster", "token", "settings", "storage", "doctor"]),
     ("Other commands", &["login", "completions", "help"]),

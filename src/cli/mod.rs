@@ -31,6 +31,7 @@ mod secret;
 mod secret_input;
 mod services;
 mod session;
+mod share;
 mod shell;
 mod signals;
 mod simulate;
@@ -141,6 +142,8 @@ enum Command {
     Policy(rules::PolicyArgs),
     /// Show or set user quotas
     Quota(rules::QuotaArgs),
+    /// Show the fair-share standing of users and queues
+    Share(Watch),
     /// Create or cancel a reservation of workers
     Reserve(rules::ReserveArgs),
     /// List reservations
@@ -328,6 +331,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::QueueSet(args) => queues::set(args, session).await,
         Command::Policy(args) => rules::policy(args, session).await,
         Command::Quota(args) => rules::quota(args, session).await,
+        Command::Share(args) => share::run(args, session).await,
         Command::Reserve(args) => rules::reserve(args, session).await,
         Command::Reservations => rules::reservations(session).await,
         Command::Token(args) => token::run(args, session).await,

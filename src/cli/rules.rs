@@ -5,7 +5,7 @@ use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 use crate::api::ErrorKind;
 use crate::cli::{Cell, Failure, Screen, Session, Table, queues};
 use crate::model::{
-    Millis, Policy, Reservation, RuleChange, Rules, Setting, UserName, WorkerId, counted,
+    HalfLife, Millis, Policy, Reservation, RuleChange, Rules, Setting, UserName, WorkerId, counted,
 };
 use crate::spec;
 
@@ -23,10 +23,11 @@ enum PolicyAction {
 
 #[derive(Args, Clone, Debug)]
 struct PolicySet {
-    /// A queue order, a placement rule, or both. The order decides which job starts next: fifo, priority, drf (dominant resource
-    /// fairness), srsf (least GPU time left first) or las (like srsf, with run times estimated from finished jobs). The rule
-    /// decides where it runs: first-fit, best-fit, bin-pack, spread, memory-aware, topology-aware or fragmentation. Also accepts
-    /// DRIGS 0.1 names, such as gang(best-fit) or MemoryAwareScheduler
+    /// A queue order, a placement rule, or both. The order decides which job starts next: fifo, priority, fair-share (least
+    /// recent usage first), drf (dominant resource fairness), srsf (least GPU time left first) or las (like srsf, with run times
+    /// estimated from finished jobs). The rule decides where it runs: first-fit, best-fit, bin-pack, spread, memory-aware,
+    /// topology-aware or fragmentation. Also accepts DRIGS 0.1 names,
+    /// such as gang(best-fit) or MemoryAwareScheduler
     #[arg(value_name = "POLICY")]
     words: Vec<String>,
     /// Waiting time that raises a job's priority by one; `none` disables ageing
@@ -35,6 +36,9 @@ struct PolicySet {
     /// Maximum number of times a task can be preempted; 0 disables preemption
     #[arg(long, value_name = "N")]
     preemptions: Option<u32>,
+    /// Time after which past usage counts half for fair-share, such as 7d
+    #[arg(long, value_name = "TIME", value_parser = half_life)]
+    half_life: Option<Millis>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -117,6 +121,15 @@ fn ageing(text: &str) -> Result<Ageing, String> {
     }
 }
 
+pub(super) fn half_life(text: &str) -> Result<Millis, String> {
+    match Millis::parse(text, Millis::from_secs(60)) {
+        Ok(length) if !HalfLife::RANGE.contains(&length) => {
+            Err(String::from("a half-life must be from 1s to 365d, such as 7d"))
+        }
+        parsed => parsed.map_err(|error| error.to_string()),
+    }
+}
+
 pub async fn policy(args: PolicyArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let rules = session.api.rules(session.consistency).await?;
     let Some(PolicyAction::Set(set)) = args.action else {
@@ -130,9 +143,17 @@ pub async fn policy(args: PolicyArgs, session: &mut Session<'_>) -> Result<(), F
     let policy = Policy {
         ageing: set.ageing.map_or(policy.ageing, |ageing| ageing.0),
         preemptions: set.preemptions.unwrap_or(policy.preemptions),
+        half_life: set.half_life.or(policy.half_life),
         ..policy
     };
-    session.api.change_rules(RuleChange::Policy(policy)).await?;
+    match session.api.change_rules(RuleChange::Policy(policy)).await {
+        // An older controller cannot decode the request.
+        Err(error) if error.kind == ErrorKind::Invalid && policy.has_fair_share_settings() => {
+            let message = "this cluster does not support fair-share: upgrade all controllers";
+            return Err(Failure::failed(message));
+        }
+        result => result?,
+    }
     session.screen.note(format!("policy: {policy}"));
     session.screen.report(&policy)
 }
@@ -143,6 +164,8 @@ fn policy_table(policy: Policy, screen: &Screen<'_>) -> String {
         .column("PLACEMENT", |it| it.placement.as_str())
         .column(">AGEING", |it| it.ageing.map_or(Cell::from("none"), Cell::from))
         .column(">PREEMPTIONS", |it| it.preemptions)
+        .when(policy.has_fair_share_settings())
+        .column(">HALF-LIFE", |it| it.half_life().0)
         .draw(screen)
 }
 

@@ -5,9 +5,9 @@ use std::{fs, io::Read as _, path::Path, path::PathBuf};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::cli::{Failure, Screen, Session, Table};
+use crate::cli::{Failure, Screen, Session, Table, rules::half_life};
 use crate::model::{Millis, PlacementRule, Policy, QueueOrder, counted, text::decode};
-use crate::replay::{self, Filled, Machine, Report, Trace, WaitBySize};
+use crate::replay::{self, Filled, Machine, Report, Trace, UserReport, WaitBySize};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
@@ -22,8 +22,8 @@ pub struct SimulateArgs {
     /// Simulate identical machines: machine count, GPUs per machine and GPU model
     #[arg(long, value_name = "8x8xV100", conflicts_with = "machines", value_parser = cluster, help_heading = "Machines")]
     cluster: Option<Cluster>,
-    /// Order in which waiting jobs start: fifo, priority, drf (dominant resource fairness), srsf (least GPU time left first) or
-    /// las (like srsf, with run times estimated from finished jobs)
+    /// Order in which waiting jobs start: fifo, priority, fair-share (least recent usage first), drf (dominant resource fairness),
+    /// srsf (least GPU time left first) or las (like srsf, with run times estimated from finished jobs)
     #[arg(long, value_name = "ORDER", value_parser = parsed::<QueueOrder>, help_heading = "Policies")]
     order: Option<QueueOrder>,
     /// Rule for choosing a job's machines, such as best-fit, bin-pack or spread
@@ -37,12 +37,24 @@ pub struct SimulateArgs {
     /// limit]
     #[arg(long, value_name = "N", help_heading = "Policies")]
     preemptions: Option<u32>,
+    /// Time after which past usage counts half for fair-share [default: 7d]
+    #[arg(long, value_name = "TIME", value_parser = half_life, help_heading = "Policies")]
+    half_life: Option<Millis>,
+    /// Weights of users for fair-share and drf, comma-separated [default: 1 each]
+    #[arg(long, value_name = "USER=N", value_delimiter = ',', value_parser = weight, help_heading = "Policies")]
+    weights: Vec<(String, u32)>,
+    /// Weights of queues for fair-share and drf, comma-separated [default: 1 each]
+    #[arg(long, value_name = "QUEUE=N", value_delimiter = ',', value_parser = weight, help_heading = "Policies")]
+    queue_weights: Vec<(String, u32)>,
     /// Extra run time that a task needs to restart after each preemption
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = spec::seconds, help_heading = "Policies")]
     restart_cost: Millis,
     /// Multiply the job arrival rate by this factor
     #[arg(long, value_name = "X", value_parser = load)]
     scale_load: Option<f64>,
+    /// Report waiting and completion times for each user
+    #[arg(long, conflicts_with_all = ["plot", "protocol"])]
+    by_user: bool,
     /// Plot utilization and queue length over time
     #[arg(long, value_name = "FILE.svg", conflicts_with = "protocol")]
     plot: Option<PathBuf>,
@@ -81,6 +93,14 @@ struct PolicyResult {
     report: Report,
 }
 
+/// The simulation result of one user under one policy.
+#[derive(Debug, Serialize)]
+struct UserResult {
+    policy: String,
+    #[serde(flatten)]
+    report: UserReport,
+}
+
 #[derive(Debug, Serialize)]
 struct PackingResult {
     policy: String,
@@ -96,6 +116,13 @@ fn cluster(text: &str) -> Result<Cluster, String> {
 
 fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|error: T::Err| error.to_string())
+}
+
+fn weight(text: &str) -> Result<(String, u32), String> {
+    match text.split_once('=').map(|(name, weight)| (name, weight.parse())) {
+        Some((name, Ok(weight @ 1..=1_000_000))) => Ok((name.to_owned(), weight)),
+        _ => Err(format!("`{text}` is not a name with a weight from 1 to 1000000, such as ann=2")),
+    }
 }
 
 fn load(text: &str) -> Result<f64, String> {
@@ -126,6 +153,9 @@ pub fn run(args: SimulateArgs, session: &mut Session<'_>) -> Result<(), Failure>
             args.trace.display()
         )));
     }
+    if args.by_user {
+        return by_user(&args, &trace, &policies, session);
+    }
     let simulate = |(name, policy): &(String, Policy)| PolicyResult {
         policy: name.clone(),
         report: replay::report(&trace, &replay::replay(&trace, *policy, args.restart_cost)),
@@ -149,6 +179,7 @@ impl SimulateArgs {
             order: self.order.unwrap_or(default.order),
             placement: self.placement.unwrap_or(default.placement),
             preemptions: self.preemptions.unwrap_or(default.preemptions),
+            half_life: self.half_life,
             ..default
         };
         if !self.compare.is_empty() {
@@ -193,12 +224,57 @@ impl SimulateArgs {
         if !missing.is_empty() {
             return Err(Failure::usage(format!("{} {missing}", self.trace.display())));
         }
+        self.set_weights(&mut trace)?;
         trace.prepare(self.scale_load);
         if self.preemptions.is_some() {
             trace.jobs.iter_mut().for_each(|job| job.spec.preemptible = true);
         }
         Ok(trace)
     }
+
+    /// Copies the weights from the flags into `trace`. Rejects names that the trace does not have, which are likely typos.
+    fn set_weights(&self, trace: &mut Trace) -> Result<(), Failure> {
+        let unknown = |flag: &str, name: &str| {
+            Failure::usage(format!("{flag}: {} has no jobs of `{name}`", self.trace.display()))
+        };
+        for (name, weight) in &self.weights {
+            let job = trace.jobs.iter().find(|job| job.user.as_str() == name);
+            let user = job.ok_or_else(|| unknown("--weights", name))?.user.clone();
+            trace.user_weights.insert(user, *weight);
+        }
+        for (name, weight) in &self.queue_weights {
+            let job = trace.jobs.iter().find(|job| job.spec.queue.as_str() == name);
+            let queue = job.ok_or_else(|| unknown("--queue-weights", name))?.spec.queue.clone();
+            trace.queue_weights.insert(queue, *weight);
+        }
+        Ok(())
+    }
+}
+
+fn by_user(
+    args: &SimulateArgs,
+    trace: &Trace,
+    policies: &[(String, Policy)],
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let mut rows = Vec::new();
+    for (name, policy) in policies {
+        let replayed = replay::replay(trace, *policy, args.restart_cost);
+        let reports = replay::report_by_user(trace, &replayed).into_iter();
+        rows.extend(reports.map(|report| UserResult { policy: name.clone(), report }));
+    }
+    rows.sort_by(|one, other| one.report.user.cmp(&other.report.user));
+    session.screen.show(&rows, |screen| {
+        Table::new(&rows)
+            .column("~USER", |it| &it.report.user)
+            .column("POLICY", |it| &it.policy)
+            .column(">TASKS", |it| it.report.tasks)
+            .column(">WAIT", |it| it.report.wait_ms.mean)
+            .column(">WAIT P95", |it| it.report.wait_ms.p95)
+            .column(">JCT", |it| it.report.jct_ms.mean)
+            .column(">JCT P95", |it| it.report.jct_ms.p95)
+            .draw(screen)
+    })
 }
 
 fn read(file: &Path) -> Result<Trace, Failure> {

@@ -122,7 +122,7 @@ fn notes(report: &UsageReport, session: &mut Session<'_>) {
     }
 }
 
-fn hours(length: Millis) -> String {
+pub(super) fn hours(length: Millis) -> String {
     let hours = length.0 as f64 / 3_600_000.0;
     // Use more decimals for small values, so that short jobs do not round to zero.
     if hours < 10.0 { format!("{hours:.2}") } else { format!("{hours:.1}") }

@@ -28,6 +28,7 @@ use crate::controller::{
     secrets::Secrets,
     usage, views,
 };
+use crate::scheduler::standings;
 
 #[derive(Debug)]
 pub struct LocalApi {
@@ -129,6 +130,9 @@ impl LocalApi {
             }
             Call::ResetSecretKey {} => {
                 Reply::ResetSecretKey(Box::pin(self.secrets.reset_key()).await?)
+            }
+            Call::GetShares { .. } => {
+                Reply::GetShares(raft.read(|state| standings(state, replica.clock.now())))
             }
             Call::GetUsage { filter, .. } => {
                 Reply::GetUsage(usage::report(replica, &sessions.meter, filter).await?)

@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 
 use crate::model::{
-    Backend, Bytes, Container, Files, GpuRequest, Grant, JobId, JobSpec, Launcher, Layout,
-    LostAfter, MilliCpus, Millis, Notice, Queue, RetryCause, RuleChange, Setting, TokenName,
+    Backend, Bytes, Container, Files, GpuRequest, Grant, HalfLife, JobId, JobSpec, Launcher,
+    Layout, LostAfter, MilliCpus, Millis, Notice, Queue, RetryCause, RuleChange, Setting,
+    TokenName,
 };
 
 /// A validation error in one field.
@@ -463,6 +464,9 @@ impl RuleChange {
     /// Reports the first invalid field.
     pub fn check(&self) -> Check {
         match self {
+            RuleChange::Policy(it) if !HalfLife::RANGE.contains(&it.half_life().0) => {
+                invalid("half_life", "must be from 1s to 365d")
+            }
             RuleChange::Policy(_) | RuleChange::Unbook { .. } => Ok(()),
             RuleChange::Set(setting) => check_setting(setting),
             RuleChange::User { name, rule } => {

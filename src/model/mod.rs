@@ -26,6 +26,7 @@ mod remote;
 mod rules;
 mod secret;
 mod settings;
+mod share;
 mod spec;
 mod state_set;
 pub mod submit_context;
@@ -68,6 +69,7 @@ pub use self::remote::{Input, Remote, Service};
 pub use self::rules::{Reservation, RuleChange, Rules, UserRule};
 pub use self::secret::{Secret, SecretChange, SecretId};
 pub use self::settings::{Setting, Settings};
+pub use self::share::{HalfLife, PastUsage, ResourceTime, ShareKey, Standing, Standings};
 pub(crate) use self::spec::ShortSpec;
 pub use self::spec::{
     Array, Backend, Checkpoint, Container, Dependency, DependencyKind, Distribution, GpuRequest,

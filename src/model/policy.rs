@@ -4,7 +4,7 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::Millis;
+use crate::model::{HalfLife, Millis};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
@@ -15,6 +15,9 @@ pub struct Policy {
     pub ageing: Option<Millis>,
     /// Maximum number of preemptions per task. 0 disables preemption.
     pub preemptions: u32,
+    /// The time after which past usage counts half for [`QueueOrder::FairShare`]. `None` means [`HalfLife::DEFAULT`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub half_life: Option<Millis>,
 }
 
 /// Serializes a duration as a plain number of milliseconds. Without this, the API's JSON output would turn it into text, which
@@ -38,6 +41,9 @@ named_enum! {
         /// Least attained service, for jobs whose run time is unknown. The job expected to need the least further GPU time goes
         /// first, judged by how long it has run so far.
         Las = "las",
+        /// The queue, and then the user, with the smallest dominant share of past usage goes first. Past usage decays with the
+        /// policy's half-life.
+        FairShare = "fair-share",
     }
 }
 
@@ -80,11 +86,22 @@ impl Default for Policy {
             placement: PlacementRule::default(),
             ageing: None,
             preemptions: 3,
+            half_life: None,
         }
     }
 }
 
 impl Policy {
+    /// Returns the half-life of past usage: the configured one, or the default.
+    pub fn half_life(&self) -> HalfLife {
+        self.half_life.map_or(HalfLife::DEFAULT, HalfLife)
+    }
+
+    /// Whether the policy has the `fair-share` order or a half-life, which older controllers do not know.
+    pub fn has_fair_share_settings(&self) -> bool {
+        self.order == QueueOrder::FairShare || self.half_life.is_some()
+    }
+
     /// Returns the policy updated from `text`: a queue order (`drf`), a placement rule (`topology-aware`), both (`drf,
     /// bin-pack`), or a DRIGS 0.1 scheduler name (`MemoryAwareScheduler`). Gang scheduling is always on, so `gang(best-fit)`
     /// equals `best-fit`.
@@ -170,9 +187,13 @@ impl FromStr for PlacementRule {
 /// Formats a policy like `priority best-fit, ageing 10m, preemptions 3`.
 impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Policy { order, placement, ageing, preemptions } = self;
+        let Policy { order, placement, ageing, preemptions, half_life: _ } = self;
         let ageing = ageing.map_or(String::from("none"), |length| length.to_string());
-        write!(f, "{order} {placement}, ageing {ageing}, preemptions {preemptions}")
+        write!(f, "{order} {placement}, ageing {ageing}, preemptions {preemptions}")?;
+        match self.has_fair_share_settings() {
+            true => write!(f, ", half-life {}", self.half_life().0),
+            false => Ok(()),
+        }
     }
 }
 
@@ -203,6 +224,7 @@ mod tests {
     #[test]
     fn parses_policy_names_and_aliases() {
         check("drf", &expect!["drf best-fit"]);
+        check("fairshare+spread", &expect!["fair-share spread"]);
         check("fifo, topology-aware", &expect!["fifo topology-aware"]);
         check("gang(bin-pack)", &expect!["priority bin-pack"]);
         check("GangScheduler", &expect!["priority best-fit"]);
@@ -214,7 +236,7 @@ mod tests {
         check(
             "quickest",
             &expect![[
-                r#"`quickest` is not a queue order (fifo, priority, drf, srsf, las) or a placement rule (first-fit, best-fit, bin-pack, spread, memory-aware, topology-aware, fragmentation)"#
+                r#"`quickest` is not a queue order (fifo, priority, drf, srsf, las, fair-share) or a placement rule (first-fit, best-fit, bin-pack, spread, memory-aware, topology-aware, fragmentation)"#
             ]],
         );
     }

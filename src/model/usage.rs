@@ -102,7 +102,7 @@ impl AddAssign for Usage {
 }
 
 /// Serializes a duration as hours with four decimals.
-fn hours<S: Serializer>(length: &Millis, to: S) -> Result<S::Ok, S::Error> {
+pub(super) fn hours<S: Serializer>(length: &Millis, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_f64((length.0 as f64 / 360.0).round() / 10_000.0)
 }
 

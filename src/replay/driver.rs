@@ -12,7 +12,7 @@ use crate::{
     model::{
         AttemptId, Backend, Capabilities, EndReason, Ending, Epoch, Gpu, GpuGrant, GpuHealth,
         GpuUuid, IdempotencyKey, JobId, Millis, Policy, Queue, QueueName, RuleChange, Slice,
-        TaskId, Timestamp, WorkerName,
+        TaskId, Timestamp, UserRule, WorkerName,
     },
     replay::trace::{Job, Machine, Model, Trace},
     scheduler::{Planner, View},
@@ -125,8 +125,14 @@ impl<'a> Driver<'a> {
             held: 0,
             result: Replay { capacity: trace.capacity(), ..Replay::default() },
         };
-        for name in queues.into_iter().filter(|name| **name != QueueName::default()) {
-            driver.apply(Command::PutQueue { name: name.clone(), queue: Queue::default() });
+        for name in queues {
+            let weight = trace.queue_weights.get(name).copied().unwrap_or(1);
+            let queue = Queue { weight, ..Queue::default() };
+            driver.apply(Command::PutQueue { name: name.clone(), queue });
+        }
+        for (name, weight) in trace.user_weights.clone() {
+            let rule = UserRule { weight, ..UserRule::default() };
+            driver.apply(Command::ChangeRules(RuleChange::User { name, rule }));
         }
         driver.queue_arrival(0);
         driver

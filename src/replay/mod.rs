@@ -14,9 +14,11 @@ pub use self::driver::{Replay, Run, Sample, replay};
 pub use self::fill::{Filled, Rng, fill};
 pub use self::plot::plot;
 pub use self::read::{Format, ReadError, read};
-pub use self::report::{Point, Report, Spread, WaitBySize, report};
+pub use self::report::{Point, Report, Spread, UserReport, WaitBySize, report, report_by_user};
 pub use self::trace::{Job, Machine, Model, ParseClusterError, Trace};
 
+#[cfg(test)]
+mod fair_share_tests;
 #[cfg(test)]
 mod tests;
 

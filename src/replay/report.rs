@@ -72,6 +72,17 @@ pub struct Point {
     pub waiting: f64,
 }
 
+/// The statistics of one user's finished tasks.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct UserReport {
+    pub user: UserName,
+    pub tasks: u64,
+    /// Queue wait time, from submission to the first start.
+    pub wait_ms: Spread,
+    /// Job completion time, from submission to end.
+    pub jct_ms: Spread,
+}
+
 const SIZES: [u64; 3] = [1, 8, u64::MAX];
 /// Minimum run time in milliseconds for computing slowdown, so that very short tasks do not dominate the mean.
 const MIN_RUN_TIME_MS: u64 = 10_000;
@@ -99,6 +110,21 @@ pub fn report(trace: &Trace, replay: &Replay) -> Report {
         longest_queue: replay.samples.iter().map(|sample| sample.waiting).max().unwrap_or(0),
         timeline: timeline(replay, begin, end),
     }
+}
+
+/// Returns the statistics of each user who had a task that finished, sorted by name.
+pub fn report_by_user(trace: &Trace, replay: &Replay) -> Vec<UserReport> {
+    let mut users: BTreeMap<&UserName, Vec<&Run>> = BTreeMap::new();
+    for run in &replay.runs {
+        users.entry(&trace.jobs[run.job].user).or_default().push(run);
+    }
+    let row = |(user, runs): (&UserName, Vec<&Run>)| UserReport {
+        user: user.clone(),
+        tasks: runs.len() as u64,
+        wait_ms: spread(runs.iter().map(|run| run.started_at.since(run.submitted_at))),
+        jct_ms: spread(runs.iter().map(|run| run.ended_at.since(run.submitted_at))),
+    };
+    users.into_iter().map(row).collect()
 }
 
 /// Returns the mean and the nearest-rank percentiles of some durations.

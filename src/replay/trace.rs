@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, str::FromStr};
 
 use crate::model::{
-    Bytes, ComputeCapability, JobSpec, Layout, MilliCpus, Millis, Timestamp, UserName,
+    Bytes, ComputeCapability, JobSpec, Layout, MilliCpus, Millis, QueueName, Timestamp, UserName,
 };
 
 /// A cluster's machines and submitted jobs. The two may come from separate files.
@@ -12,6 +12,10 @@ pub struct Trace {
     pub machines: Vec<Machine>,
     /// The jobs, sorted by submission time after [`Trace::prepare`].
     pub jobs: Vec<Job>,
+    /// The fair-share weights of users. Unlisted users have the weight 1.
+    pub user_weights: BTreeMap<UserName, u32>,
+    /// The fair-share weights of queues. Unlisted queues have the weight 1.
+    pub queue_weights: BTreeMap<QueueName, u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

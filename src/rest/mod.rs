@@ -139,6 +139,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(cluster::put_queue))
         .routes(routes!(cluster::policy))
         .routes(routes!(usage::usage))
+        .routes(routes!(usage::share))
         .routes(routes!(events::events))
         .routes(routes!(cluster::status))
         .routes(routes!(cluster::show))

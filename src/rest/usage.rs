@@ -1,4 +1,4 @@
-//! `GET /v1/usage`: GPU and CPU accounting.
+//! Routes for GPU and CPU accounting.
 
 use axum::Json;
 use serde::Deserialize;
@@ -56,4 +56,10 @@ pub(super) async fn usage(
     let filter = UsageFilter { since, until, by, user: query.user, limit };
     let report = api.usage(filter, Consistency::Linearizable).await?;
     Ok(Json(json::to_value(&report)))
+}
+
+/// Get the fair-share standings: the rank, weight and recent usage of each queue, and of each user in it.
+#[utoipa::path(get, path = "/v1/share", tag = "cluster", responses((status = 200, body = Object), Problem))]
+pub(super) async fn share(Caller(api): Caller) -> Result<Json<Value>, Problem> {
+    Ok(Json(json::to_value(&api.shares(Consistency::Linearizable).await?)))
 }

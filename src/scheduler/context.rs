@@ -9,6 +9,7 @@ use super::{
     Plan, View,
     capacity::{Deadline, Resources},
     class::ClassId,
+    fair_share::RecentUsage,
     fleet::{Fleet, Slot},
     hosts::{ClassCache, Hosts},
     ledger::{Amounts, Ledger, gpu_quotas},
@@ -31,6 +32,8 @@ pub(super) struct Context<'a> {
     pub fleet: &'a mut Fleet,
     pub classes: &'a mut ClassCache,
     pub ledger: Option<&'a mut Ledger>,
+    /// Present only if the order is `fair-share` and several users or queues have waiting jobs.
+    pub recent_usage: Option<RecentUsage<'a>>,
     pub estimator: Option<&'a RuntimeEstimator>,
     pub scorer: &'a Scorer,
     pub preemptors: &'a mut BTreeSet<JobId>,
@@ -70,7 +73,9 @@ impl<'a> Context<'a> {
                 let weight = self.state.rules().users.get(user).map_or(1, |rule| rule.weight);
                 (by_queue, ledger.dominant_share(ledger.owner_usage(subqueue.owner), weight))
             }
-            Some(_) | None => (0, 0),
+            Some(_) | None => {
+                self.recent_usage.as_ref().map_or((0, 0), |it| it.weighted_shares(queue, user))
+            }
         };
         let over_guarantee = !self.fits_guarantee(subqueue);
         let queue_priority = Reverse(row.map_or(0, |row| row.priority));

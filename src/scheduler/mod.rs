@@ -10,6 +10,7 @@ mod capacity;
 mod class;
 mod context;
 mod explain;
+mod fair_share;
 mod fleet;
 mod fragmentation;
 mod gang;
@@ -29,6 +30,7 @@ mod subqueue;
 mod time_window;
 
 pub use self::explain::{beyond_quota, explain, infeasible};
+pub use self::fair_share::standings;
 pub use self::plan::{MeasuredVram, Plan, Reserved, View};
 pub use self::planner::Planner;
 pub use self::reason::Reasons;

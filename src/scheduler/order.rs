@@ -20,8 +20,8 @@ pub(super) struct SortKey {
     /// queue, and true for every other job.
     pub over_guarantee: bool,
     pub queue_priority: Reverse<u32>,
-    /// The largest fraction of any cluster resource held by the job's queue, and by its user in that queue. Zero unless the
-    /// policy is dominant resource fairness.
+    /// The largest fraction of any cluster resource held by the job's queue, and by its user in that queue: now under
+    /// `drf`, and in the recent past under `fair-share`. Zero under other orders.
     pub shares: (u64, u64),
     pub position: (Rank, JobId),
 }
@@ -51,7 +51,7 @@ pub(super) fn rank(
             let head_start = priority.saturating_mul(point.0.try_into().unwrap_or(i64::MAX));
             Rank((job.submitted_at.0 as i64).saturating_sub(head_start))
         }
-        (QueueOrder::Priority | QueueOrder::Drf, _) => Rank(-priority),
+        (QueueOrder::Priority | QueueOrder::Drf | QueueOrder::FairShare, _) => Rank(-priority),
         (QueueOrder::Srsf | QueueOrder::Las, _) => {
             // The tasks of a waiting array share one rank, so their attained service is ignored.
             let task = state.tasks.get(&TaskId { job: id, index: 0 });

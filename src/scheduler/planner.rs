@@ -7,6 +7,7 @@ use crate::{
     scheduler::{
         Plan, View,
         context::Context,
+        fair_share::RecentUsage,
         fleet::{Change, Fleet},
         fragmentation::Forecast,
         hosts::ClassCache,
@@ -67,6 +68,8 @@ impl Planner {
         self.update_forecast(state);
         let (waiting, next_change) =
             (self.subqueues.blocked().clone(), self.subqueues.next_change());
+        let is_shared =
+            self.policy.order == QueueOrder::FairShare && self.subqueues.has_several_owners();
         round::run(Context {
             state,
             view,
@@ -75,6 +78,7 @@ impl Planner {
             fleet: &mut self.fleet,
             classes: &mut self.classes,
             ledger: self.ledger.as_mut(),
+            recent_usage: is_shared.then(|| RecentUsage::new(state, view.now)),
             estimator: self.estimator.as_ref(),
             scorer: &self.scorer,
             preemptors: &mut self.preemptors,

@@ -49,7 +49,7 @@ impl Reasons<'_> {
     /// sharing, where the order changes with every placement.
     pub(super) fn ahead(&self, id: JobId) -> Option<u64> {
         let Some(WaitState::Queued(own, rank)) = self.subqueues.wait_state(id) else { return None };
-        if self.state.policy().order == QueueOrder::Drf {
+        if matches!(self.state.policy().order, QueueOrder::Drf | QueueOrder::FairShare) {
             return None;
         }
         let priority = |subqueue: &Subqueue| {

@@ -176,7 +176,8 @@ impl<'a> Round<'a> {
             }
             tasks.next();
             // Shares and guarantees change with every placement, so the order must be recomputed.
-            if self.cx.ledger.is_some() && tasks.peek().is_some() {
+            let has_shares = self.cx.ledger.is_some() || self.cx.recent_usage.is_some();
+            if has_shares && tasks.peek().is_some() {
                 return Ok(Progress::Again);
             }
         }
@@ -214,7 +215,7 @@ impl<'a> Round<'a> {
     }
 
     fn place_task(&mut self, candidate: &Candidate<'a>, task: TaskId) -> Result<(), WaitReason> {
-        let Candidate { job, subqueue, .. } = candidate;
+        let Candidate { job, ref subqueue, .. } = *candidate;
         if self.cx.is_budget_spent() {
             return Err(WaitReason::Starting);
         }
@@ -244,6 +245,9 @@ impl<'a> Round<'a> {
             let id = cx.fleet.capacity(slot).id;
             let worker = cx.state.workers.get(&id).expect("a schedulable worker is registered");
             slices.push(resources.slice(id, worker));
+        }
+        if let Some(usage) = &mut cx.recent_usage {
+            slices.iter().for_each(|slice| usage.charge(&job.spec.queue, &job.user, slice));
         }
         assign_ranks(&mut slices, &job.spec);
         cx.push(Placement { task, slices, prefetch: false });

@@ -63,6 +63,13 @@ impl Subqueues {
         self.subqueues.iter().map(|(subqueue, jobs)| (*subqueue, jobs))
     }
 
+    /// Whether the jobs that wait for resources belong to more than one user or queue.
+    pub fn has_several_owners(&self) -> bool {
+        // Subqueues are sorted by owner first.
+        let mut owners = self.subqueues.keys().map(|subqueue| subqueue.owner);
+        owners.next().zip(owners.next_back()).is_some_and(|(first, last)| first != last)
+    }
+
     pub fn len(&self, subqueue: &Subqueue) -> usize {
         self.subqueues.get(subqueue).map_or(0, BTreeSet::len)
     }

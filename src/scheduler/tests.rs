@@ -5,6 +5,7 @@
 mod backfill;
 mod caching;
 mod explaining;
+mod fair_share;
 mod fairness;
 mod gangs;
 mod liveness;

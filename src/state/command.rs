@@ -223,6 +223,9 @@ impl Command {
             | Command::ChangeSecrets(_)
             | Command::ChangeRules(RuleChange::Set(_)) => REMOTE_LEVEL,
             Command::RegisterWorker(it) if it.capabilities != Capabilities::NONE => REMOTE_LEVEL,
+            Command::ChangeRules(RuleChange::Policy(it)) if it.has_fair_share_settings() => {
+                SHARED_CLUSTER_LEVEL
+            }
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::VacateWorker { .. } => CHECKPOINT_SIGNALS,
             Command::ChangeTokens(_) => TOKENS,

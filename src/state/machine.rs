@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Account, BlobKey, BlobRef, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId, Queue,
-    QueueName, Rules, Secret, SecretId, Task, TaskId, Timestamp, Token, TokenName, Usage, Worker,
-    WorkerId, is_default,
+    Account, BlobKey, BlobRef, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId, PastUsage,
+    Queue, QueueName, Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token, TokenName,
+    Usage, Worker, WorkerId, is_default,
 };
 use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
 
@@ -27,6 +27,8 @@ pub struct State {
     /// The finish time of each finished job that has uploads. Their retention period starts then.
     pub retained_jobs: Table<JobId, Timestamp, Timestamp>,
     pub secrets: Table<SecretId, Secret>,
+    /// The decayed usage of finished attempts, for the `fair-share` order.
+    pub shares: Table<ShareKey, PastUsage>,
     pub counters: Counters,
     pub(super) indexes: Indexes,
     pub(super) blob_index: BlobIndex,
@@ -105,6 +107,7 @@ pub struct Changes {
     pub blobs: BTreeMap<BlobKey, Change<BlobRef>>,
     pub retained_jobs: BTreeMap<JobId, Change<Timestamp>>,
     pub secrets: BTreeMap<SecretId, Change<Secret>>,
+    pub shares: BTreeMap<ShareKey, Change<PastUsage>>,
     /// GPU and CPU time accrued since the last write to the store, to be added to the stored totals.
     pub usage: BTreeMap<Account, Usage>,
     /// New cluster events for `drigs events`.
@@ -127,6 +130,7 @@ impl State {
             blobs: self.blobs.take_changes(),
             retained_jobs: self.retained_jobs.take_changes(),
             secrets: self.secrets.take_changes(),
+            shares: self.shares.take_changes(),
             usage: std::mem::take(&mut self.new_usage),
             told: std::mem::take(&mut self.new_events),
         }
@@ -158,6 +162,7 @@ impl State {
             blobs: Table::default(),
             retained_jobs: Table::default(),
             secrets: Table::default(),
+            shares: Table::default(),
             counters: Counters { feature_level: FIRST_LEVEL, ..Counters::default() },
             indexes: Indexes::default(),
             blob_index: BlobIndex::default(),
@@ -181,6 +186,7 @@ impl PartialEq for State {
             && self.blobs == other.blobs
             && self.retained_jobs == other.retained_jobs
             && self.secrets == other.secrets
+            && self.shares == other.shares
             && self.counters == other.counters
     }
 }

@@ -12,6 +12,7 @@ mod invariants;
 mod machine;
 mod projection;
 mod query;
+mod shares;
 mod table;
 mod usage;
 

@@ -12,6 +12,7 @@ mod memory;
 mod prefetch;
 mod remote;
 mod scale;
+mod shares;
 mod tokens;
 mod usage;
 mod workers;

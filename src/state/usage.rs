@@ -130,7 +130,7 @@ impl State {
     }
 
     /// Returns the GPUs that an attempt holds on one worker, in thousandths of a GPU.
-    fn milli_gpus(&self, slice: &Slice) -> u64 {
+    pub(super) fn milli_gpus(&self, slice: &Slice) -> u64 {
         slice.gpus.iter().map(|grant| self.part_of_gpu(slice.worker, grant)).sum()
     }
 
@@ -160,7 +160,7 @@ impl Groups {
 
 /// Returns the resources that an attempt held on each worker, and from when until when. An attempt with GPUs is charged from its
 /// placement. One without is charged from its start, because it may first have waited on the worker, holding nothing.
-fn allocations(
+pub(super) fn allocations(
     attempt: &Attempt,
     now: Timestamp,
 ) -> impl Iterator<Item = (&Slice, Timestamp, Timestamp)> {

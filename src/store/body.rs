@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::model::{
     BlobRef, DependencyKind, FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId, JobSpec, Millis,
-    Queue, Secret, Task, Timestamp, Token, UserName, Worker, is_default,
+    PastUsage, Queue, Secret, Task, Timestamp, Token, UserName, Worker, is_default,
 };
 use crate::state::KeyUse;
 
@@ -71,6 +71,7 @@ impl Body for Token {}
 impl Body for BlobRef {}
 impl Body for Secret {}
 impl Body for Timestamp {}
+impl Body for PastUsage {}
 
 impl Body for KeyUse {
     /// Decodes an idempotency key record, trying a specialized parser first. Startup loads one record for each submission of the

@@ -6,8 +6,8 @@ use rusqlite::{Connection, params};
 use serde::Serialize;
 
 use crate::model::{
-    Account, BlobKey, IdempotencyKey, Job, JobId, Link, Mode, Queue, QueueName, SecretId, Task,
-    TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, Usage, Worker, WorkerId,
+    Account, BlobKey, IdempotencyKey, Job, JobId, Link, Mode, Queue, QueueName, SecretId, ShareKey,
+    Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, Usage, Worker, WorkerId,
 };
 use crate::state::{Change, Changes, KeyUse, State, Table};
 use crate::store::{body::Body, usage};
@@ -24,6 +24,7 @@ pub struct Rows {
     blobs: BTreeMap<BlobKey, Row<()>>,
     retained_jobs: BTreeMap<JobId, Row<()>>,
     secrets: BTreeMap<SecretId, Row<()>>,
+    shares: BTreeMap<ShareKey, Row<()>>,
     /// For each job, the archive of uploaded files to store, or `None` to delete it.
     ///
     /// The hash that detects diverged replicas skips archives. An archive changes only together with its job's row, which is
@@ -110,6 +111,7 @@ impl Rows {
             blobs: rows(&state.blobs, changes.blobs, level, |_| ()),
             retained_jobs: rows(&state.retained_jobs, changes.retained_jobs, level, |_| ()),
             secrets: rows(&state.secrets, changes.secrets, level, |_| ()),
+            shares: rows(&state.shares, changes.shares, level, |_| ()),
             files,
             usage: changes.usage,
         }
@@ -126,6 +128,7 @@ impl Rows {
         self.blobs.extend(later.blobs);
         self.retained_jobs.extend(later.retained_jobs);
         self.secrets.extend(later.secrets);
+        self.shares.extend(later.shares);
         self.files.extend(later.files);
         for (account, usage) in later.usage {
             *self.usage.entry(account).or_default() += usage;
@@ -144,6 +147,7 @@ impl Rows {
         hash("blobs", &self.blobs, hasher);
         hash("retained_jobs", &self.retained_jobs, hasher);
         hash("secrets", &self.secrets, hasher);
+        hash("shares", &self.shares, hasher);
     }
 
     pub(super) fn write(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
@@ -157,6 +161,7 @@ impl Rows {
         write_json(connection, "blobs", &self.blobs)?;
         write_json(connection, "retained_jobs", &self.retained_jobs)?;
         write_json(connection, "secrets", &self.secrets)?;
+        write_json(connection, "shares", &self.shares)?;
         usage::add(connection, &self.usage)
     }
 

@@ -34,6 +34,7 @@ pub(super) const STATE: Schema = Schema {
         include_str!("migrations/state_tokens_files.sql"),
         include_str!("migrations/state_blobs_secrets.sql"),
         USAGE_TABLE,
+        include_str!("migrations/state_shares.sql"),
     ],
 };
 pub(super) const LOCAL_USAGE: Schema =

@@ -10,6 +10,7 @@ mod differential;
 mod dns;
 mod docker;
 mod doctor;
+mod fair_share;
 mod files;
 mod gangs;
 mod gpus;

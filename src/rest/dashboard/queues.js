@@ -12,7 +12,8 @@ const USAGE = [["User"], ["GPU hours", "number"], ["Utilization", "number from-m
 const ORDERS = {
   fifo: "Jobs start in submission order.",
   priority: "Jobs start by priority, then by age.",
-  drf: "Fair share: the queue, and then the user, with the smallest allocation goes first.",
+  drf: "The queue, and then the user, with the smallest current allocation goes first.",
+  "fair-share": "The queue, and then the user, with the least recent usage for its weight goes first.",
   srsf: "The job with the least remaining GPU time starts first.",
   las: "The job that has used the least GPU time starts first.",
 };

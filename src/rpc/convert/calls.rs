@@ -111,6 +111,7 @@ bind! {
     SetSecret(owner, name, value): SetSecretRequest -> one Nothing;
     DeleteSecret(owner, name): DeleteSecretRequest -> one Nothing;
     ResetSecretKey(): Nothing -> one Nothing;
+    GetShares(consistency): ListRequest -> one Standings;
     GetUsage(filter, consistency): UsageRequest -> one UsageReport;
     GetEvents(filter, consistency): EventsRequest -> one EventPage;
     GetStatus(consistency): ListRequest -> one StatusView;

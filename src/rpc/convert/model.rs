@@ -4,8 +4,8 @@ use super::checks::{has_text, is_set, valid_weight};
 use super::wire::{Malformed, Wire, invalid};
 use crate::model::{
     AttemptId, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId, Placement, PlacementRule,
-    Policy, Queue, QueueOrder, Reservation, Role, RuleChange, Rules, Slice, StateSet, StopReason,
-    Tail, TaskId, TaskState, TokenChange, TokenHash, UserName, UserRule,
+    Queue, Reservation, Role, RuleChange, Rules, Slice, StateSet, StopReason, Tail, TaskId,
+    TaskState, TokenChange, TokenHash, UserName, UserRule,
 };
 use crate::rpc::proto::{self, rule_change::Kind};
 use crate::state::Target;
@@ -101,8 +101,6 @@ convert!(
 
 message!(Queue <=> Queue { priority, weight, max_gpus, open, guaranteed_gpus, users });
 message!(Rules <=> Rules in "rules." { policy, users, bookings, settings });
-message!(Policy <=> Policy in "policy." { order, placement, ageing: ageing_ms, preemptions });
-enumeration!(QueueOrder { Fifo, Priority, Drf, Srsf, Las });
 enumeration!(PlacementRule {
     FirstFit,
     BestFit,
@@ -126,6 +124,9 @@ convert!(
     RuleChange,
     Kind,
     |change| match change.clone() {
+        Self::Policy(policy) if policy.has_fair_share_settings() => {
+            Kind::FairSharePolicy(policy.to_proto())
+        }
         Self::Policy(policy) => Kind::Policy(policy.to_proto()),
         Self::User { name, rule } => Kind::User((rule, name).to_proto()),
         Self::Book { name, booking } => Kind::Book((booking, name).to_proto()),
@@ -133,7 +134,9 @@ convert!(
         Self::Set(setting) => Kind::Set(setting.to_proto()),
     },
     |kind, field| match kind {
-        Kind::Policy(policy) => Wire::from_proto(policy, field).map(Self::Policy),
+        Kind::Policy(policy) | Kind::FairSharePolicy(policy) => {
+            Wire::from_proto(policy, field).map(Self::Policy)
+        }
         Kind::User(user) => {
             Wire::from_proto(user, field).map(|(rule, name)| Self::User { name, rule })
         }

@@ -4,6 +4,7 @@ mod active;
 mod format;
 mod infeasible;
 mod obstacle;
+mod standing;
 mod unavailable_gpus;
 mod waiting;
 
@@ -76,6 +77,9 @@ pub fn explain(
     if let Some(reason) = result.reason.filter(|_| is_waiting) {
         let waiting = Waiting { state, now: view.now, reasons: &reasons, id, job };
         result.lines.extend(waiting.describe(reason));
+        if reason.needs_capacity() {
+            result.lines.extend(standing::describe(state, job, view.now));
+        }
         // An infeasible job would not start after the jobs ahead of it either.
         result.ahead = reasons.ahead(id).filter(|_| reason != WaitReason::Infeasible);
         result.earliest_start = waiting.earliest_start(reason);

@@ -356,6 +356,7 @@ impl State {
         let next = next_retry(&mut task, &attempt, &ending, retry, demand, self.now(), level);
         let next = next.filter(|_| !is_fatal);
         self.charge(id.task.job, &attempt, next.is_some() || ending.is_clusters_fault());
+        self.charge_share(id.task.job, &attempt);
         self.emit_end(id, &attempt, &ending, next.is_some());
         match next {
             Some(not_before) => {

@@ -20,6 +20,9 @@ impl State {
         {
             return Err(Rejection::UnknownBooking(name.clone()));
         }
+        if let RuleChange::Policy(policy) = &change {
+            self.prepare_half_life(policy.half_life());
+        }
         let rules = &mut self.counters.rules;
         // Drop expired reservations.
         rules.bookings.retain(|_, booking| booking.until > now);

@@ -178,6 +178,7 @@ impl Stored {
         write(&mut rows.blobs, &state.blobs, changes.blobs);
         write(&mut rows.retained_jobs, &state.retained_jobs, changes.retained_jobs);
         write(&mut rows.secrets, &state.secrets, changes.secrets);
+        write(&mut rows.shares, &state.shares, changes.shares);
         for (account, usage) in changes.usage {
             *self.usage.entry(account).or_default() += usage;
         }

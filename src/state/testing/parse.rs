@@ -434,6 +434,10 @@ fn policy(text: &str, old: Policy) -> Policy {
                 let length = words.next().expect("a time");
                 policy.ageing = Some(Millis::parse(length, Millis(1000)).expect("a time"));
             }
+            "half-life" => {
+                let length = words.next().expect("a time");
+                policy.half_life = Some(Millis::parse(length, Millis(1000)).expect("a time"));
+            }
             "preemptions" => {
                 policy.preemptions = words.next().and_then(|it| it.parse().ok()).expect("a number");
             }

@@ -1,0 +1,49 @@
+//! Explains where the `fair-share` order puts a waiting job's queue and user.
+
+use super::format::MAX_LISTED;
+use crate::{
+    model::{Job, QueueOrder, Standing, Timestamp, counted},
+    scheduler::fair_share::standings,
+    state::State,
+};
+
+/// Describes the standing of the job's queue, if other queues compete with it, and of its user. Empty under other orders.
+pub(super) fn describe(state: &State, job: &Job, now: Timestamp) -> Vec<String> {
+    if state.policy().order != QueueOrder::FairShare {
+        return Vec::new();
+    }
+    let (all, queue) = (standings(state, now), &job.spec.queue);
+    let queues: Vec<&Standing> = all.queues.iter().collect();
+    let users: Vec<&Standing> = all.users.iter().filter(|it| it.queue == *queue).collect();
+    let own_queue = queues.iter().find(|it| it.queue == *queue).filter(|_| queues.len() > 1);
+    let own_user = users.iter().find(|it| it.user.as_ref() == Some(&job.user));
+    let among_queues = own_queue.map(|own| line(own, &queues, counted(queues.len(), "queue")));
+    let group = format!("{} in queue `{queue}`", counted(users.len(), "user"));
+    let among_users = own_user.map(|own| line(own, &users, group));
+    let hint =
+        format!("usage counts half after {}; `drigs share` shows all standings", all.half_life);
+    among_queues.into_iter().chain(among_users).chain([hint]).collect()
+}
+
+/// Describes `own` among `competitors`, which `group` names.
+fn line(own: &Standing, competitors: &[&Standing], group: String) -> String {
+    let name = |it: &Standing| it.user.as_ref().map_or(it.queue.to_string(), ToString::to_string);
+    let percent = |millionths: u32| f64::from(millionths) / 10_000.0;
+    let mut text = format!(
+        "fair share: `{}` has rank {} of {group}, with {:.0}% of the recent usage and a target of {:.0}%",
+        name(own),
+        own.rank,
+        percent(own.usage),
+        percent(own.target),
+    );
+    let ahead = competitors.iter().filter(|it| it.rank < own.rank && it.waiting_jobs > 0);
+    let mut names: Vec<String> = ahead.map(|it| name(it)).collect();
+    if names.len() > MAX_LISTED {
+        let more = names.split_off(MAX_LISTED).len();
+        names.push(format!("and {more} more"));
+    }
+    if !names.is_empty() {
+        text += &format!("; ahead with waiting jobs: {}", names.join(", "));
+    }
+    text
+}

@@ -1,0 +1,165 @@
+//! The `fair-share` order: ranks the queues, and the users of each queue, by their dominant share of recent usage.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    model::{
+        Millis, QueueName, QueueOrder, ResourceTime, Slice, Standing, Standings, Timestamp,
+        UserName,
+    },
+    state::State,
+};
+
+/// The recent usage of all queues and users at one time: that of finished attempts and of running ones, after decay.
+#[derive(Debug)]
+pub(super) struct RecentUsage<'a> {
+    state: &'a State,
+    /// The usage that holding all registered workers causes in one millisecond.
+    capacity: ResourceTime,
+    queues: BTreeMap<&'a QueueName, QueueUsage<'a>>,
+}
+
+#[derive(Debug, Default)]
+struct QueueUsage<'a> {
+    total: ResourceTime,
+    users: BTreeMap<&'a UserName, ResourceTime>,
+}
+
+/// A queue or a user to be ranked against others.
+struct Competitor {
+    standing: Standing,
+    dominant_share: u64,
+}
+
+/// How far into the future current allocations are counted. A placement then raises its user's usage at once, so that users with
+/// equal usage take turns within one scheduling round.
+const LOOKAHEAD: Millis = Millis::from_secs(1);
+/// Number of fractional bits in a dominant share.
+const SHARE_BITS: u32 = 24;
+
+/// Returns the fair-share standings at the time `now`.
+pub fn standings(state: &State, now: Timestamp) -> Standings {
+    let mut recent = RecentUsage::new(state, now);
+    let mut waiting: BTreeMap<(&QueueName, Option<&UserName>), u64> = BTreeMap::new();
+    for job in state.pending().filter_map(|id| state.jobs.get(&id)) {
+        if state.is_eligible(job, now) {
+            recent.add(&job.spec.queue, &job.user, ResourceTime::default());
+            for user in [None, Some(&job.user)] {
+                *waiting.entry((&job.spec.queue, user)).or_default() += 1;
+            }
+        }
+    }
+    let competitor = |queue: &QueueName, user: Option<&UserName>, usage: ResourceTime| {
+        let time = |amount: u128, unit| Millis((amount / unit).try_into().unwrap_or(u64::MAX));
+        let standing = Standing {
+            queue: queue.clone(),
+            user: user.cloned(),
+            weight: user.map_or_else(|| queue_weight(state, queue), |it| user_weight(state, it)),
+            gpu_hours: time(usage.milli_gpus, 1000),
+            cpu_hours: time(usage.milli_cpus, 1000),
+            memory_gib_hours: time(usage.memory_mib, 1024),
+            waiting_jobs: waiting.get(&(queue, user)).copied().unwrap_or(0),
+            ..Standing::default()
+        };
+        Competitor { standing, dominant_share: recent.dominant_share(usage) }
+    };
+    let existing = recent.queues.iter().filter(|(name, _)| state.queues.contains(name));
+    let queues = ranked(existing.map(|(name, it)| competitor(name, None, it.total)).collect());
+    let users = queues.iter().flat_map(|Standing { queue, .. }| {
+        let users = recent.queues[queue].users.iter();
+        ranked(users.map(|(user, usage)| competitor(queue, Some(user), *usage)).collect())
+    });
+    let (users, policy) = (users.collect(), state.policy());
+    let active = policy.order == QueueOrder::FairShare;
+    Standings { active, half_life: policy.half_life().0, queues, users }
+}
+
+impl<'a> RecentUsage<'a> {
+    pub fn new(state: &'a State, now: Timestamp) -> Self {
+        let mut recent = RecentUsage { state, capacity: capacity(state), queues: BTreeMap::new() };
+        let half_life = state.policy().half_life();
+        for (key, past) in state.shares.iter().filter(|it| !half_life.has_expired(it.1, now)) {
+            recent.add(&key.queue, &key.user, half_life.decay(past, now));
+        }
+        for (id, _, attempt) in state.active_tasks().filter(|it| !it.2.prefetched) {
+            let Some(job) = state.jobs.get(&id.job) else { continue };
+            let mut usage = state.decayed_usage(attempt, now);
+            for part in attempt.parts.iter().filter(|part| part.is_live()) {
+                usage += state.usage_rate(&part.slice).times(LOOKAHEAD);
+            }
+            recent.add(&job.spec.queue, &job.user, usage);
+        }
+        recent
+    }
+
+    /// Counts resources that the current scheduling round has just allocated.
+    pub fn charge(&mut self, queue: &'a QueueName, user: &'a UserName, slice: &Slice) {
+        self.add(queue, user, self.state.usage_rate(slice).times(LOOKAHEAD));
+    }
+
+    /// Returns the dominant shares of a queue and of a user in that queue, each divided by its weight. Lower goes first.
+    pub fn weighted_shares(&self, queue: &QueueName, user: &UserName) -> (u64, u64) {
+        let Some(usage) = self.queues.get(queue) else { return (0, 0) };
+        let of_user = usage.users.get(user).copied().unwrap_or_default();
+        (
+            self.dominant_share(usage.total) / u64::from(queue_weight(self.state, queue)),
+            self.dominant_share(of_user) / u64::from(user_weight(self.state, user)),
+        )
+    }
+
+    fn add(&mut self, queue: &'a QueueName, user: &'a UserName, usage: ResourceTime) {
+        let queue = self.queues.entry(queue).or_default();
+        queue.total += usage;
+        *queue.users.entry(user).or_default() += usage;
+    }
+
+    /// Returns the usage of the resource that `usage` takes the largest fraction of, as the milliseconds for which it would occupy
+    /// the whole cluster, in fixed point.
+    fn dominant_share(&self, usage: ResourceTime) -> u64 {
+        let pairs = [
+            (usage.milli_gpus, self.capacity.milli_gpus),
+            (usage.milli_cpus, self.capacity.milli_cpus),
+            (usage.memory_mib, self.capacity.memory_mib),
+        ];
+        let share =
+            |(used, all): (u128, u128)| used.saturating_mul(1 << SHARE_BITS).checked_div(all);
+        let largest = pairs.into_iter().filter_map(share).max().unwrap_or(0);
+        largest.try_into().unwrap_or(u64::MAX)
+    }
+}
+
+/// Sorts competitors into the fair-share order, and fills in their ranks and their fractions of the weights and of the usage.
+fn ranked(mut competitors: Vec<Competitor>) -> Vec<Standing> {
+    let weighted = |it: &Competitor| it.dominant_share / u64::from(it.standing.weight);
+    competitors.sort_by_key(weighted);
+    let weights: u128 = competitors.iter().map(|it| u128::from(it.standing.weight)).sum();
+    let shares: u128 = competitors.iter().map(|it| u128::from(it.dominant_share)).sum();
+    let millionths = |part: u64, all: u128| (u128::from(part) * 1_000_000 / all.max(1)) as u32;
+    let standing = |it: &Competitor| Standing {
+        rank: competitors.partition_point(|other| weighted(other) < weighted(it)) as u32 + 1,
+        target: millionths(it.standing.weight.into(), weights),
+        usage: millionths(it.dominant_share, shares),
+        ..it.standing.clone()
+    };
+    competitors.iter().map(standing).collect()
+}
+
+fn capacity(state: &State) -> ResourceTime {
+    let mut capacity = ResourceTime::default();
+    for worker in state.workers.values() {
+        capacity += ResourceTime {
+            milli_gpus: 1000 * worker.gpus.len() as u128,
+            milli_cpus: worker.cpus.0.into(),
+            memory_mib: (worker.memory.0 >> 20).into(),
+        };
+    }
+    capacity
+}
+
+fn queue_weight(state: &State, queue: &QueueName) -> u32 {
+    state.queues.get(queue).map_or(1, |row| row.weight.max(1))
+}
+
+fn user_weight(state: &State, user: &UserName) -> u32 {
+    state.rules().users.get(user).map_or(1, |rule| rule.weight.max(1))
+}
