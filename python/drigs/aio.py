@@ -64,6 +64,7 @@ class AsyncClient:
     gpus = _later(Client.gpus)
     queues = _later(Client.queues)
     status = _later(Client.status)
+    metrics = _later(Client.metrics)
     share = _later(Client.share)
     usage = _later(Client.usage)
     events = _later(Client.events)

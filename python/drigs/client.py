@@ -304,6 +304,14 @@ class Client:
         """The cluster at a glance."""
         return cast("dict[str, Any]", self._json("GET", "/v1/status"))
 
+    def metrics(self, job: str | Job, *, attempt: int | None = None, series: bool = False, limit: int = 100) -> dict[str, Any]:
+        """Returns the peak memory, CPU time, peak VRAM and GPU utilization of each attempt of a job or task, and their total.
+
+        With `series`, each attempt also has its measurements over time.
+        """
+        query = {"attempt": attempt, "series": series, "limit": limit}
+        return cast("dict[str, Any]", self._json("GET", _path(job, "metrics"), query=query))
+
     def share(self) -> dict[str, Any]:
         """Returns the fair-share standings: the rank, weight and recent usage of each queue, and of each user in it."""
         return cast("dict[str, Any]", self._json("GET", "/v1/share"))
@@ -313,7 +321,7 @@ class Client:
     ) -> dict[str, Any]:
         """Who held how many GPU hours, what was used of them, what was in vain, and how long they were waited for.
 
-        `by` is `user`, `queue` or `name`; `since` and `until` are so long ago (`7d`), a day in UTC, or a time.
+        `by` is `user`, `queue`, `name` or `job`; `since` and `until` are so long ago (`7d`), a day in UTC, or a time.
         """
         query = {"by": by, "since": since, "until": until, "user": user, "limit": limit}
         return cast("dict[str, Any]", self._json("GET", "/v1/usage", query=query))

@@ -73,6 +73,11 @@ class Cluster(unittest.TestCase):
         self.assertEqual([event["event"] for event in self.client.events(job=job)], ["SUBMITTED", "STARTED", "ENDED", "COMPLETED"])
         (row,) = (row for row in self.client.usage(by="name", since="1h")["rows"] if row["name"] == "told")
         self.assertEqual(row["attempts"], 1)
+        (attempt,) = self.client.metrics(job, series=True)["attempts"]
+        (row,) = (row for row in self.client.usage(by="job")["rows"] if row["name"] == "told")
+        self.assertGreater(attempt["peak_memory_bytes"], 0)
+        self.assertEqual(row["peak_memory_bytes"], attempt["peak_memory_bytes"])
+        self.assertEqual([queue["queue"] for queue in self.client.share()["queues"]], ["default"])
 
     def test_cursors_are_as_they_are_described(self) -> None:
         read = self.client._transport.read

@@ -9,6 +9,7 @@ use uuid::Uuid;
 use super::blob::Blobs;
 use super::declare::{Answer, CallInfo, CallKind, Consistency, Routing, interrupt};
 use super::error::{ApiError, ErrorKind, Position};
+use super::metrics::{JobUsageFilter, JobUsageReport, MetricsFilter, MetricsReport};
 use super::secret::{SecretOwner, SecretValue, SecretView};
 use super::stream::{Duplex, StreamRequest};
 use super::views::{
@@ -161,6 +162,15 @@ declare_calls! {
     /// Replaces the key that encrypts secrets, and deletes the secrets of all users.
     Slow ResetSecretKey: fn reset_secret_key() -> () {
         CallInfo { read_barrier: true, ..CallInfo::write(Admin, "reset the secrets key", "") }
+    }
+
+    /// Returns the peak memory, CPU time, peak VRAM and GPU utilization of a job's attempts.
+    Unary GetMetrics: fn metrics(filter: MetricsFilter, consistency: Consistency) -> MetricsReport {
+        CallInfo::read(Viewer, "read job metrics", consistency)
+    }
+
+    Unary GetJobUsage: fn job_usage(filter: JobUsageFilter, consistency: Consistency) -> JobUsageReport {
+        CallInfo::read(Viewer, "read usage", consistency)
     }
 
     /// Returns the fair-share standings of queues and users.

@@ -5,7 +5,7 @@ use std::{fmt::Write as _, slice};
 use clap::Args;
 
 use crate::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
-use crate::cli::{Cell, Failure, Screen, Session, Table, jobs, workers};
+use crate::cli::{Cell, Failure, Screen, Session, Table, jobs, metrics, workers};
 use crate::model::{Backend, JobSpec, Layout, LostAfter, counted, submit_context};
 use crate::spec::shell_entrypoint;
 
@@ -43,19 +43,21 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
             };
             session.screen.show(found, |screen| worker(found, screen))
         }
-        Subject::Jobs(TargetRef::Job(id)) => {
+        Subject::Jobs(target @ TargetRef::Job(id)) => {
             let detail = session.api.job(id, session.consistency).await?;
             let gpus = gpus_of(&detail.task_list, session).await?;
-            session.screen.show(&detail, |screen| job(&detail, &gpus, screen))
+            let table = |screen: &Screen<'_>| job(&detail, &gpus, screen);
+            metrics::show_with_details(target, &detail, table, session).await
         }
-        Subject::Jobs(TargetRef::Task(id)) => {
+        Subject::Jobs(target @ TargetRef::Task(id)) => {
             let Some(task) = &session.task(id).await? else {
                 return Err(Failure::not_found(format!("job {} has no task {}", id.job, id.index)));
             };
             let gpus = gpus_of(slice::from_ref(task), session).await?;
             // Do not truncate the row of a single task.
             session.screen.width = None;
-            session.screen.show(task, |screen| tasks(slice::from_ref(task), &gpus, screen))
+            let table = |screen: &Screen<'_>| tasks(slice::from_ref(task), &gpus, screen);
+            metrics::show_with_details(target, task, table, session).await
         }
     }
 }

@@ -19,6 +19,7 @@ mod job_actions;
 mod jobs;
 mod login;
 mod logs;
+mod metrics;
 mod outage;
 mod port_forward;
 mod progress;

@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::api::QueueView;
 use crate::cli::{Cell, Failure, Screen, Session, Table, Watch};
-use crate::model::{Queue, UserName, check_user, counted};
+use crate::model::{IdleGpuRule, Millis, Queue, UserName, check_user, counted};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
@@ -25,6 +25,12 @@ pub struct QueueSetArgs {
     /// GPUs guaranteed to the queue; other queues may borrow them while they are idle
     #[arg(long, value_name = "N")]
     guaranteed_gpus: Option<u32>,
+    /// Stop a job whose GPUs stay idle for this long, such as 1h; `none` for no limit
+    #[arg(long, value_name = "TIME", value_parser = idle_time)]
+    idle_gpu_timeout: Option<IdleTime>,
+    /// Warn in a job's output when its GPUs stay idle for this long; `none` for half of the timeout, if there is one
+    #[arg(long, value_name = "TIME", value_parser = idle_time)]
+    idle_gpu_warning: Option<IdleTime>,
     /// Users allowed to submit, comma-separated; `all` for everyone
     #[arg(long, value_name = "USERS", value_parser = users)]
     users: Option<Users>,
@@ -38,6 +44,9 @@ pub struct QueueSetArgs {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MaxGpus(pub(super) Option<u32>);
+
+#[derive(Clone, Copy, Debug)]
+struct IdleTime(Option<Millis>);
 
 /// The users who may submit jobs to a queue. An empty set allows everyone.
 #[derive(Clone, Debug)]
@@ -68,6 +77,11 @@ pub(super) fn max_gpus(text: &str) -> Result<MaxGpus, String> {
     }
 }
 
+fn idle_time(text: &str) -> Result<IdleTime, String> {
+    let time = (text != "none").then(|| Millis::parse(text, Millis::from_secs(60)));
+    time.transpose().map(IdleTime).map_err(|error| error.to_string())
+}
+
 pub async fn list(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {
     watch
         .run(session, async |session| {
@@ -87,6 +101,9 @@ fn table(queues: &[QueueView], screen: &Screen<'_>) -> String {
         .column(">GUARANTEED", |it| it.queue.guaranteed_gpus)
         .column(">WAITING", |it| it.waiting_jobs)
         .column(">ACTIVE", |it| it.active_tasks)
+        .when(queues.iter().any(|it| it.queue.idle_gpus.warn_after().is_some()))
+        .column(">IDLE WARNING", |it| Cell::optional(it.queue.idle_gpus.warn_after()))
+        .column(">IDLE TIMEOUT", |it| Cell::optional(it.queue.idle_gpus.timeout))
         .when(screen.is_wide())
         .column("USERS", |it| {
             if it.queue.users.is_empty() { String::from("all") } else { user_list(&it.queue.users) }
@@ -123,6 +140,10 @@ pub async fn set(args: QueueSetArgs, session: &mut Session<'_>) -> Result<(), Fa
         weight: args.weight.unwrap_or(old.weight),
         max_gpus: args.max_gpus.map_or(old.max_gpus, |max| max.0),
         guaranteed_gpus: args.guaranteed_gpus.unwrap_or(old.guaranteed_gpus),
+        idle_gpus: IdleGpuRule {
+            warning: args.idle_gpu_warning.map_or(old.idle_gpus.warning, |time| time.0),
+            timeout: args.idle_gpu_timeout.map_or(old.idle_gpus.timeout, |time| time.0),
+        },
         open: args.open || (old.open && !args.close),
         users: args.users.map_or(old.users, |users| users.0),
     };

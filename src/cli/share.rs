@@ -1,6 +1,6 @@
 //! `drigs share`: the fair-share standings of queues and users.
 
-use crate::cli::{Failure, Format, Screen, Session, Table, Watch, usage::hours};
+use crate::cli::{Failure, Format, Screen, Session, Table, Watch, screen::hours};
 use crate::model::{Standing, Standings, UserName};
 
 pub async fn run(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {

@@ -6,14 +6,14 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
-use crate::api::{UsageFilter, UsageReport};
-use crate::cli::{Cell, Failure, Format, Screen, Session, Table};
+use crate::api::{UsageFilter, UsageReport, metrics::JobUsageFilter};
+use crate::cli::{Cell, Failure, Format, Screen, Session, Table, metrics, screen::hours};
 use crate::model::{Millis, Timestamp, UsageBy};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
 pub struct UsageArgs {
-    /// Group by user, queue or job name
+    /// Group by user, queue, job name or job; a job also shows its CPU time, peak memory, peak VRAM and GPU utilization
     #[arg(long, value_enum, default_value_t = GroupBy::User)]
     by: GroupBy,
     /// Start of the period: a duration ago (7d) or a date (2026-01-31) [default: 30d; all history with --export]
@@ -38,6 +38,7 @@ enum GroupBy {
     User,
     Queue,
     Name,
+    Job,
 }
 
 const DEFAULT_PERIOD: Millis = Millis::from_hours(30 * 24);
@@ -52,16 +53,21 @@ pub async fn run(args: UsageArgs, session: &mut Session<'_>) -> Result<(), Failu
     if let Some(target) = &args.export {
         return export::run(target, since.unwrap_or_default(), session).await;
     }
-    let filter = UsageFilter {
-        since: since.unwrap_or(Timestamp(now.0.saturating_sub(DEFAULT_PERIOD.0))),
-        until: parse_time("--until", &args.until)?,
-        by: args.by.into(),
-        user: args.user,
-        limit: args.limit,
-    };
-    if filter.until.unwrap_or(now) <= filter.since {
+    let since = since.unwrap_or(Timestamp(now.0.saturating_sub(DEFAULT_PERIOD.0)));
+    let (until, user, limit) = (parse_time("--until", &args.until)?, args.user, args.limit);
+    if until.unwrap_or(now) <= since {
         return Err(Failure::usage("--until must be later than --since"));
     }
+    let by = match args.by {
+        GroupBy::User => UsageBy::User,
+        GroupBy::Queue => UsageBy::Queue,
+        GroupBy::Name => UsageBy::Name,
+        GroupBy::Job => {
+            return metrics::usage_by_job(JobUsageFilter { since, until, user, limit }, session)
+                .await;
+        }
+    };
+    let filter = UsageFilter { since, until, by, user, limit };
     let report = session.api.usage(filter, session.consistency).await?;
     match session.screen.format {
         // CSV omits the total, which would look like an ordinary row.
@@ -122,25 +128,9 @@ fn notes(report: &UsageReport, session: &mut Session<'_>) {
     }
 }
 
-pub(super) fn hours(length: Millis) -> String {
-    let hours = length.0 as f64 / 3_600_000.0;
-    // Use more decimals for small values, so that short jobs do not round to zero.
-    if hours < 10.0 { format!("{hours:.2}") } else { format!("{hours:.1}") }
-}
-
 fn percent(part: Millis, whole: Millis) -> String {
     match whole.0 {
         0 => String::new(),
         whole => format!("{:.0}%", (part.0 as f64 / whole as f64 * 100.0).min(100.0)),
-    }
-}
-
-impl From<GroupBy> for UsageBy {
-    fn from(by: GroupBy) -> UsageBy {
-        match by {
-            GroupBy::User => UsageBy::User,
-            GroupBy::Queue => UsageBy::Queue,
-            GroupBy::Name => UsageBy::Name,
-        }
     }
 }

@@ -16,7 +16,10 @@ use tracing::{Instrument, info, info_span, warn};
 use uuid::Uuid;
 
 use crate::api::{Answer, Api};
-use crate::controller::{audit::audit, log_broker::LogBroker, meter::Meter, reconcile, term::Term};
+use crate::controller::{
+    audit::audit, job_metrics::LiveMetrics, log_broker::LogBroker, meter::Meter, reconcile,
+    term::Term,
+};
 use crate::model::{
     AssignmentStamp, Assignments, Capabilities, GpuUsage, Timestamp, TokenChange, TokenHash,
     TokenName, WorkerId,
@@ -38,6 +41,7 @@ pub struct Sessions {
     live: Mutex<BTreeMap<WorkerId, ConnectedWorker>>,
     pub logs: LogBroker,
     pub meter: Meter,
+    pub metrics: LiveMetrics,
 }
 
 /// A worker that is currently connected to this controller.
@@ -69,6 +73,7 @@ impl Sessions {
             live: Mutex::default(),
             logs: LogBroker::default(),
             meter,
+            metrics: LiveMetrics::default(),
         })
     }
 
@@ -421,6 +426,7 @@ impl Session {
             return true;
         }
         let is_open = self.send_assignments(sent).await;
+        raft.read(|state| self.hub.metrics.record(state, self.worker, &report.metrics));
         if !report.usage.is_empty() {
             self.record_usage(&report.usage).await;
         }

@@ -131,6 +131,12 @@ impl LocalApi {
             Call::ResetSecretKey {} => {
                 Reply::ResetSecretKey(Box::pin(self.secrets.reset_key()).await?)
             }
+            Call::GetMetrics { filter, .. } => {
+                Reply::GetMetrics(Box::pin(sessions.metrics.of_job(replica, filter)).await?)
+            }
+            Call::GetJobUsage { filter, .. } => {
+                Reply::GetJobUsage(Box::pin(sessions.metrics.by_job(replica, filter)).await?)
+            }
             Call::GetShares { .. } => {
                 Reply::GetShares(raft.read(|state| standings(state, replica.clock.now())))
             }

@@ -21,6 +21,7 @@ mod gateway;
 mod history;
 mod http;
 mod hub;
+mod job_metrics;
 mod leader;
 mod local;
 mod log_broker;

@@ -164,6 +164,7 @@ fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Op
         begun: state.predates_recovery(attempt_id),
         master: master(state, attempt_id, attempt),
         user: Some(job.user.clone()),
+        idle_gpus: state.queues.get(&job.spec.queue).map(|it| it.idle_gpus).unwrap_or_default(),
     })
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    AttemptId, Ending, Epoch, JobSpec, LostAfter, Millis, Slice, StopReason, UserName,
+    AttemptId, Ending, Epoch, IdleGpuRule, JobSpec, LostAfter, Millis, Slice, StopReason, UserName,
 };
 
 /// A worker's desired state: all attempts that the leader has assigned to it. Attempts that are queued on the worker (prefetched)
@@ -51,6 +51,8 @@ pub struct Assignment {
     pub begun: bool,
     /// The job's owner. Older controllers do not send this field.
     pub user: Option<UserName>,
+    /// The rule of the job's queue for idle GPUs.
+    pub idle_gpus: IdleGpuRule,
 }
 
 /// The rendezvous address at which rank 0 listens for the other ranks.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Bytes, Millis, ParseIdError, Slice, Timestamp, WorkerId, is_default};
+use crate::model::{Bytes, Metrics, Millis, ParseIdError, Slice, Timestamp, WorkerId, is_default};
 
 /// The status and retry counters of a task that has been assigned to a worker at least once. Before that, a task has no record of
 /// its own, and its [`Job`](crate::model::Job) stores only its index.
@@ -92,6 +92,9 @@ pub struct Ending {
     /// the start time from the end time, and then clears it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_for: Option<Millis>,
+    /// What the processes used. Set only in a worker's report; the state machine passes it to the store and clears it.
+    #[serde(skip)]
+    pub metrics: Option<Box<Metrics>>,
 }
 
 /// The last lines of a task's output.
@@ -230,6 +233,7 @@ impl Ending {
             blameless: false,
             tail: None,
             ran_for: None,
+            metrics: None,
         }
     }
 

@@ -452,6 +452,7 @@ impl Queue {
         at_most("guaranteed_gpus", self.guaranteed_gpus.into(), MAX_GPUS)?;
         at_most("users", self.users.len() as u64, MAX_USERS)?;
         self.users.iter().try_for_each(|user| check_user(user.as_str()))?;
+        self.idle_gpus.problem().map_or(Ok(()), |problem| invalid("idle_gpus", problem))?;
         check_weight(self.weight)
     }
 }

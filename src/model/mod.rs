@@ -16,10 +16,12 @@ mod files;
 mod gpu;
 mod gpu_set;
 mod id;
+mod idle_gpus;
 mod index_set;
 mod job;
 mod key;
 pub mod lineage;
+mod metrics;
 mod policy;
 mod queue;
 mod remote;
@@ -60,9 +62,13 @@ pub use self::id::{
     AttemptId, Epoch, GpuUuid, JobId, ParseIdError, QueueName, TaskId, TokenName, UserName,
     WorkerId, WorkerName,
 };
+pub use self::idle_gpus::IdleGpuRule;
 pub use self::index_set::{IndexSet, ParseIndexSetError};
 pub use self::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::key::IdempotencyKey;
+pub use self::metrics::{
+    AttemptUsage, JobUsage, Metrics, MetricsSummary, Sample, Series, UsageTotal,
+};
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
 pub use self::queue::Queue;
 pub use self::remote::{Input, Remote, Service};

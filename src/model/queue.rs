@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{UserName, is_default};
+use crate::model::{IdleGpuRule, UserName, is_default};
 
 /// A job queue with its own limits, weight and priority, like a Slurm partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +16,9 @@ pub struct Queue {
     /// Number of GPUs guaranteed to the queue. Other queues can borrow them, and the queue reclaims them from preemptible jobs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub guaranteed_gpus: u32,
+    /// When to warn about, and when to stop, a job whose GPUs stay idle.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub idle_gpus: IdleGpuRule,
     /// Whether the queue accepts new jobs. Closing a queue does not affect its existing jobs.
     pub open: bool,
     /// The users who can submit to the queue. Empty means everyone.
@@ -30,6 +33,7 @@ impl Default for Queue {
             weight: 1,
             max_gpus: None,
             guaranteed_gpus: 0,
+            idle_gpus: IdleGpuRule::default(),
             open: true,
             users: BTreeSet::new(),
         }

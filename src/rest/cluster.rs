@@ -22,8 +22,8 @@ use super::{
     number::Integer,
     responses::{Job, Worker},
 };
-use crate::api::{Consistency, JobFilter, json};
-use crate::model::{self, Timestamp, UserName};
+use crate::api::{Consistency, ErrorKind, JobFilter, json};
+use crate::model::{self, IdleGpuRule, Millis, Timestamp, UserName};
 
 /// Maximum number of jobs in `active_jobs` of `/v1/cluster`, a field from DRIGS 0.1.
 const MAX_ACTIVE: u32 = 1000;
@@ -35,6 +35,10 @@ pub(super) struct Queue {
     weight: u32,
     max_gpus: Option<u32>,
     guaranteed_gpus: u32,
+    /// The `warning` time and the `timeout` for idle GPUs. Absent if the queue has neither.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    idle_gpus: Option<Value>,
     open: bool,
     #[schema(value_type = BTreeSet<String>)]
     users: BTreeSet<UserName>,
@@ -60,6 +64,14 @@ pub(super) struct QueueChange {
     #[serde(default, deserialize_with = "present")]
     #[schema(minimum = 0, maximum = 1_000_000, value_type = u32)]
     guaranteed_gpus: Option<Integer>,
+    /// Seconds for which a job's GPUs may be idle before the job is warned; `null` for half of the timeout.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(minimum = 1, maximum = 4_294_967_295_u64, value_type = Option<u64>)]
+    idle_gpu_warning: Option<Option<Integer>>,
+    /// Seconds for which a job's GPUs may be idle before the job is stopped; `null` for no limit.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(minimum = 1, maximum = 4_294_967_295_u64, value_type = Option<u64>)]
+    idle_gpu_timeout: Option<Option<Integer>>,
     /// Whether the queue accepts new jobs.
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = bool)]
@@ -77,11 +89,16 @@ fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Op
 
 impl QueueChange {
     fn apply_to(self, old: model::Queue) -> model::Queue {
+        let seconds = |time: Option<Integer>| time.map(|it| Millis::from_secs(it.0.into()));
         model::Queue {
             priority: self.priority.map_or(old.priority, |it| it.0),
             weight: self.weight.map_or(old.weight, |it| it.0),
             max_gpus: self.max_gpus.map_or(old.max_gpus, |max| max.map(|it| it.0)),
             guaranteed_gpus: self.guaranteed_gpus.map_or(old.guaranteed_gpus, |it| it.0),
+            idle_gpus: IdleGpuRule {
+                warning: self.idle_gpu_warning.map_or(old.idle_gpus.warning, seconds),
+                timeout: self.idle_gpu_timeout.map_or(old.idle_gpus.timeout, seconds),
+            },
             open: self.open.unwrap_or(old.open),
             users: self.users.unwrap_or(old.users),
         }
@@ -90,8 +107,10 @@ impl QueueChange {
 
 impl From<model::Queue> for Queue {
     fn from(queue: model::Queue) -> Queue {
-        let model::Queue { priority, weight, max_gpus, guaranteed_gpus, open, users } = queue;
-        Queue { priority, weight, max_gpus, guaranteed_gpus, open, users }
+        let model::Queue { priority, weight, max_gpus, guaranteed_gpus, idle_gpus, open, users } =
+            queue;
+        let idle_gpus = idle_gpus.warn_after().map(|_| json::to_value(&idle_gpus));
+        Queue { priority, weight, max_gpus, guaranteed_gpus, idle_gpus, open, users }
     }
 }
 
@@ -121,6 +140,9 @@ pub(super) async fn put_queue(
     let existing = api.queues(Consistency::Linearizable).await?;
     let existing = existing.into_iter().find(|view| view.name == name);
     let queue = change.apply_to(existing.map(|view| view.queue).unwrap_or_default());
+    if let Some(conflict) = queue.idle_gpus.conflict() {
+        return Err(Problem::new(ErrorKind::Conflict, conflict));
+    }
     api.put_queue(name, queue.clone()).await?;
     Ok(Json(Queue::from(queue)))
 }

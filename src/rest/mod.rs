@@ -13,6 +13,7 @@ mod job_file;
 mod jobs;
 mod legacy_agents;
 mod logs;
+mod metrics;
 mod number;
 mod parameters;
 mod problem;
@@ -113,6 +114,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(jobs::list, submission::submit))
         .routes(routes!(jobs::show, jobs::change))
         .routes(routes!(jobs::tasks))
+        .routes(routes!(metrics::metrics))
         .routes(routes!(jobs::explain))
         .routes(routes!(jobs::diagnose))
         .routes(routes!(jobs::wait))

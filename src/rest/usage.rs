@@ -9,14 +9,14 @@ use super::{
     Problem,
     extract::{Caller, Params, page_size, parse_time},
 };
-use crate::api::{Consistency, UsageFilter, json};
+use crate::api::{Consistency, UsageFilter, json, metrics::JobUsageFilter};
 use crate::model::UsageBy;
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct UsageQuery {
-    /// Group by user, queue or job name.
-    #[param(pattern = "^(user|queue|name)$", default = "user")]
+    /// Group by user, queue, job name or job. The rows of jobs have their peak memory, CPU time, peak VRAM and GPU utilization.
+    #[param(pattern = "^(user|queue|name|job)$", default = "user")]
     by: Option<String>,
     /// Start of the period: a duration ago (`7d`), a UTC date (`2026-01-31`) or a timestamp. Defaults to `30d`.
     #[param(pattern = "^[0-9]{1,3}[mhd]$", example = "7d")]
@@ -41,18 +41,23 @@ pub(super) async fn usage(
     Params(query): Params<UsageQuery>,
 ) -> Result<Json<Value>, Problem> {
     let limit = page_size(query.limit)?;
+    let since = parse_time("since", query.since.as_deref().unwrap_or(DEFAULT_SINCE))?;
+    let until = query.until.as_deref().map(|text| parse_time("until", text)).transpose()?;
     let by = match query.by.as_deref().unwrap_or("user") {
         "user" => UsageBy::User,
         "queue" => UsageBy::Queue,
         "name" => UsageBy::Name,
+        "job" => {
+            let filter = JobUsageFilter { since, until, user: query.user, limit };
+            let report = api.job_usage(filter, Consistency::Linearizable).await?;
+            return Ok(Json(json::to_value(&report)));
+        }
         other => {
             return Err(Problem::invalid(format!(
-                "cannot group usage by `{other}`; set `by` to user, queue or name"
+                "cannot group usage by `{other}`; set `by` to user, queue, name or job"
             )));
         }
     };
-    let since = parse_time("since", query.since.as_deref().unwrap_or(DEFAULT_SINCE))?;
-    let until = query.until.as_deref().map(|text| parse_time("until", text)).transpose()?;
     let filter = UsageFilter { since, until, by, user: query.user, limit };
     let report = api.usage(filter, Consistency::Linearizable).await?;
     Ok(Json(json::to_value(&report)))

@@ -1,11 +1,14 @@
 //! Messages between a worker and the leader, on a stream that the worker opens.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::api::LogRequest;
 use crate::model::{
-    Assignments, AttemptReport, Epoch, Gpu, GpuUsage, Isolation, LostAfter, Millis, WorkerId,
+    Assignments, AttemptId, AttemptReport, Epoch, Gpu, GpuUsage, Isolation, LostAfter, Metrics,
+    Millis, WorkerId,
 };
 /// A worker's registration, as stored in the Raft log.
 pub use crate::state::RegisterWorker;
@@ -52,6 +55,8 @@ pub struct Report {
     /// The GPU driver's error, if any. When it is set, the worker's list of GPUs may be incomplete.
     pub gpu_trouble: Option<String>,
     pub confinement: Option<Isolation>,
+    /// The measurements of those running attempts for which an update is due.
+    pub metrics: BTreeMap<AttemptId, Metrics>,
 }
 
 /// A message from a controller to a worker.

@@ -50,7 +50,8 @@ pub fn standings(state: &State, now: Timestamp) -> Standings {
         }
     }
     let competitor = |queue: &QueueName, user: Option<&UserName>, usage: ResourceTime| {
-        let time = |amount: u128, unit| Millis((amount / unit).try_into().unwrap_or(u64::MAX));
+        let time =
+            |amount: u128, unit: u128| Millis((amount / unit).try_into().unwrap_or(u64::MAX));
         let standing = Standing {
             queue: queue.clone(),
             user: user.cloned(),

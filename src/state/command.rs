@@ -229,6 +229,9 @@ impl Command {
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::VacateWorker { .. } => CHECKPOINT_SIGNALS,
             Command::ChangeTokens(_) => TOKENS,
+            Command::PutQueue { queue, .. } if queue.idle_gpus.warn_after().is_some() => {
+                SHARED_CLUSTER_LEVEL
+            }
             Command::PutQueue { queue, .. } if !queue.users.is_empty() => RESTRICTED_QUEUES,
             Command::PutQueue { queue, .. } if queue.guaranteed_gpus > 0 => RULES,
             Command::RegisterWorker(it) if it.topology.is_some() || it.leaves_at.is_some() => RULES,

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Account, BlobKey, BlobRef, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId, PastUsage,
-    Queue, QueueName, Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token, TokenName,
-    Usage, Worker, WorkerId, is_default,
+    Account, AttemptUsage, BlobKey, BlobRef, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId,
+    PastUsage, Queue, QueueName, Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token,
+    TokenName, Usage, Worker, WorkerId, is_default,
 };
 use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
 
@@ -38,6 +38,8 @@ pub struct State {
     pub(super) feed: Feed,
     /// GPU and CPU time that jobs have used and that has not been added to the totals on disk yet.
     pub(super) new_usage: BTreeMap<Account, Usage>,
+    /// The usage of finished attempts that has not been written to disk yet.
+    pub(super) new_attempt_usage: Vec<AttemptUsage>,
     pub(super) new_events: Vec<ClusterEvent>,
 }
 
@@ -110,6 +112,8 @@ pub struct Changes {
     pub shares: BTreeMap<ShareKey, Change<PastUsage>>,
     /// GPU and CPU time accrued since the last write to the store, to be added to the stored totals.
     pub usage: BTreeMap<Account, Usage>,
+    /// The usage of the attempts that ended on a worker since the last write to the store.
+    pub attempt_usage: Vec<AttemptUsage>,
     /// New cluster events for `drigs events`.
     pub told: Vec<ClusterEvent>,
 }
@@ -132,6 +136,7 @@ impl State {
             secrets: self.secrets.take_changes(),
             shares: self.shares.take_changes(),
             usage: std::mem::take(&mut self.new_usage),
+            attempt_usage: std::mem::take(&mut self.new_attempt_usage),
             told: std::mem::take(&mut self.new_events),
         }
     }
@@ -169,6 +174,7 @@ impl State {
             assignment_versions: BTreeMap::new(),
             feed: Feed::default(),
             new_usage: BTreeMap::new(),
+            new_attempt_usage: Vec::new(),
             new_events: Vec::new(),
         }
     }

@@ -10,6 +10,7 @@ mod feed;
 mod indexes;
 mod invariants;
 mod machine;
+mod metrics;
 mod projection;
 mod query;
 mod shares;

@@ -119,7 +119,7 @@ impl State {
         self.holders_of(worker, &gpu.gpu).into_iter().filter_map(attribute).collect()
     }
 
-    fn slice_usage(&self, slice: &Slice, length: Millis, wasted: bool) -> Usage {
+    pub(super) fn slice_usage(&self, slice: &Slice, length: Millis, wasted: bool) -> Usage {
         let allocated = scale(length, self.milli_gpus(slice));
         Usage {
             gpu_hours_asked: allocated,

@@ -12,9 +12,10 @@ use rusqlite::{Connection, OptionalExtension as _, ToSql, params};
 use tokio::sync::{Semaphore, watch};
 
 use crate::blocking::BlockingExecutor;
-use crate::model::{Job, JobId, Task, TaskId, TaskState};
+use crate::model::{AttemptUsage, Job, JobId, JobUsage, Task, TaskId, TaskState};
 use crate::store::{
-    Error, StateDb, UsageQuery, UsageSums, body::Body, sqlite, state_db::StateFiles, usage,
+    AttemptQuery, Error, StateDb, UsageQuery, UsageRows, UsageSums, attempt_usage, body::Body,
+    sqlite, state_db::StateFiles, usage,
 };
 
 /// Queries the state database through a small pool of read-only connections. Clones share the pool.
@@ -99,6 +100,28 @@ impl History {
     pub async fn usage(&self, query: UsageQuery) -> Result<UsageSums, Error> {
         self.read(move |reader| {
             usage::sums(&reader.connection, &query).map_err(Error::sqlite("read", &reader.path))
+        })
+        .await
+    }
+
+    /// Returns the usage of the finished attempts that match `query`.
+    pub async fn attempt_usage(
+        &self,
+        query: AttemptQuery,
+        with_series: bool,
+    ) -> Result<UsageRows<AttemptUsage>, Error> {
+        self.read(move |reader| {
+            let rows = attempt_usage::attempts(&reader.connection, &query, with_series);
+            rows.map_err(Error::sqlite("read", &reader.path))
+        })
+        .await
+    }
+
+    /// Returns the usage of the finished attempts that match `query`, summed by job.
+    pub async fn job_usage(&self, query: AttemptQuery) -> Result<UsageRows<JobUsage>, Error> {
+        self.read(move |reader| {
+            let rows = attempt_usage::jobs(&reader.connection, &query);
+            rows.map_err(Error::sqlite("read", &reader.path))
         })
         .await
     }

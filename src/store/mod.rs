@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod chunk;
 
+mod attempt_usage;
 pub(crate) mod backup_blobs;
 mod body;
 mod checkpoint;
@@ -20,6 +21,7 @@ mod sqlite;
 mod state_db;
 mod usage;
 
+pub use self::attempt_usage::{AttemptQuery, UsageRows};
 pub use self::data_dir::{DataDir, Recovery};
 pub use self::error::Error;
 pub use self::event_buffer::EventBuffer;

@@ -6,11 +6,12 @@ use rusqlite::{Connection, params};
 use serde::Serialize;
 
 use crate::model::{
-    Account, BlobKey, IdempotencyKey, Job, JobId, Link, Mode, Queue, QueueName, SecretId, ShareKey,
-    Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, Usage, Worker, WorkerId,
+    Account, AttemptUsage, BlobKey, IdempotencyKey, Job, JobId, Link, Mode, Queue, QueueName,
+    SecretId, ShareKey, Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, Usage,
+    Worker, WorkerId,
 };
 use crate::state::{Change, Changes, KeyUse, State, Table};
-use crate::store::{body::Body, usage};
+use crate::store::{attempt_usage, body::Body, usage};
 
 /// Pending writes and deletions for the state database. If a database row changes several times, only its latest value is kept.
 #[derive(Debug, Default)]
@@ -34,6 +35,8 @@ pub struct Rows {
     ///
     /// The hash that detects diverged replicas skips usage, because no scheduling decision depends on it.
     usage: BTreeMap<Account, Usage>,
+    /// The usage of finished attempts. Like the accounting totals, it is not hashed.
+    attempt_usage: Vec<AttemptUsage>,
 }
 
 #[derive(Debug)]
@@ -114,6 +117,7 @@ impl Rows {
             shares: rows(&state.shares, changes.shares, level, |_| ()),
             files,
             usage: changes.usage,
+            attempt_usage: changes.attempt_usage,
         }
     }
 
@@ -130,6 +134,7 @@ impl Rows {
         self.secrets.extend(later.secrets);
         self.shares.extend(later.shares);
         self.files.extend(later.files);
+        self.attempt_usage.extend(later.attempt_usage);
         for (account, usage) in later.usage {
             *self.usage.entry(account).or_default() += usage;
         }
@@ -162,6 +167,7 @@ impl Rows {
         write_json(connection, "retained_jobs", &self.retained_jobs)?;
         write_json(connection, "secrets", &self.secrets)?;
         write_json(connection, "shares", &self.shares)?;
+        attempt_usage::insert(connection, &self.attempt_usage)?;
         usage::add(connection, &self.usage)
     }
 

@@ -35,6 +35,7 @@ pub(super) const STATE: Schema = Schema {
         include_str!("migrations/state_blobs_secrets.sql"),
         USAGE_TABLE,
         include_str!("migrations/state_shares.sql"),
+        include_str!("migrations/state_attempt_usage.sql"),
     ],
 };
 pub(super) const LOCAL_USAGE: Schema =

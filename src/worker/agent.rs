@@ -266,6 +266,7 @@ impl Agent {
                         return Ok(SessionEnd::Outdated);
                     }
                     runner.guard_vram().await;
+                    runner.guard_idle_gpus().await;
                     runner.collect_gpu_outcomes().await;
                     runner.attempts.needs_report = true;
                 }

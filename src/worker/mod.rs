@@ -21,6 +21,7 @@ mod link;
 pub(crate) mod logind;
 mod logs;
 mod machine;
+mod metrics;
 mod orphans;
 pub mod process;
 pub mod shim;

@@ -199,6 +199,11 @@ class Handler(BaseHTTPRequestHandler):
             start = int(query.get("cursor", [0])[0])
             end = start + int(query.get("limit", [100])[0])
             return self.json(tasks[start:end], headers={"X-Next-Cursor": str(end)} if end < len(tasks) else {})
+        if part == "metrics":
+            summary = {"cpu_seconds": 5400.0, "peak_memory_bytes": 12 << 30, "peak_vram_bytes": 34 << 30, "gpu_utilization_percent": 61}
+            samples = [{"milli_cpus": 900, "memory_mib": 100 * at, "vram_mib": 34 << 10, "gpu_percent": None if at == 7 else at % 100} for at in range(120)]
+            node = {**summary, "attempt_id": f"{id}.{index}.1", "node": 0, "worker": "hopper-1", "ended_at": None, "series": {"step_ms": 64_000, "samples": samples}}
+            return self.json({"attempts": [node], "total": summary, "more": 0})
         if part == "logs":
             return self.logs(job)
         return self.json({**job, "held_by": "ada" if job["reason"] == "HELD" else None, "waits_for": [], "task_list": self.cluster.tasks(job)[:10]})

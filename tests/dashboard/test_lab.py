@@ -93,6 +93,18 @@ class Lab(unittest.TestCase):
         self.page.wait(rf"/start\nstep \d+$/.test({output})")
         self.assertEqual(self.page.complaints, [])
 
+    def test_the_job_page_plots_what_a_job_used(self) -> None:
+        job = self.submit("--nodes", "2", "--", "sleep", "600")
+        self.open(self.lab["controllers"][-1], f"jobs/{job}")
+        self.page.sees("one line for each of 2 nodes")
+        lines = "[...document.querySelectorAll('.metrics path')].filter((it) => it.getBBox().width > 0).length"
+        self.page.wait(f"{lines} === 4")
+        self.drigs("cancel", job)
+        self.page.wait("document.querySelector('h1 .badge').innerText === 'Cancelled'")
+        self.page.wait(f"{lines} === 4")
+        self.assertRegex(self.page.run("document.querySelector('.metrics').innerText"), r"Memory [\d.]+ [KM]iB at peak")
+        self.assertEqual(self.page.complaints, [])
+
     def test_figures_name_their_units_and_dates_show_their_time(self) -> None:
         job = self.submit("--begin", "2099-01-04T11:37", "--", "true")
         for view, text in {f"jobs/{job}": "11:37", "queues": "Waiting jobs", "": "VRAM allocated"}.items():

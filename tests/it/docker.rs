@@ -310,3 +310,23 @@ fn only_a_failure_of_the_daemon_is_the_workers() {
     lab.wait_for_state(job, TaskState::Completed);
     assert!(lab.run_ok(&["logs", &job.to_string()]).trim().parse::<u32>().unwrap() > 1);
 }
+
+#[test]
+fn metrics_are_those_of_the_container_and_not_of_the_docker_client() {
+    let Some(daemon) = Daemon::start() else { return };
+    let lab = daemon.lab();
+    lab.wait_for_feature_level();
+    let job = lab.submit(in_container(&lab, "trap exit TERM; while true; do :; done"));
+    let total = || {
+        let detail = lab.run_ok(&["inspect", &job.to_string(), "-o", "json"]);
+        serde_json::from_str::<serde_json::Value>(&detail).unwrap()["metrics"]["total"].take()
+    };
+    wait_until("the container has used a CPU second", || {
+        total()["cpu_seconds"].as_f64() > Some(1.0)
+    });
+    lab.run_ok(&["cancel", &job.to_string()]);
+    lab.wait_for_state(job, TaskState::Cancelled);
+    let total = total();
+    assert!(total["cpu_seconds"].as_f64() > Some(1.0), "{total}");
+    assert!(total["peak_memory_bytes"].as_u64().unwrap() < Bytes::from_mib(8).0, "{total}");
+}

@@ -1,6 +1,7 @@
 //! GPU handling from a simulated NVML library up to the planner. `report_N` tests replay the reports in `docs/GPU_REPORTS.md`.
 
 mod isolation;
+mod metrics;
 mod real_cards;
 
 use std::{

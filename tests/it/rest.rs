@@ -211,6 +211,26 @@ fn events_and_usage_are_served_by_every_controller() {
 }
 
 #[test]
+fn metrics_and_the_idle_gpu_rule_are_served() {
+    let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let put = |body| call(&lab, 1, "PUT", "/v1/queues/default", body);
+    let rule = json!({ "warning": null, "timeout": "3600s" });
+    assert_eq!(put(r#"{"idle_gpu_timeout": 3600}"#).json()["idle_gpus"], rule);
+    assert_eq!(put(r#"{"idle_gpu_warning": 3600}"#).status, 409);
+    assert_eq!(put(r#"{"idle_gpu_timeout": 0}"#).status, 400);
+    assert_eq!(put(r#"{"weight": 2}"#).json()["idle_gpus"], rule);
+    assert_eq!(put(r#"{"idle_gpu_timeout": null}"#).json()["idle_gpus"], Value::Null);
+
+    lab.wait_for_state(lab.submit(shell("measured", "sleep 0.1")), TaskState::Completed);
+    let get = |path| call(&lab, 1, "GET", path, "");
+    assert_eq!(get("/v1/jobs/1.0/metrics?attempt=1").json()["attempts"][0]["worker"], "worker-1");
+    assert_eq!(get("/v1/usage?by=job").json()["rows"][0]["name"], "measured");
+    assert_eq!(get("/v1/share").json()["users"][0]["usage_percent"], 100.0);
+    let invalid = ["/v1/jobs/2/metrics", "/v1/jobs/1.7/metrics", "/v1/jobs/1/metrics?limit=1001"];
+    assert_eq!(invalid.map(|path| get(path).status), [404, 404, 400]);
+}
+
+#[test]
 fn errors_have_a_one_line_detail() {
     let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
     let requests = [

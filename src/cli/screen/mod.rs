@@ -115,3 +115,10 @@ impl Screen<'_> {
         if length.0 > 10_000 { Millis(length.0 / 1000 * 1000) } else { length }
     }
 }
+
+/// Formats a duration as a number of hours.
+pub fn hours(length: Millis) -> String {
+    let hours = length.0 as f64 / 3_600_000.0;
+    // Use more decimals for small values, so that short jobs do not round to zero.
+    if hours < 10.0 { format!("{hours:.2}") } else { format!("{hours:.1}") }
+}

@@ -5,6 +5,7 @@ import { question, say } from "./dialog.js";
 import { h } from "./dom.js";
 import { ago, bytes, capital, clockAndAge, count, duration, many, moment, now } from "./format.js";
 import { listShown } from "./jobs.js";
+import { metricsSection, readMetrics } from "./metrics.js";
 import "./output.js";
 import { badge, hasFailed, howItEnded, isOver, place, rowLink, section, table, whyItWaits } from "./parts.js";
 import { artifactsSection, readArtifacts, readService, serviceSection } from "./remote.js";
@@ -31,12 +32,16 @@ export async function read(visit, signal) {
   // The output shown is that of the task asked for, or of the first that has any; then it stays with that one.
   const chosen = asked[0] ?? [...job.task_list, ...tasks.items].find((it) => it.started_at || it.ended);
   visit.task = chosen?.index;
-  const [artifacts, service] = await Promise.all([readArtifacts(job, chosen, visit.artifacts, signal), readService(job, signal)]);
+  const [artifacts, service, metrics] = await Promise.all([
+    readArtifacts(job, chosen, visit.artifacts, signal),
+    readService(job, signal),
+    readMetrics(job, chosen, query.attempt, signal),
+  ]);
   visit.artifacts = artifacts;
-  return { job, explanation, tasks: tasks.items, next: tasks.next, chosen, artifacts, service };
+  return { job, explanation, tasks: tasks.items, next: tasks.next, chosen, artifacts, service, metrics };
 }
 
-export function draw({ job, explanation, tasks, next, chosen, artifacts, service }, { query }, refresh) {
+export function draw({ job, explanation, tasks, next, chosen, artifacts, service, metrics }, { query }, refresh) {
   const hasLeft = chosen || job.is_array;
   const jobFile = section("Job file", h("pre.spec", { tabindex: 0 }, yaml(jobFileOf(job.spec))));
   return [
@@ -46,6 +51,7 @@ export function draw({ job, explanation, tasks, next, chosen, artifacts, service
     h("div.beside", {},
       h("div", {},
         chosen && outputOf(job, chosen, query),
+        metrics && metricsSection(job, metrics),
         artifacts && artifactsSection(job, artifacts),
         job.is_array && tasksOf(job, tasks, next, chosen, query),
         !hasLeft && jobFile),

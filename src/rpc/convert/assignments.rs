@@ -127,6 +127,7 @@ fn same_body(one: &Assignment, other: &Assignment) -> bool {
     one.slice == other.slice
         && same_spec(&one.spec, &other.spec)
         && one.lost_after == other.lost_after
+        && one.idle_gpus == other.idle_gpus
         && (one.node, one.nodes, one.world_size) == (other.node, other.nodes, other.world_size)
         && (one.begun, &one.master) == (other.begun, &other.master)
 }
@@ -145,6 +146,7 @@ fn body(order: &Assignment, spec: u64) -> proto::OrderBody {
         world_size: order.world_size,
         begun: order.begun,
         master: order.master.to_proto(),
+        idle_gpus: order.idle_gpus.to_proto(),
     }
 }
 
@@ -228,6 +230,7 @@ impl Decoder {
             begun: body.begun,
             master: Wire::from_proto(body.master, "order.master")?,
             user: user.clone(),
+            idle_gpus: Wire::from_proto(body.idle_gpus, "order.idle_gpus")?,
         };
         Ok(Cached { order, spec: body.spec })
     }

@@ -111,6 +111,8 @@ bind! {
     SetSecret(owner, name, value): SetSecretRequest -> one Nothing;
     DeleteSecret(owner, name): DeleteSecretRequest -> one Nothing;
     ResetSecretKey(): Nothing -> one Nothing;
+    GetMetrics(filter, consistency): MetricsRequest -> one MetricsReport;
+    GetJobUsage(filter, consistency): JobUsageRequest -> one JobUsageReport;
     GetShares(consistency): ListRequest -> one Standings;
     GetUsage(filter, consistency): UsageRequest -> one UsageReport;
     GetEvents(filter, consistency): EventsRequest -> one EventPage;
@@ -276,7 +278,20 @@ message!(GpuView <=> GpuView {
 });
 wrapper!(Vec<QueueView> => QueueList.queues);
 message!(QueueView <=> QueueView { name, queue, waiting_jobs, active_tasks });
-message!((String, Queue) <=> PutQueueRequest { name where is_set, queue where valid_queue });
+convert!(
+    (String, Queue),
+    proto::PutQueueRequest,
+    |(name, queue)| proto::PutQueueRequest {
+        name: name.clone(),
+        queue: queue.idle_gpus.warn_after().is_none().then(|| queue.to_proto()),
+        queue_with_idle_rule: queue.idle_gpus.warn_after().is_some().then(|| queue.to_proto()),
+    },
+    |request, _| {
+        let name = is_set(request.name, "name")?;
+        let queue = Wire::from_proto(request.queue_with_idle_rule.or(request.queue), "queue")?;
+        Ok((name, valid_queue(queue, "queue")?))
+    }
+);
 wrapper!(Vec<TokenView> => TokenList.tokens);
 message!(TokenView <=> TokenView in "token." {
     name, grant,

@@ -543,6 +543,7 @@ fn outcome() -> Ending {
         blameless: false,
         tail: None,
         ran_for: None,
+        metrics: None,
     }
 }
 

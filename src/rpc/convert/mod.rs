@@ -10,6 +10,7 @@ mod calls;
 mod checks;
 mod failure;
 mod log;
+mod metrics;
 mod model;
 mod policy;
 mod remote;

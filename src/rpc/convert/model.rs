@@ -58,7 +58,7 @@ message!(Slice <=> Slice {
 message!(GpuGrant <=> GpuGrant { gpu, share: share_bytes });
 
 message!(Ending <=> Ending in "ending." {
-    reason, exit_code, signal, message, blameless, tail,
+    reason, exit_code, signal, message, blameless, tail, metrics,
     at: at_ms,
     ran_for: ran_for_ms,
 });
@@ -99,7 +99,7 @@ convert!(
     |reason, _| Ok(reason.map_or(GpuHealth::Healthy, |reason| GpuHealth::Quarantined { reason }))
 );
 
-message!(Queue <=> Queue { priority, weight, max_gpus, open, guaranteed_gpus, users });
+message!(Queue <=> Queue { priority, weight, max_gpus, open, guaranteed_gpus, users, idle_gpus });
 message!(Rules <=> Rules in "rules." { policy, users, bookings, settings });
 enumeration!(PlacementRule {
     FirstFit,

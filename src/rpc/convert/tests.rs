@@ -100,6 +100,7 @@ fn wire_bytes_are_stable() {
         usage: Vec::new(),
         gpu_trouble: None,
         confinement: None,
+        metrics: Default::default(),
     };
     golden(
         &encode::<proto::WorkerMessage>(&WorkerMessage::Report(report)),

@@ -364,6 +364,7 @@ pub fn queue() -> Queue {
         weight: 2,
         max_gpus: Some(3),
         guaranteed_gpus: 4,
+        idle_gpus: crate::model::IdleGpuRule { warning: Some(Millis(5)), timeout: Some(Millis(6)) },
         open: true,
         users: [UserName::from("ada")].into(),
     }
@@ -579,6 +580,7 @@ pub fn order(index: u32, spec: Arc<JobSpec>) -> Assignment {
         world_size: 6,
         begun: false,
         master: Some(Master { address: "10.0.0.1".into(), port: 20_001 }),
+        idle_gpus: Default::default(),
         user: Some("ann".into()),
     }
 }

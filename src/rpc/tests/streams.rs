@@ -173,6 +173,7 @@ async fn session_messages_round_trip() {
             usage: Vec::new(),
             gpu_trouble: None,
             confinement: None,
+            metrics: Default::default(),
         }),
         WorkerMessage::Report(Report {
             number: 2,
@@ -188,6 +189,7 @@ async fn session_messages_round_trip() {
             usage: vec![samples::gpu_usage()],
             gpu_trouble: Some(String::from("the driver does not answer")),
             confinement: Some(samples::confinement()),
+            metrics: [(samples::attempt(), Default::default())].into(),
         }),
     ];
     for report in reports {

@@ -279,7 +279,8 @@ impl State {
         let run =
             ran_for.map(|length| run_interval(length, ending.at, attempt.placed_at, self.now()));
         let at = run.map_or(self.now(), |(_, end)| end);
-        let ending = Ending { at, blameless, tail, ran_for: None, ..ending };
+        let metrics = ending.metrics;
+        let ending = Ending { at, blameless, tail, ran_for: None, metrics: None, ..ending };
         let failed = ending.reason != EndReason::Success;
         // A part with an exit code or signal did run, even if its start was never reported.
         let has_run = ending.exit_code.or(ending.signal).is_some();
@@ -294,6 +295,7 @@ impl State {
             self.correct_start(id.task.job, attempt, start);
         }
         part_mut(attempt, worker).status = PartStatus::Ended(ending);
+        self.record_metrics(id, attempt, worker, metrics);
         if attempt.parts.iter().any(Part::is_live) {
             self.put_task(id.task, task);
             if failed {

@@ -26,9 +26,14 @@ use crate::worker::{
     config::Config,
     contact::Contact,
     driver::{docker, secrets::SecretEnv},
-    gpu::{GpuSnapshot, Gpus, ReportedGpus, guard::Verdict},
+    gpu::{
+        GpuSnapshot, Gpus, ReportedGpus,
+        guard::Verdict,
+        idle::{IdleGuard, Observation},
+    },
     identity::Identity,
     logind,
+    metrics::Recorder,
     reconcile::{Action, Capacity, StopCause},
     staging::{self, Failure, Staged, Transfers, needs_staging},
     supervisor::{Event, Events, Supervisor},
@@ -49,6 +54,8 @@ pub struct Runner {
     contact: Contact,
     health: Health,
     cleaner: Cleaner,
+    metrics: Recorder,
+    idle_guard: IdleGuard,
 }
 
 /// Maximum grace period of a job that exceeds its VRAM share, because other jobs need that memory.
@@ -76,6 +83,8 @@ impl Runner {
         spawn_blocking(move || logind::warn_about_remove_ipc(&run_as)).await?;
         let mut runner = Runner {
             transfers: Transfers::new(config, dir.clone()),
+            metrics: Recorder::start(dir, found),
+            idle_guard: IdleGuard::default(),
             staged: BTreeMap::new(),
             boot_id: boot_id.clone(),
             attempts: Attempts::adopt(found, *epoch),
@@ -113,6 +122,7 @@ impl Runner {
     /// Begins a session with a leader. In another cluster, an attempt's id may name another job, so downloads begin again.
     pub fn begin_session(&mut self, is_new_cluster: bool) {
         self.attempts.begin_session(is_new_cluster);
+        self.metrics.begin_session();
         let live = self.attempts.live().map(|(id, _)| id);
         let outdated: Vec<_> = live
             .filter(|id| is_new_cluster && self.attempts.stage(*id) == Stage::Downloading)
@@ -165,6 +175,7 @@ impl Runner {
             usage: self.gpus.usage(),
             gpu_trouble: snapshot.trouble,
             confinement: Some(self.builder.groups.confinement()),
+            metrics: self.metrics.take_updates(),
         }
     }
 
@@ -223,9 +234,11 @@ impl Runner {
         match event {
             Event::Started { attempt, shim, .. } => {
                 self.attempts.set_running(attempt, shim);
+                self.metrics.on_start(attempt, shim);
                 self.health = Health::default();
             }
             Event::Ended { attempt, exit } => {
+                self.metrics.on_exit(attempt, &exit);
                 if let Ended::WorkerFailed { message } = &exit.ended {
                     self.health.start_failed(attempt, message);
                     self.builder.docker.recheck();
@@ -271,7 +284,8 @@ impl Runner {
     }
 
     /// Reports the outcome of an attempt that has exited, once its results are uploaded.
-    fn finish(&mut self, attempt: AttemptId, outcome: Ending) {
+    fn finish(&mut self, attempt: AttemptId, mut outcome: Ending) {
+        outcome.metrics = self.metrics.remove(attempt);
         let assignment = self.attempts.assignment(attempt);
         if assignment.is_none() && self.attempts.is_current() {
             self.transfers.cancel(attempt);
@@ -333,6 +347,7 @@ impl Runner {
         for (attempt, staged) in std::mem::take(&mut self.staged) {
             launches.extend(self.prepare_staged(attempt, staged).await);
         }
+        launches.iter().for_each(|(launch, _)| self.metrics.insert(launch));
         if !launches.is_empty()
             && let Err(error) = self.supervisor.start_with_secrets(launches).await
         {
@@ -400,6 +415,7 @@ impl Runner {
     /// attempts again after its next restart.
     fn archive(&mut self, attempts: Vec<AttemptId>) {
         self.attempts.remove(&attempts);
+        attempts.iter().for_each(|attempt| _ = self.metrics.remove(*attempt));
         let forget = self.supervisor.forget(attempts.clone());
         let groups = self.builder.groups.clone();
         tokio::spawn(async move {
@@ -467,27 +483,54 @@ impl Runner {
         }
     }
 
-    /// Warns or stops jobs that use more VRAM than they were allocated. Runs after each GPU poll, even without a connection to
-    /// the leader.
+    /// Records the jobs' GPU usage, and warns or stops jobs that use more VRAM than they were allocated. Runs after each GPU poll,
+    /// even without a connection to the leader.
     pub async fn guard_vram(&mut self) {
         let tenants = self.attempts.tenants();
+        self.metrics.on_gpu_poll(&tenants, &self.gpus.now());
         let has_leak = self.gpus.has_leftovers(&tenants);
         self.cleaner.on_gpu_reading(self.supervisor.dir(), &self.builder.groups, has_leak);
         for (attempt, verdict) in self.gpus.guard(&tenants, self.attempts.is_reconciled()) {
-            match verdict {
-                Verdict::Warn(text) => {
-                    warn!(%attempt, text);
-                    self.append_notice(attempt, &text);
-                }
-                Verdict::End(by) if self.attempts.can_stop(attempt) => {
-                    self.append_notice(attempt, &format!("stopping this job: {by}"));
-                    let grace = self.attempts.assignment(attempt).map(|it| it.spec.stop.grace);
-                    let grace = grace.unwrap_or(Millis(0)).min(EVICTION_GRACE);
-                    let reason = EndReason::VramLimit;
-                    self.send_stop(attempt, Intent { reason, by, notice: Millis(0), grace }).await;
-                }
-                Verdict::End(_) => {}
+            self.enforce(attempt, verdict, EndReason::VramLimit, EVICTION_GRACE).await;
+        }
+    }
+
+    /// Warns or stops jobs whose GPUs stay idle. Runs after each GPU poll, but only during a session with the leader, so that an
+    /// outage of the controllers ends no job.
+    pub async fn guard_idle_gpus(&mut self) {
+        let snapshot = self.gpus.now();
+        let running = self.attempts.tenants().into_iter().filter(|tenant| tenant.shim.is_some());
+        let observations = running.filter_map(|tenant| {
+            let rule = self.attempts.assignment(tenant.attempt)?.idle_gpus;
+            let utilization =
+                snapshot.utilization_of(&tenant.gpus).and_then(|it| it.into_iter().max());
+            Some(Observation { attempt: tenant.attempt, rule, utilization })
+        });
+        for (attempt, verdict) in self.idle_guard.check(observations.collect(), BootTime::now()) {
+            self.enforce(attempt, verdict, EndReason::Timeout, Millis(u64::MAX)).await;
+        }
+    }
+
+    /// Writes a guard's verdict to the job's output and, if the verdict says so, stops the attempt with the end reason `reason`.
+    async fn enforce(
+        &mut self,
+        attempt: AttemptId,
+        verdict: Verdict,
+        reason: EndReason,
+        max_grace: Millis,
+    ) {
+        match verdict {
+            Verdict::Warn(text) => {
+                warn!(%attempt, text);
+                self.append_notice(attempt, &text);
             }
+            Verdict::End(by) if self.attempts.can_stop(attempt) => {
+                self.append_notice(attempt, &format!("stopping this job: {by}"));
+                let grace = self.attempts.assignment(attempt).map(|it| it.spec.stop.grace);
+                let grace = grace.unwrap_or(Millis(0)).min(max_grace);
+                self.send_stop(attempt, Intent { reason, by, notice: Millis(0), grace }).await;
+            }
+            Verdict::End(_) => {}
         }
     }
 

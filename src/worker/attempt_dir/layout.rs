@@ -326,6 +326,16 @@ impl AttemptDir {
         Ok(Some((claim, main)))
     }
 
+    /// Replaces the JSON file `name` in the attempt's directory, without syncing it to disk.
+    pub(crate) fn write_record(&self, name: &str, record: &impl Serialize) -> io::Result<()> {
+        self.replace(name, record).map(drop)
+    }
+
+    /// Reads the JSON file `name` in the attempt's directory. An incomplete file counts as missing.
+    pub(crate) fn read_record<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        read_complete(&self.path.join(name))
+    }
+
     /// Writes a request to stop the attempt to `intent.json`. On a full disk, appends it to `shim.json` instead, whose disk block
     /// is already allocated.
     pub fn write_intent(&self, intent: &Intent) -> io::Result<()> {

@@ -349,7 +349,10 @@ impl Exit {
 
     fn explanation(&self) -> Option<String> {
         if let Some(Stopped { cause, by }) = &self.stopped
-            && matches!(cause, StopCause::Stall | StopCause::Intent(EndReason::VramLimit))
+            && matches!(
+                cause,
+                StopCause::Stall | StopCause::Intent(EndReason::VramLimit | EndReason::Timeout)
+            )
         {
             return Some(by.clone());
         }

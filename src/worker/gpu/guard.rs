@@ -187,6 +187,16 @@ impl Tenant {
         self.grant(reading).is_some_and(|grant| grant.share.is_some())
     }
 
+    /// Returns the VRAM that the attempt uses on its fullest GPU. If the driver's process list is unreliable, all used VRAM of an
+    /// exclusive GPU counts, and the use of a shared GPU is unknown.
+    pub(crate) fn peak_vram(&self, readings: &[Reading]) -> Option<Bytes> {
+        let used = |reading: &Reading| match reading.blind {
+            None => Some(self.uses(reading)),
+            Some(_) => (!self.is_sharing(reading)).then_some(reading.used),
+        };
+        readings.iter().filter(|reading| self.is_on(reading)).filter_map(used).max()
+    }
+
     pub fn has(&self, user: &User) -> bool {
         match &user.owner {
             Owner::Job(Trace::Nonce(nonce)) => *nonce == self.nonce,

@@ -4,6 +4,7 @@ mod failures;
 mod fake;
 mod fault_history;
 pub mod guard;
+pub(super) mod idle;
 mod mig;
 pub mod nvml;
 mod reported;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    model::{Bytes, Gpu, GpuUsage, GpuUuid, topology::Topology},
+    model::{Bytes, Gpu, GpuGrant, GpuUsage, GpuUuid, topology::Topology},
     worker::{clock::BootTime, process::Process},
 };
 
@@ -39,6 +39,14 @@ impl GpuSnapshot {
             return None;
         }
         gpus.iter().map(|gpu| self.minors.get(&GpuUuid::from(gpu.as_str())).copied()).collect()
+    }
+
+    /// Returns the utilization in percent of each GPU in `grants`, or `None` if that of any is unknown.
+    pub(crate) fn utilization_of(&self, grants: &[GpuGrant]) -> Option<Vec<u32>> {
+        let percent = |grant: &GpuGrant| {
+            Some(self.usage.iter().find(|usage| usage.gpu == grant.gpu)?.utilization?.min(100))
+        };
+        grants.iter().map(percent).collect()
     }
 
     /// Whether the GPU has disappeared because its card's MIG layout changed.

@@ -256,6 +256,7 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
         usage: Vec::new(),
         gpu_trouble: None,
         confinement: None,
+        metrics: Default::default(),
     }
 }
 

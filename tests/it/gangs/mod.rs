@@ -1,6 +1,6 @@
 //! Multi-node jobs: their ranks rendezvous, fail together and restart together.
 
-mod training;
+pub mod training;
 
 use std::{
     collections::BTreeSet,

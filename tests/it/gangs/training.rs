@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Returns an interpreter that has PyTorch. Another Python may shadow Debian's in PATH.
-fn python() -> Option<&'static str> {
+pub fn python() -> Option<&'static str> {
     let has_torch = |python: &&str| {
         let found = Command::new(python).args(["-c", "import torch"]).output();
         found.is_ok_and(|output| output.status.success())

@@ -1,0 +1,38 @@
+//! A queue's rule for jobs that leave their GPUs idle.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::Millis;
+
+/// How long all of an attempt's GPUs on one worker may be idle without interruption. The default is no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdleGpuRule {
+    /// The idle time after which the job's output gets a warning. If `None`, that is half of `timeout`.
+    pub warning: Option<Millis>,
+    /// The idle time after which the attempt is stopped. If `None`, it keeps running.
+    pub timeout: Option<Millis>,
+}
+
+impl IdleGpuRule {
+    /// Returns the idle time after which a job is warned, or `None` if the rule is off.
+    pub fn warn_after(self) -> Option<Millis> {
+        self.warning.or(self.timeout.map(|timeout| Millis(timeout.0 / 2)))
+    }
+
+    /// Returns why the rule is invalid, if it is.
+    pub(super) fn problem(self) -> Option<String> {
+        let mut times = self.warning.into_iter().chain(self.timeout);
+        match times.any(|time| time < Millis::from_secs(1)) {
+            true => Some(String::from("the warning time and the timeout must be at least 1s")),
+            false => self.conflict(),
+        }
+    }
+
+    /// Returns an error message if the warning would not come before the timeout.
+    pub(crate) fn conflict(self) -> Option<String> {
+        let (warning, timeout) = self.warning.zip(self.timeout).filter(|it| it.0 >= it.1)?;
+        Some(format!(
+            "the warning after {warning} must come before the timeout of {timeout}; lower the warning time or raise the timeout"
+        ))
+    }
+}

@@ -1,0 +1,51 @@
+//! Combines an attempt's allocation with its worker's measurements. The results are only for reports: no decision depends on
+//! them, and they are not part of the state hash.
+
+use crate::model::{Attempt, AttemptId, AttemptUsage, Metrics, Timestamp, WorkerId};
+use crate::state::{SHARED_CLUSTER_LEVEL, State, usage::allocations};
+
+impl State {
+    /// Returns what an attempt has held and used on its node `node` up to the time `now`, or `None` if it has not started.
+    pub fn attempt_usage(
+        &self,
+        id: AttemptId,
+        attempt: &Attempt,
+        node: usize,
+        metrics: Metrics,
+        now: Timestamp,
+    ) -> Option<AttemptUsage> {
+        let started_at = attempt.started_at?;
+        let (slice, from, to) = allocations(attempt, now).nth(node)?;
+        let allocated = self.slice_usage(slice, to.since(from), false);
+        let worker = self.workers.get(&slice.worker);
+        Some(AttemptUsage {
+            attempt: id,
+            node: node as u32,
+            worker: worker.map_or_else(|| slice.worker.to_string(), |it| it.name.to_string()),
+            started_at,
+            ended_at: attempt.parts[node].ending().map(|ending| ending.at),
+            gpu_hours_asked: allocated.gpu_hours_asked,
+            cpu_hours: allocated.cpu_hours,
+            summary: metrics.summary,
+            series: metrics.series,
+        })
+    }
+
+    /// Passes the usage of an attempt that has just ended on `worker` to the store.
+    pub(super) fn record_metrics(
+        &mut self,
+        id: AttemptId,
+        attempt: &Attempt,
+        worker: WorkerId,
+        metrics: Option<Box<Metrics>>,
+    ) {
+        if self.counters.feature_level < SHARED_CLUSTER_LEVEL {
+            return;
+        }
+        let metrics = metrics.map(|metrics| *metrics).unwrap_or_default();
+        let node = attempt.parts.iter().position(|part| part.slice.worker == worker);
+        let usage =
+            node.and_then(|it| self.attempt_usage(id, attempt, it, metrics, self.counters.now));
+        self.new_attempt_usage.extend(usage);
+    }
+}

@@ -1,0 +1,219 @@
+//! Measures what the worker's attempts use. A background task samples their processes, the agent adds each GPU poll, and the
+//! attempt's exit record completes the totals.
+
+mod processes;
+mod recording;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Instant,
+};
+
+use tokio::task::spawn_blocking;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
+
+use self::recording::{FIRST_STEP, Recording};
+use crate::model::{AttemptId, Bytes, Metrics, Millis};
+use crate::worker::{
+    attempt_dir::{DataDir, Exit, Found, FoundState, Launch},
+    clock::BootTime,
+    driver::docker::Contained,
+    gpu::{GpuSnapshot, guard::Tenant},
+    process::{Process, Stat},
+};
+
+/// Holds the measurements of the attempts whose outcome has not been reported yet.
+pub struct Recorder {
+    entries: Entries,
+    _sampler: AbortOnDropHandle<()>,
+}
+
+#[derive(Clone, Default)]
+struct Entries(Arc<Mutex<BTreeMap<AttemptId, Entry>>>);
+
+struct Entry {
+    recording: Recording,
+    container: Option<Contained>,
+    /// The process whose descendants are the job: the shim, or the first process of the job's container.
+    root: Option<Process>,
+    is_running: bool,
+    /// When the measurements were last sent to the leader, and the number of samples that they had.
+    reported: Option<(BootTime, usize)>,
+    saved_at: BootTime,
+}
+
+/// Maximum time between two updates of a running attempt's measurements, on the leader and on disk.
+const UPDATE_INTERVAL: Millis = Millis::from_secs(15);
+/// The sampler pauses at least this many times as long as it worked, which limits it to 2% of a CPU.
+const PAUSE_FACTOR: u32 = 50;
+/// The file in an attempt's directory from which a restarted agent continues the measurements.
+const FILE: &str = "metrics.json";
+
+impl Recorder {
+    /// Starts sampling, and continues the measurements of the attempts that were `found` on disk.
+    pub fn start(dir: &DataDir, found: &[Found]) -> Recorder {
+        let entries = Entries::default();
+        let sampler = AbortOnDropHandle::new(tokio::spawn(entries.clone().run(dir.clone())));
+        let recorder = Recorder { entries, _sampler: sampler };
+        for Found { attempt, launch, state } in found {
+            let Some(launch) = launch else { continue };
+            let saved = dir.attempt(*attempt).read_record(FILE);
+            let recording = saved.unwrap_or_else(|| {
+                let prepared = dir.attempt(*attempt).prepared();
+                Recording::new(prepared.map_or_else(|_| BootTime::now(), |it| it.prepared_at))
+            });
+            recorder.entries.lock().insert(*attempt, Entry::new(launch, recording));
+            match state {
+                FoundState::Running { shim, .. } => recorder.on_start(*attempt, *shim),
+                FoundState::Ended(exit) => recorder.on_exit(*attempt, exit),
+                FoundState::NeverStarted | FoundState::SupervisorLost { .. } => {}
+            }
+        }
+        recorder
+    }
+
+    /// Begins the measurements of an attempt that is about to be launched.
+    pub fn insert(&self, launch: &Launch) {
+        let entry = Entry::new(launch, Recording::new(BootTime::now()));
+        self.entries.lock().insert(launch.attempt, entry);
+    }
+
+    pub fn on_start(&self, attempt: AttemptId, shim: Process) {
+        self.entries.update(attempt, |entry| {
+            entry.is_running = true;
+            entry.root = entry.container.is_none().then_some(shim);
+        });
+    }
+
+    pub fn on_exit(&self, attempt: AttemptId, exit: &Exit) {
+        self.entries.update(attempt, |entry| {
+            entry.is_running = false;
+            // For a container, the exit record describes only the Docker client.
+            if entry.container.is_none() && exit.max_rss_bytes > 0 {
+                entry.recording.raise_totals(exit.cpu_time, Bytes(exit.max_rss_bytes));
+            }
+        });
+    }
+
+    /// Adds a GPU poll to the measurements of the running attempts, `tenants`.
+    pub fn on_gpu_poll(&self, tenants: &[Tenant], snapshot: &GpuSnapshot) {
+        let now = BootTime::now();
+        for tenant in tenants.iter().filter(|it| it.shim.is_some() && !it.gpus.is_empty()) {
+            let percents = snapshot.utilization_of(&tenant.gpus);
+            let mean = percents.map(|all| all.iter().sum::<u32>() / all.len() as u32);
+            let vram = tenant.peak_vram(&snapshot.readings);
+            self.entries.update(tenant.attempt, |entry| entry.recording.add_gpus(now, vram, mean));
+        }
+    }
+
+    /// Makes the next report carry the measurements of all running attempts, because a new leader has none.
+    pub fn begin_session(&self) {
+        self.entries.lock().values_mut().for_each(|entry| entry.reported = None);
+    }
+
+    /// Returns the measurements of the running attempts that have a new sample, or were last reported long ago.
+    pub fn take_updates(&self) -> BTreeMap<AttemptId, Metrics> {
+        let now = BootTime::now();
+        let update = |(attempt, entry): (&AttemptId, &mut Entry)| {
+            let samples = entry.recording.sample_count();
+            let is_current = |(at, count)| count == samples && now.since(at) < UPDATE_INTERVAL;
+            if samples == 0 || entry.reported.is_some_and(is_current) {
+                return None;
+            }
+            entry.reported = Some((now, samples));
+            Some((*attempt, entry.recording.to_metrics()))
+        };
+        self.entries.lock().iter_mut().filter_map(update).collect()
+    }
+
+    /// Ends the measurements of an attempt, and returns them if there are any.
+    pub fn remove(&self, attempt: AttemptId) -> Option<Box<Metrics>> {
+        let metrics = self.entries.lock().remove(&attempt)?.recording.to_metrics();
+        (metrics != Metrics::default()).then(|| Box::new(metrics))
+    }
+}
+
+impl Entries {
+    /// Samples the running attempts until the task is aborted.
+    async fn run(self, dir: DataDir) {
+        let mut pause = FIRST_STEP.to_duration();
+        loop {
+            tokio::time::sleep(pause).await;
+            let (entries, dir) = (self.clone(), dir.clone());
+            let work = spawn_blocking(move || {
+                entries.find_containers();
+                let began = Instant::now();
+                entries.sample();
+                let worked = began.elapsed();
+                entries.save(&dir);
+                worked
+            });
+            pause = FIRST_STEP.to_duration().max(work.await.unwrap_or_default() * PAUSE_FACTOR);
+        }
+    }
+
+    fn find_containers(&self) {
+        let unknown =
+            self.running(|entry| entry.container.clone().filter(|_| entry.root.is_none()));
+        for (attempt, container) in unknown {
+            let root = processes::container_root(&container);
+            self.update(attempt, |entry| entry.root = root);
+        }
+    }
+
+    fn sample(&self) {
+        let roots = self.running(|entry| Some((entry.root?, entry.container.is_some())));
+        if roots.is_empty() {
+            return;
+        }
+        let all = Stat::read_all();
+        for (attempt, (root, is_container)) in roots {
+            if let Some(usage) = processes::measure(&all, root, is_container) {
+                self.update(attempt, |entry| entry.recording.add_processes(BootTime::now(), usage));
+            }
+        }
+    }
+
+    fn save(&self, dir: &DataDir) {
+        let now = BootTime::now();
+        let due = self.running(|entry| {
+            (now.since(entry.saved_at) >= UPDATE_INTERVAL).then(|| entry.recording.clone())
+        });
+        for (attempt, recording) in due {
+            self.update(attempt, |entry| entry.saved_at = now);
+            if let Err(error) = dir.attempt(attempt).write_record(FILE, &recording) {
+                debug!(%attempt, %error, "cannot save the attempt's metrics");
+            }
+        }
+    }
+
+    /// Collects values from the running attempts, so that the caller can block without holding the lock.
+    fn running<T>(&self, select: impl Fn(&Entry) -> Option<T>) -> Vec<(AttemptId, T)> {
+        let entries = self.lock();
+        let running = entries.iter().filter(|(_, entry)| entry.is_running);
+        running.filter_map(|(attempt, entry)| Some((*attempt, select(entry)?))).collect()
+    }
+
+    fn update(&self, attempt: AttemptId, change: impl FnOnce(&mut Entry)) {
+        self.lock().entry(attempt).and_modify(change);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<AttemptId, Entry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Entry {
+    fn new(launch: &Launch, recording: Recording) -> Entry {
+        Entry {
+            recording,
+            container: launch.container.clone(),
+            root: None,
+            is_running: false,
+            reported: None,
+            saved_at: BootTime::now(),
+        }
+    }
+}
