@@ -15,7 +15,7 @@ use super::{
     fleet::Slot,
     gang::{Requests, network, part_requests},
 };
-use crate::model::{GpuSet, JobId, Request, Timestamp};
+use crate::model::{GpuSet, Job, JobId, Request, Timestamp};
 
 /// Future capacity that the scheduler reserves for one waiting job.
 #[derive(Debug)]
@@ -39,7 +39,21 @@ pub(super) struct StartEstimate {
 
 impl Reservation {
     /// Reserves the workers on which a waiting job can start soonest. The workers of a multi-node job must share a network.
+    ///
+    /// Under `fair-share`, avoids waiting for attempts of the job's own user that are at least as large as the job. The job can
+    /// replace those without a reservation, and a user with large jobs would never get a larger share.
     pub fn backfill<'a>(cx: &mut Context<'a>, candidate: &Candidate<'a>) -> Option<Self> {
+        let is_shared = cx.recent_usage.is_some();
+        let from_others = is_shared.then(|| Self::soonest(cx, candidate, Some(candidate.job)));
+        from_others.flatten().or_else(|| Self::soonest(cx, candidate, None))
+    }
+
+    /// Reserves the workers on which a waiting job can start soonest, without waiting for the attempts that `kept` could replace.
+    fn soonest<'a>(
+        cx: &mut Context<'a>,
+        candidate: &Candidate<'a>,
+        kept: Option<&Job>,
+    ) -> Option<Self> {
         let (state, now) = (cx.state, cx.view.now);
         let (avoid, window) = (cx.avoided(candidate), cx.window(candidate));
         let (hosts, fleet) = cx.refresh_hosts(candidate.subqueue.class);
@@ -51,7 +65,11 @@ impl Reservation {
             parts = part_requests(request, spread);
         }
         parts.retain(|(slot, _)| !avoid.contains(&fleet.capacity(*slot).id));
-        let mut estimates = estimate_parts(cx, candidate, parts);
+        let needed = parts.len();
+        let mut estimates = estimate_parts(cx, candidate, parts, kept);
+        if is_spread && kept.is_some() && estimates.len() < needed {
+            return None;
+        }
         estimates.retain(|it| window.may_start(it.future.id, it.at.unwrap_or(now)));
         if is_spread {
             return (!estimates.is_empty()).then(|| Self::new(candidate.id, estimates));
@@ -74,7 +92,7 @@ impl Reservation {
 
     /// Reserves future capacity for a waiting job on workers that the caller has already chosen.
     pub fn on_workers(cx: &Context, candidate: &Candidate, parts: Requests) -> Self {
-        Self::new(candidate.id, estimate_parts(cx, candidate, parts))
+        Self::new(candidate.id, estimate_parts(cx, candidate, parts, None))
     }
 
     fn new(job: JobId, chosen: Vec<StartEstimate>) -> Self {
@@ -123,11 +141,16 @@ pub(super) fn sort(estimates: &mut [StartEstimate]) {
     estimates.sort_unstable_by_key(|it| (it.at.unwrap_or(NEVER), it.ends_awaited, it.slot));
 }
 
-fn estimate_parts(cx: &Context, candidate: &Candidate, parts: Requests) -> Vec<StartEstimate> {
+fn estimate_parts(
+    cx: &Context,
+    candidate: &Candidate,
+    parts: Requests,
+    kept: Option<&Job>,
+) -> Vec<StartEstimate> {
     let hosts = cx.classes.hosts(candidate.subqueue.class);
     let estimate = |(slot, request)| {
         let (gpus, capacity) = (hosts.eligible(slot).unwrap_or_default(), cx.fleet.capacity(slot));
-        estimate_start(request, gpus, slot, capacity, cx.held_on(slot), cx.view.now)
+        estimate_start(request, gpus, slot, capacity, cx.held_on(slot, kept), cx.view.now)
     };
     parts.into_iter().filter_map(estimate).collect()
 }

@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     Plan, View,
-    capacity::{Deadline, Resources},
+    capacity::{Allocation, Deadline, Resources},
     class::ClassId,
     fair_share::RecentUsage,
     fleet::{Fleet, Slot},
@@ -135,11 +135,21 @@ impl<'a> Context<'a> {
         if others.count() >= hosts.class.nodes() { avoid } else { &NONE }
     }
 
-    /// Returns a worker's allocations, including this round's placements, each with its deadline.
-    pub fn held_on(&self, slot: Slot) -> Vec<(Option<Timestamp>, Resources)> {
+    /// Returns a worker's allocations, including this round's placements, each with its deadline. Omits the earlier allocations
+    /// that the job `except` could replace: those of its user and queue that are at least as large as its request.
+    pub fn held_on(&self, slot: Slot, except: Option<&Job>) -> Vec<(Option<Timestamp>, Resources)> {
         let now = self.view.now;
         let planned = self.planned.get(&slot).into_iter().flatten();
-        let runs = self.fleet.allocations(self.state, slot).iter().map(|held| {
+        let could_replace = |job: &Job, Allocation { user, queue, resources, .. }: &Allocation| {
+            let request = &job.spec.request;
+            (user, queue) == (&job.user, &job.spec.queue)
+                && resources.gpus.len() >= request.gpus.count as usize
+                && resources.cpus >= request.cpus
+                && resources.memory >= request.memory
+        };
+        let all = self.fleet.allocations(self.state, slot).iter();
+        let others = all.filter(|held| except.is_none_or(|job| !could_replace(job, held)));
+        let runs = others.map(|held| {
             let leaves = self.stopping.contains(&held.attempt).then_some(Deadline::In(held.grace));
             (leaves.unwrap_or(held.deadline).until(now), held.resources)
         });

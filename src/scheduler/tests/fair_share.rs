@@ -20,7 +20,20 @@ fn the_user_with_less_past_usage_goes_first() {
         end 1.0.1 ok
         plan
         ",
-        expect![[""]],
+        expect![[r#"
+            feature level 10
+            1.0 -> a gpu 0
+            2: QUEUED RESOURCES
+              1 worker (a): insufficient GPUs (1 requested, 0 free)
+              1.0.1 is using 1 GPU, 1 CPU on a; no time limit
+              fair share: `ann` has rank 2 of 2 users in queue `default`, with 100% of the recent usage and a target of 50%; ahead with waiting jobs: bob
+              usage counts half after 7d; `drigs share` shows all standings
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            3.0 -> a gpu 0
+            1 wait: PRIORITY
+        "#]],
     );
 }
 
@@ -45,7 +58,18 @@ fn running_attempts_count_and_old_usage_decays() {
         +2h
         plan
         ",
-        expect![[""]],
+        expect![[r#"
+            feature level 10
+            1.0 -> a gpu 0 gpu 1
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            2.0 -> a gpu 0
+            4.0 -> a gpu 1
+            1 wait: PRIORITY
+            3.0 -> a gpu 1
+            1 wait: PRIORITY
+        "#]],
     );
 }
 
@@ -61,7 +85,16 @@ fn users_without_usage_take_turns_by_weight() {
         job many user bob gpus 1 array 0-9
         plan
         ",
-        expect![[""]],
+        expect![[r#"
+            feature level 10
+            1.0 -> a gpu 0
+            2.0 -> a gpu 1
+            2.1 -> a gpu 2
+            1.1 -> a gpu 3
+            2.2 -> a gpu 4
+            2.3 -> a gpu 5
+            2 wait: PRIORITY
+        "#]],
     );
 }
 
@@ -86,7 +119,25 @@ fn queues_are_ranked_before_their_users() {
         end 2.0.1 ok
         plan
         ",
-        expect![[""]],
+        expect![[r#"
+            feature level 10
+            1.0 -> a gpu 0
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            2.0 -> a gpu 0
+            3: QUEUED RESOURCES
+              1 worker (a): insufficient GPUs (1 requested, 0 free)
+              2.0.1 is using 1 GPU, 1 CPU on a; no time limit
+              fair share: `default` has rank 2 of 2 queues, with 33% of the recent usage and a target of 25%; ahead with waiting jobs: lab
+              fair share: `cy` has rank 1 of 2 users in queue `default`, with 0% of the recent usage and a target of 50%
+              usage counts half after 7d; `drigs share` shows all standings
+            2.0.1 ended: SUCCESS
+            task 2.0 finished: SUCCESS
+            job 2 finished: COMPLETED
+            4.0 -> a gpu 0
+            1 wait: PRIORITY
+        "#]],
     );
 }
 
@@ -108,6 +159,46 @@ fn the_dominant_resource_decides() {
         job next user bob gpus 4
         plan
         ",
-        expect![[""]],
+        expect![[r#"
+            feature level 10
+            1.0 -> a
+            2.0 -> a gpu 0 gpu 1
+            1.0.1 started
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            2.0.1 ended: SUCCESS
+            task 2.0 finished: SUCCESS
+            job 2 finished: COMPLETED
+            4.0 -> a gpu 0 gpu 1 gpu 2 gpu 3
+            1 wait: PRIORITY
+        "#]],
+    );
+}
+
+#[test]
+fn a_large_job_reserves_the_gpus_of_other_users_instead_of_its_own() {
+    check(
+        "
+        level 10
+        policy fair-share
+        worker a gpus 2xT4:16G
+        worker b gpus 2xT4:16G
+        user ann weight 9
+        job large user ann gpus 2 array 0-9
+        place 1.0 on a gpu 0,1
+        job small user bob gpus 1 array 0-9
+        place 2.0 on b gpu 0
+        +1h
+        plan
+        ",
+        expect![[r#"
+            feature level 10
+            1.0.1 placed
+            2.0.1 placed
+            1 wait: RESOURCES
+            1 wait: RESERVED
+            b reserved for 1 until some time
+        "#]],
     );
 }
