@@ -19,7 +19,7 @@ macro_rules! files {
 
 const FILES: &[File] = files! {
     "index.html" "style.css" "icon.svg" "theme.js" "app.js" "api.js" "chart.js" "cluster.js" "dialog.js" "dom.js" "format.js"
-    "gpus.js" "job.js" "jobs.js" "live.js" "memory.js" "output.js" "overview.js" "parts.js" "queues.js" "remote.js"
+    "gpus.js" "job.js" "jobs.js" "live.js" "memory.js" "metrics.js" "output.js" "overview.js" "parts.js" "queues.js" "remote.js"
     "workers.js" "yaml.js"
 };
 

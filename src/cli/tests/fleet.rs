@@ -352,16 +352,16 @@ fn cluster_policy_and_queue_commands() {
         expect![[r#"
             ! changed queue night
             ? queues
-            ? queue night Queue { priority: 0, weight: 5, max_gpus: None, guaranteed_gpus: 0, open: false, users: {} }
+            ? queue night Queue { priority: 0, weight: 5, max_gpus: None, guaranteed_gpus: 0, idle_gpus: IdleGpuRule { warning: None, timeout: None }, open: false, users: {} }
         "#]],
     );
     check_calls(
         "queue-set night --users ann,bob",
         expect![[r#"
-        ! changed queue night
-        ? queues
-        ? queue night Queue { priority: 0, weight: 1, max_gpus: Some(4), guaranteed_gpus: 0, open: true, users: {UserName("ann"), UserName("bob")} }
-    "#]],
+            ! changed queue night
+            ? queues
+            ? queue night Queue { priority: 0, weight: 1, max_gpus: Some(4), guaranteed_gpus: 0, idle_gpus: IdleGpuRule { warning: None, timeout: None }, open: true, users: {UserName("ann"), UserName("bob")} }
+        "#]],
     );
     check(
         "queue-set night --users all,ann",
@@ -382,7 +382,7 @@ fn cluster_policy_and_queue_commands() {
         expect![[r#"
             ! created queue new
             ? queues
-            ? queue new Queue { priority: 0, weight: 1, max_gpus: None, guaranteed_gpus: 0, open: true, users: {} }
+            ? queue new Queue { priority: 0, weight: 1, max_gpus: None, guaranteed_gpus: 0, idle_gpus: IdleGpuRule { warning: None, timeout: None }, open: true, users: {} }
         "#]],
     );
 }

@@ -120,13 +120,13 @@ fn usage_reports() {
     check(
         "usage --by team",
         expect![[r#"
-            usage: --by: `team` is not one of user, queue, name
+            usage: --by: `team` is not one of user, queue, name, job
         "#]],
     );
     check(
         "usage --by",
         expect![[r#"
-            usage: --by: expected one of user, queue, name
+            usage: --by: expected one of user, queue, name, job
         "#]],
     );
     check(

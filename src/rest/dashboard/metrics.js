@@ -35,7 +35,7 @@ const MIB = 2 ** 20;
  */
 export async function readMetrics(job, task, attempt, signal) {
   if (!task?.attempt) return null;
-  const query = new URLSearchParams({ attempt: attempt ?? task.attempt, series: true, limit: MAX_NODES });
+  const query = new URLSearchParams({ attempt: attempt ?? String(task.attempt), series: "true", limit: String(MAX_NODES) });
   try {
     /** @type {Report} */
     const report = await get(`v1/jobs/${job.job_id}.${task.index}/metrics?${query}`, signal);
@@ -71,11 +71,12 @@ export function metricsSection(job, { attempts: nodes, total, more }) {
 function measures(job, { cpu_seconds: cpu, peak_memory_bytes: memory, peak_vram_bytes: vram, gpu_utilization_percent: gpu }) {
   /** @type {(mebibytes: number) => string} */
   const size = (mebibytes) => bytes(mebibytes * MIB);
-  const cpuTime = cpu !== null && cpu < 10 ? `${cpu.toFixed(1)} s` : duration(1000 * cpu);
+  /** @type {(seconds: number) => string} */
+  const time = (seconds) => (seconds < 10 ? `${seconds.toFixed(1)} s` : duration(1000 * seconds));
   return [
     { name: "GPU utilization", field: "gpu_percent", summary: gpu === null ? null : `${gpu} % on average`, allocated: 100, format: (value) => `${value} %` },
     { name: "VRAM per GPU", field: "vram_mib", summary: vram === null ? null : `${bytes(vram)} at peak`, allocated: 0, format: size },
-    { name: "CPUs", field: "milli_cpus", summary: cpu === null ? null : `${cpuTime} of CPU time`, allocated: 1000 * job.cpus, format: (value) => String(Number((value / 1000).toFixed(2))) },
+    { name: "CPUs", field: "milli_cpus", summary: cpu === null ? null : `${time(cpu)} of CPU time`, allocated: 1000 * job.cpus, format: (value) => String(Number((value / 1000).toFixed(2))) },
     { name: "Memory", field: "memory_mib", summary: memory === null ? null : `${bytes(memory)} at peak`, allocated: job.memory / MIB, format: size },
   ];
 }
@@ -89,7 +90,7 @@ function measures(job, { cpu_seconds: cpu, peak_memory_bytes: memory, peak_vram_
 function figure({ name, field, summary, allocated, format }, nodes) {
   const lines = nodes.flatMap(({ series }) => (series ? [{ step: series.step_ms, values: series.samples.map((sample) => sample[field]) }] : []));
   const span = Math.max(0, ...lines.map(({ step, values }) => step * values.length));
-  const top = Math.max(1, allocated, ...lines.flatMap(({ values }) => values));
+  const top = Math.max(1, allocated, ...lines.flatMap(({ values }) => values.map((value) => value ?? 0)));
   return h("figure", { key: field },
     h("figcaption", {}, `${name} `, h("b", {}, summary)),
     span > 0 && [

@@ -7,9 +7,10 @@ mod recording;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
+    time::Duration,
 };
 
+use rustix::time::{ClockId, clock_gettime};
 use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
@@ -46,7 +47,7 @@ struct Entry {
 
 /// Maximum time between two updates of a running attempt's measurements, on the leader and on disk.
 const UPDATE_INTERVAL: Millis = Millis::from_secs(15);
-/// The sampler pauses at least this many times as long as it worked, which limits it to 2% of a CPU.
+/// The sampler pauses for at least this multiple of the CPU time that it took, which limits it to 2% of a CPU.
 const PAUSE_FACTOR: u32 = 50;
 /// The file in an attempt's directory from which a restarted agent continues the measurements.
 const FILE: &str = "metrics.json";
@@ -144,9 +145,9 @@ impl Entries {
             let (entries, dir) = (self.clone(), dir.clone());
             let work = spawn_blocking(move || {
                 entries.find_containers();
-                let began = Instant::now();
+                let before = thread_cpu_time();
                 entries.sample();
-                let worked = began.elapsed();
+                let worked = thread_cpu_time().saturating_sub(before);
                 entries.save(&dir);
                 worked
             });
@@ -216,4 +217,8 @@ impl Entry {
             saved_at: BootTime::now(),
         }
     }
+}
+
+fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

@@ -54,7 +54,7 @@ fn set_utilization(driver: &Driver, uuids: &[String], percent: u32) {
 
 #[test]
 fn gpu_metrics_survive_the_loss_of_the_leader_and_a_restart_of_the_agent() {
-    let mut lab = lab_with_gpus("1xT4");
+    let mut lab = lab_with_gpus("simulated:1xT4");
     let driver = Driver::for_worker(&lab, "worker-1");
     set_utilization(&driver, &[super::gpus(&lab).remove(0).uuid], 80);
     let (shrink, stop) = (lab.dir.path().join("shrink"), lab.dir.path().join("stop"));
@@ -102,7 +102,7 @@ fn memory_and_cpu_time_match_what_pytorch_measures_itself() {
     let Some(python) = crate::gangs::training::python() else {
         return test_support::skip("needs PyTorch: apt-get install python3-torch");
     };
-    let lab = lab_with_gpus("1xT4");
+    let lab = lab_with_gpus("simulated:1xT4");
     let stop = lab.dir.path().join("stop");
     let command = [python, "-c", TRAINING, stop.to_str().unwrap()].map(str::to_owned).into();
     let job = lab.submit(JobSpec { command, ..JobSpec::default() });
@@ -155,7 +155,7 @@ fn every_attempt_and_node_of_a_short_job_has_totals() {
 
 #[test]
 fn a_job_with_idle_gpus_is_warned_and_stopped_and_others_keep_running() {
-    let lab = lab_with_gpus("3xT4");
+    let lab = lab_with_gpus("simulated:3xT4");
     lab.run_ok(&["queue-set", "other"]);
     let sleeper = |name| with_gpu(name, "exec sleep 600");
     let [idle, busy] = ["idle", "busy"].map(|name| lab.submit(sleeper(name)));
