@@ -19,6 +19,7 @@ mod job_actions;
 mod jobs;
 mod login;
 mod logs;
+mod metrics;
 mod outage;
 mod port_forward;
 mod progress;
@@ -32,6 +33,7 @@ mod secret_input;
 mod services;
 mod session;
 mod settings;
+mod share;
 mod shell;
 mod signals;
 mod simulate;
@@ -143,6 +145,8 @@ enum Command {
     Policy(rules::PolicyArgs),
     /// Show or set user quotas
     Quota(rules::QuotaArgs),
+    /// Show the fair-share standing of users and queues
+    Share(Watch),
     /// Create or cancel a reservation of workers
     Reserve(rules::ReserveArgs),
     /// List reservations
@@ -330,6 +334,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::QueueSet(args) => queues::set(args, session).await,
         Command::Policy(args) => rules::policy(args, session).await,
         Command::Quota(args) => rules::quota(args, session).await,
+        Command::Share(args) => share::run(args, session).await,
         Command::Reserve(args) => rules::reserve(args, session).await,
         Command::Reservations => rules::reservations(session).await,
         Command::Token(args) => token::run(args, session).await,

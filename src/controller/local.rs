@@ -29,6 +29,7 @@ use crate::controller::{
     secrets::Secrets,
     usage, views,
 };
+use crate::scheduler::standings;
 
 #[derive(Debug)]
 pub struct LocalApi {
@@ -136,6 +137,15 @@ impl LocalApi {
             }
             Call::ResetSecretKey {} => {
                 Reply::ResetSecretKey(Box::pin(self.secrets.reset_key()).await?)
+            }
+            Call::GetMetrics { filter, .. } => {
+                Reply::GetMetrics(Box::pin(sessions.metrics.of_job(replica, filter)).await?)
+            }
+            Call::GetJobUsage { filter, .. } => {
+                Reply::GetJobUsage(Box::pin(sessions.metrics.by_job(replica, filter)).await?)
+            }
+            Call::GetShares { .. } => {
+                Reply::GetShares(raft.read(|state| standings(state, replica.clock.now())))
             }
             Call::GetUsage { filter, .. } => {
                 Reply::GetUsage(usage::report(replica, &sessions.meter, filter).await?)

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use crate::model::{
-    Backend, Bytes, Container, Files, GpuRequest, Grant, JobId, JobSpec, Launcher, Layout,
-    LostAfter, MAX_FAILOVER, MIN_FAILOVER, MilliCpus, Millis, Notice, Queue, RetryCause,
+    Backend, Bytes, Container, Files, GpuRequest, Grant, HalfLife, JobId, JobSpec, Launcher,
+    Layout, LostAfter, MAX_FAILOVER, MIN_FAILOVER, MilliCpus, Millis, Notice, Queue, RetryCause,
     RuleChange, Setting, TokenName,
 };
 
@@ -450,6 +450,7 @@ impl Queue {
         at_most("users", self.users.len() as u64, MAX_USERS)?;
         self.users.iter().try_for_each(|user| check_user(user.as_str()))?;
         self.limits().check()?;
+        self.idle_gpus.problem().map_or(Ok(()), |problem| invalid("idle_gpus", problem))?;
         check_weight(self.weight)
     }
 }
@@ -462,6 +463,9 @@ impl RuleChange {
     /// Reports the first invalid field.
     pub fn check(&self) -> Check {
         match self {
+            RuleChange::Policy(it) if !HalfLife::RANGE.contains(&it.half_life().0) => {
+                invalid("half_life", "must be from 1s to 365d")
+            }
             RuleChange::Policy(_) | RuleChange::Unbook { .. } => Ok(()),
             RuleChange::Set(setting) => check_setting(setting),
             RuleChange::User { name, rule } => {

@@ -19,16 +19,19 @@ mod files;
 mod gpu;
 mod gpu_set;
 mod id;
+mod idle_gpus;
 mod index_set;
 mod job;
 mod key;
 pub mod lineage;
+mod metrics;
 mod policy;
 mod queue;
 mod remote;
 mod rules;
 mod secret;
 mod settings;
+mod share;
 mod spec;
 mod state_set;
 pub mod submit_context;
@@ -70,15 +73,20 @@ pub use self::id::{
     AttemptId, Epoch, GpuUuid, JobId, ParseIdError, QueueName, TaskId, TokenName, UserName,
     WorkerId, WorkerName,
 };
+pub use self::idle_gpus::IdleGpuRule;
 pub use self::index_set::{IndexSet, ParseIndexSetError};
 pub use self::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::key::IdempotencyKey;
+pub use self::metrics::{
+    AttemptUsage, JobUsage, Metrics, MetricsSummary, Sample, Series, UsageTotal,
+};
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
 pub use self::queue::{Queue, QueueLimits};
 pub use self::remote::{Input, Remote, Service};
 pub use self::rules::{Reservation, RuleChange, Rules, UserRule};
 pub use self::secret::{Secret, SecretChange, SecretId};
 pub use self::settings::{Setting, Settings};
+pub use self::share::{HalfLife, PastUsage, ResourceTime, ShareKey, Standing, Standings};
 pub(crate) use self::spec::ShortSpec;
 pub use self::spec::{
     Array, Backend, Checkpoint, Container, Dependency, DependencyKind, Distribution, GpuRequest,

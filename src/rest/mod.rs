@@ -13,6 +13,7 @@ mod job_file;
 mod jobs;
 mod legacy_agents;
 mod logs;
+mod metrics;
 mod number;
 mod parameters;
 mod problem;
@@ -114,6 +115,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(jobs::list, submission::submit))
         .routes(routes!(jobs::show, update::change))
         .routes(routes!(jobs::tasks))
+        .routes(routes!(metrics::metrics))
         .routes(routes!(jobs::explain))
         .routes(routes!(jobs::diagnose))
         .routes(routes!(jobs::wait))
@@ -140,6 +142,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(cluster::put_queue, cluster::delete_queue))
         .routes(routes!(cluster::policy))
         .routes(routes!(usage::usage))
+        .routes(routes!(usage::share))
         .routes(routes!(events::events))
         .routes(routes!(cluster::status))
         .routes(routes!(cluster::show))

@@ -1,12 +1,14 @@
 //! Messages between a worker and the leader, on a stream that the worker opens.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::api::LogRequest;
 use crate::model::{
-    Assignments, AttemptReport, Epoch, Gpu, GpuUsage, Isolation, LostAfter, Millis, RenewalReport,
-    WorkerId,
+    Assignments, AttemptId, AttemptReport, Epoch, Gpu, GpuUsage, Isolation, LostAfter, Metrics,
+    Millis, RenewalReport, WorkerId,
 };
 /// A worker's registration, as stored in the Raft log.
 pub use crate::state::RegisterWorker;
@@ -55,6 +57,8 @@ pub struct Report {
     pub confinement: Option<Isolation>,
     /// The worker's machine and renewal grant, or `None` from a worker that is too old for fast failover.
     pub renewal: Option<RenewalReport>,
+    /// The measurements of those running attempts for which an update is due.
+    pub metrics: BTreeMap<AttemptId, Metrics>,
 }
 
 /// A message from a controller to a worker.

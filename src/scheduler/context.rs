@@ -7,8 +7,9 @@ use std::{
 
 use super::{
     Plan, View,
-    capacity::{Deadline, Resources},
+    capacity::{Allocation, Deadline, Resources},
     class::ClassId,
+    fair_share::RecentUsage,
     fleet::{Fleet, Slot},
     hosts::{ClassCache, Hosts},
     ledger::{Amounts, Ledger, gpu_quotas},
@@ -31,6 +32,8 @@ pub(super) struct Context<'a> {
     pub fleet: &'a mut Fleet,
     pub classes: &'a mut ClassCache,
     pub ledger: Option<&'a mut Ledger>,
+    /// Present only if the order is `fair-share` and several users or queues have waiting jobs.
+    pub recent_usage: Option<RecentUsage<'a>>,
     pub estimator: Option<&'a RuntimeEstimator>,
     pub scorer: &'a Scorer,
     pub preemptors: &'a mut BTreeSet<JobId>,
@@ -70,7 +73,9 @@ impl<'a> Context<'a> {
                 let weight = self.state.rules().users.get(user).map_or(1, |rule| rule.weight);
                 (by_queue, ledger.dominant_share(ledger.owner_usage(subqueue.owner), weight))
             }
-            Some(_) | None => (0, 0),
+            Some(_) | None => {
+                self.recent_usage.as_ref().map_or((0, 0), |it| it.weighted_shares(queue, user))
+            }
         };
         let over_guarantee = !self.fits_guarantee(subqueue);
         let queue_priority = Reverse(row.map_or(0, |row| row.priority));
@@ -130,11 +135,21 @@ impl<'a> Context<'a> {
         if others.count() >= hosts.class.nodes() { avoid } else { &NONE }
     }
 
-    /// Returns a worker's allocations, including this round's placements, each with its deadline.
-    pub fn held_on(&self, slot: Slot) -> Vec<(Option<Timestamp>, Resources)> {
+    /// Returns a worker's allocations, including this round's placements, each with its deadline. Omits the earlier allocations
+    /// that the job `except` could replace: those of its user and queue that are at least as large as its request.
+    pub fn held_on(&self, slot: Slot, except: Option<&Job>) -> Vec<(Option<Timestamp>, Resources)> {
         let now = self.view.now;
         let planned = self.planned.get(&slot).into_iter().flatten();
-        let runs = self.fleet.allocations(self.state, slot).iter().map(|held| {
+        let could_replace = |job: &Job, Allocation { user, queue, resources, .. }: &Allocation| {
+            let request = &job.spec.request;
+            (user, queue) == (&job.user, &job.spec.queue)
+                && resources.gpus.len() >= request.gpus.count as usize
+                && resources.cpus >= request.cpus
+                && resources.memory >= request.memory
+        };
+        let all = self.fleet.allocations(self.state, slot).iter();
+        let others = all.filter(|held| except.is_none_or(|job| !could_replace(job, held)));
+        let runs = others.map(|held| {
             let leaves = self.stopping.contains(&held.attempt).then_some(Deadline::In(held.grace));
             (leaves.unwrap_or(held.deadline).until(now), held.resources)
         });

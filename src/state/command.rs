@@ -251,6 +251,9 @@ impl Command {
             | Command::ChangeSecrets(_)
             | Command::ChangeRules(RuleChange::Set(_)) => REMOTE_LEVEL,
             Command::RegisterWorker(it) if it.capabilities != Capabilities::NONE => REMOTE_LEVEL,
+            Command::ChangeRules(RuleChange::Policy(it)) if it.has_fair_share_settings() => {
+                SHARED_CLUSTER_LEVEL
+            }
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::RequeueInStates { .. }
             | Command::UpdateJob { .. }
@@ -258,6 +261,9 @@ impl Command {
             Command::PutQueue { queue, .. } if queue.limits.is_some() => SHARED_CLUSTER_LEVEL,
             Command::VacateWorker { .. } => CHECKPOINT_SIGNALS,
             Command::ChangeTokens(_) => TOKENS,
+            Command::PutQueue { queue, .. } if queue.idle_gpus.warn_after().is_some() => {
+                SHARED_CLUSTER_LEVEL
+            }
             Command::PutQueue { queue, .. } if !queue.users.is_empty() => RESTRICTED_QUEUES,
             Command::PutQueue { queue, .. } if queue.guaranteed_gpus > 0 => RULES,
             Command::RegisterWorker(it) if it.topology.is_some() || it.leaves_at.is_some() => RULES,

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Account, BlobKey, BlobRef, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId, Queue,
-    QueueName, Rules, Secret, SecretId, Task, TaskId, Timestamp, Token, TokenName, Usage, Worker,
-    WorkerId, is_default,
+    Account, AttemptUsage, BlobKey, BlobRef, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId,
+    PastUsage, Queue, QueueName, Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token,
+    TokenName, Usage, Worker, WorkerId, is_default,
 };
 use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
 
@@ -27,6 +27,8 @@ pub struct State {
     /// The finish time of each finished job that has uploads. Their retention period starts then.
     pub retained_jobs: Table<JobId, Timestamp, Timestamp>,
     pub secrets: Table<SecretId, Secret>,
+    /// The decayed usage of finished attempts, for the `fair-share` order.
+    pub shares: Table<ShareKey, PastUsage>,
     pub counters: Counters,
     pub(super) indexes: Indexes,
     pub(super) blob_index: BlobIndex,
@@ -36,6 +38,8 @@ pub struct State {
     pub(super) feed: Feed,
     /// GPU and CPU time that jobs have used and that has not been added to the totals on disk yet.
     pub(super) new_usage: BTreeMap<Account, Usage>,
+    /// The usage of finished attempts that has not been written to disk yet.
+    pub(super) new_attempt_usage: Vec<AttemptUsage>,
     pub(super) new_events: Vec<ClusterEvent>,
 }
 
@@ -108,8 +112,11 @@ pub struct Changes {
     pub blobs: BTreeMap<BlobKey, Change<BlobRef>>,
     pub retained_jobs: BTreeMap<JobId, Change<Timestamp>>,
     pub secrets: BTreeMap<SecretId, Change<Secret>>,
+    pub shares: BTreeMap<ShareKey, Change<PastUsage>>,
     /// GPU and CPU time accrued since the last write to the store, to be added to the stored totals.
     pub usage: BTreeMap<Account, Usage>,
+    /// The usage of the attempts that ended on a worker since the last write to the store.
+    pub attempt_usage: Vec<AttemptUsage>,
     /// New cluster events for `drigs events`.
     pub told: Vec<ClusterEvent>,
 }
@@ -130,7 +137,9 @@ impl State {
             blobs: self.blobs.take_changes(),
             retained_jobs: self.retained_jobs.take_changes(),
             secrets: self.secrets.take_changes(),
+            shares: self.shares.take_changes(),
             usage: std::mem::take(&mut self.new_usage),
+            attempt_usage: std::mem::take(&mut self.new_attempt_usage),
             told: std::mem::take(&mut self.new_events),
         }
     }
@@ -161,12 +170,14 @@ impl State {
             blobs: Table::default(),
             retained_jobs: Table::default(),
             secrets: Table::default(),
+            shares: Table::default(),
             counters: Counters { feature_level: FIRST_LEVEL, ..Counters::default() },
             indexes: Indexes::default(),
             blob_index: BlobIndex::default(),
             assignment_versions: BTreeMap::new(),
             feed: Feed::default(),
             new_usage: BTreeMap::new(),
+            new_attempt_usage: Vec::new(),
             new_events: Vec::new(),
         }
     }
@@ -184,6 +195,7 @@ impl PartialEq for State {
             && self.blobs == other.blobs
             && self.retained_jobs == other.retained_jobs
             && self.secrets == other.secrets
+            && self.shares == other.shares
             && self.counters == other.counters
     }
 }

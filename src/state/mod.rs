@@ -10,9 +10,11 @@ mod feed;
 mod indexes;
 mod invariants;
 mod machine;
+mod metrics;
 mod projection;
 mod query;
 mod refusal;
+mod shares;
 mod table;
 mod usage;
 

@@ -14,6 +14,7 @@ mod memory;
 mod prefetch;
 mod remote;
 mod scale;
+mod shares;
 mod tokens;
 mod updates;
 mod usage;

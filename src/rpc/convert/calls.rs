@@ -113,6 +113,9 @@ bind! {
     SetSecret(owner, name, value): SetSecretRequest -> one Nothing;
     DeleteSecret(owner, name): DeleteSecretRequest -> one Nothing;
     ResetSecretKey(): Nothing -> one Nothing;
+    GetMetrics(filter, consistency): MetricsRequest -> one MetricsReport;
+    GetJobUsage(filter, consistency): JobUsageRequest -> one JobUsageReport;
+    GetShares(consistency): ListRequest -> one Standings;
     GetUsage(filter, consistency): UsageRequest -> one UsageReport;
     GetEvents(filter, consistency): EventsRequest -> one EventPage;
     GetStatus(consistency): ListRequest -> one StatusView;
@@ -284,8 +287,8 @@ convert!(
     proto::PutQueueRequest,
     |(name, queue)| proto::PutQueueRequest {
         name: name.clone(),
-        queue: queue.limits.is_none().then(|| queue.to_proto()),
-        limited_queue: queue.limits.is_some().then(|| queue.to_proto()),
+        queue: (!has_limits(queue)).then(|| queue.to_proto()),
+        limited_queue: has_limits(queue).then(|| queue.to_proto()),
     },
     |request, _| Ok((
         is_set(request.name, "name")?,
@@ -400,6 +403,11 @@ fn some_job_ids(ids: Vec<JobId>, field: &'static str) -> Checked<Vec<JobId>> {
 
 fn has_job(task: TaskId, _: &'static str) -> Checked<TaskId> {
     is_set(task.job, "task.job").map(|_| task)
+}
+
+/// Whether a queue has settings that a controller below feature level 10 would ignore.
+fn has_limits(queue: &Queue) -> bool {
+    queue.limits.is_some() || queue.idle_gpus.warn_after().is_some()
 }
 
 fn valid_queue(queue: Queue, _: &'static str) -> Checked<Queue> {

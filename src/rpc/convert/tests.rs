@@ -102,6 +102,7 @@ fn wire_bytes_are_stable() {
         gpu_trouble: None,
         confinement: None,
         renewal: None,
+        metrics: Default::default(),
     };
     golden(
         &encode::<proto::WorkerMessage>(&WorkerMessage::Report(report)),

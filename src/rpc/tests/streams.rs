@@ -174,6 +174,7 @@ async fn session_messages_round_trip() {
             gpu_trouble: None,
             confinement: None,
             renewal: None,
+            metrics: Default::default(),
         }),
         WorkerMessage::Report(Report {
             number: 2,
@@ -190,6 +191,7 @@ async fn session_messages_round_trip() {
             usage: vec![samples::gpu_usage()],
             gpu_trouble: Some(String::from("the driver does not answer")),
             confinement: Some(samples::confinement()),
+            metrics: [(samples::attempt(), Default::default())].into(),
         }),
     ];
     for report in reports {

@@ -556,7 +556,8 @@ impl Shim {
     /// Stops the job if it reaches its time limit or prints nothing for too long. Each limit triggers at most once, and time for
     /// which the job was frozen does not count.
     fn check_limits(&mut self, now: BootTime) {
-        self.notified &= !time_limit::reload(&self.dir, &mut self.launch, now.since(self.started));
+        let elapsed = now.since(self.started + self.freezer.frozen_for);
+        self.notified &= !time_limit::reload(&self.dir, &mut self.launch, elapsed);
         if self.notice_at().is_some_and(|at| now >= at) {
             self.notified = true;
             self.request_checkpoint();

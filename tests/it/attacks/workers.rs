@@ -257,6 +257,7 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
         gpu_trouble: None,
         confinement: None,
         renewal: None,
+        metrics: Default::default(),
     }
 }
 
