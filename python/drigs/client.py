@@ -91,6 +91,8 @@ class Client:
         secrets: str | Iterable[str] | None = None,
         service: str | Mapping[str, Any] | None = None,
         port: int | None = None,
+        notify: str | Iterable[str] | None = None,
+        notify_to: str | Iterable[str] | None = None,
     ) -> str:
         """Returns the job's id, once the cluster will not lose it any more.
 
@@ -103,6 +105,9 @@ class Client:
 
         `files`, `artifacts`, `inputs`, `secrets`, `service` and `port` work like the flags of `drigs submit`. `files` also takes the
         result of `upload`, and `service` also takes `{"name": "chat", "ready_path": "/health", "shared": True}`.
+
+        `notify` lists the events to be notified of: "start", "end", "fail", "time-limit" or "all". `notify_to` names destinations
+        or mail addresses, and defaults to all destinations that are open to you.
         """
         said = {
             "name": name,
@@ -122,6 +127,8 @@ class Client:
             "secrets": _texts(secrets),
             "service": service,
             "ports": None if port is None else [port],
+            "notify": _texts(notify),
+            "notify_to": _texts(notify_to),
             **(more or {}),
             **(extra or {}),
         }

@@ -9,6 +9,7 @@ use uuid::Uuid;
 use super::blob::Blobs;
 use super::declare::{Answer, CallInfo, CallKind, Consistency, Routing, interrupt};
 use super::error::{ApiError, ErrorKind, Position};
+use super::notify::{DestinationView, printable_name};
 use super::secret::{SecretOwner, SecretValue, SecretView};
 use super::stream::{Duplex, StreamRequest};
 use super::views::{
@@ -16,7 +17,8 @@ use super::views::{
     StorageUsage, TaskView, TokenView, UsageReport, WorkerView,
 };
 use crate::model::{
-    BlobKey, BlobKind, Explanation, IdempotencyKey, JobId, JobSpec, ParseIdError, Queue,
+    BlobKey, BlobKind, DestinationSettings, Explanation, IdempotencyKey, JobId, JobSpec,
+    ParseIdError, Queue,
     Role::{self, Admin, User, Viewer},
     RuleChange, Rules, StateSet, TaskId, TaskState, Timestamp, TokenChange, TokenName, UsageBy,
     UserName,
@@ -161,6 +163,25 @@ declare_calls! {
     /// Replaces the key that encrypts secrets, and deletes the secrets of all users.
     Slow ResetSecretKey: fn reset_secret_key() -> () {
         CallInfo { read_barrier: true, ..CallInfo::write(Admin, "reset the secrets key", "") }
+    }
+
+    /// Lists the webhooks and mail servers that receive notifications.
+    Unary ListDestinations: fn destinations(consistency: Consistency) -> Vec<DestinationView> {
+        CallInfo::read(Admin, "list destinations", consistency)
+    }
+
+    /// Creates or replaces a notification destination. No call returns its URL.
+    Unary SetDestination: fn set_destination(name: String, settings: DestinationSettings, url: SecretValue) -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write(Admin, "set destinations", printable_name(name)) }
+    }
+
+    Unary DeleteDestination: fn delete_destination(name: String) -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write(Admin, "delete destinations", printable_name(name)) }
+    }
+
+    /// Sends a test message, and fails unless the receiver accepts it. `to` is the recipient of a mail.
+    Slow TestDestination: fn test_destination(name: String, to: Option<String>) -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write(Admin, "test destinations", printable_name(name)) }
     }
 
     Unary GetUsage: fn usage(filter: UsageFilter, consistency: Consistency) -> UsageReport {

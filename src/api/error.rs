@@ -90,6 +90,8 @@ impl From<Rejection> for ApiError {
             | Rejection::FilesExpired(_)
             | Rejection::ArtifactsGone(_)
             | Rejection::ServiceNameTaken { .. }
+            | Rejection::TooManyDestinations(_)
+            | Rejection::DestinationKindChanged(_)
             | Rejection::TooManySecrets(_)
             | Rejection::SecretsFull { .. } => ErrorKind::Conflict,
             Rejection::StaleGcEpoch | Rejection::StaleSecretKey => ErrorKind::Unavailable,

@@ -18,6 +18,7 @@ mod views;
 pub mod blob;
 pub mod exec;
 pub mod json;
+pub mod notify;
 pub mod offline;
 pub mod output;
 pub mod secret;

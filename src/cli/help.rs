@@ -15,7 +15,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Monitor the cluster", &["status", "top", "workers", "gpus", "queues", "events", "usage"]),
     ("Scheduling", &["queue-set", "policy", "quota", "reserve", "reservations", "simulate"]),
     ("Run a cluster", &["lab", "server", "controller", "worker"]),
-    ("Administration", &["cluster", "token", "settings", "storage", "doctor"]),
+    ("Administration", &["cluster", "token", "settings", "notify", "storage", "doctor"]),
     ("Other commands", &["login", "completions", "help"]),
 ];
 

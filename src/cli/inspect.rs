@@ -94,6 +94,7 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Array", array(detail));
     line("Limits", limits(spec));
     remote_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
+    line("Notify", notifications(spec));
     line("Depends on", dependencies(spec));
     line("Waits for", joined(detail.waits_for.iter()));
     line("Held by", joined(detail.held_by.iter()));
@@ -126,6 +127,15 @@ fn remote_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
         ("Ports", joined(remote.ports.iter())),
         ("Service", joined(service)),
     ]
+}
+
+/// Formats the events that a job notifies of, and the destinations or mail addresses that it names.
+fn notifications(spec: &JobSpec) -> String {
+    let Some(notify) = &spec.notify else { return String::new() };
+    match notify.to.is_empty() {
+        true => joined(notify.on.iter()),
+        false => format!("{} to {}", joined(notify.on.iter()), joined(notify.to.iter())),
+    }
 }
 
 /// Formats a job's command as the user wrote it, without the shell wrapper that DRIGS adds to run scripts.

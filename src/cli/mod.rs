@@ -19,6 +19,7 @@ mod job_actions;
 mod jobs;
 mod login;
 mod logs;
+mod notify;
 mod outage;
 mod port_forward;
 mod progress;
@@ -177,6 +178,8 @@ enum Command {
     Storage(storage::StorageArgs),
     /// Show or change cluster settings
     Settings(rules::SettingsArgs),
+    /// Manage the webhooks and mail servers that receive notifications
+    Notify(notify::NotifyArgs),
     /// Save a cluster's addresses and your token
     Login(login::LoginArgs),
     /// Print a shell completion script
@@ -346,6 +349,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Secret(args) => secret::run(args, session).await,
         Command::Storage(args) => storage::run(args, session).await,
         Command::Settings(args) => rules::settings(args, session).await,
+        Command::Notify(args) => notify::run(args, session).await,
         Command::Login(_)
         | Command::Completions { .. }
         | Command::Help { .. }

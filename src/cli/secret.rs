@@ -110,6 +110,6 @@ async fn reset_key(force: bool, session: &mut Session<'_>) -> Result<(), Failure
         ));
     }
     session.api.reset_secret_key().await?;
-    session.screen.note("deleted all secrets and created a new key; save a copy of secret-keys/ from a controller's data directory");
+    session.screen.note("deleted all secrets and created a new key; save a copy of secret-keys/ from a controller's data directory, and set any notification destinations again");
     session.screen.report(&json!({ "done": "reset" }))
 }

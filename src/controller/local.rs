@@ -23,6 +23,7 @@ use crate::controller::{
     gateway::registry::Registry,
     hub::Sessions,
     leader::SharedPlanner,
+    notify::Notifications,
     output::OutputReader,
     replica::{Replica, database_error},
     secrets::Secrets,
@@ -36,6 +37,7 @@ pub struct LocalApi {
     pub service_registry: Arc<Registry>,
     sessions: Arc<Sessions>,
     secrets: Secrets,
+    notifications: Notifications,
     changes: Changes,
     jobs: JobQueries,
     output: OutputReader,
@@ -62,6 +64,7 @@ impl LocalApi {
         secrets: Secrets,
     ) -> Arc<LocalApi> {
         Arc::new(LocalApi {
+            notifications: Notifications { replica: replica.clone(), secrets: secrets.clone() },
             secrets,
             service_registry: Arc::default(),
             changes: Changes {
@@ -129,6 +132,16 @@ impl LocalApi {
             }
             Call::ResetSecretKey {} => {
                 Reply::ResetSecretKey(Box::pin(self.secrets.reset_key()).await?)
+            }
+            Call::ListDestinations { .. } => Reply::ListDestinations(self.notifications.list()),
+            Call::SetDestination { name, settings, url } => {
+                Reply::SetDestination(Box::pin(self.notifications.set(name, settings, url)).await?)
+            }
+            Call::DeleteDestination { name } => {
+                Reply::DeleteDestination(self.notifications.delete(name).await?)
+            }
+            Call::TestDestination { name, to } => {
+                Reply::TestDestination(Box::pin(self.notifications.test(name, to)).await?)
             }
             Call::GetUsage { filter, .. } => {
                 Reply::GetUsage(usage::report(replica, &sessions.meter, filter).await?)

@@ -27,6 +27,7 @@ mod log_broker;
 mod log_tail;
 mod meter;
 mod metrics;
+mod notify;
 mod offline;
 mod output;
 mod port;
@@ -68,6 +69,7 @@ use self::{
     gateway::start::Gateway,
     http::{HttpListener, HttpState},
     metrics::Metrics,
+    notify::Notifications,
     port::Port,
     rate_limiter::RateLimiter,
     services::Options,
@@ -109,6 +111,8 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let options = Options { lease, authentication, calls, connector, storage };
     let started = ControllerServices::start_with(raft.clone(), clock, options, &stopping);
     let gateway = Gateway::start(&config, &started, look_up_uids).await?;
+    Notifications { replica: started.replica.clone(), secrets: started.secrets.clone() }
+        .start(&stopping);
     let services = started.secrets.start(started.services, started.admission.clone(), &stopping);
     let services =
         services.mount(discovery::routes(started.clients.clone(), config.listen, config.http));

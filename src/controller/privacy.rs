@@ -71,6 +71,7 @@ fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
     // A script's text, with the variables that it sets, is part of the command.
     spec.command = vec![REDACTED.to_owned()];
     spec.files = None;
+    spec.notify = None;
     if let Some(remote) = &mut spec.remote {
         remote.files = None;
     }

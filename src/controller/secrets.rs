@@ -67,11 +67,37 @@ impl Secrets {
     ) -> Result<(), ApiError> {
         let id = checked_id(user, name)?;
         value.check()?;
+        let (key_id, ciphertext) = self.encrypt(&id, &value).await?;
+        self.propose(SecretChange::Put { id, key_id, ciphertext }).await
+    }
+
+    /// Encrypts a value with the cluster's key. Returns the key's id and the ciphertext, which is bound to `id`.
+    pub async fn encrypt(
+        &self,
+        id: &SecretId,
+        value: &SecretValue,
+    ) -> Result<(String, String), ApiError> {
         let key = self.current_key().await?;
         // Controllers may have lost their disks since the key was created.
         self.keyring.replicate(&key).await?;
-        let ciphertext = key.encrypt(&id, &value);
-        self.propose(SecretChange::Put { id, key_id: key.id(), ciphertext }).await
+        Ok((key.id(), key.encrypt(id, value)))
+    }
+
+    /// Decrypts a value that [`Secrets::encrypt`] returned for the same `id`.
+    pub async fn decrypt(
+        &self,
+        id: &SecretId,
+        key_id: &str,
+        ciphertext: &str,
+    ) -> Result<SecretValue, ApiError> {
+        let value = self.keyring.get(key_id).await?.decrypt(id, ciphertext);
+        value.ok_or_else(|| {
+            ApiError::new(ErrorKind::Conflict, "the encrypted value is damaged; set it again")
+        })
+    }
+
+    pub fn is_current_key(&self, key_id: &str) -> bool {
+        self.keyring.current_id().is_some_and(|current| current == key_id)
     }
 
     /// Deletes a secret. Succeeds if it does not exist, because a call whose response was lost is repeated.

@@ -56,6 +56,7 @@ impl JobSpec {
         }
         self.check_files()?;
         self.check_remote()?;
+        self.notify.iter().try_for_each(|notify| notify.check())?;
         self.check_container()?;
         self.check_distribution()?;
         self.check_times()?;

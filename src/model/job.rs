@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Millis, Timestamp, UserName,
-    is_default,
+    DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Millis, Notified, NotifyEvent,
+    Timestamp, UserName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -45,6 +45,8 @@ pub struct Job {
     pub latest_end: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_faults: Option<Box<GpuFaults>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notified: Option<Box<Notified>>,
 }
 
 /// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
@@ -94,11 +96,26 @@ impl Job {
             first_failure: None,
             latest_end: None,
             gpu_faults: None,
+            notified: None,
         }
     }
 
     pub fn is_finished(&self) -> bool {
         self.finished_at.is_some()
+    }
+
+    /// Whether the job asks for a notification of `event`.
+    pub fn notifies(&self, event: NotifyEvent) -> bool {
+        self.spec.notify.as_ref().is_some_and(|notify| notify.on.contains(&event))
+    }
+
+    /// Returns the current time limit if the job has started, is unfinished, and still wants a warning about that limit.
+    pub fn unwarned_time_limit(&self) -> Option<Millis> {
+        let warned = self.notified.as_ref().and_then(|notified| notified.time_limit);
+        let is_wanted = self.notifies(NotifyEvent::TimeLimit)
+            && self.started_at.is_some()
+            && !self.is_finished();
+        self.spec.time_limit.filter(|limit| is_wanted && warned != Some(*limit))
     }
 
     /// Returns the number of finished tasks.

@@ -9,6 +9,7 @@ mod attempt;
 mod blob;
 mod capabilities;
 mod check;
+mod check_notify;
 mod check_remote;
 mod cluster_event;
 mod explanation;
@@ -20,6 +21,8 @@ mod index_set;
 mod job;
 mod key;
 pub mod lineage;
+mod notify;
+mod outbox;
 mod policy;
 mod queue;
 mod remote;
@@ -48,6 +51,7 @@ pub use self::blob::{
 };
 pub use self::capabilities::Capabilities;
 pub use self::check::{SpecError, check_queue, check_token, check_user};
+pub use self::check_notify::check_address;
 pub use self::check_remote::check_secret_name;
 pub use self::cluster_event::{ClusterEvent, EventKind, Note};
 pub(crate) use self::encoding::is_default;
@@ -62,6 +66,14 @@ pub use self::id::{
 pub use self::index_set::{IndexSet, ParseIndexSetError};
 pub use self::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::key::IdempotencyKey;
+pub use self::notify::{
+    DeliveryStatus, Destination, DestinationSettings, EncryptedUrl, Notified, Notify, NotifyEvent,
+    mail_domain,
+};
+pub use self::outbox::{
+    DeliveryResults, FailureSummary, JobSummary, Notification, NotificationEvent, NotifyChange,
+    OutboxKey,
+};
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
 pub use self::queue::Queue;
 pub use self::remote::{Input, Remote, Service};

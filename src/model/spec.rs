@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Bytes, Capabilities, ComputeCapability, Files, Gpu, IndexSet, JobId, MilliCpus, Millis,
+    Bytes, Capabilities, ComputeCapability, Files, Gpu, IndexSet, JobId, MilliCpus, Millis, Notify,
     QueueName, Remote, Timestamp, is_default, remote::EMPTY,
 };
 
@@ -48,6 +48,9 @@ pub struct JobSpec {
     /// Data transfers, secrets, ports and the service. `None` if the job uses none of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<Box<Remote>>,
+    /// The notifications that the job asks for, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notify: Option<Box<Notify>>,
 }
 
 /// The compact stored form of a [`JobSpec`], which omits default values. It is used once the cluster's feature level (the version
@@ -102,6 +105,8 @@ pub(crate) struct ShortSpec {
     files: Option<Box<Files>>,
     #[serde(default, skip_serializing_if = "is_default")]
     remote: Option<Box<Remote>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    notify: Option<Box<Notify>>,
 }
 
 /// The resources that a job requests per node.
@@ -459,6 +464,7 @@ impl Default for JobSpec {
             preemptible: false,
             files: None,
             remote: None,
+            notify: None,
         }
     }
 }

@@ -4,6 +4,7 @@
 mod artifacts;
 mod cluster;
 mod dashboard;
+mod destinations;
 mod etag;
 mod events;
 mod extract;
@@ -125,6 +126,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(artifacts::list))
         .routes(routes!(artifacts::download))
         .merge(secrets::routes())
+        .merge(destinations::routes())
         .routes(routes!(services::list))
         .routes(routes!(services::create_session))
         .routes(routes!(fleet::workers))

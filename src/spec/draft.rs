@@ -54,6 +54,7 @@ impl Draft {
         }
         spec.request.gpus.count = self.resolve_gpu_count(&spec)?;
         self.resolve_distribution(&mut spec);
+        self.resolve_notifications(&mut spec);
         self.resolve_context(&mut spec, context)?;
         if let Some(enabled) = self.checkpoint.enabled {
             spec.checkpoint = enabled.then(|| spec.checkpoint.take().unwrap_or_default());
@@ -117,6 +118,16 @@ impl Draft {
         distribution.mode = mode.unwrap_or(distribution.mode);
         distribution.launcher = launcher.unwrap_or_default();
         spec.distribution = Some(distribution);
+    }
+
+    /// Removes the notifications for `--notify none`, and for `#SBATCH --mail-user` without `--mail-type`. Makes those of a Slurm
+    /// script optional, so that the script also runs on a cluster that sends no mail.
+    fn resolve_notifications(&self, spec: &mut JobSpec) {
+        let Some(notify) = &mut spec.notify else { return };
+        notify.optional = self.slurm.is_some();
+        if notify.on.is_empty() && (notify.optional || self.notify.is_some()) {
+            spec.notify = None;
+        }
     }
 
     /// Resolves the fields that depend on the submitter's clock and working directory.

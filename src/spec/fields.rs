@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::model::{
     Array, Backend, Bytes, ComputeCapability, Container, Dependency, Input, JobSpec, Launcher,
-    LostAfter, MilliCpus, Millis, Notice, Pull, QueueName, RetryCause, TreeRef,
+    LostAfter, MilliCpus, Millis, Notice, NotifyEvent, Pull, QueueName, RetryCause, TreeRef,
     submit_context::Export,
 };
 use crate::spec::{
@@ -27,7 +27,7 @@ use crate::spec::{
     entrypoint::Entrypoint,
     format,
     node::{Node, Value},
-    remote,
+    notify, remote,
     slurm::Slurm,
     value::{self, Begin, Gpus, Nodes, Parsed},
 };
@@ -40,6 +40,7 @@ const DATA: &str = "Data and secrets";
 const NETWORK: &str = "Ports and services";
 const CONTAINER: &str = "Container";
 const LIMITS: &str = "Time limits and failure handling";
+const NOTIFICATIONS: &str = "Notifications";
 
 job_fields! {
     /// Unvalidated job settings from one source: flags, script directives or a job file. Unset fields fall back to a source of
@@ -227,6 +228,17 @@ job_fields! {
             .clap(|arg| arg.conflicts_with("--lost-after"))
             .key("on_disconnect", Kind::Text, value::on_disconnect)
             .apply(|spec, limit| spec.lost_after = Some(limit));
+
+        /// Events to notify you of: start, end, fail, time-limit (90% is used), all or none.
+        notify: Option<BTreeSet<NotifyEvent>> => flag(NOTIFICATIONS, "--notify EVENTS", notify::events)
+            .node_key("notify", Kind::TextList, |node| node.parse_all(notify::events))
+            .write_some(|spec| Some(json!(spec.notify.as_ref()?.on)))
+            .apply(|spec, events| spec.notify.get_or_insert_default().on = events);
+        /// Destination or mail address to notify (repeatable). Defaults to all destinations that are open to you.
+        notify_to: Vec<String> => repeated_flag(NOTIFICATIONS, "--notify-to TARGET", value::text)
+            .list_key("notify_to", Kind::TextList, value::text)
+            .write_some(|spec| remote::text_list(&Vec::from_iter(&spec.notify.as_ref()?.to)))
+            .apply(|spec, target| spec.notify.get_or_insert_default().to.extend([target]));
 
         distribution: DistributionDraft;
         container: ContainerDraft;

@@ -13,6 +13,7 @@ pub(crate) mod files;
 mod flags;
 mod format;
 mod node;
+mod notify;
 mod remote;
 mod sbatch;
 mod script;

@@ -1,5 +1,7 @@
 //! Translates `sbatch` options into DRIGS flags. Unsupported options cause a warning, never an error.
 
+use crate::model::{Notify, mail_domain};
+
 /// The DRIGS flags and warnings that result from one `#SBATCH` line.
 #[derive(Debug, Default)]
 pub struct Translated {
@@ -26,11 +28,16 @@ enum Rule {
     /// The number of processes that `srun` would start. Only used to set `SLURM_NTASKS`.
     Tasks,
     TasksPerNode,
+    MailType,
+    MailUser,
     /// The option is ignored, with this reason in the warning.
     Ignored(&'static str),
 }
 
-use Rule::{Flag, Gres, Ignored, NodeList, Nodes, Signal, Switch, Tasks, TasksPerNode, Time};
+use Rule::{
+    Flag, Gres, Ignored, MailType, MailUser, NodeList, Nodes, Signal, Switch, Tasks, TasksPerNode,
+    Time,
+};
 
 /// The known `sbatch` options: long name, short name and translation.
 const OPTIONS: &[(&str, char, Rule)] = &[
@@ -60,8 +67,8 @@ const OPTIONS: &[(&str, char, Rule)] = &[
     ("open-mode", ' ', Ignored("use `drigs logs` to read the job's output")),
     ("ntasks", 'n', Tasks),
     ("ntasks-per-node", ' ', TasksPerNode),
-    ("mail-type", ' ', Ignored("DRIGS does not send email")),
-    ("mail-user", ' ', Ignored("DRIGS does not send email")),
+    ("mail-type", ' ', MailType),
+    ("mail-user", ' ', MailUser),
     ("account", 'A', Ignored("jobs are charged to their user")),
     ("qos", 'q', Ignored("use queues and priorities instead")),
     ("constraint", ' ', Ignored("use `#DRIGS --label KEY=VALUE`")),
@@ -141,6 +148,8 @@ impl Translated {
                 self.tasks_per_node = value.parse().ok();
                 self.ignore(word, RUNS_ONCE);
             }
+            MailType => self.mail_type(value),
+            MailUser => self.mail_user(value),
             Ignored(reason) => self.ignore(word, reason),
         }
     }
@@ -160,6 +169,44 @@ impl Translated {
             Some(gpus) => self.flag("--gpus-per-node", gpus),
             None if value == "gpu" => self.flag("--gpus-per-node", "1"),
             None => self.warnings.push(format!("`{word}` is ignored: only `gpu` is supported")),
+        }
+    }
+
+    /// Translates `--mail-type=BEGIN,END` into the events of `--notify`.
+    fn mail_type(&mut self, value: &str) {
+        let mut events = Vec::new();
+        for kind in value.to_ascii_uppercase().split(',') {
+            match kind {
+                "NONE" => events.push("none"),
+                "BEGIN" => events.push("start"),
+                "END" => events.push("end"),
+                "FAIL" | "INVALID_DEPEND" => events.push("fail"),
+                // In Slurm, `ALL` includes no time limit warnings.
+                "ALL" => events.push("start,end,fail"),
+                "TIME_LIMIT_90" => events.push("time-limit"),
+                "TIME_LIMIT" | "TIME_LIMIT_80" | "TIME_LIMIT_50" => {
+                    events.push("time-limit");
+                    self.warnings
+                        .push(format!("the mail type `{kind}` notifies at 90% of the time limit"));
+                }
+                _ => self.warnings.push(format!("unsupported mail type `{kind}` is ignored")),
+            }
+        }
+        if !events.is_empty() {
+            self.flag("--notify", &events.join(","));
+        }
+    }
+
+    /// Translates `--mail-user`, which may list several addresses.
+    fn mail_user(&mut self, value: &str) {
+        for (index, address) in value.split(',').enumerate() {
+            match index < Notify::MAX_TARGETS && mail_domain(address).is_some() {
+                true => self.flag("--notify-to", address),
+                false => self.warnings.push(format!(
+                    "`{address}` in `--mail-user` is ignored: expected up to {} addresses such as ann@example.org",
+                    Notify::MAX_TARGETS
+                )),
+            }
         }
     }
 

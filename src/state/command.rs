@@ -7,9 +7,9 @@ use uuid::Uuid;
 
 use crate::model::{
     AttemptId, Backend, BlobChange, Bytes, Capabilities, Ending, Epoch, Gpu, IdempotencyKey, JobId,
-    JobSpec, Launcher, MilliCpus, Millis, Placement, Queue, QueueName, RetryCause, RuleChange,
-    SecretChange, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId, WorkerName,
-    topology::Topology,
+    JobSpec, Launcher, MilliCpus, Millis, NotifyChange, Placement, Queue, QueueName, RetryCause,
+    RuleChange, SecretChange, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId,
+    WorkerName, topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -140,6 +140,7 @@ pub enum Command {
     ChangeTokens(TokenChange),
     ChangeBlobs(BlobChange),
     ChangeSecrets(SecretChange),
+    ChangeNotifications(NotifyChange),
     /// Marks the point at which the cluster was recovered or restored from a backup. Log entries may have been lost, so existing
     /// jobs are not placed until all workers have confirmed what they run.
     BeginGeneration {
@@ -217,8 +218,11 @@ impl Command {
         match self {
             Command::Once { command, .. } => command.level(),
             Command::SubmitJob(submission) => spec_level(&submission.spec),
-            Command::SubmitJobWithFiles { .. }
-            | Command::SetCapabilities { .. }
+            Command::SubmitJobWithFiles { submission, .. } => {
+                spec_level(&submission.spec).max(REMOTE_LEVEL)
+            }
+            Command::ChangeNotifications(_) => SHARED_CLUSTER_LEVEL,
+            Command::SetCapabilities { .. }
             | Command::ChangeBlobs(_)
             | Command::ChangeSecrets(_)
             | Command::ChangeRules(RuleChange::Set(_)) => REMOTE_LEVEL,
@@ -250,6 +254,7 @@ fn spec_level(spec: &JobSpec) -> u32 {
         (OOM_CAUSES, oom_causes.iter().any(|cause| spec.retry.on.contains(cause))),
         (CONTAINER_OPTIONS, spec.container.as_ref().is_some_and(|it| it.is_tuned())),
         (REMOTE_LEVEL, spec.remote.is_some()),
+        (SHARED_CLUSTER_LEVEL, spec.notify.is_some()),
     ];
     features.into_iter().filter_map(|(level, is_used)| is_used.then_some(level)).max().unwrap_or(1)
 }

@@ -177,6 +177,14 @@ pub enum Rejection {
     UnknownSecret { user: UserName, name: String },
     #[error("{user} has no secret `{name}`; create it with `drigs secret set {name}`")]
     SecretNotSet { user: UserName, name: String },
+    #[error(
+        "a cluster can have at most {0} destinations; remove one with `drigs notify delete NAME`"
+    )]
+    TooManyDestinations(usize),
+    #[error(
+        "a destination cannot change between webhook and mail; run `drigs notify delete {0}` first"
+    )]
+    DestinationKindChanged(String),
     #[error("the encryption key for secrets has just changed; retry")]
     StaleSecretKey,
     #[error("a user can have at most {0} secrets; remove one with `drigs secret delete NAME`")]

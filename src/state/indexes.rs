@@ -59,6 +59,8 @@ pub(super) struct Indexes {
     pub dependents: BTreeMap<JobId, BTreeSet<JobId>>,
     /// Unfinished preemptible jobs.
     pub preemptible: BTreeSet<JobId>,
+    /// Started jobs that still want a warning about their time limit.
+    pub time_limit_watched: BTreeSet<JobId>,
     /// Total size of the uploaded files of unfinished jobs.
     pub files: Bytes,
     /// Finished jobs whose inline files are still kept for a requeue, earliest finish first.
@@ -162,6 +164,9 @@ impl Indexes {
         self.files += upload_size(job);
         self.update_kept_files(id, job, true);
         self.update_remote(id, job, true);
+        if job.unwarned_time_limit().is_some() {
+            self.time_limit_watched.insert(id);
+        }
         for on in job.waits_for.keys() {
             self.dependents.entry(*on).or_default().insert(id);
         }
@@ -202,6 +207,7 @@ impl Indexes {
         self.files = self.files - upload_size(job);
         self.update_kept_files(id, job, false);
         self.update_remote(id, job, false);
+        self.time_limit_watched.remove(&id);
         self.pending.remove(&id);
         self.preemptible.remove(&id);
         for on in job.waits_for.keys() {

@@ -16,10 +16,23 @@ impl State {
         self.check_prefetch_queues();
         self.check_gpus_have_one_claimant();
         self.check_blobs();
+        self.check_outbox();
         for name in self.service_names() {
             let owners: BTreeSet<_> = self.service_jobs(name).map(|(_, job)| &job.user).collect();
             assert_eq!(owners.len(), 1, "service {name} has several owners");
         }
+    }
+
+    fn check_outbox(&self) {
+        for (name, destination) in self.destinations.iter() {
+            assert_eq!(
+                self.backlog(name).count() as u64,
+                destination.status.backlog,
+                "{name} has a wrong backlog"
+            );
+        }
+        let total: u64 = self.destinations.values().map(|it| it.status.backlog).sum();
+        assert_eq!(self.outbox.len() as u64, total, "a notification has no destination");
     }
 
     fn check_blobs(&self) {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Account, BlobKey, BlobRef, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId, Queue,
-    QueueName, Rules, Secret, SecretId, Task, TaskId, Timestamp, Token, TokenName, Usage, Worker,
-    WorkerId, is_default,
+    Account, BlobKey, BlobRef, ClusterEvent, Destination, IdempotencyKey, IndexSet, Job, JobId,
+    Notification, OutboxKey, Queue, QueueName, Rules, Secret, SecretId, Task, TaskId, Timestamp,
+    Token, TokenName, Usage, Worker, WorkerId, is_default,
 };
 use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
 
@@ -27,6 +27,10 @@ pub struct State {
     /// The finish time of each finished job that has uploads. Their retention period starts then.
     pub retained_jobs: Table<JobId, Timestamp, Timestamp>,
     pub secrets: Table<SecretId, Secret>,
+    /// The webhooks and mail servers that receive notifications, by name.
+    pub destinations: Table<String, Destination>,
+    /// The notifications that wait for delivery.
+    pub outbox: Table<OutboxKey, Notification>,
     pub counters: Counters,
     pub(super) indexes: Indexes,
     pub(super) blob_index: BlobIndex,
@@ -84,6 +88,9 @@ pub struct Counters {
     /// The id of the key that encrypts the secrets. `None` until the first secret is set.
     #[serde(default, skip_serializing_if = "is_default")]
     pub secret_key: Option<String>,
+    /// The sequence number of the newest notification.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notifications: u64,
 }
 
 impl Counters {
@@ -105,6 +112,8 @@ pub struct Changes {
     pub blobs: BTreeMap<BlobKey, Change<BlobRef>>,
     pub retained_jobs: BTreeMap<JobId, Change<Timestamp>>,
     pub secrets: BTreeMap<SecretId, Change<Secret>>,
+    pub destinations: BTreeMap<String, Change<Destination>>,
+    pub outbox: BTreeMap<OutboxKey, Change<Notification>>,
     /// GPU and CPU time accrued since the last write to the store, to be added to the stored totals.
     pub usage: BTreeMap<Account, Usage>,
     /// New cluster events for `drigs events`.
@@ -127,6 +136,8 @@ impl State {
             blobs: self.blobs.take_changes(),
             retained_jobs: self.retained_jobs.take_changes(),
             secrets: self.secrets.take_changes(),
+            destinations: self.destinations.take_changes(),
+            outbox: self.outbox.take_changes(),
             usage: std::mem::take(&mut self.new_usage),
             told: std::mem::take(&mut self.new_events),
         }
@@ -158,6 +169,8 @@ impl State {
             blobs: Table::default(),
             retained_jobs: Table::default(),
             secrets: Table::default(),
+            destinations: Table::default(),
+            outbox: Table::default(),
             counters: Counters { feature_level: FIRST_LEVEL, ..Counters::default() },
             indexes: Indexes::default(),
             blob_index: BlobIndex::default(),
@@ -181,6 +194,8 @@ impl PartialEq for State {
             && self.blobs == other.blobs
             && self.retained_jobs == other.retained_jobs
             && self.secrets == other.secrets
+            && self.destinations == other.destinations
+            && self.outbox == other.outbox
             && self.counters == other.counters
     }
 }

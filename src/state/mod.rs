@@ -10,6 +10,7 @@ mod feed;
 mod indexes;
 mod invariants;
 mod machine;
+mod notify_query;
 mod projection;
 mod query;
 mod table;

@@ -124,6 +124,7 @@ impl State {
             | Command::SetCapabilities { .. }
             | Command::ChangeBlobs(_)
             | Command::ChangeSecrets(_)
+            | Command::ChangeNotifications(_)
             | Command::RegisterWorker(_)
             | Command::StartPart { .. }
             | Command::EndPart { .. }

@@ -9,6 +9,7 @@ mod generations;
 mod jobs;
 mod lifecycle;
 mod memory;
+mod notify;
 mod prefetch;
 mod remote;
 mod scale;

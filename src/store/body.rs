@@ -9,8 +9,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::model::{
-    BlobRef, DependencyKind, FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId, JobSpec, Millis,
-    Queue, Secret, Task, Timestamp, Token, UserName, Worker, is_default,
+    BlobRef, DependencyKind, Destination, FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId,
+    JobSpec, Millis, Notification, Notified, Queue, Secret, Task, Timestamp, Token, UserName,
+    Worker, is_default,
 };
 use crate::state::KeyUse;
 
@@ -70,6 +71,8 @@ impl Body for Queue {}
 impl Body for Token {}
 impl Body for BlobRef {}
 impl Body for Secret {}
+impl Body for Destination {}
+impl Body for Notification {}
 impl Body for Timestamp {}
 
 impl Body for KeyUse {
@@ -130,6 +133,8 @@ struct ShortJob {
     latest_end: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "is_default")]
     gpu_faults: Option<Box<GpuFaults>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    notified: Option<Box<Notified>>,
 }
 
 mod shared_spec {

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use crate::blocking::BlockingExecutor;
 use crate::model::{IdempotencyKey, Job, JobId, QueueName, TaskId, TokenName, WorkerId};
-use crate::state::{Counters, FEATURE_LEVEL, REMOTE_LEVEL, State, Table};
+use crate::state::{Counters, FEATURE_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL, State, Table};
 use crate::store::{Error, Position, body::Body, sqlite};
 
 /// The last Raft log position applied to the state database, with the membership and state hash at that point. It is written in
@@ -102,6 +102,10 @@ pub(super) fn load(
         loader.read(&mut state.blobs, "SELECT body, key FROM blobs", json_key)?;
         loader.read(&mut state.retained_jobs, "SELECT body, key FROM retained_jobs", json_key)?;
         loader.read(&mut state.secrets, "SELECT body, key FROM secrets", json_key)?;
+    }
+    if state.counters.feature_level >= SHARED_CLUSTER_LEVEL {
+        loader.read(&mut state.destinations, "SELECT body, key FROM destinations", json_key)?;
+        loader.read(&mut state.outbox, "SELECT body, key FROM outbox", json_key)?;
     }
     state.rebuild();
     Ok(Loaded { state, applied })

@@ -6,8 +6,9 @@ use rusqlite::{Connection, params};
 use serde::Serialize;
 
 use crate::model::{
-    Account, BlobKey, IdempotencyKey, Job, JobId, Link, Mode, Queue, QueueName, SecretId, Task,
-    TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, Usage, Worker, WorkerId,
+    Account, BlobKey, IdempotencyKey, Job, JobId, Link, Mode, OutboxKey, Queue, QueueName,
+    SecretId, Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, Usage, Worker,
+    WorkerId,
 };
 use crate::state::{Change, Changes, KeyUse, State, Table};
 use crate::store::{body::Body, usage};
@@ -24,6 +25,8 @@ pub struct Rows {
     blobs: BTreeMap<BlobKey, Row<()>>,
     retained_jobs: BTreeMap<JobId, Row<()>>,
     secrets: BTreeMap<SecretId, Row<()>>,
+    destinations: BTreeMap<String, Row<()>>,
+    outbox: BTreeMap<OutboxKey, Row<()>>,
     /// For each job, the archive of uploaded files to store, or `None` to delete it.
     ///
     /// The hash that detects diverged replicas skips archives. An archive changes only together with its job's row, which is
@@ -110,6 +113,8 @@ impl Rows {
             blobs: rows(&state.blobs, changes.blobs, level, |_| ()),
             retained_jobs: rows(&state.retained_jobs, changes.retained_jobs, level, |_| ()),
             secrets: rows(&state.secrets, changes.secrets, level, |_| ()),
+            destinations: rows(&state.destinations, changes.destinations, level, |_| ()),
+            outbox: rows(&state.outbox, changes.outbox, level, |_| ()),
             files,
             usage: changes.usage,
         }
@@ -126,6 +131,8 @@ impl Rows {
         self.blobs.extend(later.blobs);
         self.retained_jobs.extend(later.retained_jobs);
         self.secrets.extend(later.secrets);
+        self.destinations.extend(later.destinations);
+        self.outbox.extend(later.outbox);
         self.files.extend(later.files);
         for (account, usage) in later.usage {
             *self.usage.entry(account).or_default() += usage;
@@ -144,6 +151,8 @@ impl Rows {
         hash("blobs", &self.blobs, hasher);
         hash("retained_jobs", &self.retained_jobs, hasher);
         hash("secrets", &self.secrets, hasher);
+        hash("destinations", &self.destinations, hasher);
+        hash("outbox", &self.outbox, hasher);
     }
 
     pub(super) fn write(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
@@ -157,6 +166,8 @@ impl Rows {
         write_json(connection, "blobs", &self.blobs)?;
         write_json(connection, "retained_jobs", &self.retained_jobs)?;
         write_json(connection, "secrets", &self.secrets)?;
+        write_json(connection, "destinations", &self.destinations)?;
+        write_json(connection, "outbox", &self.outbox)?;
         usage::add(connection, &self.usage)
     }
 

@@ -33,6 +33,7 @@ pub(super) const STATE: Schema = Schema {
     additive: &[
         include_str!("migrations/state_tokens_files.sql"),
         include_str!("migrations/state_blobs_secrets.sql"),
+        include_str!("migrations/state_notifications.sql"),
         USAGE_TABLE,
     ],
 };

@@ -9,6 +9,7 @@ use crate::api::{
 use crate::controller::{
     blobs::Storage,
     hub::Sessions,
+    notify,
     replica::{Replica, invalid},
     spans,
 };
@@ -36,6 +37,7 @@ impl Changes {
         if spec.remote.is_some() {
             self.replica.require_level(REMOTE_LEVEL).await?;
         }
+        let notify_warning = notify::check_submission(&self.replica, &mut spec, &user).await?;
         if strict || dry_run {
             self.replica.read_barrier().await?;
         }
@@ -52,6 +54,7 @@ impl Changes {
             .chain(submit_context::override_warnings(&spec))
             .chain(port_warning(&spec))
             .chain(artifacts_warning(&spec))
+            .chain(notify_warning)
             .collect();
         if dry_run {
             self.replica.raft.read(|state| state.check_job(&spec, &user))?;

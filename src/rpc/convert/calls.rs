@@ -111,6 +111,10 @@ bind! {
     SetSecret(owner, name, value): SetSecretRequest -> one Nothing;
     DeleteSecret(owner, name): DeleteSecretRequest -> one Nothing;
     ResetSecretKey(): Nothing -> one Nothing;
+    ListDestinations(consistency): ListRequest -> one DestinationList;
+    SetDestination(name, settings, url): SetDestinationRequest -> one Nothing;
+    DeleteDestination(name): DeleteDestinationRequest -> one Nothing;
+    TestDestination(name, to): TestDestinationRequest -> one Nothing;
     GetUsage(filter, consistency): UsageRequest -> one UsageReport;
     GetEvents(filter, consistency): EventsRequest -> one EventPage;
     GetStatus(consistency): ListRequest -> one StatusView;
@@ -133,8 +137,9 @@ convert!(
     SubmitRequest,
     proto::SubmitRequest,
     |SubmitRequest { spec, user, key, strict, dry_run, user_is_meant }| proto::SubmitRequest {
-        spec: spec.remote.is_none().then(|| spec.to_proto()),
-        remote_spec: spec.remote.is_some().then(|| spec.to_proto()),
+        spec: (spec.remote.is_none() && !must_notify(spec)).then(|| spec.to_proto()),
+        remote_spec: (spec.remote.is_some() && !must_notify(spec)).then(|| spec.to_proto()),
+        notify_spec: must_notify(spec).then(|| spec.to_proto()),
         user: user.to_proto(),
         key: key.to_proto(),
         strict: *strict,
@@ -142,7 +147,10 @@ convert!(
         user_is_meant: *user_is_meant,
     },
     |request, _| Ok(SubmitRequest {
-        spec: Wire::from_proto(request.remote_spec.or(request.spec), "spec")?,
+        spec: Wire::from_proto(
+            request.notify_spec.or(request.remote_spec).or(request.spec),
+            "spec"
+        )?,
         user: UserName::new(valid_name(request.user, "user")?),
         key: IdempotencyKey::new(valid_name(request.key, "key")?),
         strict: request.strict,
@@ -360,6 +368,11 @@ oneof!(MemberAction <=> act_on_members_request::Action {
     TransferLeader { to },
 });
 wrapper!(Bytes => BackupChunk.data);
+
+/// Whether a controller that cannot send notifications must reject the job.
+fn must_notify(spec: &JobSpec) -> bool {
+    spec.notify.as_ref().is_some_and(|notify| !notify.optional)
+}
 
 fn page_size(limit: u32, field: &'static str) -> Checked<u32> {
     within(1..=MAX_PAGE_SIZE, "not within 1 to 10,000")(limit, field)

@@ -78,11 +78,11 @@ pub(crate) fn from_status(status: &Status) -> Failure {
 }
 
 /// Explains the error with which an older controller rejects a job that uses newer features. This client always sends a spec,
-/// but for such a job in the field `remote_spec`, which that controller does not know.
+/// but for such a job in the field `remote_spec` or `notify_spec`, which that controller does not know.
 fn reword_missing_spec(message: &str) -> &str {
     match message.ends_with("field `spec` is missing") {
         true => {
-            "artifacts, inputs, checkpoint sync, secrets, ports and services need feature level 9: upgrade all controllers"
+            "artifacts, inputs, checkpoint sync, secrets, ports and services need feature level 9, and notifications level 10: upgrade all controllers"
         }
         false => message,
     }

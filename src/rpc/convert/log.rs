@@ -78,6 +78,7 @@ oneof!(Command <=> command::Kind {
     SetCapabilities { worker, epoch, capabilities },
     ChangeBlobs(change),
     ChangeSecrets(change),
+    ChangeNotifications(change),
 });
 message!(SubmitJob <=> command::SubmitJob in "submit_job." { spec, user, key });
 message!(RegisterWorker <=> command::RegisterWorker in "register_worker." {

@@ -43,7 +43,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 33, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 34, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -219,6 +219,7 @@ fn samples() -> Vec<(&'static str, Command)> {
         ("raise_feature_level", Command::RaiseFeatureLevel { level: 2 }),
     ];
     samples.extend(remote_samples(attempt, worker, epoch));
+    samples.extend(notify_samples());
     samples
 }
 
@@ -261,6 +262,46 @@ fn remote_samples(
     ]
 }
 
+/// Returns a submission with notifications, and the commands for destinations and the outbox.
+fn notify_samples() -> Vec<(&'static str, Command)> {
+    use crate::model::{
+        DeliveryResults, DestinationSettings, EncryptedUrl, Notify, NotifyChange, NotifyEvent,
+    };
+    let notify = Notify { on: NotifyEvent::ALL.into(), to: ["mail".into()].into(), optional: true };
+    let settings = DestinationSettings {
+        all_users: true,
+        users: ["ada".into()].into(),
+        alerts: true,
+        from: Some("drigs@example.org".into()),
+        domains: vec!["example.org".into()],
+        admins: ["root@example.org".into()].into(),
+    };
+    let url = EncryptedUrl {
+        server: "smtp://mail".into(),
+        key_id: "new".into(),
+        ciphertext: "c2VhbGVk".into(),
+    };
+    let results = DeliveryResults {
+        delivered: [1, 2].into(),
+        dropped: [3].into(),
+        error: Some("refused".into()),
+    };
+    let (name, change) = (|| String::from("mail"), Command::ChangeNotifications);
+    vec![
+        (
+            "submit_job_notifying",
+            submission(JobSpec { notify: Some(Box::new(notify)), ..JobSpec::default() }),
+        ),
+        ("change_notifications_put", change(NotifyChange::Put { name: name(), settings, url })),
+        ("change_notifications_delete", change(NotifyChange::Delete { name: name() })),
+        (
+            "change_notifications_acknowledge",
+            change(NotifyChange::Acknowledge { name: name(), results }),
+        ),
+        ("change_notifications_warn", change(NotifyChange::WarnTimeLimit { job: JobId(12) })),
+    ]
+}
+
 fn remote_spec(files: TreeRef) -> JobSpec {
     let input =
         Input { job: JobId(1), task: Some(2), path: Some("out".into()), dest: Some("data".into()) };
@@ -286,6 +327,7 @@ fn name_of(command: &Command) -> &'static str {
         Command::SetCapabilities { .. } => "set_capabilities",
         Command::ChangeBlobs(_) => "change_blobs",
         Command::ChangeSecrets(_) => "change_secrets",
+        Command::ChangeNotifications(_) => "change_notifications",
         Command::CancelTasks { .. } => "cancel_tasks",
         Command::CancelInStates { .. } => "cancel_in_states",
         Command::HoldJob { .. } => "hold_job",

@@ -11,6 +11,7 @@ mod checks;
 mod failure;
 mod log;
 mod model;
+mod notify;
 mod remote;
 mod secret;
 mod session;

@@ -1,4 +1,5 @@
 mod errors;
+mod notify;
 mod remote;
 
 use expect_test::{Expect, expect};

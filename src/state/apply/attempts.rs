@@ -168,11 +168,15 @@ impl State {
         Ok(if first { vec![Event::AttemptStarted(id)] } else { Vec::new() })
     }
 
-    /// Sets the job's start time, unless it is already set.
+    /// Sets the job's start time, unless it is already set, and notifies the job's owner.
     fn record_job_start(&mut self, id: JobId) {
         let job = self.jobs.get(&id).expect("a task's job is in memory");
+        let notifies = job.spec.notify.is_some();
         if job.started_at.is_none() {
             self.put_job(id, Job { started_at: Some(self.now()), ..job.clone() });
+        }
+        if notifies {
+            self.notify_start(id);
         }
     }
 

@@ -355,6 +355,7 @@ impl State {
         job.finished_at = Some(job.latest_end.take().unwrap_or(self.now()));
         job.waits_for.clear();
         job.hold = None;
+        job.notified = None;
         if job.spec.files.is_some() && self.counters.feature_level < REQUEUE_FILES {
             job.spec = Arc::new(job.spec.without_file_contents());
         }
@@ -362,6 +363,7 @@ impl State {
         self.evict_inline_files();
         self.start_retention(id);
         let counts = self.counts(id, self.jobs.get(&id).expect("put above"), self.now());
+        self.notify_finish(id, counts.summary());
         events.push(Event::JobFinished(id, counts.summary()));
         true
     }

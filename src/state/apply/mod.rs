@@ -6,6 +6,7 @@ mod files;
 mod generation;
 mod gpu_faults;
 mod jobs;
+mod notify;
 mod remote;
 mod rules;
 mod secrets;
@@ -85,6 +86,7 @@ impl State {
             Command::ChangeTokens(change) => self.change_tokens(change),
             Command::ChangeBlobs(change) => self.change_blobs(change),
             Command::ChangeSecrets(change) => self.change_secrets(change),
+            Command::ChangeNotifications(change) => self.change_notifications(change),
             Command::RetireJobs { jobs } => Ok(self.retire_jobs(jobs)),
             Command::DrainWorker { worker, reason } => self.drain_worker(worker, reason),
             Command::ResumeWorker { worker } => self.resume_worker(worker),
@@ -139,6 +141,7 @@ impl State {
 
     /// Writes a worker's record and updates the indexes. All worker updates must use this function.
     fn put_worker(&mut self, id: WorkerId, worker: Worker) {
+        self.alert_on_worker_change(id, &worker);
         if let Some(before) = self.workers.get(&id) {
             self.indexes.remove_worker(id, before);
         }

@@ -178,6 +178,8 @@ impl Stored {
         write(&mut rows.blobs, &state.blobs, changes.blobs);
         write(&mut rows.retained_jobs, &state.retained_jobs, changes.retained_jobs);
         write(&mut rows.secrets, &state.secrets, changes.secrets);
+        write(&mut rows.destinations, &state.destinations, changes.destinations);
+        write(&mut rows.outbox, &state.outbox, changes.outbox);
         for (account, usage) in changes.usage {
             *self.usage.entry(account).or_default() += usage;
         }

@@ -356,6 +356,11 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         }
         "secret" => spec.remote_mut().secrets.push(words.parse()),
         "service" => spec.remote_mut().service.get_or_insert_default().name = words.parse(),
+        "notify" => {
+            let event = |name| crate::model::NotifyEvent::from_name(name).expect("an event");
+            spec.notify.get_or_insert_default().on = words.next().split(',').map(event).collect();
+        }
+        "to" => spec.notify.get_or_insert_default().to.extend([words.next().to_owned()]),
         "held" => spec.held = true,
         "preemptible" => spec.preemptible = true,
         "label" => spec.labels.extend([label(words)]),

@@ -291,6 +291,31 @@ async fn history_returns_archived_jobs() {
 }
 
 #[test]
+fn destinations_and_the_outbox_survive_a_snapshot() {
+    use crate::model::{DestinationSettings, EncryptedUrl, NotifyChange};
+    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut sender = Replica::open(from.path());
+    let put = Command::ChangeNotifications(NotifyChange::Put {
+        name: "chat".into(),
+        settings: DestinationSettings { all_users: true, alerts: true, ..Default::default() },
+        url: EncryptedUrl { key_id: "k".into(), ..Default::default() },
+    });
+    let script = "level 10; secret key k; put; worker a; job j limit 1h notify start,time-limit; place 1.0 on a; start 1.0.1; \
+                  job k notify end; cancel 2; silence a";
+    for line in script.split("; ") {
+        let command = if line == "put" { put.clone() } else { parse_command(line, &sender.state) };
+        sender.apply(&[Batch { at: Timestamp(5), commands: vec![command] }]);
+    }
+    let file = to.path().join("incoming-1.db");
+    let mut receiver = Replica::open(to.path());
+    sender.db.snapshots().take().unwrap().write_to(&file).unwrap();
+    let state = receiver.db.install(&file, None).unwrap().state;
+    assert!(state == sender.state);
+    assert_eq!((state.destinations.len(), state.outbox.len()), (1, 3));
+    state.check_invariants();
+}
+
+#[test]
 fn blobs_secrets_and_kept_files_survive_a_snapshot() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut sender = Replica::open(from.path());

@@ -1,0 +1,23 @@
+//! The types of the calls that manage notification destinations. No response contains a destination's URL.
+
+use serde::Serialize;
+
+use crate::model::{DeliveryStatus, Destination, DestinationSettings, Timestamp};
+
+/// Maximum length of a destination's URL in bytes.
+pub const MAX_URL_LEN: usize = 2048;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct DestinationView {
+    pub name: String,
+    /// The scheme, host and port of the destination's URL.
+    pub server: String,
+    pub settings: DestinationSettings,
+    pub status: DeliveryStatus,
+    pub updated_at: Timestamp,
+}
+
+/// Returns a destination's name for audit records and errors. An invalid name is left out, because it may be a misplaced URL.
+pub fn printable_name(name: &str) -> &str {
+    if Destination::is_name(name) { name } else { "?" }
+}

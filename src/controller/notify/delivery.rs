@@ -1,0 +1,195 @@
+//! The leader's delivery of the outbox. Each destination has its own task, so a slow receiver delays only its own notifications.
+//! A notification leaves the outbox only after its delivery, so a new leader repeats those that were not yet acknowledged.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
+
+use super::transport::{Failure, Retry, Transport};
+use crate::controller::{replica::Replica, secrets::Secrets, term::Term};
+use crate::model::{DeliveryResults, Destination, Millis, Notification, NotifyChange, Timestamp};
+use crate::raft::Raft;
+use crate::state::Command;
+
+/// Interval at which the leader looks for new notifications and for jobs near their time limit.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of notifications, or of time limit warnings, in one proposal.
+const MAX_BATCH: usize = 100;
+/// Time after which the deliveries so far are acknowledged, which limits how many a new leader repeats.
+const MAX_BATCH_TIME: Duration = Duration::from_secs(1);
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// Age at which an undelivered notification is dropped.
+const MAX_AGE: Millis = Millis::from_hours(72);
+
+/// Delivers notifications during each of this controller's terms as the leader.
+pub async fn run(replica: Replica, secrets: Secrets) {
+    let mut terms = replica.terms.clone();
+    loop {
+        let term = terms.borrow_and_update().clone();
+        if let Some(term) = term {
+            term.ended.run_until_cancelled(lead(&replica.raft, &secrets, &term)).await;
+        }
+        if terms.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Keeps one task running for each destination, and proposes the time limit warnings that are due. Never returns.
+async fn lead(raft: &Raft, secrets: &Secrets, term: &Arc<Term>) {
+    // A destination that is set again gets a new task, which uses the new URL without waiting for a retry delay.
+    let mut senders: HashMap<(String, Timestamp), AbortOnDropHandle<()>> = HashMap::new();
+    loop {
+        let (current, due): (Vec<_>, Vec<_>) = raft.read(|state| {
+            let current = state.destinations.iter().map(|(name, it)| (name.clone(), it.updated_at));
+            (current.collect(), state.due_time_limit_warnings(term.now()).take(MAX_BATCH).collect())
+        });
+        senders.retain(|key, _| current.contains(key));
+        for key in current {
+            senders.entry(key).or_insert_with_key(|(name, _)| {
+                let sender = Sender::new(name.clone(), raft.clone(), secrets.clone(), term.clone());
+                AbortOnDropHandle::new(tokio::spawn(sender.run()))
+            });
+        }
+        if !due.is_empty() {
+            propose(term, due.into_iter().map(|job| NotifyChange::WarnTimeLimit { job }).collect())
+                .await;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Proposes changes to the outbox, and returns whether they were committed.
+async fn propose(term: &Term, changes: Vec<NotifyChange>) -> bool {
+    let commands = changes.into_iter().map(Command::ChangeNotifications).collect();
+    let result = term.propose(commands).await;
+    result.inspect_err(|error| warn!(%error, "cannot update the outbox; retrying")).is_ok()
+}
+
+/// Delivers the notifications of one destination, oldest first.
+struct Sender {
+    name: String,
+    raft: Raft,
+    secrets: Secrets,
+    term: Arc<Term>,
+    /// Opened at the first delivery.
+    transport: Option<Transport>,
+    /// The delay after a failure of the whole destination.
+    backoff: Option<Backoff>,
+    /// The delays of mail addresses that the server has deferred. Mail to other addresses continues.
+    deferred: BTreeMap<Option<String>, Backoff>,
+}
+
+/// An exponentially growing delay before a retry.
+#[derive(Clone, Copy)]
+struct Backoff {
+    delay: Duration,
+    until: Instant,
+}
+
+impl Backoff {
+    fn after(previous: Option<Backoff>) -> Backoff {
+        let delay = previous.map_or(FIRST_RETRY_DELAY, |it| (it.delay * 2).min(MAX_RETRY_DELAY));
+        Backoff { delay, until: Instant::now() + delay }
+    }
+
+    fn is_waiting(&self) -> bool {
+        Instant::now() < self.until
+    }
+}
+
+impl Sender {
+    fn new(name: String, raft: Raft, secrets: Secrets, term: Arc<Term>) -> Sender {
+        let deferred = BTreeMap::new();
+        Sender { name, raft, secrets, term, transport: None, backoff: None, deferred }
+    }
+
+    async fn run(mut self) {
+        loop {
+            let Some((destination, batch)) = self.next_batch() else {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            };
+            let results = self.deliver(&destination, batch).await;
+            let change = NotifyChange::Acknowledge { name: self.name.clone(), results };
+            while !propose(&self.term, vec![change.clone()]).await {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Returns the destination and its oldest notifications that may be sent now, if there are any.
+    fn next_batch(&mut self) -> Option<(Destination, Vec<(u64, Notification)>)> {
+        // A delay that ended long ago belongs to an address that has no notifications left.
+        self.deferred.retain(|_, backoff| backoff.until.elapsed() < MAX_RETRY_DELAY);
+        if self.backoff.is_some_and(|backoff| backoff.is_waiting()) {
+            return None;
+        }
+        let is_deferred =
+            |it: &Notification| self.deferred.get(&it.recipient).is_some_and(Backoff::is_waiting);
+        let (destination, batch) = self.raft.read(|state| {
+            let destination =
+                state.destinations.get(&self.name).filter(|it| it.status.backlog > 0)?;
+            let ready = state.backlog(&self.name).filter(|(_, it)| !is_deferred(it));
+            let batch: Vec<_> = ready.take(MAX_BATCH).map(|(n, it)| (n, it.clone())).collect();
+            Some((destination.clone(), batch))
+        })?;
+        // A leader without a quorum could not acknowledge the deliveries, so the next leader would repeat them.
+        (!batch.is_empty() && self.term.may_act()).then_some((destination, batch))
+    }
+
+    /// Sends notifications until one fails or the batch's time is used up.
+    async fn deliver(
+        &mut self,
+        destination: &Destination,
+        batch: Vec<(u64, Notification)>,
+    ) -> DeliveryResults {
+        let (mut results, started) = (DeliveryResults::default(), Instant::now());
+        for (number, notification) in batch {
+            if self.term.now().since(notification.at) > MAX_AGE {
+                results.dropped.insert(number);
+                continue;
+            }
+            if let Err(failure) = self.send(destination, number, &notification).await {
+                warn!(destination = %self.name, error = %failure.message, "cannot deliver a notification");
+                match failure.retry {
+                    Retry::Destination => self.backoff = Some(Backoff::after(self.backoff)),
+                    Retry::Recipient => {
+                        let backoff = Backoff::after(self.deferred.remove(&notification.recipient));
+                        self.deferred.insert(notification.recipient, backoff);
+                    }
+                    Retry::Never => drop(results.dropped.insert(number)),
+                }
+                results.error = Some(failure.message);
+                break;
+            }
+            results.delivered.insert(number);
+            self.backoff = None;
+            self.deferred.remove(&notification.recipient);
+            if started.elapsed() >= MAX_BATCH_TIME {
+                break;
+            }
+        }
+        results
+    }
+
+    async fn send(
+        &mut self,
+        destination: &Destination,
+        number: u64,
+        notification: &Notification,
+    ) -> Result<(), Failure> {
+        let transport = match self.transport.take() {
+            Some(open) if self.secrets.is_current_key(&destination.url.key_id) => open,
+            _ => Transport::open(&self.secrets, &self.name, destination).await?,
+        };
+        self.transport.insert(transport).send(number, notification).await
+    }
+}

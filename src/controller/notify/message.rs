@@ -1,0 +1,213 @@
+//! Formats a notification as a webhook's JSON or as a mail. Users choose job names, so all names are escaped for the format.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::Context as _;
+use lettre::message::{
+    Message,
+    header::{ContentType, HeaderName, HeaderValue},
+};
+use serde_json::Value;
+
+use crate::api::json;
+use crate::model::{
+    Ending, FailureSummary, JobSummary, Notification, NotificationEvent, TaskState, counted,
+    mail_domain,
+};
+
+/// Returns the body of a webhook request: `text` for Slack and compatible chats, and the event's fields for programs.
+pub fn webhook(id: &str, notification: &Notification) -> Value {
+    let (headline, details) = describe(notification, chat_literal);
+    let mut body = json::to_value(&notification.event);
+    body["id"] = id.into();
+    body["at"] = json::rfc3339(notification.at.0).into();
+    body["text"] = [vec![headline], details].concat().join("\n").into();
+    body
+}
+
+/// Returns a plain text mail whose `Message-ID` contains `id`.
+///
+/// # Errors
+/// The sender or the recipient is not a valid address.
+pub fn mail(id: &str, from: &str, notification: &Notification) -> anyhow::Result<Message> {
+    let (headline, details) = describe(notification, mail_literal);
+    let domain = mail_domain(from).context("the sender's address is invalid")?;
+    let to = notification.recipient.as_ref().context("the mail has no recipient")?;
+    let time = format!("Time: {}", json::rfc3339(notification.at.0));
+    // This header stops automatic replies (RFC 3834).
+    let automatic = HeaderName::new_from_ascii_str("Auto-Submitted");
+    let message = Message::builder()
+        .from(from.parse()?)
+        .to(to.parse()?)
+        .subject(format!("[DRIGS] {headline}"))
+        .date(UNIX_EPOCH + Duration::from_millis(notification.at.0))
+        .message_id(Some(format!("<{id}.drigs@{domain}>")))
+        .raw_header(HeaderValue::new(automatic, String::from("auto-generated")))
+        .header(ContentType::TEXT_PLAIN)
+        .body([vec![headline, String::new(), time], details].concat().join("\n"))?;
+    Ok(message)
+}
+
+/// Replaces line breaks and other control characters by spaces.
+pub fn one_line(text: &str) -> String {
+    text.replace(|c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}'), " ")
+}
+
+/// Returns a notification's headline and its further lines. `literal` escapes each text that a user or a worker has chosen.
+fn describe(notification: &Notification, literal: fn(&str) -> String) -> (String, Vec<String>) {
+    let title = |JobSummary { id, name, user, .. }: &JobSummary| {
+        format!("Job {id} ({}) of {}", literal(name), literal(user.as_str()))
+    };
+    match &notification.event {
+        NotificationEvent::JobStarted { job } => (format!("{} started", title(job)), Vec::new()),
+        NotificationEvent::JobFinished {
+            job,
+            state,
+            completed,
+            failed,
+            cancelled,
+            first_failure,
+        } => {
+            let outcome = match state {
+                TaskState::Failed => "failed",
+                TaskState::Cancelled => "was cancelled",
+                _ => "completed",
+            };
+            let mut details = Vec::new();
+            if job.tasks > 1 {
+                details.push(format!(
+                    "Tasks: {completed} completed, {failed} failed, {cancelled} cancelled"
+                ));
+            }
+            if let Some(FailureSummary { task, reason, exit_code, signal }) = first_failure.clone()
+            {
+                let ending = Ending { exit_code, signal, ..Ending::new(reason, notification.at) };
+                details.push(format!("Task {}.{task}: {ending}", job.id));
+                details.push(format!("For details, run: drigs explain {}.{task}", job.id));
+            }
+            (format!("{} {outcome}", title(job)), details)
+        }
+        NotificationEvent::TimeLimitNear { job, task, time_limit, ends_at } => (
+            format!("{} is near its time limit of {time_limit}", title(job)),
+            vec![format!(
+                "Task {}.{task} reaches the limit at {}",
+                job.id,
+                json::rfc3339(ends_at.0)
+            )],
+        ),
+        NotificationEvent::WorkerLost { worker, attempts } => (
+            format!("Worker {} is unreachable", literal(worker.as_str())),
+            vec![format!("The worker was running {}", counted(*attempts, "task"))],
+        ),
+        NotificationEvent::GpuQuarantined { worker, gpu, uuid, reason } => (
+            format!("GPU {gpu} of worker {} is quarantined", literal(worker.as_str())),
+            vec![
+                format!("Reason: {}", literal(reason)),
+                format!("UUID: {}", literal(uuid.as_str())),
+            ],
+        ),
+        NotificationEvent::Test { destination } => {
+            (format!("Test message for the destination {}", literal(destination)), Vec::new())
+        }
+    }
+}
+
+/// Returns `text` as inline code that a chat cannot read as formatting, a mention or a link. Slack requires `&`, `<` and `>` to be
+/// escaped. A zero-width space after `@`, `:` and `.` stops chats from detecting mentions and addresses in plain text.
+fn chat_literal(text: &str) -> String {
+    let mut code = String::from("`");
+    for c in one_line(text).chars() {
+        match c {
+            '&' => code.push_str("&amp;"),
+            '<' => code.push_str("&lt;"),
+            '>' => code.push_str("&gt;"),
+            '`' => code.push('\''),
+            '@' | ':' | '.' => code.extend([c, '\u{200b}']),
+            _ => code.push(c),
+        }
+    }
+    code + "`"
+}
+
+/// Returns `text` on one line. Breaks up `=?`, which starts an encoded word (RFC 2047) that could hide a line break in a subject.
+fn mail_literal(text: &str) -> String {
+    one_line(text).replace("=?", "= ?")
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::model::{EndReason, JobId, Millis, Timestamp};
+
+    fn job(name: &str) -> JobSummary {
+        let (user, queue) = ("ann".into(), "default".into());
+        JobSummary { id: JobId(12), name: name.to_owned(), user, queue, tasks: 3 }
+    }
+
+    fn notification(event: NotificationEvent) -> Notification {
+        Notification { at: Timestamp(1000), recipient: Some("ann@example.org".into()), event }
+    }
+
+    #[test]
+    fn webhook_bodies() {
+        let failure =
+            FailureSummary { task: 2, reason: EndReason::Exit, exit_code: Some(3), signal: None };
+        let events = [
+            NotificationEvent::JobStarted { job: job("train") },
+            NotificationEvent::JobFinished {
+                job: job("train"),
+                state: TaskState::Failed,
+                completed: 2,
+                failed: 1,
+                cancelled: 0,
+                first_failure: Some(failure),
+            },
+            NotificationEvent::TimeLimitNear {
+                job: job("train"),
+                task: 1,
+                time_limit: Millis::from_hours(4),
+                ends_at: Timestamp(9000),
+            },
+            NotificationEvent::WorkerLost { worker: "w1".into(), attempts: 2 },
+            NotificationEvent::GpuQuarantined {
+                worker: "w1".into(),
+                gpu: 3,
+                uuid: "GPU-3".into(),
+                reason: "Xid 79".into(),
+            },
+        ];
+        let mut bodies = String::new();
+        for notification in events.map(notification) {
+            bodies += &format!("{}\n", webhook("1000-7", &notification));
+            let stored = serde_json::to_string(&notification).unwrap();
+            assert_eq!(serde_json::from_str::<Notification>(&stored).unwrap(), notification);
+        }
+        expect![[""]].assert_eq(&bodies);
+    }
+
+    #[test]
+    fn a_name_cannot_add_chat_markup() {
+        for (name, escaped) in [
+            ("<!channel> <@U1> &amp;", "`&lt;!channel&gt; &lt;@_U1&gt; &amp;amp;`"),
+            ("<https://a.test|x> @here", "`&lt;https:_//a._test|x&gt; @_here`"),
+            ("`*x*` [x](y)\r\n>z\u{2028}", "`'*x*' [x](y)  &gt;z `"),
+        ] {
+            let body =
+                webhook("1", &notification(NotificationEvent::JobStarted { job: job(name) }));
+            let text = body["text"].as_str().unwrap().replace('\u{200b}', "_");
+            assert_eq!(text, format!("Job 12 ({escaped}) of `ann` started"));
+        }
+    }
+
+    #[test]
+    fn a_name_cannot_add_mail_headers() {
+        let event =
+            NotificationEvent::JobStarted { job: job("x\r\nBcc: e@a.test\r\n\r\n=?a?q?=0A?=") };
+        let mail = mail("1000-7", "drigs@example.org", &notification(event)).unwrap();
+        assert_eq!(mail.envelope().to().len(), 1);
+        let text = String::from_utf8(mail.formatted()).unwrap().replace("\r\n", "\n");
+        expect![[""]].assert_eq(&text);
+    }
+}

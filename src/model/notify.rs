@@ -1,0 +1,157 @@
+//! The notifications that a job asks for, and the destinations that admins configure for them.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Millis, Timestamp, UserName, is_default};
+
+named_enum! {
+    /// An event of a job that its owner can be notified of. An array has each event once, not once per task.
+    pub enum NotifyEvent {
+        /// The job's first task started.
+        Start = "start",
+        /// The job finished, with any outcome.
+        End = "end",
+        /// The job finished, and at least one task failed.
+        Fail = "fail",
+        /// A task has used nine tenths of its time limit.
+        TimeLimit = "time-limit",
+    }
+}
+
+/// The notifications that a job asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notify {
+    pub on: BTreeSet<NotifyEvent>,
+    /// Names of destinations, and mail addresses. If empty, every destination that is open to the job's owner is used.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub to: BTreeSet<String>,
+    /// Whether the job is accepted even if the cluster cannot notify as requested. Set for Slurm scripts, which must run on any
+    /// cluster.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub optional: bool,
+}
+
+/// The notifications that a job has already caused since it was submitted, or requeued after it finished.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notified {
+    pub start: bool,
+    /// The time limit that the last warning was about. A changed limit gets a new warning.
+    pub time_limit: Option<Millis>,
+}
+
+/// The settings that decide which notifications a destination receives.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DestinationSettings {
+    /// Whether the jobs of all users may notify the destination.
+    pub all_users: bool,
+    /// The users whose jobs may notify the destination.
+    pub users: BTreeSet<UserName>,
+    /// Whether the destination receives alerts about lost workers and quarantined GPUs.
+    pub alerts: bool,
+    /// The sender's mail address. Set for a mail server, and `None` for a webhook.
+    pub from: Option<String>,
+    /// The domains that jobs may send mail to. A user's own address is in the first.
+    pub domains: Vec<String>,
+    /// The mail addresses that receive the alerts.
+    pub admins: BTreeSet<String>,
+}
+
+/// A webhook or mail server, with the status of its deliveries.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Destination {
+    pub settings: DestinationSettings,
+    pub url: EncryptedUrl,
+    pub updated_at: Timestamp,
+    pub status: DeliveryStatus,
+}
+
+/// A destination's URL, which is a credential.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EncryptedUrl {
+    /// The URL's scheme, host and port, in plain text.
+    pub server: String,
+    /// Identifies the encryption key, which is the key for users' secrets.
+    pub key_id: String,
+    /// The nonce and the encrypted URL, in Base64.
+    pub ciphertext: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeliveryStatus {
+    /// Number of notifications that wait for delivery.
+    pub backlog: u64,
+    pub delivered: u64,
+    /// Number of notifications that were given up: refused by the receiver, too old, or displaced from a full backlog.
+    pub dropped: u64,
+    pub last_delivered_at: Option<Timestamp>,
+    /// The latest error of a delivery. It stays after later successes, until the destination is set again.
+    pub last_error: Option<String>,
+    pub last_error_at: Option<Timestamp>,
+}
+
+impl Notify {
+    /// Maximum number of destination names and mail addresses in one job.
+    pub const MAX_TARGETS: usize = 8;
+}
+
+impl Destination {
+    /// Maximum number of destinations in a cluster.
+    pub const MAX_COUNT: usize = 64;
+    /// Maximum number of notifications that wait for one destination. A further one displaces the oldest.
+    pub const MAX_BACKLOG: u64 = 5_000;
+
+    /// Whether `name` can be the name of a destination. A mail address or a URL cannot.
+    pub fn is_name(name: &str) -> bool {
+        name.len() <= 63
+            && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    }
+}
+
+impl DestinationSettings {
+    pub fn is_mail(&self) -> bool {
+        self.from.is_some()
+    }
+
+    pub fn is_open_to(&self, user: &UserName) -> bool {
+        self.all_users || self.users.contains(user)
+    }
+
+    /// Whether jobs may send mail to `address` through this destination.
+    pub fn may_mail(&self, address: &str) -> bool {
+        let is_listed = |domain| self.domains.iter().any(|it| it.eq_ignore_ascii_case(domain));
+        mail_domain(address).is_some_and(is_listed)
+    }
+
+    /// Returns a user's own mail address: the user name if it is an address, and otherwise the name in the first domain. Returns
+    /// `None` if jobs may not send mail to that address.
+    pub fn address_of(&self, user: &UserName) -> Option<String> {
+        let address = match user.as_str().contains('@') {
+            true => user.to_string(),
+            false => format!("{user}@{}", self.domains.first()?),
+        };
+        self.may_mail(&address).then_some(address)
+    }
+}
+
+/// Returns the domain of a plain mail address such as `ann@example.org`, or `None` for any other text. Quotes, `%` and `!` are
+/// not accepted, because some servers read them as a route to another domain.
+pub fn mail_domain(address: &str) -> Option<&str> {
+    let (local, domain) = address.split_once('@')?;
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_+'".contains(c);
+    let is_valid = local.len() <= 64
+        && local.split('.').all(|part| !part.is_empty() && part.chars().all(is_allowed));
+    (is_valid && is_domain(domain)).then_some(domain)
+}
+
+pub(super) fn is_domain(text: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.trim_matches('-') == label
+            && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+    };
+    // RFC 5321 allows 254 characters for an address, of which the local part can take 64.
+    text.len() < 190 && text.split('.').all(is_label)
+}
