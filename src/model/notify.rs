@@ -27,8 +27,8 @@ pub struct Notify {
     /// Names of destinations, and mail addresses. If empty, every destination that is open to the job's owner is used.
     #[serde(default, skip_serializing_if = "is_default")]
     pub to: BTreeSet<String>,
-    /// Whether the job is accepted even if the cluster cannot notify as requested. Set for Slurm scripts, which must run on any
-    /// cluster.
+    /// Whether the job is accepted even if the cluster cannot notify as requested. The default for Slurm scripts, which must run
+    /// on any cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub optional: bool,
 }

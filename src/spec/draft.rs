@@ -124,7 +124,7 @@ impl Draft {
     /// script optional, so that the script also runs on a cluster that sends no mail.
     fn resolve_notifications(&self, spec: &mut JobSpec) {
         let Some(notify) = &mut spec.notify else { return };
-        notify.optional = self.slurm.is_some();
+        notify.optional = self.notify_optional.unwrap_or(self.slurm.is_some());
         if notify.on.is_empty() && (notify.optional || self.notify.is_some()) {
             spec.notify = None;
         }

@@ -239,6 +239,9 @@ job_fields! {
             .list_key("notify_to", Kind::TextList, value::text)
             .write_some(|spec| remote::text_list(&Vec::from_iter(&spec.notify.as_ref()?.to)))
             .apply(|spec, target| spec.notify.get_or_insert_default().to.extend([target]));
+        /// Submit the job even if the cluster cannot notify as requested.
+        notify_optional: Option<bool> => node_key("notify_optional", Kind::Bool, Node::boolean)
+            .write_some(|spec| spec.notify.as_ref()?.optional.then_some(json!(true)));
 
         distribution: DistributionDraft;
         container: ContainerDraft;

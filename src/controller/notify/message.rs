@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::Context as _;
 use lettre::message::{
     Message,
-    header::{ContentType, HeaderName, HeaderValue},
+    header::{ContentType, HeaderName, HeaderValue, MIME_VERSION_1_0},
 };
 use serde_json::Value;
 
@@ -43,6 +43,7 @@ pub fn mail(id: &str, from: &str, notification: &Notification) -> anyhow::Result
         .date(UNIX_EPOCH + Duration::from_millis(notification.at.0))
         .message_id(Some(format!("<{id}.drigs@{domain}>")))
         .raw_header(HeaderValue::new(automatic, String::from("auto-generated")))
+        .header(MIME_VERSION_1_0)
         .header(ContentType::TEXT_PLAIN)
         .body([vec![headline, String::new(), time], details].concat().join("\n"))?;
     Ok(message)
@@ -184,7 +185,13 @@ mod tests {
             let stored = serde_json::to_string(&notification).unwrap();
             assert_eq!(serde_json::from_str::<Notification>(&stored).unwrap(), notification);
         }
-        expect![[""]].assert_eq(&bodies);
+        expect![[r#"
+            {"at":"1970-01-01T00:00:01.000Z","event":"job_started","id":"1000-7","job":{"id":12,"name":"train","queue":"default","tasks":3,"user":"ann"},"text":"Job 12 (`train`) of `ann` started"}
+            {"at":"1970-01-01T00:00:01.000Z","cancelled":0,"completed":2,"event":"job_finished","failed":1,"first_failure":{"exit_code":3,"reason":"EXIT","signal":null,"task":2},"id":"1000-7","job":{"id":12,"name":"train","queue":"default","tasks":3,"user":"ann"},"state":"FAILED","text":"Job 12 (`train`) of `ann` failed\nTasks: 2 completed, 1 failed, 0 cancelled\nTask 12.2: EXIT (exit code 3)\nFor details, run: drigs explain 12.2"}
+            {"at":"1970-01-01T00:00:01.000Z","ends_at":"1970-01-01T00:00:09.000Z","event":"time_limit_near","id":"1000-7","job":{"id":12,"name":"train","queue":"default","tasks":3,"user":"ann"},"task":1,"text":"Job 12 (`train`) of `ann` is near its time limit of 4h\nTask 12.1 reaches the limit at 1970-01-01T00:00:09.000Z","time_limit":"14400s"}
+            {"at":"1970-01-01T00:00:01.000Z","attempts":2,"event":"worker_lost","id":"1000-7","text":"Worker `w1` is unreachable\nThe worker was running 2 tasks","worker":"w1"}
+            {"at":"1970-01-01T00:00:01.000Z","event":"gpu_quarantined","gpu":3,"id":"1000-7","reason":"Xid 79","text":"GPU 3 of worker `w1` is quarantined\nReason: `Xid 79`\nUUID: `GPU-3`","uuid":"GPU-3","worker":"w1"}
+        "#]].assert_eq(&bodies);
     }
 
     #[test]
@@ -208,6 +215,20 @@ mod tests {
         let mail = mail("1000-7", "drigs@example.org", &notification(event)).unwrap();
         assert_eq!(mail.envelope().to().len(), 1);
         let text = String::from_utf8(mail.formatted()).unwrap().replace("\r\n", "\n");
-        expect![[""]].assert_eq(&text);
+        expect![[r#"
+            From: drigs@example.org
+            To: ann@example.org
+            Subject: [DRIGS] Job 12 (x  Bcc: e@a.test    = ?a?q?=0A?=) of ann started
+            Date: Thu, 01 Jan 1970 00:00:01 +0000
+            Message-ID: <1000-7.drigs@example.org>
+            Auto-Submitted: auto-generated
+            MIME-Version: 1.0
+            Content-Type: text/plain; charset=utf-8
+            Content-Transfer-Encoding: 7bit
+
+            Job 12 (x  Bcc: e@a.test    = ?a?q?=0A?=) of ann started
+
+            Time: 1970-01-01T00:00:01.000Z"#]]
+        .assert_eq(&text);
     }
 }

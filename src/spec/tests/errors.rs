@@ -167,6 +167,7 @@ fn scripts() {
             held = true
             layout = {"nodes":2}
             name = "old"
+            notify = {"on":["start","end","fail"],"optional":true}
             queue = "gpu"
             request.cpus = 4
             request.gpus.count = 2
@@ -175,7 +176,6 @@ fn scripts() {
             time_limit = "86400s"
             ! bin/job.sh:7: `--output` is ignored: use `drigs logs` to read the job's output
             ! bin/job.sh:8: `-n` is ignored: the script runs once on each node
-            ! bin/job.sh:8: `--mail-type` is ignored: DRIGS does not send email
             ! bin/job.sh:8: unsupported option `--foo=bar` is ignored
             ! bin/job.sh:8: unsupported option `--baz` is ignored
             ! bin/job.sh:8: `--requeue` is ignored: tasks are always requeued after a node failure
