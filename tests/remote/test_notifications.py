@@ -158,7 +158,7 @@ class Notifications(ClusterTest):
         [(mail, record)] = self.mails(1)
         self.assertEqual(record["to"], ["ann@example.org"])
         headers = {"From", "To", "Subject", "Date", "Message-ID", "Auto-Submitted", "Content-Type", "Content-Transfer-Encoding"}
-        self.assertEqual(set(mail.keys()) - {"MIME-Version"}, headers)
+        self.assertEqual(set(mail.keys()), headers | {"MIME-Version"})
         self.assertEqual(len(mail["Subject"].splitlines()), 1)
         self.assertIn("<!channel>", mail["Subject"])
 
@@ -257,8 +257,10 @@ class Notifications(ClusterTest):
         ]
         self.assertNotIn("s3cret", "".join(shown))
         for controller in self.cluster.controllers:
-            for file in [controller.log, *controller.data.glob("*.db*")]:
-                self.assertNotIn(b"s3cret", file.read_bytes(), file)
+            stored = b"".join(file.read_bytes() for file in [controller.log, *controller.data.glob("*.db*")])
+            self.assertFalse(b"s3cret" in stored, f"{controller.name} has stored or logged a URL")
+        leader_data = b"".join(file.read_bytes() for file in self.cluster.leader().data.glob("*.db*"))
+        self.assertTrue(f"http://{HOST}:1".encode() in leader_data, "the searched files do not hold the destinations")
 
         self.cluster.drigs("secret", "reset-key", "--force")
         self.assertIn("drigs notify set chat", self.cluster.error("notify", "test", "chat"))
