@@ -20,6 +20,7 @@ pub mod blob;
 pub mod exec;
 pub mod json;
 pub mod metrics;
+pub mod notify;
 pub mod offline;
 pub mod output;
 pub mod secret;

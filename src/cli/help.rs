@@ -18,7 +18,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
         &["queue-set", "policy", "quota", "share", "reserve", "reservations", "simulate"],
     ),
     ("Run a cluster", &["lab", "server", "controller", "worker"]),
-    ("Administration", &["cluster", "token", "settings", "storage", "doctor"]),
+    ("Administration", &["cluster", "token", "settings", "notify", "storage", "doctor"]),
     ("Other commands", &["login", "completions", "help"]),
 ];
 

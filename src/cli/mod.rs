@@ -20,6 +20,7 @@ mod jobs;
 mod login;
 mod logs;
 mod metrics;
+mod notify;
 mod outage;
 mod port_forward;
 mod progress;
@@ -183,6 +184,8 @@ enum Command {
     Storage(storage::StorageArgs),
     /// Show or change cluster settings
     Settings(settings::SettingsArgs),
+    /// Manage the webhooks and mail servers that receive notifications
+    Notify(notify::NotifyArgs),
     /// Save a cluster's addresses and your token
     Login(login::LoginArgs),
     /// Print a shell completion script
@@ -353,6 +356,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Secret(args) => secret::run(args, session).await,
         Command::Storage(args) => storage::run(args, session).await,
         Command::Settings(args) => settings::run(args, session).await,
+        Command::Notify(args) => notify::run(args, session).await,
         Command::Login(_)
         | Command::Completions { .. }
         | Command::Help { .. }

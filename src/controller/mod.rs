@@ -31,6 +31,7 @@ mod log_broker;
 mod log_tail;
 mod meter;
 mod metrics;
+mod notify;
 mod offline;
 mod output;
 mod port;
@@ -73,6 +74,7 @@ use self::{
     gateway::start::Gateway,
     http::{HttpListener, HttpState},
     metrics::Metrics,
+    notify::Notifications,
     port::Port,
     rate_limiter::RateLimiter,
     services::Options,
@@ -114,6 +116,8 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let options = Options { lease, authentication, calls, connector, storage };
     let started = ControllerServices::start_with(raft.clone(), clock, options, &stopping);
     let gateway = Gateway::start(&config, &started, look_up_uids).await?;
+    Notifications { replica: started.replica.clone(), secrets: started.secrets.clone() }
+        .start(&stopping);
     let services = started.secrets.start(started.services, started.admission.clone(), &stopping);
     let services =
         services.mount(discovery::routes(started.clients.clone(), config.listen, config.http));

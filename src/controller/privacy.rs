@@ -72,6 +72,7 @@ fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
     spec.command = vec![REDACTED.to_owned()];
     spec.files = None;
     spec.sweep = None;
+    spec.notify = None;
     if let Some(remote) = &mut spec.remote {
         remote.files = None;
     }

@@ -9,8 +9,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Blockers, DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Millis, Timestamp,
-    UserName, is_default,
+    Blockers, DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Millis, Notified,
+    NotifyEvent, Timestamp, UserName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -55,6 +55,8 @@ pub struct Job {
     /// Number of times that the job was updated. A placement that was planned for an earlier revision is rejected.
     #[serde(default, skip_serializing_if = "is_default")]
     pub revision: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notified: Option<Box<Notified>>,
 }
 
 /// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
@@ -106,6 +108,7 @@ impl Job {
             gpu_faults: None,
             blockers: None,
             revision: 0,
+            notified: None,
         }
     }
 
@@ -138,6 +141,20 @@ impl Job {
     pub fn awaited_jobs(&self) -> BTreeSet<JobId> {
         let blockers = self.blockers.iter().flat_map(|it| it.values());
         self.waits_for.keys().copied().chain(blockers.map(|blocker| blocker.job)).collect()
+    }
+
+    /// Whether the job asks for a notification of `event`.
+    pub fn notifies(&self, event: NotifyEvent) -> bool {
+        self.spec.notify.as_ref().is_some_and(|notify| notify.on.contains(&event))
+    }
+
+    /// Returns the current time limit if the job has started, is unfinished, and still wants a warning about that limit.
+    pub fn unwarned_time_limit(&self) -> Option<Millis> {
+        let warned = self.notified.as_ref().and_then(|notified| notified.time_limit);
+        let is_wanted = self.notifies(NotifyEvent::TimeLimit)
+            && self.started_at.is_some()
+            && !self.is_finished();
+        self.spec.time_limit.filter(|limit| is_wanted && warned != Some(*limit))
     }
 
     /// Returns the number of finished tasks.

@@ -10,6 +10,7 @@ mod blob;
 mod capabilities;
 mod check;
 mod check_constraints;
+mod check_notify;
 mod check_remote;
 mod cluster_event;
 mod condition;
@@ -25,6 +26,8 @@ mod job;
 mod key;
 pub mod lineage;
 mod metrics;
+mod notify;
+mod outbox;
 mod policy;
 mod queue;
 mod remote;
@@ -57,6 +60,7 @@ pub use self::blob::{
 pub use self::capabilities::Capabilities;
 pub use self::check::{SpecError, check_queue, check_token, check_user};
 pub(crate) use self::check_constraints::MAX_LISTED_WORKERS;
+pub use self::check_notify::check_address;
 pub use self::check_remote::check_secret_name;
 pub use self::cluster_event::{ClusterEvent, EventKind, Note};
 pub use self::condition::{Blocker, Blockers, Condition, Constraints};
@@ -79,6 +83,14 @@ pub use self::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::key::IdempotencyKey;
 pub use self::metrics::{
     AttemptUsage, JobUsage, Metrics, MetricsSummary, Sample, Series, UsageTotal,
+};
+pub use self::notify::{
+    DeliveryStatus, Destination, DestinationSettings, EncryptedUrl, Notified, Notify, NotifyEvent,
+    mail_domain,
+};
+pub use self::outbox::{
+    DeliveryResults, FailureSummary, JobSummary, Notification, NotificationEvent, NotifyChange,
+    OutboxKey,
 };
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
 pub use self::queue::{Queue, QueueLimits};

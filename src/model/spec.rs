@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{
     Bytes, Capabilities, ComputeCapability, Constraints, Files, Gpu, IndexSet, JobId, MilliCpus,
-    Millis, QueueName, Remote, Sweep, Timestamp, condition::NO_CONSTRAINTS, is_default,
+    Millis, Notify, QueueName, Remote, Sweep, Timestamp, condition::NO_CONSTRAINTS, is_default,
     remote::EMPTY,
 };
 
@@ -55,6 +55,9 @@ pub struct JobSpec {
     /// The parameter values that the tasks of an array get.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sweep: Option<Box<Sweep>>,
+    /// The notifications that the job asks for, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notify: Option<Box<Notify>>,
 }
 
 /// The compact stored form of a [`JobSpec`], which omits default values. It is used once the cluster's feature level (the version
@@ -113,6 +116,8 @@ pub(crate) struct ShortSpec {
     constraints: Option<Box<Constraints>>,
     #[serde(default, skip_serializing_if = "is_default")]
     sweep: Option<Box<Sweep>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    notify: Option<Box<Notify>>,
 }
 
 /// The resources that a job requests per node.
@@ -484,6 +489,7 @@ impl Default for JobSpec {
             remote: None,
             constraints: None,
             sweep: None,
+            notify: None,
         }
     }
 }

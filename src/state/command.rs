@@ -7,9 +7,9 @@ use uuid::Uuid;
 
 use crate::model::{
     AttemptId, Backend, BlobChange, Bytes, Capabilities, Ending, Epoch, Gpu, IdempotencyKey, JobId,
-    JobSpec, JobUpdate, Launcher, MilliCpus, Millis, Placement, Queue, QueueName, RetryCause,
-    RuleChange, SecretChange, Setting, StateSet, TaskId, Timestamp, TokenChange, UserName,
-    WorkerId, WorkerName, topology::Topology,
+    JobSpec, JobUpdate, Launcher, MilliCpus, Millis, NotifyChange, Placement, Queue, QueueName,
+    RetryCause, RuleChange, SecretChange, Setting, StateSet, TaskId, Timestamp, TokenChange,
+    UserName, WorkerId, WorkerName, topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -162,6 +162,7 @@ pub enum Command {
     ChangeTokens(TokenChange),
     ChangeBlobs(BlobChange),
     ChangeSecrets(SecretChange),
+    ChangeNotifications(NotifyChange),
     /// Marks the point at which the cluster was recovered or restored from a backup. Log entries may have been lost, so existing
     /// jobs are not placed until all workers have confirmed what they run.
     BeginGeneration {
@@ -240,6 +241,7 @@ impl Command {
             Command::Once { command, .. } => command.level(),
             Command::SubmitJob(submission) => spec_level(&submission.spec),
             Command::SetRenewers { .. }
+            | Command::ChangeNotifications(_)
             | Command::ChangeRules(RuleChange::Set(Setting::Failover { .. })) => {
                 SHARED_CLUSTER_LEVEL
             }
@@ -289,6 +291,7 @@ fn spec_level(spec: &JobSpec) -> u32 {
         (CONTAINER_OPTIONS, spec.container.as_ref().is_some_and(|it| it.is_tuned())),
         (REMOTE_LEVEL, spec.remote.is_some()),
         (SHARED_CLUSTER_LEVEL, spec.constraints.is_some() || spec.sweep.is_some()),
+        (SHARED_CLUSTER_LEVEL, spec.notify.is_some()),
     ];
     features.into_iter().filter_map(|(level, is_used)| is_used.then_some(level)).max().unwrap_or(1)
 }

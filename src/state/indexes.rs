@@ -63,6 +63,8 @@ pub(super) struct Indexes {
     pub marked: BTreeSet<JobId>,
     /// Unfinished preemptible jobs.
     pub preemptible: BTreeSet<JobId>,
+    /// Started jobs that still want a warning about their time limit.
+    pub time_limit_watched: BTreeSet<JobId>,
     /// Total size of the uploaded files of unfinished jobs.
     pub files: Bytes,
     /// Finished jobs whose inline files are still kept for a requeue, earliest finish first.
@@ -167,6 +169,9 @@ impl Indexes {
         self.update_kept_files(id, job, true);
         self.update_remote(id, job, true);
         self.update_waiters(id, job, true);
+        if job.unwarned_time_limit().is_some() {
+            self.time_limit_watched.insert(id);
+        }
         for on in job.waits_for.keys() {
             self.dependents.entry(*on).or_default().insert(id);
         }
@@ -214,6 +219,7 @@ impl Indexes {
         self.update_kept_files(id, job, false);
         self.update_remote(id, job, false);
         self.update_waiters(id, job, false);
+        self.time_limit_watched.remove(&id);
         self.pending.remove(&id);
         self.preemptible.remove(&id);
         for on in job.waits_for.keys() {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Account, AttemptUsage, BlobKey, BlobRef, ClusterEvent, IdempotencyKey, IndexSet, Job, JobId,
-    PastUsage, Queue, QueueName, Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token,
-    TokenName, Usage, Worker, WorkerId, is_default,
+    Account, AttemptUsage, BlobKey, BlobRef, ClusterEvent, Destination, IdempotencyKey, IndexSet,
+    Job, JobId, Notification, OutboxKey, PastUsage, Queue, QueueName, Rules, Secret, SecretId,
+    ShareKey, Task, TaskId, Timestamp, Token, TokenName, Usage, Worker, WorkerId, is_default,
 };
 use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
 
@@ -29,6 +29,10 @@ pub struct State {
     pub secrets: Table<SecretId, Secret>,
     /// The decayed usage of finished attempts, for the `fair-share` order.
     pub shares: Table<ShareKey, PastUsage>,
+    /// The webhooks and mail servers that receive notifications, by name.
+    pub destinations: Table<String, Destination>,
+    /// The notifications that wait for delivery.
+    pub outbox: Table<OutboxKey, Notification>,
     pub counters: Counters,
     pub(super) indexes: Indexes,
     pub(super) blob_index: BlobIndex,
@@ -91,6 +95,9 @@ pub struct Counters {
     /// The id of the key that encrypts the secrets. `None` until the first secret is set.
     #[serde(default, skip_serializing_if = "is_default")]
     pub secret_key: Option<String>,
+    /// The sequence number of the newest notification.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notifications: u64,
 }
 
 impl Counters {
@@ -113,6 +120,8 @@ pub struct Changes {
     pub retained_jobs: BTreeMap<JobId, Change<Timestamp>>,
     pub secrets: BTreeMap<SecretId, Change<Secret>>,
     pub shares: BTreeMap<ShareKey, Change<PastUsage>>,
+    pub destinations: BTreeMap<String, Change<Destination>>,
+    pub outbox: BTreeMap<OutboxKey, Change<Notification>>,
     /// GPU and CPU time accrued since the last write to the store, to be added to the stored totals.
     pub usage: BTreeMap<Account, Usage>,
     /// The usage of the attempts that ended on a worker since the last write to the store.
@@ -138,6 +147,8 @@ impl State {
             retained_jobs: self.retained_jobs.take_changes(),
             secrets: self.secrets.take_changes(),
             shares: self.shares.take_changes(),
+            destinations: self.destinations.take_changes(),
+            outbox: self.outbox.take_changes(),
             usage: std::mem::take(&mut self.new_usage),
             attempt_usage: std::mem::take(&mut self.new_attempt_usage),
             told: std::mem::take(&mut self.new_events),
@@ -171,6 +182,8 @@ impl State {
             retained_jobs: Table::default(),
             secrets: Table::default(),
             shares: Table::default(),
+            destinations: Table::default(),
+            outbox: Table::default(),
             counters: Counters { feature_level: FIRST_LEVEL, ..Counters::default() },
             indexes: Indexes::default(),
             blob_index: BlobIndex::default(),
@@ -196,6 +209,8 @@ impl PartialEq for State {
             && self.retained_jobs == other.retained_jobs
             && self.secrets == other.secrets
             && self.shares == other.shares
+            && self.destinations == other.destinations
+            && self.outbox == other.outbox
             && self.counters == other.counters
     }
 }

@@ -11,6 +11,7 @@ mod indexes;
 mod invariants;
 mod machine;
 mod metrics;
+mod notify_query;
 mod projection;
 mod query;
 mod refusal;

@@ -9,9 +9,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::model::{
-    BlobRef, Blockers, DependencyKind, FirstFailure, GpuFaults, Hold, IndexSet, Job, JobId,
-    JobSpec, Millis, PastUsage, Queue, Secret, Task, Timestamp, Token, UserName, Worker,
-    is_default,
+    BlobRef, Blockers, DependencyKind, Destination, FirstFailure, GpuFaults, Hold, IndexSet, Job,
+    JobId, JobSpec, Millis, Notification, Notified, PastUsage, Queue, Secret, Task, Timestamp,
+    Token, UserName, Worker, is_default,
 };
 use crate::state::KeyUse;
 
@@ -71,6 +71,8 @@ impl Body for Queue {}
 impl Body for Token {}
 impl Body for BlobRef {}
 impl Body for Secret {}
+impl Body for Destination {}
+impl Body for Notification {}
 impl Body for Timestamp {}
 impl Body for PastUsage {}
 
@@ -136,6 +138,8 @@ struct ShortJob {
     blockers: Option<Box<Blockers>>,
     #[serde(default, skip_serializing_if = "is_default")]
     revision: u32,
+    #[serde(default, skip_serializing_if = "is_default")]
+    notified: Option<Box<Notified>>,
 }
 
 mod shared_spec {

@@ -105,6 +105,8 @@ pub(super) fn load(
     }
     if state.counters.feature_level >= SHARED_CLUSTER_LEVEL {
         loader.read(&mut state.shares, "SELECT body, key FROM shares", json_key)?;
+        loader.read(&mut state.destinations, "SELECT body, key FROM destinations", json_key)?;
+        loader.read(&mut state.outbox, "SELECT body, key FROM outbox", json_key)?;
     }
     state.rebuild();
     Ok(Loaded { state, applied })

@@ -6,9 +6,9 @@ use rusqlite::{Connection, params};
 use serde::Serialize;
 
 use crate::model::{
-    Account, AttemptUsage, BlobKey, IdempotencyKey, Job, JobId, Link, Mode, Queue, QueueName,
-    SecretId, ShareKey, Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, Usage,
-    Worker, WorkerId,
+    Account, AttemptUsage, BlobKey, IdempotencyKey, Job, JobId, Link, Mode, OutboxKey, Queue,
+    QueueName, SecretId, ShareKey, Task, TaskId, TaskState, TaskStatus, Timestamp, Token,
+    TokenName, Usage, Worker, WorkerId,
 };
 use crate::state::{Change, Changes, KeyUse, State, Table};
 use crate::store::{attempt_usage, body::Body, usage};
@@ -26,6 +26,8 @@ pub struct Rows {
     retained_jobs: BTreeMap<JobId, Row<()>>,
     secrets: BTreeMap<SecretId, Row<()>>,
     shares: BTreeMap<ShareKey, Row<()>>,
+    destinations: BTreeMap<String, Row<()>>,
+    outbox: BTreeMap<OutboxKey, Row<()>>,
     /// For each job, the archive of uploaded files to store, or `None` to delete it.
     ///
     /// The hash that detects diverged replicas skips archives. An archive changes only together with its job's row, which is
@@ -115,6 +117,8 @@ impl Rows {
             retained_jobs: rows(&state.retained_jobs, changes.retained_jobs, level, |_| ()),
             secrets: rows(&state.secrets, changes.secrets, level, |_| ()),
             shares: rows(&state.shares, changes.shares, level, |_| ()),
+            destinations: rows(&state.destinations, changes.destinations, level, |_| ()),
+            outbox: rows(&state.outbox, changes.outbox, level, |_| ()),
             files,
             usage: changes.usage,
             attempt_usage: changes.attempt_usage,
@@ -133,6 +137,8 @@ impl Rows {
         self.retained_jobs.extend(later.retained_jobs);
         self.secrets.extend(later.secrets);
         self.shares.extend(later.shares);
+        self.destinations.extend(later.destinations);
+        self.outbox.extend(later.outbox);
         self.files.extend(later.files);
         self.attempt_usage.extend(later.attempt_usage);
         for (account, usage) in later.usage {
@@ -153,6 +159,8 @@ impl Rows {
         hash("retained_jobs", &self.retained_jobs, hasher);
         hash("secrets", &self.secrets, hasher);
         hash("shares", &self.shares, hasher);
+        hash("destinations", &self.destinations, hasher);
+        hash("outbox", &self.outbox, hasher);
     }
 
     pub(super) fn write(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
@@ -168,6 +176,8 @@ impl Rows {
         write_json(connection, "secrets", &self.secrets)?;
         write_json(connection, "shares", &self.shares)?;
         attempt_usage::insert(connection, &self.attempt_usage)?;
+        write_json(connection, "destinations", &self.destinations)?;
+        write_json(connection, "outbox", &self.outbox)?;
         usage::add(connection, &self.usage)
     }
 

@@ -10,6 +10,7 @@ use crate::api::{
 use crate::controller::{
     blobs::Storage,
     hub::Sessions,
+    notify,
     replica::{Replica, invalid},
     spans,
 };
@@ -40,6 +41,7 @@ impl Changes {
         if spec.constraints.is_some() || spec.sweep.is_some() {
             self.replica.require_level(SHARED_CLUSTER_LEVEL).await?;
         }
+        let notify_warning = notify::check_submission(&self.replica, &mut spec, &user).await?;
         if strict || dry_run {
             self.replica.read_barrier().await?;
         }
@@ -58,6 +60,7 @@ impl Changes {
             .chain(updates::sweep_warning(&spec))
             .chain(port_warning(&spec))
             .chain(artifacts_warning(&spec))
+            .chain(notify_warning)
             .collect();
         if dry_run {
             self.replica.raft.read(|state| state.check_job(&spec, &user))?;

@@ -116,6 +116,10 @@ bind! {
     GetMetrics(filter, consistency): MetricsRequest -> one MetricsReport;
     GetJobUsage(filter, consistency): JobUsageRequest -> one JobUsageReport;
     GetShares(consistency): ListRequest -> one Standings;
+    ListDestinations(consistency): ListRequest -> one DestinationList;
+    SetDestination(name, settings, url): SetDestinationRequest -> one Nothing;
+    DeleteDestination(name): DeleteDestinationRequest -> one Nothing;
+    TestDestination(name, to): TestDestinationRequest -> one Nothing;
     GetUsage(filter, consistency): UsageRequest -> one UsageReport;
     GetEvents(filter, consistency): EventsRequest -> one EventPage;
     GetStatus(consistency): ListRequest -> one StatusView;
@@ -383,7 +387,8 @@ wrapper!(Bytes => BackupChunk.data);
 
 /// Whether a spec has fields that a released controller would drop without an error.
 fn has_new_fields(spec: &JobSpec) -> bool {
-    spec.remote.is_some() || spec.constraints.is_some() || spec.sweep.is_some()
+    let must_notify = spec.notify.as_ref().is_some_and(|notify| !notify.optional);
+    spec.remote.is_some() || spec.constraints.is_some() || spec.sweep.is_some() || must_notify
 }
 
 fn page_size(limit: u32, field: &'static str) -> Checked<u32> {

@@ -13,6 +13,7 @@ mod failure;
 mod log;
 mod metrics;
 mod model;
+mod notify;
 mod policy;
 mod remote;
 mod secret;

@@ -1,5 +1,6 @@
 mod constraints;
 mod errors;
+mod notify;
 mod remote;
 
 use expect_test::{Expect, expect};

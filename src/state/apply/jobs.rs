@@ -415,6 +415,7 @@ impl State {
         job.waits_for.clear();
         job.blockers = None;
         job.hold = None;
+        job.notified = None;
         if job.spec.files.is_some() && self.counters.feature_level < REQUEUE_FILES {
             job.spec = Arc::new(job.spec.without_file_contents());
         }
@@ -422,6 +423,7 @@ impl State {
         self.evict_inline_files();
         self.start_retention(id);
         let counts = self.counts(id, self.jobs.get(&id).expect("put above"), self.now());
+        self.notify_finish(id, counts.summary());
         events.push(Event::JobFinished(id, counts.summary()));
         true
     }
