@@ -83,6 +83,8 @@ pub struct ServerArgs {
     pub gateway: GatewayArgs,
     #[command(flatten)]
     pub storage: StorageArgs,
+    #[command(flatten)]
+    pub history: controller::HistoryArgs,
 }
 
 impl ServerArgs {
@@ -111,6 +113,7 @@ impl ServerArgs {
             otlp: None,
             gateway: self.gateway,
             storage: self.storage,
+            history: self.history,
             log_format: self.log_format,
         };
         // If the controller listens on all interfaces, the local worker joins over loopback.

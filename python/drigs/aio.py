@@ -66,6 +66,7 @@ class AsyncClient:
     status = _later(Client.status)
     usage = _later(Client.usage)
     events = _later(Client.events)
+    utilization = _later(Client.utilization)
     upload = _later(Client.upload)
     artifacts = _each(Client.artifacts)
     read_artifact = _later(Client.read_artifact)

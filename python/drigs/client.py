@@ -327,6 +327,14 @@ class Client:
         query = {"job": job and str(job), "worker": worker, "user": user, "since": since, "limit": limit}
         return cast("list[dict[str, Any]]", self._json("GET", "/v1/events", query=query))
 
+    def utilization(self, *, since: str = "24h", until: str | None = None, step: str | None = None) -> dict[str, Any]:
+        """Returns allocated GPUs, GPU utilization and waiting tasks over time, for up to 30 days.
+
+        Each of the `points` averages one `step`, such as `15m`. By default, the period has at most 720 steps.
+        """
+        query = {"since": since, "until": until, "step": step}
+        return cast("dict[str, Any]", self._json("GET", "/v1/utilization", query=query))
+
     def upload(self, paths: Paths) -> Files:
         """Uploads files and directories for `submit(files=…)`, except those that Git ignores. Sends all of their bytes each time."""
         query, headers = {"user": present_user()}, {"Content-Type": TAR}

@@ -74,6 +74,12 @@ class Cluster(unittest.TestCase):
         (row,) = (row for row in self.client.usage(by="name", since="1h")["rows"] if row["name"] == "told")
         self.assertEqual(row["attempts"], 1)
 
+    def test_utilization_has_the_requested_step(self) -> None:
+        self.assertEqual(self.client.utilization(since="7d")["step_seconds"], 900)
+        self.assertEqual(self.client.utilization(since="1h", step="5m")["step_seconds"], 300)
+        with self.assertRaisesRegex(drigs.Invalid, "whole minutes"):
+            self.client.utilization(step="90s")
+
     def test_cursors_are_as_they_are_described(self) -> None:
         read = self.client._transport.read
         self.client.submit("true")

@@ -11,6 +11,7 @@ use super::declare::{Answer, CallInfo, CallKind, Consistency, Routing, interrupt
 use super::error::{ApiError, ErrorKind, Position};
 use super::secret::{SecretOwner, SecretValue, SecretView};
 use super::stream::{Duplex, StreamRequest};
+use super::utilization::{UtilizationFilter, UtilizationReport};
 use super::views::{
     BlobView, ClusterView, EventView, GpuView, JobDetail, JobView, LogChunk, QueueView, StatusView,
     StorageUsage, TaskView, TokenView, UsageReport, WorkerView,
@@ -171,6 +172,11 @@ declare_calls! {
     LongPoll GetEvents: fn events(filter: EventFilter, consistency: Consistency) -> EventPage {
         let read = CallInfo::read(Viewer, "list events", consistency);
         CallInfo { poll_timeout: filter.patience, ..read }
+    }
+
+    /// Returns the cluster's load over time. Works without a leader. A stale read has only the receiving controller's samples.
+    Unary GetUtilization: fn utilization(filter: UtilizationFilter, consistency: Consistency) -> UtilizationReport {
+        CallInfo::read(Viewer, "read utilization", &Consistency::Stale)
     }
 
     Unary GetStatus: fn status(consistency: Consistency) -> StatusView {
@@ -490,6 +496,7 @@ pub struct EventFilter {
 pub struct EventCursor {
     /// The position in the Raft log: an entry's index, and the number of the event among those that the entry produced.
     pub log: (u64, u32),
+    /// The number of the last audit record by controller ID. The key 0 holds a hash of the cluster's ID instead.
     pub own: BTreeMap<u64, u64>,
 }
 

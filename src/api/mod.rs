@@ -13,6 +13,7 @@ mod declare;
 
 mod calls;
 mod error;
+mod utilization;
 mod views;
 
 pub mod blob;
@@ -29,4 +30,5 @@ pub use self::calls::*;
 pub use self::declare::{Answer, CallInfo, CallKind, Consistency, Routing};
 pub use self::error::{ApiError, ErrorKind, Position};
 pub use self::secret::{SecretOwner, SecretValue, SecretView};
+pub use self::utilization::{UtilizationFilter, UtilizationReport};
 pub use self::views::*;

@@ -12,7 +12,10 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Connect to jobs", &["exec", "port-forward", "services"]),
     ("Files and secrets", &["cp", "artifacts", "secret"]),
     ("Manage jobs", &["cancel", "hold", "release", "requeue", "update"]),
-    ("Monitor the cluster", &["status", "top", "workers", "gpus", "queues", "events", "usage"]),
+    (
+        "Monitor the cluster",
+        &["status", "top", "workers", "gpus", "queues", "events", "usage", "utilization"],
+    ),
     ("Scheduling", &["queue-set", "policy", "quota", "reserve", "reservations", "simulate"]),
     ("Run a cluster", &["lab", "server", "controller", "worker"]),
     ("Administration", &["cluster", "token", "settings", "storage", "doctor"]),

@@ -41,6 +41,7 @@ mod table;
 mod token;
 mod top;
 mod usage;
+mod utilization;
 mod wait;
 mod watch;
 mod workers;
@@ -155,6 +156,8 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     /// List cluster events
     Events(events::EventsArgs),
+    /// Show GPU allocation, utilization and waiting tasks over time
+    Utilization(utilization::UtilizationArgs),
     /// Compare scheduling policies on a job trace, without a cluster
     Simulate(Box<simulate::SimulateArgs>),
     /// Report GPU and CPU usage, or export a job trace
@@ -335,6 +338,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Doctor(args) => doctor::run(args, session).await,
         Command::Simulate(args) => simulate::run(*args, session),
         Command::Top(args) => top::run(args, session).await,
+        Command::Utilization(args) => utilization::run(args, session).await,
         Command::Usage(args) => usage::run(args, session).await,
         Command::Events(args) => events::run(args, session).await,
         Command::Cluster(args) => cluster::run(args, session).await,

@@ -1,11 +1,14 @@
 //! The audit log of one controller. Every change is written to the process log. Denied requests, and changes whose author is not
-//! in the Raft log, are also kept in memory for `drigs events`.
+//! in the Raft log, are also buffered for `drigs events` and for the history file.
 
 use std::{
     collections::VecDeque,
     fmt,
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use tokio::sync::watch;
@@ -23,6 +26,8 @@ pub struct AuditLog {
 
 struct Buffer {
     records: Mutex<VecDeque<AuditRecord>>,
+    /// The buffer holds every record with a higher sequence number than this one.
+    complete_after: AtomicU64,
     count: watch::Sender<u64>,
 }
 
@@ -68,7 +73,11 @@ pub fn audit<T>(
 
 impl AuditLog {
     pub fn new(clock: impl Fn() -> Timestamp + Send + Sync + 'static) -> AuditLog {
-        let buffer = Buffer { records: Mutex::default(), count: watch::Sender::new(0) };
+        let buffer = Buffer {
+            records: Mutex::default(),
+            complete_after: AtomicU64::new(0),
+            count: watch::Sender::new(0),
+        };
         AuditLog { clock: Arc::new(clock), buffer: Arc::new(buffer) }
     }
 
@@ -84,9 +93,11 @@ impl AuditLog {
         };
         let at = (self.clock)();
         let mut records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = records.back().map_or(0, |last| last.number + 1);
-        if records.len() == MAX_RECORDS {
-            records.pop_front();
+        let next = records.back().map_or(0, |last| last.number).max(self.complete_after()) + 1;
+        if records.len() == MAX_RECORDS
+            && let Some(dropped) = records.pop_front()
+        {
+            self.continue_after(dropped.number);
         }
         // Numbers keep increasing after a restart because fewer than 1,000 records arrive per millisecond.
         records.push_back(AuditRecord { number: next.max(at.0 * 1000), at, denied, ..record });
@@ -113,10 +124,25 @@ impl AuditLog {
         }
     }
 
-    /// Returns the sequence number of the newest audit record, or 0 if there is none.
+    /// Declares that records up to the sequence number `number` may exist outside the buffer. New records get higher numbers.
+    pub(super) fn continue_after(&self, number: u64) {
+        self.buffer.complete_after.fetch_max(number, Ordering::SeqCst);
+    }
+
+    /// Declares that an earlier process may have stored records up to the current time.
+    pub(super) fn continue_after_restart(&self) {
+        self.continue_after((self.clock)().0 * 1000);
+    }
+
+    /// Returns the sequence number after which the buffer holds every record.
+    pub(super) fn complete_after(&self) -> u64 {
+        self.buffer.complete_after.load(Ordering::SeqCst)
+    }
+
+    /// Returns a sequence number that no existing audit record exceeds, and that every later one does.
     pub fn latest(&self) -> u64 {
         let records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
-        records.back().map_or(0, |last| last.number)
+        records.back().map_or(0, |last| last.number).max(self.complete_after())
     }
 
     pub fn watch(&self) -> watch::Receiver<u64> {

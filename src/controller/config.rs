@@ -10,7 +10,7 @@ use crate::controller::{
     gateway::address::GatewayArgs,
     lease::Lease,
 };
-use crate::model::{Millis, Role, TokenName};
+use crate::model::{Bytes, Millis, Role, TokenName};
 use crate::rpc::{
     secret::Secret,
     tls::{Tls, TlsArgs},
@@ -112,7 +112,21 @@ pub struct ControllerArgs {
     pub gateway: GatewayArgs,
     #[command(flatten)]
     pub storage: StorageArgs,
+    #[command(flatten)]
+    pub history: HistoryArgs,
 }
+
+/// Flags for the file that keeps events, audit records and utilization.
+#[derive(Args, Clone, Debug)]
+pub struct HistoryArgs {
+    /// Size limit of the file that keeps events, audit records and utilization, at least 8M; the oldest events are deleted first
+    #[arg(long, env = "DRIGS_HISTORY_MAX_SIZE", value_name = "SIZE", default_value = "128M", value_parser = parse_history_size)]
+    #[arg(help_heading = "Observability")]
+    pub history_max_size: Bytes,
+}
+
+/// The smallest history file. Thirty days of utilization take about 2 MiB of it.
+const MIN_HISTORY_SIZE: Bytes = Bytes::from_mib(8);
 
 /// Default API rate limit per token, high enough for many scripts at once.
 pub const CALLS_PER_SECOND: u32 = 1000;
@@ -142,6 +156,7 @@ pub struct Config {
     pub otlp: Option<String>,
     pub gateway: GatewayArgs,
     pub storage: StorageConfig,
+    pub history: HistoryArgs,
 }
 
 impl ControllerArgs {
@@ -218,6 +233,7 @@ impl ControllerArgs {
             max_feature_level,
             gateway: self.gateway,
             storage: self.storage.check()?,
+            history: self.history,
             otlp: self.otlp.or_else(|| std::env::var("OTEL_EXPORTER_OTLP_ENDPOINT").ok()),
         })
     }
@@ -251,6 +267,13 @@ fn parse_peers(text: &str) -> anyhow::Result<BTreeMap<u64, String>> {
     }
     ensure!(!peers.is_empty(), "the list of controllers is empty");
     Ok(peers)
+}
+
+fn parse_history_size(text: &str) -> Result<Bytes, String> {
+    match Bytes::parse(text, Bytes::from_mib(1)) {
+        Ok(size) if size < MIN_HISTORY_SIZE => Err(format!("the minimum is {MIN_HISTORY_SIZE}")),
+        parsed => parsed.map_err(|error| error.to_string()),
+    }
 }
 
 fn parse_duration(text: &str) -> Result<Millis, String> {

@@ -1,27 +1,51 @@
-//! Serves `drigs events` by combining events from the replicated log with each controller's audit records.
+//! Serves `drigs events` by combining events from the replicated log with each controller's audit records. Recent ones come from
+//! memory, and older ones from the history file.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
+use tracing::debug;
 
 use crate::api::{
     Consistency, EventCursor, EventFilter, EventPage, EventView, MAX_PAGE_SIZE, TargetRef,
 };
 use crate::controller::{
     audit::{AuditLog, AuditRecord},
-    replica::Replica,
+    event_rows,
+    history_file::HistoryFile,
 };
-use crate::model::{ClusterEvent, EventKind, Timestamp};
+use crate::model::{ClusterEvent, Timestamp};
 use crate::raft::{NodeId, Raft};
+use crate::store::{self, EventQuery, EventStream, HistoryDb, StoredEvent, end_of_entry};
 
 /// Maximum duration of one long poll.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
+/// The key in [`EventCursor::own`] that holds a hash of the cluster's ID. No controller has this ID, and older controllers pass
+/// the entry on unchanged.
+const CLUSTER_KEY: u64 = 0;
 
 /// Reads the cluster events and audit records that this controller holds.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct EventFeed {
     pub raft: Raft,
     pub audit: AuditLog,
+    pub file: HistoryFile,
+}
+
+/// One page of the events from the Raft log.
+struct Logged {
+    /// The events in log order, with markers for missing events if the query had a cursor.
+    events: Vec<StoredEvent>,
+    next: store::EventCursor,
+    known_since: Timestamp,
+}
+
+/// The part of the history file that a query selects from the events of the Raft log.
+struct Stored {
+    /// The file has the events up to this cursor.
+    position: store::EventCursor,
+    events: Vec<StoredEvent>,
+    known_since: Timestamp,
 }
 
 impl EventFeed {
@@ -37,7 +61,7 @@ impl EventFeed {
         loop {
             events.mark_unchanged();
             audited.mark_unchanged();
-            let page = self.read(&filter, consistency);
+            let page = self.read(&filter, consistency).await;
             if !page.events.is_empty() {
                 return page;
             }
@@ -55,162 +79,256 @@ impl EventFeed {
         }
     }
 
-    fn read(&self, filter: &EventFilter, consistency: Consistency) -> EventPage {
-        let (id, limit) = (self.raft.id(), filter.limit.clamp(1, MAX_PAGE_SIZE) as usize);
-        let after = filter.after.clone();
-        // After a linearizable read, a cursor beyond the log must come from another history, such as before a restore.
-        let applied = self.raft.read_at(|_| ()).1.index;
-        let is_foreign = consistency == Consistency::Linearizable
-            && after.as_ref().is_some_and(|after| after.log.0 > applied);
-        let position = after.as_ref().map(|after| if is_foreign { (0, 0) } else { after.log });
-        let logged = match filter.own {
-            true => None,
-            false => Some(self.raft.events().read(position, limit, |it| matches_event(filter, it))),
+    /// Returns a line that says who cancelled a job or task, and when. Only events record this, so the result is `None` once the
+    /// event has been dropped.
+    pub(super) async fn who_cancelled(&self, target: TargetRef, now: Timestamp) -> Option<String> {
+        let job = target.job();
+        let job_prefix = format!("job {job} ");
+        let task_prefix = match target {
+            TargetRef::Job(_) => String::new(),
+            TargetRef::Task(task) => format!("task {task} "),
         };
-        // If the cursor has no entry for this controller, skip its old records instead of delivering them late.
-        let audit_cursor = |after: &EventCursor| after.own.get(&id).copied();
-        let number =
-            after.as_ref().map(|after| audit_cursor(after).unwrap_or_else(|| self.audit.latest()));
-        let latest = self.audit.latest();
-        let records = self.audit.read(number, limit, |it| matches_record(filter, it));
-        let last = records.last().map_or(0, |it| it.number);
-        let mut next = after.unwrap_or_default();
-        // Advance the cursor past the records that did not match.
-        let number = if records.len() == limit { last } else { last.max(latest) };
-        next.own.insert(id, number);
+        let limit = MAX_PAGE_SIZE as usize;
+        let query =
+            EventQuery { kind: Some("CANCEL"), job: Some(job), limit, ..Default::default() };
+        let cancellations = self.logged(query).await.events;
+        let last = cancellations
+            .into_iter()
+            .rfind(|it| it.text.starts_with(&job_prefix) || it.text.starts_with(&task_prefix))?;
+        Some(format!("cancelled by {} {} ago", last.actor?, now.since(last.at)))
+    }
+
+    async fn read(&self, filter: &EventFilter, consistency: Consistency) -> EventPage {
+        let id = self.raft.id();
+        let query = EventQuery {
+            since: filter.since,
+            job: filter.job,
+            no_jobs: filter.no_jobs,
+            worker: filter.worker.clone(),
+            user: filter.user.clone(),
+            limit: filter.limit.clamp(1, MAX_PAGE_SIZE) as usize,
+            ..EventQuery::default()
+        };
+        let next = filter.after.clone().unwrap_or_default();
         let mut page = EventPage { answered_by: id, next, ..EventPage::default() };
-        if let Some(logged) = logged {
+        if !filter.own {
+            let mut after = filter.after.as_ref().map(|after| after.log);
+            if let Some(cursor) =
+                filter.after.as_ref().filter(|it| self.is_foreign(it, consistency))
+            {
+                let (start, at) = self.start_of_generation().await;
+                page.events.push(event_rows::view(StoredEvent::gap(start, at)));
+                after = Some(start.min(cursor.log));
+            }
+            let logged = self.logged(EventQuery { after, ..query.clone() }).await;
             page.next.log = logged.next;
+            page.next.own.extend(self.cluster_hash().map(|hash| (CLUSTER_KEY, hash)));
             page.known_since_at = logged.known_since;
-            page.events.extend((logged.has_gap || is_foreign).then(|| gap(logged.known_since)));
-            page.events.extend(logged.happenings.into_iter().map(|(_, it)| view(it)));
+            page.events.extend(logged.events.into_iter().map(event_rows::view));
         }
-        page.events.extend(records.into_iter().map(audit_view));
+        // If the cursor has no entry for this controller, skip its old records instead of delivering them late.
+        let latest = self.audit.latest();
+        let number = filter.after.as_ref().map(|it| it.own.get(&id).copied().unwrap_or(latest));
+        let (limit, after) = (query.limit, number.map(|number| (number, 0)));
+        let records = self.audited(EventQuery { after, ..query }).await;
+        let last = records.last().map_or(0, |it| it.cursor.0);
+        // Advance the cursor past the records that did not match.
+        page.next.own.insert(id, if records.len() == limit { last } else { last.max(latest) });
+        page.events.extend(records.into_iter().map(event_rows::view));
         // The stable sort keeps log order for events with the same time.
         page.events.sort_by_key(|event| event.happened_at);
         page
     }
-}
 
-/// Returns a line that says who cancelled a job or task, and when. Only the buffer of recent events records this, so the result
-/// is `None` for old cancellations.
-pub(super) fn who_cancelled(replica: &Replica, target: TargetRef) -> Option<String> {
-    let job = target.job();
-    let job_prefix = format!("job {job} ");
-    let task_prefix = match target {
-        TargetRef::Job(_) => String::new(),
-        TargetRef::Task(task) => format!("task {task} "),
-    };
-    let is_cancel = |it: &ClusterEvent| match &it.what {
-        EventKind::Other(note) if note.event == "CANCEL" && note.job == Some(job) => {
-            note.text.starts_with(&job_prefix) || note.text.starts_with(&task_prefix)
+    /// Whether a cursor comes from another cluster, or from this one before a restore or recovery. The same log position may then
+    /// name a different event.
+    fn is_foreign(&self, cursor: &EventCursor, consistency: Consistency) -> bool {
+        let hashes = cursor.own.get(&CLUSTER_KEY).zip(self.cluster_hash());
+        // A cursor from an older controller has no hash. After a linearizable read, no valid cursor lies beyond the log.
+        let is_ahead = consistency == Consistency::Linearizable
+            && cursor.log.0 > self.raft.read_at(|_| ()).1.index;
+        is_ahead || hashes.is_some_and(|(found, own)| *found != own)
+    }
+
+    /// Returns a 32-bit hash of the cluster's ID, which changes with every restore and recovery.
+    fn cluster_hash(&self) -> Option<u64> {
+        let id = self.raft.cluster_id();
+        let [a, b, c, d, ..] = *blake3::hash(id.as_bytes()).as_bytes();
+        (!id.is_empty()).then(|| u32::from_le_bytes([a, b, c, d]).into())
+    }
+
+    /// Returns the cursor just before the latest restore or recovery, and the time of that event. Without one, returns the start
+    /// of the log.
+    async fn start_of_generation(&self) -> (store::EventCursor, Timestamp) {
+        let query =
+            EventQuery { kind: Some("RECOVERED"), no_jobs: true, limit: 1, ..Default::default() };
+        match self.logged(query).await.events.pop() {
+            // A generation begins with two log entries, and the second one has the event.
+            Some(event) => (end_of_entry(event.cursor.0.saturating_sub(2)), event.at),
+            None => Default::default(),
         }
-        _ => false,
-    };
-    let (_, last) = replica.raft.events().read(None, 1, is_cancel).happenings.pop()?;
-    let ago = replica.clock.now().since(last.at);
-    Some(format!("cancelled by {} {ago} ago", last.what.by()?))
+    }
+
+    /// Reads events of the Raft log from memory, and from the history file if the query reaches further back.
+    async fn logged(&self, query: EventQuery) -> Logged {
+        let (after, limit) = (query.after, query.limit);
+        let batch = self.raft.events().read(after, limit, |it| matches_event(&query, it));
+        let boundary = batch.complete_after;
+        let mut events: Vec<_> = batch.happenings.into_iter().map(event_rows::from_event).collect();
+        let mut known_since = batch.known_since;
+        if after.unwrap_or_default() < boundary {
+            let newer = events.iter().filter(|event| event.cursor > boundary).count();
+            let limit = if after.is_some() { limit } else { limit - newer };
+            let query = EventQuery { until: Some(boundary), limit, ..query };
+            let stored = self.file.read(move |db| read_stored(db, &query)).await;
+            let stored = stored.inspect_err(|error| debug!(%error, "cannot read stored events"));
+            match &stored {
+                Ok(stored) if stored.position >= boundary => known_since = stored.known_since,
+                _ => events.extend(after.map(|_| StoredEvent::gap(boundary, known_since))),
+            }
+            events.extend(stored.into_iter().flat_map(|stored| stored.events));
+        }
+        let events = select(events, after.is_some(), limit);
+        let next = match events.last() {
+            Some(last) if after.is_some() && events.len() == limit => last.cursor,
+            _ => batch.next,
+        };
+        Logged { events, next, known_since }
+    }
+
+    /// Reads this controller's audit records from memory, and from the history file if the query reaches further back.
+    async fn audited(&self, query: EventQuery) -> Vec<StoredEvent> {
+        let (number, limit) = (query.after.map(|after| after.0), query.limit);
+        let recent = self.audit.read(number, limit, |it| matches_record(&query, it));
+        let mut records: Vec<_> = recent.into_iter().map(event_rows::from_audit_record).collect();
+        let needs_file = match number {
+            Some(number) => number < self.audit.complete_after(),
+            None => records.len() < limit,
+        };
+        if needs_file {
+            match self.file.read(move |db| db.events(EventStream::Audit, &query)).await {
+                Ok(stored) => records.extend(stored),
+                Err(error) => debug!(%error, "cannot read stored audit records"),
+            }
+        }
+        select(records, number.is_some(), limit)
+    }
 }
 
-fn matches_event(filter: &EventFilter, event: &ClusterEvent) -> bool {
+fn read_stored(db: &HistoryDb, query: &EventQuery) -> Result<Stored, store::Error> {
+    let mut events = db.events(EventStream::Cluster, query)?;
+    if !query.no_jobs {
+        events.extend(db.events(EventStream::Jobs, query)?);
+    }
+    let gaps = |after, limit| {
+        let query = EventQuery { after, until: query.until, limit, ..EventQuery::default() };
+        db.events(EventStream::Gaps, &query)
+    };
+    if query.after.is_some() {
+        events.extend(gaps(query.after, query.limit)?);
+    }
+    let known_since = gaps(None, 1)?.pop().map(|gap| gap.at).unwrap_or_default();
+    Ok(Stored { position: db.position()?, events, known_since })
+}
+
+/// Sorts events by cursor, removes those that were found twice, and keeps the first or the last `limit` of them.
+fn select(mut events: Vec<StoredEvent>, keep_first: bool, limit: usize) -> Vec<StoredEvent> {
+    events.sort_by_key(|event| event.cursor);
+    events.dedup_by_key(|event| event.cursor);
+    if !keep_first {
+        events.drain(..events.len().saturating_sub(limit));
+    }
+    events.truncate(limit);
+    events
+}
+
+fn matches_event(query: &EventQuery, event: &ClusterEvent) -> bool {
     let ClusterEvent { at, user, what } = event;
     let is = |wanted: &String, name: Option<&str>| name == Some(wanted.as_str());
-    filter.since.is_none_or(|since| *at >= since)
-        && filter.job.is_none_or(|job| what.job() == Some(job))
-        && !(filter.no_jobs && what.job().is_some())
-        && filter
+    query.since.is_none_or(|since| *at >= since)
+        && query.kind.is_none_or(|kind| what.event() == kind)
+        && query.job.is_none_or(|job| what.job() == Some(job))
+        && !(query.no_jobs && what.job().is_some())
+        && query
             .worker
             .as_ref()
             .is_none_or(|worker| what.workers().iter().any(|name| name.as_str() == worker.as_str()))
-        && filter.user.as_ref().is_none_or(|wanted| {
+        && query.user.as_ref().is_none_or(|wanted| {
             is(wanted, user.as_ref().map(|it| it.as_str()))
                 || is(wanted, what.by().map(|it| it.as_str()))
         })
 }
 
-fn matches_record(filter: &EventFilter, record: &AuditRecord) -> bool {
-    filter.since.is_none_or(|since| record.at >= since)
-        && filter.job.is_none_or(|job| record.job().map(TargetRef::job) == Some(job))
-        && !(filter.no_jobs && record.job().is_some())
-        && filter.worker.as_ref().is_none_or(|worker| record.on == *worker)
-        && filter
+fn matches_record(query: &EventQuery, record: &AuditRecord) -> bool {
+    query.since.is_none_or(|since| record.at >= since)
+        && query.job.is_none_or(|job| record.job().map(TargetRef::job) == Some(job))
+        && !(query.no_jobs && record.job().is_some())
+        && query.worker.as_ref().is_none_or(|worker| record.on == *worker)
+        && query
             .user
             .as_ref()
             .is_none_or(|wanted| record.user.as_ref().is_some_and(|user| user.as_str() == wanted))
 }
 
-/// Returns the GAP event, which warns a client that events after its cursor may have been discarded.
-fn gap(known_since: Timestamp) -> EventView {
-    EventView {
-        happened_at: known_since,
-        event: String::from("GAP"),
-        text: String::from(
-            "some earlier events may be missing because they are no longer retained",
-        ),
-        ..EventView::default()
-    }
+fn is_audit(event: &EventView) -> bool {
+    matches!(&*event.event, "ASKED" | "DENIED")
 }
 
-fn view(event: ClusterEvent) -> EventView {
-    let ClusterEvent { at, user, what } = event;
-    EventView {
-        happened_at: at,
-        event: what.event().to_owned(),
-        job_id: what.job(),
-        workers: what.workers().iter().map(ToString::to_string).collect(),
-        by: what.by().map(ToString::to_string),
-        user,
-        text: what.to_string(),
-    }
+/// Whether the page warns that events after its cursor may be missing.
+pub fn has_gap(page: &EventPage) -> bool {
+    page.events.iter().any(|event| event.event == StoredEvent::GAP)
 }
 
-fn audit_view(record: AuditRecord) -> EventView {
-    let text = match &record.denied {
-        Some(reason) => format!("{record}: {reason}"),
-        None => record.to_string(),
+/// Closes the gap in a page that was read after the cursor `after`, if another controller has the missing events. That
+/// controller's events from the Raft log then replace the page's own.
+pub fn fill_gap(page: &mut EventPage, after: &EventCursor, others: &[(NodeId, EventPage)]) {
+    let cluster = |page: &EventPage| page.next.own.get(&CLUSTER_KEY).copied();
+    let is_complete = |other: &&EventPage| {
+        !has_gap(other) && other.next.log > after.log && cluster(other) == cluster(page)
     };
-    let is_worker = record.what.ends_with(" workers") && !record.on.is_empty();
-    EventView {
-        happened_at: record.at,
-        event: String::from(if record.denied.is_some() { "DENIED" } else { "ASKED" }),
-        job_id: record.job().map(TargetRef::job),
-        workers: Vec::from_iter(is_worker.then(|| record.on.clone())),
-        by: Some(record.who),
-        user: None,
-        text,
-    }
+    let Some(other) = others.iter().map(|(_, other)| other).find(is_complete) else { return };
+    page.events.retain(is_audit);
+    page.events.splice(..0, other.events.iter().filter(|event| !is_audit(event)).cloned());
+    page.next.log = other.next.log;
 }
 
 /// Adds the audit records of other controllers to this controller's page of events, and sorts the page by time.
 ///
-/// If the client asked for the newest N events, pass N as `limit`; the page is cut to that size. A leader that has just restarted
-/// remembers few events, so the page is first filled from the controller whose history goes back furthest.
+/// If the client asked for the newest N events, pass N as `limit`; the page is cut to that size. A controller lacks the events
+/// from before it joined, and may lack some from when it was down, so the page is first filled from the other controllers.
 pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, limit: Option<usize>) {
-    let mut oldest: Option<(Timestamp, Vec<EventView>)> = None;
+    let complete_since = page.known_since_at;
+    let (mut records, logged): (Vec<_>, _) = page.events.drain(..).partition(is_audit);
+    let mut by_time = group_by_time(logged);
     for (id, other) in others {
         page.next.own.extend(other.next.own.get(&id).map(|number| (id, *number)));
-        let is_audit = |event: &EventView| matches!(&*event.event, "ASKED" | "DENIED");
-        let (records, logged) = other.events.into_iter().partition(is_audit);
-        page.events.extend(records);
-        let best = oldest.as_ref().map_or(page.known_since_at, |(since, _)| *since);
-        if limit.is_some() && other.known_since_at < best {
-            oldest = Some((other.known_since_at, logged));
+        let (more_records, logged): (Vec<_>, _) = other.events.into_iter().partition(is_audit);
+        records.extend(more_records);
+        if limit.is_none() {
+            continue;
+        }
+        page.known_since_at = page.known_since_at.min(other.known_since_at);
+        // All controllers give an event the same time, but not always the same text. So the events of each millisecond come
+        // from the one controller that has the most of them.
+        for (at, group) in group_by_time(logged) {
+            if at <= complete_since && group.len() > by_time.get(&at).map_or(0, Vec::len) {
+                by_time.insert(at, group);
+            }
         }
     }
-    if let Some((since, mut logged)) = oldest {
-        // Both controllers may have the events at exactly the boundary time.
-        let is_new = |event: &EventView| {
-            event.happened_at < page.known_since_at
-                || (event.happened_at == page.known_since_at && !page.events.contains(event))
-        };
-        logged.retain(is_new);
-        page.events.extend(logged);
-        page.known_since_at = since;
-    }
+    page.events.extend(by_time.into_values().flatten().chain(records));
     page.events.sort_by_key(|event| event.happened_at);
     if let Some(limit) = limit {
         page.events.drain(..page.events.len().saturating_sub(limit));
     }
+}
+
+fn group_by_time(events: Vec<EventView>) -> BTreeMap<Timestamp, Vec<EventView>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for event in events {
+        groups.entry(event.happened_at).or_default().push(event);
+    }
+    groups
 }
 
 #[cfg(test)]
@@ -231,25 +349,30 @@ mod tests {
         EventPage { events, known_since_at, answered_by, ..EventPage::default() }
     }
 
-    fn merged(limit: usize) -> String {
-        let mut page = page(1, 50, &[(50, "STARTED"), (60, "COMPLETED"), (61, "ASKED")]);
-        let at_50 = page.events[0].clone();
-        let mut second = self::page(2, 20, &[(30, "SUBMITTED"), (50, "QUEUE"), (60, "COMPLETED")]);
-        second.events.insert(2, at_50);
-        let third = self::page(3, 40, &[(45, "HOLD"), (55, "DENIED")]);
-        merge(&mut page, vec![(2, second), (3, third)], Some(limit));
+    fn lines(page: &EventPage) -> String {
         let line = |it: &EventView| format!("{} {} {}\n", it.happened_at.0, it.event, it.text);
-        let logged: String = page.events.iter().map(line).collect();
-        format!("known since {}\n{logged}", page.known_since_at.0)
+        page.events.iter().map(line).collect()
+    }
+
+    fn merged(limit: usize) -> String {
+        let own = [(10, "LEADER"), (50, "STARTED"), (60, "COMPLETED"), (61, "ASKED")];
+        let mut page = page(1, 50, &own);
+        let second = [(30, "SUBMITTED"), (50, "QUEUE"), (50, "STARTED"), (60, "COMPLETED")];
+        let third = [(10, "LEADER"), (45, "HOLD"), (55, "DENIED"), (70, "QUEUE")];
+        let others = vec![(2, self::page(2, 20, &second)), (3, self::page(3, 40, &third))];
+        merge(&mut page, others, Some(limit));
+        format!("known since {}\n{}", page.known_since_at.0, lines(&page))
     }
 
     #[test]
-    fn the_longest_history_supplies_older_events() {
+    fn other_controllers_supply_missing_events() {
         expect![[r#"
             known since 20
+            10 LEADER from 1
             30 SUBMITTED from 2
-            50 STARTED from 1
+            45 HOLD from 3
             50 QUEUE from 2
+            50 STARTED from 2
             55 DENIED from 3
             60 COMPLETED from 1
             61 ASKED from 1
@@ -261,5 +384,21 @@ mod tests {
             61 ASKED from 1
         "#]]
         .assert_eq(&merged(2));
+    }
+
+    #[test]
+    fn a_gap_is_filled_only_from_a_complete_page_that_advances() {
+        let at = |entry, page| EventPage {
+            next: EventCursor { log: (entry, 0), ..EventCursor::default() },
+            ..page
+        };
+        let after = EventCursor { log: (5, 0), ..EventCursor::default() };
+        let mut own = at(9, page(1, 0, &[(20, "GAP"), (30, "ENDED"), (31, "ASKED")]));
+        let mut others = vec![(2, at(9, page(2, 0, &[(20, "GAP")]))), (3, at(5, page(3, 0, &[])))];
+        fill_gap(&mut own, &after, &others);
+        assert!(has_gap(&own));
+        others.push((4, at(7, page(4, 0, &[(20, "STARTED"), (21, "DENIED")]))));
+        fill_gap(&mut own, &after, &others);
+        assert_eq!((&*lines(&own), own.next.log), ("20 STARTED from 4\n31 ASKED from 1\n", (7, 0)));
     }
 }

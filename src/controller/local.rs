@@ -21,12 +21,13 @@ use crate::controller::{
     blobs::Storage,
     events::EventFeed,
     gateway::registry::Registry,
+    history_file::HistoryFile,
     hub::Sessions,
     leader::SharedPlanner,
     output::OutputReader,
     replica::{Replica, database_error},
     secrets::Secrets,
-    usage, views,
+    usage, utilization, views,
 };
 
 #[derive(Debug)]
@@ -34,12 +35,12 @@ pub struct LocalApi {
     pub replica: Replica,
     pub storage: Storage,
     pub service_registry: Arc<Registry>,
+    pub events: EventFeed,
     sessions: Arc<Sessions>,
     secrets: Secrets,
     changes: Changes,
     jobs: JobQueries,
     output: OutputReader,
-    events: EventFeed,
 }
 
 impl Handler for Arc<LocalApi> {
@@ -61,6 +62,7 @@ impl LocalApi {
         storage: Storage,
         secrets: Secrets,
     ) -> Arc<LocalApi> {
+        let events = EventFeed { raft: replica.raft.clone(), audit, file: HistoryFile::default() };
         Arc::new(LocalApi {
             secrets,
             service_registry: Arc::default(),
@@ -69,13 +71,13 @@ impl LocalApi {
                 sessions: sessions.clone(),
                 storage: storage.clone(),
             },
-            jobs: JobQueries { replica: replica.clone(), planner },
+            jobs: JobQueries { replica: replica.clone(), planner, events: events.clone() },
             output: OutputReader {
                 storage: storage.clone(),
                 raft: replica.raft.clone(),
                 sessions: sessions.clone(),
             },
-            events: EventFeed { raft: replica.raft.clone(), audit },
+            events,
             replica,
             storage,
             sessions,
@@ -134,8 +136,11 @@ impl LocalApi {
                 Reply::GetUsage(usage::report(replica, &sessions.meter, filter).await?)
             }
             Call::GetEvents { filter, consistency } => {
-                Reply::GetEvents(events.poll(filter, consistency).await)
+                Reply::GetEvents(Box::pin(events.poll(filter, consistency)).await)
             }
+            Call::GetUtilization { filter, .. } => Reply::GetUtilization(
+                utilization::report(&events.file, filter, replica.clock.now()).await?,
+            ),
             Call::GetStatus { .. } => Reply::GetStatus(self.summarize().await),
             Call::GetCluster {} => Reply::GetCluster(raft.cluster_view().await),
             // Boxed, so that this rare call's large future is not allocated for every call.

@@ -21,6 +21,7 @@ pub struct Metrics {
     /// Duration of the leader's scheduling rounds, in seconds.
     pub scheduling_latency: Histogram,
     pub leader_changes: Counter,
+    pub history_write_errors: Counter,
     pub storage: StorageMetrics,
 }
 
@@ -35,6 +36,7 @@ impl Default for Metrics {
         Metrics {
             scheduling_latency: Histogram::new(exponential_buckets(0.000_05, 2.0, 18)),
             leader_changes: Counter::default(),
+            history_write_errors: Counter::default(),
             storage: StorageMetrics::default(),
         }
     }
@@ -73,6 +75,8 @@ pub fn render(metrics: &Metrics, status: &StatusView, gpus: &[GpuView], raft: &R
     registry.register("scheduling_latency_seconds", "Duration of a scheduling round", latency);
     let changes = metrics.leader_changes.clone();
     registry.register("raft_leader_changes", "Leader changes seen by this controller", changes);
+    let errors = metrics.history_write_errors.clone();
+    registry.register("history_write_errors", "Failed writes to the history file", errors);
     let mut text = String::new();
     encode(&mut text, &registry).expect("writing to a string does not fail");
     text

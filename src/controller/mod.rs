@@ -16,9 +16,11 @@ mod blob_admission;
 mod blobs;
 mod client_admission;
 mod config;
+mod event_rows;
 mod events;
 mod gateway;
 mod history;
+mod history_file;
 mod http;
 mod hub;
 mod leader;
@@ -33,6 +35,7 @@ mod port;
 mod principal;
 mod privacy;
 mod rate_limiter;
+mod recorder;
 mod relay;
 mod replica;
 mod router;
@@ -44,6 +47,7 @@ mod stored_log;
 mod term;
 mod upgrade;
 mod usage;
+mod utilization;
 mod views;
 mod watchdog;
 
@@ -58,7 +62,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 pub use self::blobs::{StorageArgs, StorageConfig};
-pub use self::config::{CALLS_PER_SECOND, Config, ControllerArgs};
+pub use self::config::{CALLS_PER_SECOND, Config, ControllerArgs, HistoryArgs};
 pub use self::gateway::address::GatewayArgs;
 pub use self::history::History;
 pub use self::offline::Tools as OfflineTools;
@@ -70,6 +74,7 @@ use self::{
     metrics::Metrics,
     port::Port,
     rate_limiter::RateLimiter,
+    recorder::Recorder,
     services::Options,
 };
 use crate::raft::{self, Clock, Raft};
@@ -107,7 +112,14 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let (lease, calls) = (config.lease, config.calls_per_second);
     let storage = Some(config.storage.clone());
     let options = Options { lease, authentication, calls, connector, storage };
-    let started = ControllerServices::start_with(raft.clone(), clock, options, &stopping);
+    let started = ControllerServices::start_with(raft.clone(), clock.clone(), options, &stopping);
+    let recorder = Recorder::start(
+        started.events.clone(),
+        started.router.clone(),
+        clock,
+        started.metrics.clone(),
+        config.history.history_max_size,
+    )?;
     let gateway = Gateway::start(&config, &started, look_up_uids).await?;
     let services = started.secrets.start(started.services, started.admission.clone(), &stopping);
     let services =
@@ -169,7 +181,9 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         // `finish` has its own timeout.
         let _ = tokio::task::spawn_blocking(|| traces.finish()).await;
     }
-    raft.shutdown().await.context("cannot close the Raft log cleanly")
+    let closed = raft.shutdown().await;
+    recorder.finish().await;
+    closed.context("cannot close the Raft log cleanly")
 }
 
 /// Hands leadership to another controller at shutdown. Call it while the gRPC port is still open, so that the new leader can

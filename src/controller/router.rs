@@ -14,9 +14,10 @@ use tokio::{sync::watch, time::Instant};
 use crate::api::services::ServiceList;
 use crate::api::{
     ActRequest, Answer, Api, ApiError, Call, CallKind, Consistency, ErrorKind, EventFilter,
-    EventPage, Handler, MAX_PAGE_SIZE, Reply, Routing, UsageFilter, UsageReport, new_key,
+    EventPage, Handler, MAX_PAGE_SIZE, Reply, Routing, UsageFilter, UsageReport, UtilizationFilter,
+    UtilizationReport, new_key,
 };
-use crate::controller::{events, local::LocalApi, replica::unavailable, spans, usage};
+use crate::controller::{events, local::LocalApi, replica::unavailable, spans, usage, utilization};
 use crate::raft::{Leadership, NodeId, Raft};
 use crate::rpc::{
     client::{Client, ClientConfig},
@@ -69,6 +70,9 @@ impl Handler for Router {
             Call::GetEvents { filter, consistency: Consistency::Linearizable } => {
                 Box::pin(async move { this.gather_events(filter).await.map(Reply::GetEvents) })
             }
+            Call::GetUtilization { filter, consistency: Consistency::Linearizable } => Box::pin(
+                async move { this.gather_utilization(filter).await.map(Reply::GetUtilization) },
+            ),
             Call::ListServices { consistency: Consistency::Linearizable } => {
                 Box::pin(async move { this.gather_services().await.map(Reply::ListServices) })
             }
@@ -128,6 +132,23 @@ impl Router {
         Ok(report)
     }
 
+    /// Combines the utilization samples of all controllers that respond.
+    async fn gather_utilization(
+        &self,
+        filter: UtilizationFilter,
+    ) -> Result<UtilizationReport, ApiError> {
+        let mut report = filter.empty_report(self.0.local.replica.clock.now())?;
+        let call = Call::GetUtilization { filter, consistency: Consistency::Stale };
+        // No controller has the id 0, so all are asked.
+        for (id, reply) in self.0.broadcast(&call, 0).await {
+            match reply {
+                Some(Reply::GetUtilization(other)) => utilization::merge(&mut report, other.points),
+                _ => report.unreachable.push(id),
+            }
+        }
+        Ok(report)
+    }
+
     /// Lists the services, with the gateways of all controllers that respond.
     async fn gather_services(&self) -> Result<ServiceList, ApiError> {
         let services = self.0.services(Consistency::Linearizable).await?.services;
@@ -143,7 +164,8 @@ impl Router {
         Ok(ServiceList { gateways, services })
     }
 
-    /// Reads cluster events from the leader, or locally if there is no leader, and adds every controller's audit records.
+    /// Reads cluster events from the leader, or locally if there is no leader, and adds every controller's audit records. Events
+    /// that the first controller lacks come from the others.
     async fn gather_events(&self, filter: EventFilter) -> Result<EventPage, ApiError> {
         let poll =
             EventFilter { patience: filter.patience.min(MAX_FORWARDED_POLL), ..filter.clone() };
@@ -154,14 +176,20 @@ impl Router {
             result => result?,
         };
         let limit = filter.after.is_none().then_some(filter.limit as usize);
-        let filter = EventFilter { own: limit.is_none(), patience: Duration::ZERO, ..filter };
+        let gap_after = filter.after.clone().filter(|_| events::has_gap(&page));
+        let own = limit.is_none() && gap_after.is_none();
+        let filter = EventFilter { own, patience: Duration::ZERO, ..filter };
         let call = Call::GetEvents { filter, consistency: Consistency::Stale };
         let replies = self.0.broadcast(&call, page.answered_by).await.into_iter();
         let others = replies.filter_map(|(id, reply)| match reply {
             Some(Reply::GetEvents(other)) => Some((id, other)),
             _ => None,
         });
-        events::merge(&mut page, others.collect(), limit);
+        let others: Vec<_> = others.collect();
+        if let Some(after) = gap_after {
+            events::fill_gap(&mut page, &after, &others);
+        }
+        events::merge(&mut page, others, limit);
         Ok(page)
     }
 }

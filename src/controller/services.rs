@@ -12,6 +12,7 @@ use crate::controller::{
     blob_admission,
     blobs::{Storage, StorageConfig},
     client_admission::ClientAdmission,
+    events::EventFeed,
     gateway::registry::Registry,
     hub::{Hub, Sessions},
     leader::{self, SharedPlanner},
@@ -41,6 +42,8 @@ pub struct ControllerServices {
     pub(super) relay: Relay,
     pub(super) secrets: Secrets,
     pub(super) service_registry: Arc<Registry>,
+    pub(super) events: EventFeed,
+    pub(super) router: Arc<Router>,
 }
 
 /// The settings of a controller's services.
@@ -109,6 +112,7 @@ impl ControllerServices {
             secrets.clone(),
         );
         let service_registry = local.service_registry.clone();
+        let events = local.events.clone();
         let admission =
             Admission::new(raft.clone(), clock.clone(), authentication.clone(), audit, calls);
         let dialer = Dialer::new(connector.clone(), Vec::new(), secret.as_deref()).ok();
@@ -123,7 +127,7 @@ impl ControllerServices {
         let peers = PeerAdmission { admission: admission.clone(), local: Arc::new(local) };
         let services = Services::new(authentication.uses_uids())
             .api(clients.clone(), Arc::new(peers))
-            .hub(Arc::new(Hub { sessions, router }), Arc::new(admission.clone()))
+            .hub(Arc::new(Hub { sessions, router: router.clone() }), Arc::new(admission.clone()))
             .mount(stream::server::routes(relay.clone()))
             .merge(raft.peer_service());
         let services = blob_admission::mount(services, admission.clone(), storage);
@@ -148,6 +152,8 @@ impl ControllerServices {
             relay,
             secrets,
             service_registry,
+            events,
+            router,
         }
     }
 }

@@ -34,6 +34,7 @@ mod token;
 pub mod topology;
 mod unit;
 mod usage;
+mod utilization;
 mod worker;
 
 pub use self::allocation::{GpuGrant, Placement, Slice};
@@ -77,6 +78,7 @@ pub use self::state_set::StateSet;
 pub use self::token::{Grant, Role, Token, TokenChange, TokenHash};
 pub use self::unit::{Bytes, MilliCpus, Millis, ParseUnitError, Timestamp, counted};
 pub use self::usage::{Account, Usage, UsageBy, quarter_from, quarter_of, quarters};
+pub use self::utilization::UtilizationPoint;
 pub use self::worker::{Isolation, Link, Mode, Worker};
 
 #[cfg(test)]

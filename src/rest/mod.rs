@@ -22,6 +22,7 @@ mod services;
 mod state;
 mod submission;
 mod usage;
+mod utilization;
 mod watch;
 
 use std::{sync::Arc, time::Duration};
@@ -140,6 +141,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(cluster::policy))
         .routes(routes!(usage::usage))
         .routes(routes!(events::events))
+        .routes(routes!(utilization::history))
         .routes(routes!(cluster::status))
         .routes(routes!(cluster::show))
         .routes(routes!(watch::watch));

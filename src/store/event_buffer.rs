@@ -12,6 +12,12 @@ use crate::model::{ClusterEvent, EventKind, Note, Timestamp};
 /// Position of an event: the index of its log entry, and its number within that entry.
 pub type EventCursor = (u64, u32);
 
+/// Returns the cursor that follows all events of log entry `index`. Entry 0 has no events.
+pub fn end_of_entry(index: u64) -> EventCursor {
+    // The HTTP API describes a cursor's event number as at most nine digits.
+    (index, if index == 0 { 0 } else { 999_999_999 })
+}
+
 #[derive(Debug)]
 pub struct EventBuffer {
     rings: Mutex<Rings>,
@@ -41,6 +47,8 @@ pub struct EventBatch {
     pub happenings: Vec<(EventCursor, ClusterEvent)>,
     /// Cursor from which to read the next page.
     pub next: EventCursor,
+    /// The buffer holds every event after this cursor, which was reached at the time `known_since`.
+    pub complete_after: EventCursor,
     pub known_since: Timestamp,
     /// Whether events after the requested cursor may be missing from the buffer.
     pub has_gap: bool,
@@ -53,7 +61,7 @@ const MAX_LEADERS: usize = 1_024;
 impl EventBuffer {
     /// Creates an empty event buffer that starts after log entry `index`.
     pub fn new(index: u64, term: u64, now: Timestamp) -> EventBuffer {
-        let from = (index, 0);
+        let from = end_of_entry(index);
         let rings = Rings { from, since: now, end: from, term, ..Rings::default() };
         EventBuffer { rings: Mutex::new(rings), latest: watch::Sender::new(0) }
     }
@@ -86,7 +94,7 @@ impl EventBuffer {
     pub fn skip(&self, index: u64, term: u64, now: Timestamp) {
         let mut rings = self.rings();
         let leaders = std::mem::take(&mut rings.leaders);
-        let from = (index, 0);
+        let from = end_of_entry(index);
         *rings = Rings { from, since: now, end: from, term, leaders, ..Rings::default() };
     }
 
@@ -136,7 +144,18 @@ impl EventBuffer {
             }
         }
         let has_gap = after.is_some_and(|after| after < rings.from);
-        EventBatch { happenings, next, known_since: rings.since, has_gap }
+        EventBatch {
+            happenings,
+            next,
+            complete_after: rings.from,
+            known_since: rings.since,
+            has_gap,
+        }
+    }
+
+    /// Returns the cursor after which the buffer holds every event.
+    pub fn complete_after(&self) -> EventCursor {
+        self.rings().from
     }
 
     pub fn watch(&self) -> watch::Receiver<u64> {
@@ -242,16 +261,17 @@ mod tests {
             let page = buffer.read(after, 10, |_| true);
             (page.has_gap, page.next)
         };
-        assert_eq!(gap(None), (false, (7, 0)), "a read without a cursor has no gap");
-        assert_eq!(gap(Some((6, 3))), (true, (7, 0)));
-        assert_eq!(gap(Some((7, 0))), (false, (7, 0)));
+        assert_eq!(gap(None), (false, end_of_entry(7)), "a read without a cursor has no gap");
+        assert_eq!(gap(Some((6, 3))), (true, end_of_entry(7)));
+        assert!(gap(Some((7, 0))).0, "entry 7 may have had more events");
+        assert_eq!(gap(Some(end_of_entry(7))), (false, end_of_entry(7)));
         buffer.add(8, 1, Timestamp(2), Vec::new());
-        assert_eq!(gap(Some((7, 0))), (false, (8, 0)), "the entry produced no events");
+        assert_eq!(gap(Some(end_of_entry(7))), (false, (8, 0)), "the entry produced no events");
         buffer.skip(20, 1, Timestamp(3));
-        assert_eq!(gap(Some((8, 0))), (true, (20, 0)));
+        assert_eq!(gap(Some((8, 0))), (true, end_of_entry(20)));
         let jobs = (0..=MAX_JOB_EVENTS as u64).map(job);
         buffer.add(21, 1, Timestamp(4), jobs.collect());
-        assert!(gap(Some((20, 0))).0, "the first job was evicted");
+        assert!(gap(Some(end_of_entry(20))).0, "the first job was evicted");
         assert!(!gap(Some((21, 0))).0);
     }
 }

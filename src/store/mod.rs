@@ -1,4 +1,4 @@
-//! Storage: SQLite databases for the Raft log and the state, and a buffer of recent events. All SQL is in this module.
+//! Storage: SQLite databases for the Raft log, the state and the history, and a buffer of recent events. All SQL is in this module.
 
 pub mod backup;
 pub mod chunk;
@@ -11,6 +11,7 @@ mod disk;
 mod error;
 mod event_buffer;
 mod history;
+mod history_db;
 mod load;
 mod log_db;
 mod log_size;
@@ -22,8 +23,9 @@ mod usage;
 
 pub use self::data_dir::{DataDir, Recovery};
 pub use self::error::Error;
-pub use self::event_buffer::EventBuffer;
+pub use self::event_buffer::{EventBuffer, EventCursor, end_of_entry};
 pub use self::history::{History, JobQuery, Progress, TaskQuery};
+pub use self::history_db::{EventQuery, EventStream, HistoryDb, StoredEvent};
 pub use self::load::{Applied, Loaded};
 pub use self::log_db::{Done, LogContents, LogDb, LogHead, Position, Record, Vote};
 pub use self::log_size::LogSize;

@@ -38,6 +38,11 @@ pub(super) const STATE: Schema = Schema {
 };
 pub(super) const LOCAL_USAGE: Schema =
     Schema { application_id: 0x4452_5355, versioned: &[USAGE_TABLE], additive: &[] };
+pub(super) const HISTORY: Schema = Schema {
+    application_id: 0x4452_4849,
+    versioned: &[include_str!("migrations/history_1.sql")],
+    additive: &[],
+};
 const USAGE_TABLE: &str = include_str!("migrations/usage_1.sql");
 
 /// SQLite busy timeout. The controller is the only writer, so a longer wait means that a stray process holds the lock.

@@ -115,6 +115,13 @@ class Cluster:
             "gpus": len(self.gpus), "gpus_used": sum(bool(gpu["held_by"]) for gpu in self.gpus), "jobs_submitted": len(self.jobs), "tasks": tasks,
         }
 
+    def utilization(self):
+        """Ten hours of history, of which the fifth is missing."""
+        start = datetime.now(timezone.utc) - timedelta(hours=10)
+        points = [{"at": (start + timedelta(hours=hour)).isoformat(), "gpus": 26.0, "gpus_allocated": 13.0, "gpu_utilization_percent": None, "tasks_waiting": 2.5}
+                  for hour in range(10) if hour != 4]
+        return {"since_at": start.isoformat(), "until_at": stamp(0), "step_seconds": 3600, "points": points, "unreachable": [3]}
+
     def members(self):
         role = lambda number: "LEADER" if number == self.leader else "VOTER"
         members = [{"id": number, "address": f"ctl{number}:7070", "role": role(number), "reachable": True, "matched": self.applied, "lag": 0,
@@ -170,6 +177,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.watch()
         if url.path == "/v1/events":
             return self.json([{"happened_at": "2026-01-31T12:00:00Z", "event": "WORKER_SILENT", "job_id": None, "workers": ["ampere"], "user": None, "by": None, "text": "ampere"}])
+        if url.path == "/v1/utilization":
+            return self.json(self.cluster.utilization())
         if not self.cluster.leader and url.path != "/v1/cluster":
             return self.problem(503, "no controller leads: ask again in a moment")
         known = {"/v1/status": self.cluster.status, "/v1/cluster": self.cluster.members, "/v1/workers": lambda: self.cluster.workers, "/v1/gpus": lambda: self.cluster.gpus,

@@ -99,7 +99,7 @@ class Lab(unittest.TestCase):
             self.open(self.lab["controllers"][-1], view)
             self.page.sees(text)
         self.page.wait("/^\\d+ tasks?$/.test(document.querySelector('#nav .note')?.textContent)")
-        # The chart starts at its left edge, with usage from before the tab was opened.
+        # The chart starts at its left edge, with the controllers' history from before the tab was opened.
         self.page.wait("document.querySelector('usage-chart path.held')?.getAttribute('d').startsWith('M0.0 ')")
 
     def test_every_view_knows_what_controllers_answer(self):

@@ -202,6 +202,12 @@ class Page(unittest.TestCase):
                 self.open("cluster")
                 self.page.sees(text)
 
+    def test_the_chart_shows_what_its_history_lacks(self) -> None:
+        self.page.sees("13 of 26 GPUs allocated")
+        self.page.sees("Nothing was recorded in the blank intervals. The history of controller 3 is unavailable.")
+        self.assertEqual(self.page.run("document.querySelector('usage-chart path.held').getAttribute('d')").count("Z"), 2)
+        self.assertNotIn("GPU utilization", self.page.run("document.querySelector('.readout').innerText"))
+
     def test_what_is_not_there_is_said(self):
         self.open("jobs/777777")
         self.page.sees("there is no job 777777")

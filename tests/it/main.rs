@@ -13,6 +13,7 @@ mod doctor;
 mod files;
 mod gangs;
 mod gpus;
+mod history;
 mod import_cycles;
 mod inputs;
 mod lab;

@@ -13,7 +13,7 @@ use crate::api::{
     TargetRef, TaskFilter, TaskPage, WaitAnswer,
 };
 use crate::controller::{
-    events::who_cancelled,
+    events::EventFeed,
     history::History,
     leader::SharedPlanner,
     output::{failure_excerpt, last_attempt},
@@ -28,6 +28,7 @@ use crate::state::{Rejection, State};
 pub struct JobQueries {
     pub replica: Replica,
     pub planner: SharedPlanner,
+    pub events: EventFeed,
 }
 
 /// The result of a job lookup.
@@ -207,7 +208,8 @@ impl JobQueries {
             explanation.lines.extend(excerpt.unwrap_or_default());
         }
         if explanation.state == TaskState::Cancelled {
-            explanation.lines.splice(..0, who_cancelled(&self.replica, target));
+            let line = Box::pin(self.events.who_cancelled(target, self.replica.clock.now())).await;
+            explanation.lines.splice(..0, line);
         }
         Ok(explanation)
     }

@@ -1,17 +1,16 @@
 // The page: which view is shown, when it is read again, and the keys.
 
-import { get } from "./api.js";
 import * as cluster from "./cluster.js";
 import { help, say } from "./dialog.js";
 import { h, patch } from "./dom.js";
-import { many, now, percent } from "./format.js";
+import { many, now } from "./format.js";
 import * as gpus from "./gpus.js";
 import * as job from "./job.js";
 import * as jobs from "./jobs.js";
 import { follow } from "./live.js";
-import { isSampleDue, rememberLeader, rememberSample } from "./memory.js";
+import { rememberLeader } from "./memory.js";
 import * as overview from "./overview.js";
-import { busyOf, place } from "./parts.js";
+import { place } from "./parts.js";
 import * as queues from "./queues.js";
 import * as workers from "./workers.js";
 
@@ -87,16 +86,9 @@ function hear(latest) {
   const hasChanged = latest.link !== news.link || latest.applied !== news.applied || latest.leader !== news.leader;
   news = { ...latest, status: latest.status ?? news.status };
   if (latest.link !== "gone" && rememberLeader(latest.leader ?? null, latest.term, now()) && latest.leader) say(`Controller ${latest.leader} is now the leader.`);
-  if (latest.status && isSampleDue(now())) sample(latest.status);
   drawLink();
   drawNavigation();
   if (hasChanged) refresh();
-}
-
-async function sample({ gpus, gpus_used: held, tasks }) {
-  const told = (await get("v1/gpus").catch(() => [])).map(busyOf).filter((it) => it !== null);
-  const busy = told.length ? Math.round(told.reduce((sum, it) => sum + it, 0) / told.length) : null;
-  if (isSampleDue(now())) rememberSample({ at: now(), held: percent(held, gpus), busy, waiting: tasks.queued });
 }
 
 function drawNavigation() {

@@ -1,93 +1,127 @@
-// How the cluster was used over time: two small charts above one time line.
+// The cluster's load over time, from the controllers' history: two small charts above one time line.
 
 import { get } from "./api.js";
 import { h, patch } from "./dom.js";
-import { clock, count, now, percent } from "./format.js";
-import { onSample, seenSamples } from "./memory.js";
+import { clock, count, duration, moment, percent } from "./format.js";
 
 const WIDTH = 1000;
 const HEIGHT = 100;
-const SHORTEST = 15 * 60_000;
-const HOUR = 60 * 60_000;
-/** The controllers keep usage per quarter of an hour. */
-const QUARTER = HOUR / 4;
-const HISTORY_QUARTERS = 8;
-
-/** Samples from before this tab was opened, oldest first. They have no count of waiting tasks. */
-const earlierSamples = [];
-let historyLoaded = null;
-
-/** Reads the average of each recent quarter, as a percentage of the GPUs that the cluster has now. */
-async function loadHistory() {
-  const { gpus } = await get("v1/status");
-  const latest = Math.floor((seenSamples()[0]?.at ?? now()) / QUARTER) * QUARTER;
-  for (let at = latest; at >= latest - HISTORY_QUARTERS * QUARTER; at -= QUARTER) {
-    const [since, until] = [at, at + QUARTER].map((time) => new Date(time).toISOString());
-    const report = await get(`v1/usage?${new URLSearchParams({ since, until, limit: 1 })}`);
-    const capacity = (gpus * (Date.parse(report.until_at) - at)) / HOUR;
-    const share = (hours) => Math.min(percent(hours, capacity), 100);
-    const { gpu_hours_asked: held, gpu_hours_measured: measured, gpu_hours_used: busy } = report.total;
-    earlierSamples.unshift({ at, held: share(held), busy: measured > 0 ? share(busy) : null, waiting: null });
-  }
-}
+const REFRESH_INTERVAL = 10_000;
+/** The `since` value of each period, and its label. */
+const PERIODS = { "1h": "1 hour", "24h": "24 hours", "7d": "7 days", "30d": "30 days" };
+const PERIOD_KEY = "drigs-period";
 
 class UsageChart extends HTMLElement {
   /** Where the pointer is, from 0 to 1. */
   #pointed = null;
-  #forget;
+  #period = sessionStorage.getItem(PERIOD_KEY) ?? "24h";
+  /** The latest response of `/v1/utilization` for the chosen period. */
+  #report = null;
+  #error = null;
+  #timer;
 
   connectedCallback() {
-    // Without the history, the chart still shows the live samples.
-    historyLoaded ??= loadHistory().catch(console.warn);
-    historyLoaded.then(() => this.#draw());
-    this.#forget = onSample(() => this.#draw());
+    this.#timer = setInterval(() => document.hidden || this.#load(), REFRESH_INTERVAL);
     this.onpointermove = ({ clientX }) => {
       const plot = this.querySelector("svg")?.getBoundingClientRect();
       if (plot) this.#draw(Math.min(Math.max((clientX - plot.left) / plot.width, 0), 1));
     };
     this.onpointerleave = () => this.#draw(null);
     this.#draw();
+    this.#load();
   }
 
   disconnectedCallback() {
-    this.#forget();
+    clearInterval(this.#timer);
+  }
+
+  /** @param {string} period */
+  #choose(period) {
+    sessionStorage.setItem(PERIOD_KEY, period);
+    this.#period = period;
+    this.#report = this.#error = null;
+    this.#draw(null);
+    this.#load();
+  }
+
+  /** After a failed request, the chart keeps its last data. */
+  async #load() {
+    const period = this.#period;
+    const [report, error] = await get(`v1/utilization?since=${period}`).then((report) => [report, null], (error) => [null, error]);
+    if (period !== this.#period) return;
+    this.#report = report ?? this.#report;
+    this.#error = error;
+    this.#draw();
   }
 
   #draw(pointed = this.#pointed) {
     this.#pointed = pointed;
-    patch(this, content(pointed));
+    const choice = ([period, label]) =>
+      h("button.small", { type: "button", "aria-pressed": String(period === this.#period), onclick: () => this.#choose(period) }, label);
+    patch(this, [
+      h("div.periods", { role: "group", "aria-label": "Period" }, Object.entries(PERIODS).map(choice)),
+      this.#report ? content(this.#report, pointed) : h("p.quiet", {}, this.#error ? `Cannot load the history: ${this.#error.message}` : "Loading …"),
+    ]);
   }
 }
 
 customElements.define("usage-chart", UsageChart);
 
-function content(pointed) {
-  const live = seenSamples();
-  if (!live.length) return h("p.quiet", {}, "No data yet.");
-  const samples = [...earlierSamples, ...live];
-  const to = samples.at(-1).at;
-  const from = Math.min(samples[0].at, to - SHORTEST);
-  const span = to - from;
-  const x = (sample) => ((sample.at - from) / span) * WIDTH;
-  const shown = pointed === null ? samples.at(-1) : nearest(samples, from + pointed * span);
-  const cursor = pointed === null ? null : x(shown);
-  const mostWaiting = Math.max(...samples.map((sample) => sample.waiting), 4);
+function content({ points, step_seconds: seconds, until_at: until, unreachable }, pointed) {
+  const missing = unreachable.length > 0 && ` The history of controller ${unreachable.join(" and ")} is unavailable.`;
+  if (!points.length) return h("p.quiet", {}, "No data in this period yet.", missing);
+  const step = seconds * 1000;
+  const samples = points.map((point) => ({
+    at: moment(point.at),
+    gpus: point.gpus,
+    allocated: point.gpus_allocated,
+    held: percent(point.gpus_allocated, point.gpus),
+    busy: point.gpu_utilization_percent,
+    waiting: point.tasks_waiting,
+  }));
+  const [from, to] = [samples[0].at, moment(until)];
+  const x = (sample) => ((sample.at - from) / (to - from)) * WIDTH;
+  const shown = pointed === null ? average(samples) : nearest(samples, from + pointed * (to - from) - step / 2);
+  const cursor = pointed === null ? null : x({ at: Math.min(shown.at + step / 2, to) });
+  const mostWaiting = Math.ceil(Math.max(...samples.map((sample) => sample.waiting), 4));
   const percents = (value) => HEIGHT - value;
   const tasks = (value) => HEIGHT * (1 - value / mostWaiting);
+  const runs = unbrokenRuns(samples, step, to);
+  const path = (shape, name, y) => ({ d: runs.map((run) => shape(run, x, name, y)).join("") });
+  const rounded = (value) => count(Number(value.toFixed(value < 10 ? 1 : 0)));
   return [
     h("p.readout", { "aria-live": "off" },
-      h("span.when", {}, pointed === null ? "Now" : clock(shown.at)),
-      figure("held", "GPUs allocated", `${shown.held} %`),
-      shown.busy !== null && figure("busy", "GPU utilization", `${shown.busy} %`),
-      shown.waiting !== null && figure("waiting", "tasks waiting", count(shown.waiting))),
+      h("span.when", {}, pointed === null ? "Average" : clock(shown.at)),
+      figure("held", `of ${rounded(shown.gpus)} GPUs allocated`, rounded(shown.allocated)),
+      shown.busy !== null && figure("busy", "GPU utilization", `${Math.round(shown.busy)} %`),
+      figure("waiting", "tasks waiting", rounded(shown.waiting))),
     plot("GPU allocation and utilization, in percent", cursor, ["100 %", "0"],
-      h("path.held.area", { d: area(samples, x, "held", percents) }),
-      h("path.busy.line", { d: line(samples, x, "busy", percents) })),
+      h("path.held.area", path(area, "held", percents)),
+      h("path.busy.line", path(line, "busy", percents))),
     plot("Tasks waiting", cursor, [count(mostWaiting), "0"],
-      h("path.waiting.area", { d: area(live, x, "waiting", tasks) })),
-    h("p.axis", {}, h("span", {}, clock(from)), h("span", {}, to > now() - 2 * span / samples.length - 60_000 ? "now" : clock(to))),
-    h("p.under", {}, `Before ${clock(live[0].at)}, when this tab was opened: 15-minute averages, without waiting tasks.`),
+      h("path.waiting.area", path(area, "waiting", tasks))),
+    h("p.axis", {}, h("span", {}, clock(from)), h("span", {}, clock(to))),
+    h("p.under", {}, `Each step is the average over ${duration(step)}.`, runs.length > 1 && " Nothing was recorded in the blank intervals.", missing),
   ];
+}
+
+/** Returns the mean of each figure over the samples that have it. */
+function average(samples) {
+  const mean = (name) => {
+    const values = samples.map((sample) => sample[name]).filter((value) => value !== null);
+    return values.length ? values.reduce((sum, value) => sum + value) / values.length : null;
+  };
+  return Object.fromEntries(["gpus", "allocated", "busy", "waiting"].map((name) => [name, mean(name)]));
+}
+
+/** Splits the samples where an interval is missing. Each run ends with a copy of its last sample at the end of that interval. */
+function unbrokenRuns(samples, step, end) {
+  const runs = [];
+  for (const [index, sample] of samples.entries()) {
+    if (samples[index - 1]?.at === sample.at - step) runs.at(-1).push(sample);
+    else runs.push([sample]);
+  }
+  return runs.map((run) => [...run, { ...run.at(-1), at: Math.min(run.at(-1).at + step, end) }]);
 }
 
 function figure(series, name, value) {

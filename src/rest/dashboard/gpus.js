@@ -2,8 +2,8 @@
 
 import { get } from "./api.js";
 import { h } from "./dom.js";
-import { bytes, bytesOf } from "./format.js";
-import { badge, busyOf, byName, empty, isFree, isWell, jobOf, place, rowLink } from "./parts.js";
+import { bytes, bytesOf, count } from "./format.js";
+import { badge, busyOf, byName, empty, isFree, isOnline, isWell, jobOf, place, rowLink } from "./parts.js";
 
 export const title = () => "GPUs";
 
@@ -19,9 +19,11 @@ export async function read(_, signal) {
 
 export function draw({ gpus, workers, jobs }, { query }) {
   const shown = workers.filter((worker) => worker.gpus && (!query.worker || worker.name === query.worker));
-  const held = gpus.filter((gpu) => gpu.held_by.length).length;
+  const online = gpus.filter(isOnline);
+  const held = online.filter((gpu) => gpu.held_by.length).length;
+  const offline = gpus.length - online.length;
   return [
-    h("div.head", {}, h("h1", {}, "GPUs"), gpus.length > 0 && h("p.quiet", {}, `${held} of ${gpus.length} allocated`, query.worker && [", only ", query.worker, " shown. ", h("a", { href: place("gpus") }, "Show all")])),
+    h("div.head", {}, h("h1", {}, "GPUs"), gpus.length > 0 && h("p.quiet", {}, `${count(held)} of ${count(online.length)} allocated`, offline > 0 && `, and ${count(offline)} offline`, query.worker && [", only ", query.worker, " shown. ", h("a", { href: place("gpus") }, "Show all")])),
     gpus.length > 0 && legend(),
     shown.length === 0 && empty("No GPUs found."),
     shown.map((worker) => machine(worker, gpus.filter((gpu) => gpu.worker === worker.name), jobs)),

@@ -4,7 +4,7 @@ import { get } from "./api.js";
 import "./chart.js";
 import { h } from "./dom.js";
 import { ago, bytesBeside, bytesOf, capital, count, many, moment, words } from "./format.js";
-import { byName, empty, howItEnded, isFree, isWell, jobOf, meter, place, rowLink, section, whyItWaits } from "./parts.js";
+import { byName, empty, howItEnded, isFree, isOnline, isWell, jobOf, meter, place, rowLink, section, whyItWaits } from "./parts.js";
 
 // There may be many thousands; the newest of them tell what is the matter.
 const LOOKED_AT = 500;
@@ -70,12 +70,15 @@ function jobTroubles(waiting) {
 
 function figures(status, workers, gpus) {
   const sum = (list, field) => list.reduce((total, item) => total + (item[field] ?? 0), 0);
-  const vram = sum(gpus, "total_memory_bytes");
+  // Like the GPU count, the other totals leave out unreachable workers.
+  const reachable = workers.filter((worker) => worker.state !== "SILENT");
+  const present = gpus.filter(isOnline);
+  const vram = sum(present, "total_memory_bytes");
   // Measured use and allocation are different quantities, so the sum never mixes them.
-  const online = gpus.filter((gpu) => gpu.state === "HEALTHY" || gpu.held_by.length > 0);
+  const online = present.filter((gpu) => gpu.state === "HEALTHY" || gpu.held_by.length > 0);
   const isMeasured = online.every((gpu) => Number.isFinite(gpu.used_memory_bytes));
   const vramUsed = isMeasured ? sum(online, "used_memory_bytes") : sum(online, "total_memory_bytes") - sum(online, "available_memory_bytes");
-  const [cpus, cpusUsed] = [sum(workers, "total_cpus"), sum(workers, "cpus_used")];
+  const [cpus, cpusUsed] = [sum(reachable, "total_cpus"), sum(reachable, "cpus_used")];
   const { tasks } = status;
   const figure = (name, number, ...rest) => h("div", {}, h("dt", {}, name), h("dd", {}, h("b", {}, number), rest));
   const part = (name, used, total, [number, whole] = [count(used), count(total)]) => figure(name, number, ` of ${whole}`, meter(used, total, name));
@@ -83,7 +86,7 @@ function figures(status, workers, gpus) {
     part("GPUs allocated", status.gpus_used, status.gpus),
     part(isMeasured ? "VRAM in use" : "VRAM allocated", vramUsed, vram, bytesBeside(vramUsed, vram)),
     part("CPUs allocated", cpusUsed, cpus),
-    figure("Running", count(tasks.running), h("small", {}, tasks.running === 1 ? "task" : "tasks", tasks.recovering > 0 && `, ${count(tasks.recovering)} recovering`)),
+    figure("Running", count(tasks.running), h("small", {}, tasks.running === 1 ? "task" : "tasks", tasks.scheduled > 0 && `, ${count(tasks.scheduled)} starting`, tasks.recovering > 0 && `, ${count(tasks.recovering)} recovering`)),
     figure("Waiting", count(tasks.queued), h("small", {}, tasks.queued === 1 ? "task" : "tasks", tasks.pending > 0 && `, and ${count(tasks.pending)} held or blocked`)));
 }
 
@@ -119,8 +122,9 @@ function reasons(waiting) {
   return [
     h("ul.lines", {}, largestFirst.map(([reason, jobs]) => {
       const oldest = jobs.at(-1);
+      const tasks = jobs.reduce((sum, job) => sum + job.tasks.queued + job.tasks.pending, 0);
       return h("li", { key: reason },
-        h("p.split", {}, h("b", {}, capital(whyItWaits(reason))), many(jobs.length, "job")),
+        h("p.split", {}, h("b", {}, capital(whyItWaits(reason))), `${many(jobs.length, "job")}, ${many(tasks, "task")}`),
         h("p.under", {}, "Oldest: ", rowLink(place(`jobs/${oldest.job_id}`), oldest.name || `job ${oldest.job_id}`), ` by ${oldest.user}, `, ago(oldest.submitted_at)));
     })),
     waiting.length >= LOOKED_AT && h("p.quiet", {}, `Based on the newest ${count(waiting.length)} waiting jobs.`),

@@ -111,6 +111,9 @@ export const byName = (one, other) => one.name.localeCompare(other.name, undefin
 
 export const isWell = (worker) => worker.state === "READY" || worker.state === "REST_ONLY";
 
+/** Whether the GPU's worker is reachable. Only such GPUs count in totals. */
+export const isOnline = (gpu) => gpu.state !== "OFFLINE";
+
 /** In percent; `null` where no driver says anything of the GPU. */
 export const busyOf = (gpu) => (gpu.used_memory_bytes === null ? null : gpu.utilization_pct);
 

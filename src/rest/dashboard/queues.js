@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { clockAndAge, count, duration, many } from "./format.js";
 import { badge, place, rowLink, section, table } from "./parts.js";
 
-const COLUMNS = [["Queue"], ["State"], ["Waiting jobs", "number"], ["Running tasks", "number"], ["Priority", "number from-medium"], ["Weight", "number from-medium"], ["Guaranteed GPUs", "number from-wide"], ["Max GPUs", "number from-wide"]];
+const COLUMNS = [["Queue"], ["State"], ["Waiting jobs", "number"], ["Active tasks", "number"], ["Priority", "number from-medium"], ["Weight", "number from-medium"], ["Guaranteed GPUs", "number from-wide"], ["Max GPUs", "number from-wide"]];
 
 const USAGE = [["User"], ["GPU hours", "number"], ["Utilization", "number from-medium"], ["Wasted GPU hours", "number"], ["Queued GPU hours", "number from-medium"], ["CPU hours", "number from-wide"]];
 
@@ -37,6 +37,7 @@ export function draw({ queues, rules: { policy, users = {}, bookings = {} }, usa
   return [
     h("div.head", {}, h("h1", {}, "Queues")),
     table("Queues", COLUMNS, queues.map(row)),
+    h("p.under", {}, "Waiting jobs have tasks that are queued, held or blocked. Active tasks are starting, running or recovering."),
     usage?.rows.length > 0 && section("Usage in the last 30 days", table("Usage", USAGE, usage.rows.map(used))),
     section("Scheduling policy",
       h("p", {}, `${ORDERS[policy.order] ?? `Order: ${policy.order}.`} Queues of higher priority are served before all others.`),

@@ -113,6 +113,7 @@ bind! {
     ResetSecretKey(): Nothing -> one Nothing;
     GetUsage(filter, consistency): UsageRequest -> one UsageReport;
     GetEvents(filter, consistency): EventsRequest -> one EventPage;
+    GetUtilization(filter, consistency): UtilizationRequest -> one UtilizationReport;
     GetStatus(consistency): ListRequest -> one StatusView;
     GetCluster(): Nothing -> one ClusterView;
     ActOnMembers(action): ActOnMembersRequest -> one Nothing;

@@ -15,6 +15,7 @@ mod remote;
 mod secret;
 mod session;
 mod spec;
+mod utilization;
 mod wire;
 
 pub(crate) use self::assignments::{Decoder, Encoder};

@@ -1,4 +1,5 @@
 mod commands;
 mod data_dir;
+mod history_db;
 mod log;
 mod state;
