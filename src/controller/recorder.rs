@@ -29,8 +29,10 @@ pub struct Recorder {
 
 /// Maximum number of events, and of audit records, in one transaction.
 const MAX_BATCH: usize = 1000;
-/// Pause after a write that left nothing behind, so that the next events form a batch.
+/// Average interval between the writes of a busy cluster, so that its events form batches.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of writes that may ignore that interval. A quiet cluster thus stores each event at once, before a crash can lose it.
+const BURST_WRITES: u32 = 20;
 /// The writer pauses at least this many times as long as it has worked, which leaves the CPU and the disk to the Raft log.
 const PAUSE_FACTOR: u32 = 3;
 /// Pause after a failed write or sample, and the longest pause after a slow write.
@@ -71,6 +73,8 @@ impl Recorder {
 async fn record_events(feed: EventFeed, metrics: Arc<Metrics>, stopping: CancellationToken) {
     let (mut applied, mut audited) = (feed.raft.applied(), feed.audit.watch());
     let (mut last_record, mut is_failing) = (0, false);
+    // The time at which the writes so far would end if each had waited for the batch interval.
+    let mut paced = Instant::now();
     loop {
         applied.mark_unchanged();
         audited.mark_unchanged();
@@ -86,8 +90,11 @@ async fn record_events(feed: EventFeed, metrics: Arc<Metrics>, stopping: Cancell
                     info!("storing history again");
                 }
                 last_record = written.last_record;
-                let pause = if written.is_complete { rest.max(BATCH_INTERVAL) } else { rest };
-                (pause, written.is_complete)
+                if written.is_complete {
+                    paced = paced.max(began) + BATCH_INTERVAL;
+                }
+                let ahead = paced.saturating_duration_since(began + BATCH_INTERVAL * BURST_WRITES);
+                (rest.max(ahead), written.is_complete)
             }
             Err(error) => {
                 metrics.history_write_errors.inc();

@@ -19,7 +19,7 @@ use crate::api::{
 };
 use crate::controller::{
     audit::AuditLog, blobs::Storage, hub::Sessions, leader, lease::Lease, local::LocalApi,
-    replica::Replica, secrets::Secrets, term::Term, watchdog,
+    recorder::Recorder, replica::Replica, secrets::Secrets, term::Term, watchdog,
 };
 use crate::model::{
     AttemptId, Backend, Bytes, Capabilities, EndReason, Ending, Epoch, IdempotencyKey, JobId,
@@ -28,6 +28,7 @@ use crate::model::{
 };
 use crate::raft::{self, Fatal, Raft};
 use crate::state::{Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target};
+use crate::store::end_of_entry;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -480,6 +481,38 @@ async fn a_worker_cannot_be_forgotten_during_its_lease() {
     assert!(refused.message.starts_with(expected), "{refused}");
     stopping.cancel();
     leading.await.unwrap();
+}
+
+#[tokio::test]
+async fn events_that_left_memory_are_read_from_the_history_file() {
+    let node = TestNode::start().await;
+    node.submit("a").await;
+    let (feed, Replica { raft, clock, .. }) =
+        (node.local.events.clone(), node.local.replica.clone());
+    let (api, max_size) = (Arc::new(node.local.clone()), Bytes::from_mib(8));
+    let recorder = Recorder::start(feed.clone(), api, clock, Arc::default(), max_size).unwrap();
+    // Each entry has more events than one write stores, and all together have more than the buffer holds.
+    for _ in 0..6 {
+        let index = raft.propose(vec![put_queue(); 1500]).await.unwrap().index;
+        let stored = async {
+            while feed.file.call(|db| db.position()).await.unwrap() < end_of_entry(index) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(DEADLINE, stored).await.expect("the events are stored");
+    }
+    recorder.finish().await;
+    assert!(raft.events().complete_after() > (0, 0), "the buffer must have dropped events");
+
+    let mut filter = EventFilter { limit: 10_000, ..EventFilter::default() };
+    let newest = node.local.events(filter.clone(), Consistency::Linearizable).await.unwrap();
+    assert_eq!(newest.events.iter().filter(|event| event.event == "QUEUE").count(), 9000);
+    (filter.after, filter.limit) = (Some(EventCursor::default()), 700);
+    for expected in newest.events.chunks(700) {
+        let page = node.local.events(filter.clone(), Consistency::Linearizable).await.unwrap();
+        assert!(page.events == expected, "the page after {:?} differs", filter.after);
+        filter.after = Some(page.next);
+    }
 }
 
 fn put_queue() -> Command {

@@ -173,6 +173,7 @@ class LargeCluster(unittest.TestCase):
 
         self.show("cluster", "Cluster events")
         self.assertEqual(self.column("Controllers", 3).count("yes"), status["controllers_reachable"])
+        self.assertEqual(["serves this page" in it for it in self.column("Controllers", 1)], [False, True, False])
         self.save_picture(f"{name}-cluster")
 
     def check_chart(self, name: str) -> None:

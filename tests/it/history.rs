@@ -4,8 +4,10 @@ use std::{fs, path::PathBuf, process::Command};
 
 use drigs::api::{Api, Consistency, EventCursor, EventFilter, EventPage, UtilizationFilter};
 use drigs::model::{JobId, JobSpec, Millis, TaskState, Timestamp};
+use serde_json::Value;
 
-use crate::lab::{Lab, alive, shell, signal, text, wait_until};
+use crate::lab::{DEADLINE, DRIGS, Lab, alive, shell, signal, text, wait_until};
+use crate::mount::move_onto_tmpfs;
 
 const CONTROLLERS: [&str; 3] = ["controller-1", "controller-2", "controller-3"];
 
@@ -78,7 +80,7 @@ fn events_audit_records_and_cursors_survive_killing_all_controllers() {
     assert!(followed.iter().any(|line| line.starts_with("ASKED")), "{followed:?}");
     wait_until("the history is stored", || {
         let count = |condition| CONTROLLERS.map(|name| count_stored(&lab, name, condition));
-        count("kind = 'SUBMITTED'") == [2; 3] && count("kind = 'ASKED'").contains(&1)
+        count("kind = 'SUBMITTED'") == [2; 3] && count("kind = 'ASKED'") != [0; 3]
     });
 
     CONTROLLERS.iter().for_each(|name| lab.kill(name));
@@ -146,37 +148,46 @@ fn a_leader_without_history_gets_it_from_the_other_controllers() {
 
 #[test]
 fn utilization_survives_the_leader_and_a_restart() {
-    let mut lab = Lab::start(&["--workers", "1", "--gpus", "simulated:2xT4"]);
+    let mut lab = Lab::start(&["--workers", "1", "--fake-nvml"]);
+    let driver = lab.lab_dir().join("worker-1/nvml/state.json");
+    let mut state: Value = serde_json::from_slice(&fs::read(&driver).unwrap()).unwrap();
+    state["gpus"][0]["utilization"] = 90.into();
+    fs::write(driver.with_extension("new"), state.to_string()).unwrap();
+    fs::rename(driver.with_extension("new"), &driver).unwrap();
     lab.run_ok(&["submit", "-G", "1", "-a", "0-4", "--", "sleep", "600"]);
-    let load = |lab: &Lab| {
-        let json = lab.run_ok(&["utilization", "--since", "1h", "--step", "1m", "-o", "json"]);
-        let report: serde_json::Value = serde_json::from_str(&json).unwrap();
-        let points = report["points"].as_array().unwrap().iter();
-        let is_loaded = |point: &&serde_json::Value| {
-            ["gpus", "gpus_allocated", "tasks_waiting"]
-                .iter()
-                .all(|it| point[it].as_f64() > Some(0.0))
-        };
-        points.filter(is_loaded).map(|point| point["at"].to_string()).next()
+    // A point averages a minute, which may include samples from before the load.
+    let has_load = |lab: &Lab, flags: &[&str]| {
+        let output = lab.drigs(&[&["utilization", "--since", "1h", "-o", "json"], flags].concat());
+        assert!(output.status.success(), "{}", text(&output));
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let peaks =
+            [("gpus_allocated", 2.0), ("gpu_utilization_percent", 45.0), ("tasks_waiting", 5.0)];
+        report["points"].as_array().unwrap().iter().any(|point| {
+            let value = |name: &str| point[name].as_f64().unwrap_or(0.0);
+            peaks.iter().all(|(name, peak)| value(name) > 0.0 && value(name) <= *peak)
+        })
     };
-    wait_until("the load is recorded", || load(&lab).is_some());
     let leader = lab.leader();
-    let follower = lab.address(&format!("controller-{}", leader % 3 + 1));
-    wait_until("a follower has recorded the load too", || {
-        let csv = lab.run_ok(&["utilization", "-H", &follower, "--stale", "-o", "csv"]);
-        csv.lines().skip(1).any(|row| !row.ends_with(",0.0"))
+    let follower = format!("controller-{}", leader % 3 + 1);
+    wait_until("a follower has recorded the load", || {
+        has_load(&lab, &["-H", &lab.address(&follower), "--stale"])
     });
 
     lab.kill(&format!("controller-{leader}"));
-    assert!(load(&lab).is_some());
+    assert!(has_load(&lab, &[]));
     let table = lab.run_ok(&["utilization"]);
     assert!(table.contains("WAITING TASKS"), "{table}");
     assert!(table.contains(&format!("controller {leader} could not be read")), "{table}");
+    let csv = lab.run_ok(&["utilization", "-o", "csv"]);
+    assert!(
+        csv.starts_with("at,gpu_utilization_percent,gpus,gpus_allocated,tasks_waiting\n"),
+        "{csv}"
+    );
 
     // One controller has no quorum, so it takes no new samples.
     CONTROLLERS.iter().for_each(|name| lab.kill(name));
-    lab.restart(&format!("controller-{}", leader % 3 + 1));
-    assert!(load(&lab).is_some());
+    lab.restart(&follower);
+    assert!(has_load(&lab, &[]));
 
     for (arguments, problem) in [
         (["--step", "90s"], "use whole minutes"),
@@ -230,9 +241,71 @@ fn an_unusable_history_file_does_not_stop_a_controller() {
 }
 
 #[test]
-fn a_cursor_from_before_a_restore_or_recovery_skips_no_event() {
+fn submissions_do_not_wait_for_a_locked_history_file() {
+    let lab = Lab::start(&["--controllers", "1", "--workers", "0"]);
+    let count = || count_stored(&lab, "controller-1", "kind = 'SUBMITTED'");
+    submit_held(&lab, "first");
+    wait_until("the event is stored", || count() == 1);
+    let lock = rusqlite::Connection::open(history_file(&lab, "controller-1")).unwrap();
+    lock.busy_timeout(DEADLINE).unwrap();
+    lock.execute_batch("BEGIN IMMEDIATE").unwrap();
+    for _ in 0..20 {
+        submit_held(&lab, "buffered");
+    }
+    let listed = lines(&read(&lab, None, 100));
+    assert_eq!(listed.iter().filter(|line| line.starts_with("SUBMITTED")).count(), 21);
+    assert_eq!(count(), 1);
+    drop(lock);
+    wait_until("the buffered events are stored", || count() == 21);
+}
+
+#[test]
+fn history_leaves_the_last_disk_space_to_the_raft_log() {
     let mut lab = Lab::start(&["--controllers", "1", "--workers", "0"]);
-    submit_held(&lab, "saved");
+    let name = "controller-1";
+    stop(&mut lab, name);
+    let dir = lab.lab_dir().join(name);
+    let Some(disk) = move_onto_tmpfs(&dir, &lab.dir.path().join("aside"), "128m") else { return };
+    let mut identity: Value =
+        serde_json::from_slice(&fs::read(dir.join("node.json")).unwrap()).unwrap();
+    identity["home"] = Value::Null;
+    fs::write(dir.join("node.json"), identity.to_string()).unwrap();
+    // A tenth of the disk is reserved, and less than that stays free.
+    let filler = disk.fill();
+    let size = fs::metadata(&filler).unwrap().len();
+    fs::File::options().write(true).open(&filler).unwrap().set_len(size - (10 << 20)).unwrap();
+    lab.restart(name);
+    submit_held(&lab, "buffered");
+    wait_until("the cause is logged", || {
+        lab.log(name).contains("space is reserved for the Raft log")
+    });
+    assert_eq!(count_stored(&lab, name, "job = 1"), 0);
+    fs::remove_file(filler).unwrap();
+    wait_until("the buffered event is stored", || count_stored(&lab, name, "job = 1") == 1);
+    lab.kill(name);
+}
+
+#[test]
+fn a_cursor_from_before_a_recovery_or_restore_skips_no_event() {
+    let mut lab = Lab::start(&["--workers", "0"]);
+    let count = |seen: &[String], words: [&str; 3]| {
+        words.map(|word| seen.iter().filter(|line| line.contains(word)).count())
+    };
+    submit_held(&lab, "original");
+    let cursor = read(&lab, None, 1).next;
+    let cluster = lab.wait(lab.client.cluster()).unwrap().cluster_id;
+    wait_until("the event is stored", || count_stored(&lab, "controller-1", "job = 1") == 1);
+    CONTROLLERS.iter().for_each(|name| lab.kill(name));
+    let dir = lab.lab_dir().join("controller-1").display().to_string();
+    lab.run_ok(&["cluster", "recover", "--data-dir", &dir, "--confirm", &cluster]);
+    lab.restart("controller-1");
+    submit_held(&lab, "recovered");
+    let words = ["GAP", "(original)", "(recovered)"];
+    let (seen, _) = follow(&lab, cursor);
+    assert_eq!(count(&seen, words), [1, 0, 1], "{seen:?}");
+    let all = lines(&read(&lab, None, 100));
+    assert_eq!(count(&all, words), [0, 1, 1], "{all:?}");
+
     let backup = lab.dir.path().join("backup.drigs").display().to_string();
     lab.run_ok(&["cluster", "backup", &backup]);
     for _ in 0..5 {
@@ -240,7 +313,6 @@ fn a_cursor_from_before_a_restore_or_recovery_skips_no_event() {
     }
     let cursor = read(&lab, None, 1).next;
     lab.kill("controller-1");
-
     let dir = lab.dir.path().join("restored").display().to_string();
     let peers = format!("1={}", lab.address("controller-1"));
     lab.run_ok(&[
@@ -254,33 +326,20 @@ fn a_cursor_from_before_a_restore_or_recovery_skips_no_event() {
         "--peers",
         &peers,
     ]);
-    lab.change_command("controller-1", "restored", &[("--data-dir", dir.as_str())]);
+    lab.change_command("controller-1", "restored", &[("--data-dir", &dir), ("--peers", &peers)]);
     lab.restart("restored");
     // The restored log grows beyond the cursor's position.
     for _ in 0..10 {
         submit_held(&lab, "restored");
     }
-    let count = |seen: &[String], words: [&str; 3]| {
-        words.map(|word| seen.iter().filter(|line| line.contains(word)).count())
-    };
-    let (seen, cursor) = follow(&lab, cursor);
-    assert_eq!(count(&seen, ["GAP", "RECOVERED", "(restored)"]), [1, 1, 10], "{seen:?}");
-
-    let cluster = lab.wait(lab.client.cluster()).unwrap().cluster_id;
-    stop(&mut lab, "restored");
-    lab.run_ok(&["cluster", "recover", "--data-dir", &dir, "--confirm", &cluster]);
-    lab.restart("restored");
-    submit_held(&lab, "recovered");
     let (seen, _) = follow(&lab, cursor);
-    assert_eq!(count(&seen, ["GAP", "(restored)", "(recovered)"]), [1, 0, 1], "{seen:?}");
-    let all = lines(&read(&lab, None, 100));
-    assert_eq!(count(&all, ["(lost)", "(restored)", "(recovered)"]), [0, 10, 1], "{all:?}");
+    assert_eq!(count(&seen, ["GAP", "RECOVERED", "(restored)"]), [1, 1, 10], "{seen:?}");
 }
 
 #[test]
 fn a_history_size_below_the_minimum_is_refused() {
     let arguments = ["controller", "--history-max-size", "1M"];
-    let refused = Command::new(crate::lab::DRIGS).args(arguments).output().unwrap();
+    let refused = Command::new(DRIGS).args(arguments).output().unwrap();
     assert_eq!(refused.status.code(), Some(2));
     assert!(text(&refused).contains("the minimum is 8M"), "{}", text(&refused));
 }

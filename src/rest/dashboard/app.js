@@ -70,6 +70,7 @@ async function refresh() {
 
 function draw() {
   const { view, data, refusal } = visit;
+  visit.servedBy = news.answered_by;
   const isDenied = refusal?.status >= 400 && refusal.status < 500;
   // While nobody can answer, what was known last stays.
   if (isDenied) patch(main, [h("h1", {}, refusal.status === 404 ? "Not found" : "Request rejected"), h("p.empty", {}, refusal.message), h("a", { href: place("") }, "Back to overview")]);

@@ -17,12 +17,12 @@ export async function read(_, signal) {
 
 const MOST_EVENTS = 30;
 
-export function draw(cluster) {
-  const { members, answered_by: here, generation, cluster_id: id, feature_level: level } = cluster;
+export function draw(cluster, { servedBy }) {
+  const { members, generation, cluster_id: id, feature_level: level } = cluster;
   return [
     h("div.head", {}, h("h1", {}, "Cluster")),
     h("p.quiet", {}, cluster.waits_for ? `Waiting for the cluster to form: ${cluster.waits_for}` : reserve(members)),
-    table("Controllers", COLUMNS, members.map((member) => row(member, here))),
+    table("Controllers", COLUMNS, members.map((member) => row(member, servedBy))),
     section("Leaders since this tab was opened", h("ol.lines", {}, seenLeaders().map(change))),
     cluster.events.length > 0 && section("Cluster events", h("ol.lines", {}, cluster.events.map(event))),
     section("About", h("dl.facts", {}, [["Cluster", id], ["Generation", generation], ["Feature level", level], ["Term", count(cluster.term)], ["Last log index", cluster.last_log && count(cluster.last_log)]]
