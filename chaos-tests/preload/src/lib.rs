@@ -116,9 +116,11 @@ fn inject_fault(call: Call, fd: c_int) -> Result<(), c_int> {
         Call::Write => (&control.failing_writes, &control.write_errno),
         Call::Sync => (&control.failing_syncs, &control.sync_errno),
     };
-    if (delay == 0 && left.load(Relaxed) == 0) || !is_in_faulty_dir(fd) {
+    if delay == 0 && left.load(Relaxed) == 0 {
         return Ok(());
     }
+    let mut buffer = [0_u8; MAX_PATH];
+    let Some(name) = path_in_faulty_dir(fd, &mut buffer) else { return Ok(()) };
     if delay > 0 {
         control.slowed.fetch_add(1, Relaxed);
         sleep(delay);
@@ -126,6 +128,8 @@ fn inject_fault(call: Call, fd: c_int) -> Result<(), c_int> {
     let taken = left.fetch_update(Relaxed, Relaxed, |left| match left {
         0 => None,
         ALWAYS => Some(ALWAYS),
+        // A controller survives every failure of its history file, so a counted failure is saved for another file.
+        _ if name.starts_with(b"/history.db") => None,
         some => Some(some - 1),
     });
     if taken.is_ok() {
@@ -151,23 +155,22 @@ fn sleep(micros: u64) {
 
 const MAX_PATH: usize = 4096;
 
-/// Returns whether the file's current path is under `CHAOS_INJECT_DIR`.
-fn is_in_faulty_dir(fd: c_int) -> bool {
-    let Ok(number) = u32::try_from(fd) else { return false };
+/// If the file's current path is under `CHAOS_INJECT_DIR`, returns the rest of the path. `name` is the buffer for it.
+fn path_in_faulty_dir(fd: c_int, name: &mut [u8; MAX_PATH]) -> Option<&[u8]> {
+    let number = u32::try_from(fd).ok()?;
     let link = fd_link_path(number);
-    let mut name = [0_u8; MAX_PATH];
     // SAFETY: `link` is NUL-terminated, and at most `name.len()` bytes are written.
     let length =
         unsafe { libc::readlink(link.as_ptr().cast(), name.as_mut_ptr().cast(), name.len()) };
-    let Ok(length) = usize::try_from(length) else { return false };
+    let length = usize::try_from(length).ok()?;
     let (dir, dir_length) = (DIR.load(Relaxed), DIR_LENGTH.load(Relaxed));
     if dir.is_null() {
-        return false;
+        return None;
     }
     // SAFETY: `DIR` and its length are set before `CONTROL` and never change.
     let dir = unsafe { std::slice::from_raw_parts(dir, dir_length) };
     let below = name.get(..length).and_then(|name| name.strip_prefix(dir));
-    below.is_some_and(|rest| rest.first().is_none_or(|next| *next == b'/'))
+    below.filter(|rest| rest.first().is_none_or(|next| *next == b'/'))
 }
 
 /// Returns `/proc/self/fd/NUMBER`, NUL-terminated, without allocating.

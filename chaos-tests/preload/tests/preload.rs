@@ -121,6 +121,19 @@ fn delay_applies_to_a_running_process() {
 }
 
 #[test]
+fn the_history_file_meets_only_lasting_failures() {
+    let fixture = Fixture::new();
+    fixture.set(WRITE_ERRNO, 5);
+    for (failures, succeeds) in [(1, true), (u64::MAX, false)] {
+        fixture.set(FAILING_WRITES, failures);
+        let mut dd = fixture.dd("disk/history.db-wal");
+        feed(&mut dd, b"a");
+        assert_eq!(finish(dd).status.success(), succeeds);
+        assert_eq!(fixture.get(FAILING_WRITES), failures);
+    }
+}
+
+#[test]
 fn the_next_write_fails_and_those_after_it_do_not() {
     let fixture = Fixture::new();
     fixture.set(WRITE_ERRNO, 5);
