@@ -69,6 +69,7 @@ class AsyncClient:
     share = _later(Client.share)
     usage = _later(Client.usage)
     events = _later(Client.events)
+    utilization = _later(Client.utilization)
     upload = _later(Client.upload)
     artifacts = _each(Client.artifacts)
     read_artifact = _later(Client.read_artifact)

@@ -14,6 +14,7 @@ mod declare;
 mod calls;
 mod error;
 mod update;
+mod utilization;
 mod views;
 
 pub mod blob;
@@ -33,4 +34,5 @@ pub use self::declare::{Answer, CallInfo, CallKind, Consistency, Routing};
 pub use self::error::{ApiError, ErrorKind, Position};
 pub use self::secret::{SecretOwner, SecretValue, SecretView};
 pub use self::update::{UpdateRequest, Updated};
+pub use self::utilization::{UtilizationFilter, UtilizationReport};
 pub use self::views::*;

@@ -45,6 +45,7 @@ pub mod topology;
 mod unit;
 mod update;
 mod usage;
+mod utilization;
 mod worker;
 
 pub use self::allocation::{GpuGrant, Placement, Slice};
@@ -110,6 +111,7 @@ pub use self::token::{Grant, Role, Token, TokenChange, TokenHash};
 pub use self::unit::{Bytes, MilliCpus, Millis, ParseUnitError, Timestamp, counted};
 pub use self::update::{Dependencies, JobUpdate, ResourceUpdate};
 pub use self::usage::{Account, Usage, UsageBy, quarter_from, quarter_of, quarters};
+pub use self::utilization::UtilizationPoint;
 pub use self::worker::{Isolation, Link, Mode, Worker};
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ mod state;
 mod submission;
 mod update;
 mod usage;
+mod utilization;
 mod watch;
 
 use std::{sync::Arc, time::Duration};
@@ -146,6 +147,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(usage::usage))
         .routes(routes!(usage::share))
         .routes(routes!(events::events))
+        .routes(routes!(utilization::history))
         .routes(routes!(cluster::status))
         .routes(routes!(cluster::show))
         .routes(routes!(watch::watch));

@@ -14,6 +14,7 @@ mod fair_share;
 mod files;
 mod gangs;
 mod gpus;
+mod history;
 mod import_cycles;
 mod inputs;
 mod lab;

@@ -20,6 +20,7 @@ mod secret;
 mod session;
 mod spec;
 mod update;
+mod utilization;
 mod wire;
 
 pub(crate) use self::assignments::{Decoder, Encoder};
