@@ -92,7 +92,7 @@ function figure({ name, field, summary, allocated, format }, nodes) {
   const span = Math.max(0, ...lines.map(({ step, values }) => step * values.length));
   const top = Math.max(1, allocated, ...lines.flatMap(({ values }) => values.map((value) => value ?? 0)));
   return h("figure", { key: field },
-    h("figcaption", {}, `${name} `, h("b", {}, summary)),
+    h("figcaption", {}, `${name} `, h("strong", {}, summary)),
     span > 0 && [
       h("div.plot", {},
         h("span.top", {}, format(top)), h("span.bottom", {}, "0"),
