@@ -94,7 +94,7 @@ impl Recording {
             peak_vram: whole.vram,
             gpu_utilization: whole.gpu_percent.value(),
         };
-        let samples = self.intervals.iter().map(Interval::to_sample);
+        let samples = self.intervals.iter().copied().map(Interval::to_sample);
         let series = (self.intervals.len() >= MIN_SAMPLES)
             .then(|| Series { step: self.step, samples: samples.collect() });
         Metrics { summary, series }
@@ -122,7 +122,7 @@ impl Interval {
         })
     }
 
-    fn to_sample(&self) -> Sample {
+    fn to_sample(self) -> Sample {
         let mebibytes = |size: Bytes| size.0.div_ceil(1 << 20).try_into().unwrap_or(u32::MAX);
         Sample {
             milli_cpus: self.milli_cpus.value(),
