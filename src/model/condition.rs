@@ -1,4 +1,4 @@
-//! Dependencies on starts, on single tasks and on job names, and the workers that a job excludes.
+//! The kinds of dependency, including those on starts, on single tasks and on job names, and the workers that a job excludes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{DependencyKind, IndexSet, JobId, ParseIdError, TaskId, WorkerName, is_default};
+use crate::model::{IndexSet, JobId, ParseIdError, TaskId, WorkerName, is_default};
 
 /// Restrictions on when and where a job may start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +37,17 @@ pub enum Condition {
     Corresponding(JobId),
     /// `singleton`: all earlier jobs with the same name and user have finished.
     Singleton,
+}
+
+named_enum! {
+    pub enum DependencyKind {
+        /// The dependency is satisfied once all tasks of the awaited job have succeeded.
+        AfterOk = "afterok",
+        /// The dependency is satisfied once the awaited job has finished, with any outcome.
+        AfterAny = "afterany",
+        /// The dependency is satisfied once the awaited job has finished with at least one failed or cancelled task.
+        AfterNotOk = "afternotok",
+    }
 }
 
 /// A condition that a job still waits for.

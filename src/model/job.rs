@@ -135,7 +135,7 @@ impl Job {
     }
 
     /// Returns the jobs that this job still waits for, with any kind of dependency.
-    pub fn awaited_jobs(&self) -> BTreeSet<JobId> {
+    pub fn blocking_jobs(&self) -> BTreeSet<JobId> {
         let blockers = self.blockers.iter().flat_map(|it| it.values());
         self.waits_for.keys().copied().chain(blockers.map(|blocker| blocker.job)).collect()
     }

@@ -55,7 +55,7 @@ pub use self::check::{SpecError, check_queue, check_token, check_user};
 pub(crate) use self::check_constraints::MAX_LISTED_WORKERS;
 pub use self::check_remote::check_secret_name;
 pub use self::cluster_event::{ClusterEvent, EventKind, Note};
-pub use self::condition::{Blocker, Blockers, Condition, Constraints};
+pub use self::condition::{Blocker, Blockers, Condition, Constraints, DependencyKind};
 pub(crate) use self::encoding::is_default;
 pub use self::explanation::{Explanation, WaitReason};
 pub use self::files::Files;
@@ -76,8 +76,8 @@ pub use self::secret::{Secret, SecretChange, SecretId};
 pub use self::settings::{Setting, Settings};
 pub(crate) use self::spec::ShortSpec;
 pub use self::spec::{
-    Array, Backend, Checkpoint, Container, Dependency, DependencyKind, Distribution, GpuRequest,
-    JobSpec, Launcher, Layout, LostAfter, Notice, Pull, Request, Retry, RetryCause, Stop,
+    Array, Backend, Checkpoint, Container, Dependency, Distribution, GpuRequest, JobSpec, Launcher,
+    Layout, LostAfter, Notice, Pull, Request, Retry, RetryCause, Stop,
 };
 pub use self::state_set::StateSet;
 pub use self::sweep::Sweep;

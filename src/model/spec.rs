@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Bytes, Capabilities, ComputeCapability, Constraints, Files, Gpu, IndexSet, JobId, MilliCpus,
-    Millis, QueueName, Remote, Sweep, Timestamp, condition::NO_CONSTRAINTS, is_default,
-    remote::EMPTY,
+    Bytes, Capabilities, ComputeCapability, Constraints, DependencyKind, Files, Gpu, IndexSet,
+    JobId, MilliCpus, Millis, QueueName, Remote, Sweep, Timestamp, condition::NO_CONSTRAINTS,
+    is_default, remote::EMPTY,
 };
 
 /// A complete job specification. Rarely used fields are boxed, because millions of specs can be in memory.
@@ -282,17 +282,6 @@ pub struct Array {
 pub struct Dependency {
     pub kind: DependencyKind,
     pub job: JobId,
-}
-
-named_enum! {
-    pub enum DependencyKind {
-        /// The dependency is satisfied once all tasks of the awaited job have succeeded.
-        AfterOk = "afterok",
-        /// The dependency is satisfied once the awaited job has finished, with any outcome.
-        AfterAny = "afterany",
-        /// The dependency is satisfied once the awaited job has finished with at least one failed or cancelled task.
-        AfterNotOk = "afternotok",
-    }
 }
 
 /// How long an attempt keeps running while its worker cannot reach a leader.

@@ -122,7 +122,7 @@ impl JobQueries {
         Ok(JobDetail {
             job: summary,
             spec: job.spec.without_file_contents(),
-            waits_for: job.awaited_jobs().into_iter().collect(),
+            waits_for: job.blocking_jobs().into_iter().collect(),
             held_by: job.hold.as_ref().map(|hold| hold.by.clone()),
             task_list,
             at: Some(at),

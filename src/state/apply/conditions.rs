@@ -228,7 +228,7 @@ impl State {
         let mut covered = BTreeSet::new();
         let mut stack = vec![(id, changed)];
         while let Some((waiter, job)) = stack.pop() {
-            let mut awaited: Vec<JobId> = job.awaited_jobs().into_iter().collect();
+            let mut awaited: Vec<JobId> = job.blocking_jobs().into_iter().collect();
             let is_singleton =
                 job.blockers.as_ref().is_some_and(|it| it.contains_key(&Condition::Singleton));
             if is_singleton && !covered.contains(&waiter) {
