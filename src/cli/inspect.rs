@@ -46,7 +46,7 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
         Subject::Jobs(target @ TargetRef::Job(id)) => {
             let detail = session.api.job(id, session.consistency).await?;
             let gpus = gpus_of(&detail.task_list, session).await?;
-            let table = |screen: &Screen<'_>| job(&detail, &gpus, None, screen);
+            let table = |screen: &Screen<'_>| job(&detail, &gpus, screen);
             metrics::show_with_details(target, &detail, table, session).await
         }
         Subject::Jobs(target @ TargetRef::Task(id)) => {
@@ -56,7 +56,7 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
             let gpus = gpus_of(slice::from_ref(task), session).await?;
             // Do not truncate the row of a single task.
             session.screen.width = None;
-            let table = |screen: &Screen<'_>| tasks(slice::from_ref(task), &gpus, screen);
+            let table = |screen: &Screen<'_>| tasks(slice::from_ref(task), &gpus, None, screen);
             metrics::show_with_details(target, task, table, session).await
         }
     }

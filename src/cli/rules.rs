@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 
+use crate::api::ErrorKind;
 use crate::cli::{Cell, Failure, Screen, Session, Table, queues};
 use crate::model::{
     HalfLife, Millis, Policy, Reservation, RuleChange, Rules, UserName, WorkerId, counted,
