@@ -29,10 +29,6 @@ pub enum InvalidValue {
         "a job cannot depend on itself, directly or through other jobs ({0}); remove one of these dependencies"
     )]
     DependencyCycle(String),
-    #[error(
-        "queue `default` cannot be deleted, because jobs that name no queue use it; close it with `drigs queue-set default --close`"
-    )]
-    DefaultQueue,
 }
 
 /// A request that conflicts with the current state of a job or queue.
@@ -78,4 +74,8 @@ pub enum Conflict {
         "queue `{queue}` of job {job} was deleted; submit the job to another queue, or create the queue again with `drigs queue-set {queue}`"
     )]
     QueueDeleted { job: JobId, queue: QueueName },
+    #[error(
+        "queue `default` cannot be deleted, because jobs that name no queue use it; close it with `drigs queue-set default --close`"
+    )]
+    DefaultQueue,
 }

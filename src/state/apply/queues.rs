@@ -22,7 +22,7 @@ impl State {
             return Err(Rejection::UnknownQueue(name));
         }
         if name == QueueName::default() {
-            return Err(InvalidValue::DefaultQueue.into());
+            return Err(Conflict::DefaultQueue.into());
         }
         if let Some((id, _)) =
             self.jobs.iter().find(|(_, job)| !job.is_finished() && job.spec.queue == name)

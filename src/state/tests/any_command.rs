@@ -388,14 +388,17 @@ proptest! {
 
     #[test]
     fn invariants_hold_with_updates_and_conditions(steps in prop::collection::vec(update_step(), 1..80)) {
-        let (mut world, mut planner) = (World::default(), Planner::default());
+        let mut world = World::default();
+        // A planner remembers which jobs preempted others, so both planners see every step.
+        let (mut planner, mut uncached) = (Planner::default(), Planner::default());
         for line in ["level 10", "worker a capable", "worker b", "queue q"] {
             world.run(line);
         }
         for step in steps {
             run_step(&mut world, step);
             let (state, view) = (&world.state, view_of(&world));
-            let fresh = Planner::default().plan(state, &view, 5);
+            // A copy of the state makes a planner rebuild its caches.
+            let fresh = uncached.plan(&state.clone(), &view, 5);
             prop_assert_eq!(planner.plan(state, &view, 5), fresh, "a cache of the planner is outdated");
         }
     }

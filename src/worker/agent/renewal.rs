@@ -51,7 +51,7 @@ async fn run(dir: DataDir, dialer: Dialer, mut file: Contact, updates: watch::Re
             && renew_with_any(&dialer, &identity).await
             && let Err(error) = file.record(sent)
         {
-            warn!(%error, "cannot record the renewal of this worker's lease to run jobs on disk; jobs may pause until the worker reaches a leader");
+            warn!(%error, "cannot write the lease renewal time to the worker directory; check the disk, because jobs are paused when the lease expires");
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
