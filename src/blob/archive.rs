@@ -14,8 +14,8 @@ use super::error::{Error, Result};
 /// Maximum size of one entry's headers. The `tar` crate keeps long names and extended headers in memory.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
 
-/// A sink that writes a GNU tar archive. Without [`TarWriter::finish`] the archive has no end marker, so that a failed transfer
-/// does not look complete.
+/// Writes the files of a transfer as a GNU tar archive. Without [`TarWriter::finish`] the archive has no end marker, so that a
+/// failed transfer does not look complete.
 pub struct TarWriter<'a> {
     builder: tar::Builder<Output<'a>>,
     mtime: u64,
@@ -24,7 +24,8 @@ pub struct TarWriter<'a> {
 /// A writer that can be disconnected, because `tar::Builder` writes the end marker when it is dropped.
 struct Output<'a>(Option<&'a mut dyn Write>);
 
-/// A reader that fails when it has used up a budget, and at the end of its input: a complete archive ends with a marker.
+/// Wraps the input of the tar parser. Fails once `budget` bytes are read, and also at end of file, because a complete archive has
+/// an end marker before that.
 struct Input<'a> {
     reader: &'a mut dyn Read,
     budget: &'a Cell<u64>,
@@ -130,7 +131,7 @@ impl Read for Input<'_> {
     }
 }
 
-/// Returns `None` for members that describe no file: the top directory and global headers.
+/// Converts a tar member to an `Entry`. Returns `None` for members that describe no file: the top directory and global headers.
 fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
     let entry_type = member.header().entry_type();
     if entry_type == EntryType::XGlobalHeader {
@@ -170,7 +171,8 @@ fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
     Ok(Some(Entry { path, kind }))
 }
 
-/// The `tar` crate's own messages quote raw header bytes, which do not help the user.
+/// Replaces a tar parse error with a plain message. The `tar` crate's own messages quote raw header bytes, which do not help the
+/// user.
 fn malformed(error: io::Error) -> Error {
     let message = "the data is not a valid tar archive; send one without compression";
     error.downcast().unwrap_or_else(|_| Error::Refused(message.to_owned()))

@@ -1,4 +1,4 @@
-//! Copies one path from several tasks or nodes of a job into a single sink.
+//! Copies a file or directory from several tasks or nodes of a job, and merges the copies into one destination.
 
 use std::{
     collections::HashSet,
@@ -18,7 +18,7 @@ use super::thread::blocking_reader;
 use super::tree::{Selection, Tree};
 use super::walk::{Walked, note};
 
-/// One node's version of the copied path.
+/// The file or directory to copy, as one node of the job has it.
 pub struct Source {
     reader: Reader,
     feed: BoxFuture<'static, ()>,
@@ -27,14 +27,14 @@ pub struct Source {
 /// Receives each node's files in turn, on the blocking thread that writes the copy.
 pub struct Sources(mpsc::Receiver<Option<Result<Reader>>>);
 
-/// Where the copied path goes, relative to the sink's directory.
+/// The names that a copied file or directory gets, relative to the destination directory.
 #[derive(Clone, Debug, Default)]
 pub struct Placement {
-    /// The directory that holds everything. With several tasks, each has a numbered directory in it.
+    /// The directory that receives the whole copy. If several tasks are copied, each gets a numbered subdirectory.
     pub parent: PathBuf,
-    /// The new name if the path is a directory. If empty, only the directory's contents are copied.
+    /// The name to give a copied directory. If empty, only the directory's contents are copied.
     pub directory: PathBuf,
-    /// The new name if the path is a file.
+    /// The name to give a copied file.
     pub file: PathBuf,
 }
 
@@ -48,14 +48,14 @@ struct Reader {
     read: ReadEntries,
 }
 
-/// A sink that renames the entries of one source after another.
+/// Merges the files of several nodes into one destination, renaming each file to its path there.
 struct Merger<'a> {
     sink: &'a mut dyn Sink,
     placement: &'a Placement,
     source_path: PathBuf,
     task: Option<u32>,
     validator: Validator,
-    /// Hashes of the current task's paths so far.
+    /// Hashes of the paths already copied for the current task, to detect files that several nodes have.
     seen: HashSet<u64>,
     is_file: bool,
     report: Walked,
@@ -70,7 +70,7 @@ impl Source {
         Source { reader: Reader { path, task, read }, feed }
     }
 
-    /// Reads `path` from the bytes of a stream to a running job.
+    /// Returns a source that copies `path` from a running job. `bytes` is the stream on which the job's worker sends the files.
     pub fn live(path: PathBuf, bytes: BoxStream<'static, Result<Bytes>>) -> Source {
         let (mut input, feed) = blocking_reader(bytes);
         let read: ReadEntries = Box::new(move |sink| receive_files(&mut input, sink));
@@ -79,7 +79,8 @@ impl Source {
 }
 
 impl Sources {
-    /// Returns the blocking end of `sources`, which must be ordered by task and node, and the future that feeds it.
+    /// Makes the async stream `sources` readable from a blocking thread. Returns the reader, and a future that must be polled to
+    /// supply it. `sources` must be ordered by task and node.
     pub fn new(mut sources: BoxStream<'_, Result<Source>>) -> (Sources, BoxFuture<'_, ()>) {
         let (sender, receiver) = mpsc::channel(1);
         let feed = async move {
@@ -97,7 +98,8 @@ impl Sources {
         (Sources(receiver), feed.boxed())
     }
 
-    /// Copies the sources that have the path. The nodes of a task are merged, and the first with a name wins.
+    /// Copies the requested file or directory to `sink` from every node that has it. The files of a task's nodes are merged; if
+    /// several have the same name, the first wins.
     ///
     /// # Errors
     /// No source has the path, a source cannot be read, or the sink fails.

@@ -16,18 +16,19 @@ use super::thread::{BlockingReader, blocking_reader, forward};
 
 const QUEUED_ENTRIES: usize = 256;
 
-/// A source of the entries at and below one path of a tree.
+/// A download in progress of one file or directory from a tree (a stored directory snapshot). It is read on a blocking thread.
 #[derive(Debug)]
 pub struct Download {
     path: PathBuf,
     entries: mpsc::Receiver<Option<Result<Listed>>>,
     contents: BlockingReader,
-    /// The offset in the tree's contents of the next byte to read.
+    /// The offset of the next byte to read, within the concatenated contents of all files in the snapshot.
     position: u64,
 }
 
 impl Download {
-    /// Returns a download whose `contents` start at offset `position`, and the future that feeds it.
+    /// Returns a download of `path`, and a future that must be polled to supply it with data. `contents` streams the snapshot's
+    /// concatenated files from offset `position`.
     pub(super) fn new(
         path: PathBuf,
         listing: BoxStream<'static, Result<Listed>>,
@@ -40,7 +41,7 @@ impl Download {
         (Download { path, entries, contents, position }, feed)
     }
 
-    /// Adds the entries to `sink`, under their full paths in the tree.
+    /// Adds the downloaded files, directories and links to `sink`, under their full paths in the snapshot.
     ///
     /// # Errors
     /// The tree cannot be read, or the sink fails.

@@ -1,4 +1,4 @@
-//! The entries of a transfer, and the rules that make them safe to extract.
+//! The entries (files, directories and symbolic links) of a file transfer, and the rules that make them safe to extract.
 
 use std::{
     collections::HashSet,
@@ -20,7 +20,7 @@ const COPY_BUFFER_SIZE: u64 = 256 << 10;
 /// A file, directory or symbolic link. Parent directories need no entries of their own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Relative to the transferred directory.
+    /// The entry's path, relative to the transferred directory.
     pub path: PathBuf,
     pub kind: Kind,
 }
@@ -32,7 +32,7 @@ pub enum Kind {
     Symlink { target: PathBuf },
 }
 
-/// The destination of a transfer.
+/// The destination of a file transfer: a directory, a tar archive or an upload to the blob store.
 pub trait Sink {
     /// Adds an entry. `contents` yields the bytes of a file, and nothing for other entries.
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()>;
@@ -45,7 +45,7 @@ pub struct Limits {
     pub size: u64,
 }
 
-/// Checks that a sequence of entries stays inside its directory and within its limits.
+/// Checks that the files of a transfer stay inside the destination directory, and within the limits on count and total size.
 #[derive(Debug, Default)]
 pub struct Validator {
     limits: Limits,
@@ -112,7 +112,7 @@ impl Validator {
         Validator { limits, ..Validator::default() }
     }
 
-    /// Checks the next entry.
+    /// Checks the next file, directory or link of the transfer, and counts it toward the limits.
     ///
     /// # Errors
     /// The entry is unsafe, or exceeds a limit.
@@ -193,7 +193,7 @@ pub fn relative_path(path: &Path) -> Result<PathBuf> {
     Ok(normalized)
 }
 
-/// Passes exactly the entry's size from `contents` to `write`, in pieces.
+/// Copies the bytes of the file `entry` from `contents` to `write`, in pieces. Copies exactly the size that `entry` declares.
 ///
 /// # Errors
 /// Reading or writing fails, or `contents` ends early.

@@ -1,4 +1,4 @@
-//! Writes entries into a directory without leaving it.
+//! Extracts transferred files into a directory, and never writes outside it.
 
 use std::{
     io::{self, Read, Write as _},
@@ -16,8 +16,8 @@ use super::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents};
 use super::error::{Error, Result};
 use super::walk::open_child;
 
-/// A sink that writes to a temporary directory inside the destination, and moves the files into place when all have arrived.
-/// Dropping it earlier leaves the destination as it was.
+/// Extracts files into a temporary directory inside the destination, and moves them into place when all have arrived. Dropping the
+/// extractor earlier leaves the destination as it was.
 ///
 /// It never writes through a symbolic link. New files get the umask's permissions and at most the executable bit of their source.
 #[derive(Debug)]
@@ -26,13 +26,13 @@ pub struct Extractor {
     temporary: Dir,
     temporary_name: String,
     validator: Validator,
-    /// The directory of the previous entry, which is usually also that of the next.
+    /// The open parent directory of the last extracted file. It is cached because the next file usually goes there too.
     current: Option<(PathBuf, Dir)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
-    /// Finds conflicts, and changes nothing in the destination.
+    /// The first pass of moving extracted files into place. It finds conflicts, and changes nothing in the destination.
     Prepare,
     Move,
 }
@@ -52,7 +52,8 @@ impl Extractor {
         Ok(Extractor { destination, temporary, temporary_name, validator, current: None })
     }
 
-    /// Also creates symbolic links that point outside the destination. Archives that are stored in the Raft log may have them.
+    /// Lets the extractor create symbolic links that point outside the destination. Archives that are stored in the Raft log may
+    /// have such links.
     pub fn allow_external_links(mut self) -> Extractor {
         self.validator.allow_external_links = true;
         self
@@ -67,7 +68,7 @@ impl Extractor {
         merge(&self.temporary, &self.destination, Path::new(""), Pass::Move)
     }
 
-    /// Opens a directory of the extracted files, and creates it if needed.
+    /// Opens the subdirectory `path` of the temporary extraction directory, and creates it if needed.
     fn enter(&mut self, path: &Path) -> io::Result<&Dir> {
         if let Some(current) = self.current.take().filter(|(current, _)| current == path) {
             return Ok(&self.current.insert(current).1);
@@ -156,7 +157,7 @@ fn prepare_replacement(dir: &Dir, name: &Path, old_mode: u32, new_mode: u32) -> 
     file.sync_data()
 }
 
-/// Creates a directory, and returns whether the name was free.
+/// Creates a directory. Returns false if something with that name already exists.
 fn create_dir(parent: &Dir, name: &Path) -> io::Result<bool> {
     match parent.create_dir(name) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),

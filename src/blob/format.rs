@@ -1,4 +1,4 @@
-//! The stored form of a tree, version 1.
+//! Version 1 of the storage format of a tree: a directory snapshot made of content-addressed chunks.
 //!
 //! A tree has two byte sequences: the *listing* of its entries, and the *contents* of all its files in the same order. Each is cut
 //! into data chunks. Index chunks list the data chunks, and the root chunk lists the index chunks. The listing has no offsets or
@@ -37,7 +37,7 @@ const FILE: u8 = 1;
 const EXECUTABLE: u8 = 2;
 const SYMLINK: u8 = 3;
 
-/// A tree's root hash and totals.
+/// The root hash, size and entry count of a tree (a stored directory snapshot).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub root: BlobHash,
@@ -48,7 +48,7 @@ pub struct Summary {
     pub stored: u64,
 }
 
-/// An entry of a tree, and the position of its bytes in the tree's contents.
+/// A file, directory or link in a stored snapshot, with the offset of its bytes in the concatenation of all the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
     pub entry: Entry,
@@ -58,9 +58,9 @@ pub struct Listed {
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkRef {
     pub hash: BlobHash,
-    /// How many uncompressed bytes of the listing or contents the chunk covers.
+    /// The number of uncompressed bytes that the chunk holds or, for an index chunk, that the chunks it lists hold.
     pub size: u64,
-    /// The length of the chunk itself.
+    /// The chunk's size as stored, in bytes.
     pub stored: u32,
 }
 
@@ -125,7 +125,7 @@ pub fn encode_refs(refs: &[ChunkRef]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes an index chunk that should cover `size` bytes.
+/// Decodes an index chunk, which is a list of data chunks. Fails unless their uncompressed sizes add up to `size`.
 pub fn decode_index(bytes: &[u8], size: u64) -> Result<Vec<ChunkRef>> {
     let refs = decode_refs(bytes, MAX_CHUNK_SIZE)?;
     let is_valid = refs.len() <= MAX_INDEX_REFS && total_size(&refs) == size;
@@ -154,7 +154,7 @@ pub fn decode_data(chunk: &Bytes, size: u64) -> Result<Bytes> {
         .ok_or_else(|| Error::Corrupt("a chunk does not expand to its declared size".into()))
 }
 
-/// Encodes a validated entry for the listing.
+/// Encodes a validated entry as one record of a snapshot's file listing.
 pub fn encode_entry(entry: &Entry) -> Vec<u8> {
     let (kind, target): (u8, &[u8]) = match &entry.kind {
         Kind::Directory => (DIRECTORY, &[]),
@@ -171,7 +171,8 @@ pub fn encode_entry(entry: &Entry) -> Vec<u8> {
     bytes
 }
 
-/// Removes the first entry from a piece of the listing. Returns `None` if the entry is not complete yet.
+/// Decodes and removes the first record of `buffer`, which holds part of a snapshot's file listing. Returns `None` if the record is
+/// not complete yet.
 pub fn decode_entry(buffer: &mut BytesMut) -> Result<Option<Entry>> {
     let Some((mut header, rest)) = buffer.split_at_checked(ENTRY_HEADER_LEN) else {
         return Ok(None);

@@ -52,7 +52,8 @@ pub fn serve_files(dir: &Dir, path: &Path, out: &mut dyn Write) -> io::Result<()
     out.flush()
 }
 
-/// Adds the entries that [`serve_files`] sends to `sink`, and returns the sender's messages.
+/// Receives the files that [`serve_files`] sends, and adds them to `sink`. Returns the sender's messages about files that were left
+/// out or changed while they were read.
 ///
 /// # Errors
 /// The sender reports an error, the stream ends early, or the sink fails.

@@ -1,4 +1,5 @@
-//! The format of a stored log: the output of one attempt on one node, as a tree with a single file that only grows.
+//! The format of a stored log: the output of one attempt on one node. The blob store holds it as a directory snapshot with a single
+//! append-only file.
 //!
 //! ```text
 //! file    "DRIGSLG1"  first_rank:u32  ranks:u32  per_rank:u8  record…
@@ -33,12 +34,12 @@ const MAX_RECORD_BYTES: usize = 1 << 20;
 /// Maximum amount of output that is searched for the last lines.
 const MAX_TAIL_BYTES: usize = 4 << 20;
 
-/// The ranks whose output a log holds.
+/// The header of a stored log, which says which ranks (processes of the job) wrote the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     pub first_rank: u32,
     pub ranks: u32,
-    /// Each rank has an output of its own.
+    /// Whether each rank's output is recorded separately, instead of as one shared stream.
     pub per_rank: bool,
 }
 
@@ -84,7 +85,7 @@ impl Record {
         into.put_u32(length);
     }
 
-    /// Decodes one record with both of its lengths.
+    /// Decodes one log record, including the length fields before and after it.
     fn decode(framed: &[u8]) -> Option<Record> {
         let (length, rest) = framed.split_first_chunk::<4>()?;
         let mut body = rest.strip_suffix(length)?;
@@ -164,8 +165,8 @@ impl Log {
         Ok(records.boxed())
     }
 
-    /// Passes a rank's records to `find`, newest first, until it returns an output offset. Returns the position of that record in
-    /// the file, and the offset. Without a match, returns the start of both.
+    /// Searches the log backwards: passes a rank's records to `find`, newest first, until `find` returns an offset in the rank's
+    /// output. Returns that record's file position and the offset. Without a match, returns the first record's position and 0.
     async fn search_back(
         &self,
         rank: Option<u32>,
@@ -193,7 +194,8 @@ impl Log {
     }
 }
 
-/// Returns a function that takes records from the end, and finds the offset at which the last `lines` lines begin.
+/// Returns a callback for searching a log backwards. Given records newest first, it returns the output offset at which the last
+/// `lines` lines begin.
 fn start_of_last(mut lines: u64) -> impl FnMut(&Record) -> Option<u64> {
     let mut searched = 0;
     move |record| {

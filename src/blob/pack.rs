@@ -1,4 +1,4 @@
-//! Cuts entries into the chunks of a tree.
+//! Splits files into the compressed, content-addressed chunks that make up a tree (a stored directory snapshot).
 //!
 //! Readers do not depend on the chunk sizes or the compression level. Changing them only makes the next upload send everything.
 
@@ -23,11 +23,11 @@ const ZSTD_LEVEL: i32 = 3;
 pub struct Chunk {
     pub hash: BlobHash,
     pub bytes: Bytes,
-    /// How many bytes of the files or listing the chunk holds, for progress reports.
+    /// The number of uncompressed bytes in the chunk, for progress reports.
     pub input_len: u64,
 }
 
-/// A sink that builds a tree, and passes each chunk to a callback.
+/// Builds a directory snapshot from the files that are added to it, and passes each finished chunk to a callback.
 pub struct Packer<'a> {
     encoder: Encoder<'a>,
     validator: Validator,
@@ -35,15 +35,15 @@ pub struct Packer<'a> {
     contents: Sequence,
 }
 
-/// The listing or the contents of an unfinished tree.
+/// A byte sequence that is being split into chunks: either a snapshot's file listing or its concatenated file contents.
 #[derive(Default)]
 pub struct Sequence {
     pub indexes: Vec<ChunkRef>,
-    /// The data chunks that are not in an index yet.
+    /// The data chunks that no index chunk lists yet.
     pub chunks: Vec<ChunkRef>,
     /// The bytes that are not in a data chunk yet.
     pub buffer: Vec<u8>,
-    /// The total length of the data chunks.
+    /// The total stored (compressed) size of the data chunks, in bytes.
     pub stored: u64,
 }
 
@@ -53,7 +53,8 @@ struct Encoder<'a> {
 }
 
 impl<'a> Packer<'a> {
-    /// Starts a tree that appends to existing file contents, as for a growing log.
+    /// Starts a snapshot. New file data is appended to `contents`, which may hold the data of an earlier snapshot, as for a growing
+    /// log.
     pub fn new(
         contents: Sequence,
         output: &'a mut dyn FnMut(Chunk) -> Result<()>,
@@ -114,7 +115,8 @@ impl Sequence {
         self.close_index(encoder)
     }
 
-    /// Emits the buffered chunks whose boundaries do not depend on later bytes.
+    /// Splits the buffered bytes into content-defined chunks (FastCDC) and emits them. Unless `is_end` is set, keeps the last
+    /// bytes, whose chunk boundary may depend on later input.
     fn cut(&mut self, average: usize, is_end: bool, encoder: &mut Encoder<'_>) -> Result<()> {
         let (min, max) = (average / 8, average * 3);
         let mut start = 0;

@@ -1,4 +1,4 @@
-//! Finds and lists the artifacts or synced checkpoints of a job.
+//! Finds and lists the artifacts or checkpoints that a job has uploaded to the blob store.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,8 @@ use crate::model::{BlobHash, BlobKey, BlobKind, JobId};
 
 const CONCURRENT_TREES: usize = 8;
 
-/// Selects trees of a job. `None` means all tasks, all nodes and the latest attempt that stored something.
+/// Selects among the directory snapshots that a job has uploaded. A `task` or `node` of `None` selects all, and an `attempt` of
+/// `None` selects the latest that stored something.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredFilter {
     pub job: JobId,
@@ -28,7 +29,7 @@ pub struct StoredFilter {
     pub node: Option<u32>,
 }
 
-/// The trees that match a filter, ordered by task and node.
+/// A job's uploaded directory snapshots that match a filter, ordered by task and node.
 pub struct StoredFiles {
     store: Store,
     filter: StoredFilter,
@@ -53,7 +54,7 @@ pub struct Artifact {
 }
 
 impl StoredFiles {
-    /// Looks up the job's trees. There may be none.
+    /// Looks up the job's uploaded directory snapshots that match `filter`. There may be none.
     ///
     /// # Errors
     /// The job is unknown or belongs to another user, or the cluster is unreachable.
@@ -118,7 +119,7 @@ impl StoredFiles {
         )))
     }
 
-    /// Lists the entries at and below the normalized `path`.
+    /// Lists the job's stored files, directories and links at and below `path`, which must be normalized.
     pub fn list(&self, path: PathBuf) -> BoxStream<'static, Result<Artifact>> {
         let lists = self.open().map_ok(move |(key, tree)| {
             let path = path.clone();
@@ -131,7 +132,7 @@ impl StoredFiles {
         lists.try_flatten().boxed()
     }
 
-    /// Returns the first tree that has `path`.
+    /// Returns the first of the job's trees (directory snapshots) that contains `path`, and where the path is in it.
     ///
     /// # Errors
     /// No tree has the path, or one cannot be read.
@@ -147,7 +148,8 @@ impl StoredFiles {
         Err(not_stored(self.filter, path))
     }
 
-    /// Returns each tree's version of `path`, or `NotFound` for a tree without it.
+    /// Returns, for each of the job's directory snapshots, a source from which to copy `path`, or `NotFound` if the snapshot lacks
+    /// it.
     pub fn sources(&self, path: PathBuf) -> BoxStream<'static, Result<Source>> {
         let (filter, is_array) = (self.filter, self.is_array);
         let sources = self.open().and_then(move |(key, tree)| {

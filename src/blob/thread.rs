@@ -1,4 +1,5 @@
-//! Connects blocking sources and sinks to async code. A thread stops at its next read or write after its future is dropped.
+//! Connects blocking file readers and writers, which run on their own threads, to async code. Once the async side is dropped, the
+//! thread stops at its next read or write.
 
 use std::io::{self, BufWriter, Read, Write};
 
@@ -8,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::error::{Error, Result};
 
-/// How many buffers may wait between a thread and its task.
+/// Capacity, in buffers, of the channel between a blocking thread and its async task.
 const QUEUE_LEN: usize = 4;
 const WRITE_BUFFER_SIZE: usize = 128 << 10;
 
@@ -31,7 +32,8 @@ pub async fn on_thread<T: Send + 'static>(
     receiver.await.unwrap_or(Err(Error::Cancelled))
 }
 
-/// Returns a reader of `source` for use on another thread, and the future that feeds it. See [`run_with`].
+/// Returns a blocking reader of `source` for use on another thread, and a future that must be polled to supply it with data. See
+/// [`run_with`].
 pub fn blocking_reader(
     source: BoxStream<'static, Result<Bytes>>,
 ) -> (BlockingReader, BoxFuture<'static, ()>) {
@@ -40,7 +42,7 @@ pub fn blocking_reader(
     (BlockingReader { receiver, current: Bytes::new(), has_ended: false }, feed.boxed())
 }
 
-/// Runs `work` to its end, and `feed` for as long as `work` runs.
+/// Awaits `work` and returns its result. Meanwhile polls `feed`, the future that supplies `work` with data.
 pub async fn run_with<T>(feed: BoxFuture<'_, ()>, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     tokio::select! {
@@ -50,7 +52,8 @@ pub async fn run_with<T>(feed: BoxFuture<'_, ()>, work: impl Future<Output = T>)
     }
 }
 
-/// Returns the bytes that the future from `start` writes on its thread, followed by the future's error, if any.
+/// Turns blocking writes into an async stream. `start` receives a writer, and returns a future that writes to it on another thread.
+/// The stream yields the written bytes, and the future's error, if any.
 pub fn written_stream(
     start: impl FnOnce(Box<dyn Write + Send>) -> BoxFuture<'static, Result<()>>,
 ) -> BoxStream<'static, Result<Bytes>> {
@@ -61,7 +64,8 @@ pub fn written_stream(
     stream::select(written, failure).boxed()
 }
 
-/// Sends a stream's items up to its first error. `None` marks its end, so that the receiver can tell the end from a cancellation.
+/// Forwards a stream's items to a channel, up to the first error. Sends `None` at the end of the stream, so that the receiver can
+/// tell the end from a cancellation.
 pub async fn forward<T>(
     mut source: BoxStream<'static, Result<T>>,
     sender: mpsc::Sender<Option<Result<T>>>,

@@ -1,4 +1,4 @@
-//! Reads a stored tree, and verifies every chunk against its hash.
+//! Reads a tree (a directory snapshot stored as content-addressed chunks), and verifies every chunk against its hash.
 
 use std::{
     fmt,
@@ -20,9 +20,10 @@ use super::thread::{on_thread, run_with};
 use crate::api::blob::ChunkStore;
 use crate::model::BlobHash;
 
-/// How many chunks a reader requests ahead.
+/// Number of chunks that a download fetches ahead of the one being read.
 const PREFETCH_CHUNKS: usize = 16;
-/// An append rewrites a last chunk below this size, so that many small appends do not leave many small chunks.
+/// When data is appended to a stored file, its last chunk is rewritten if it is smaller than this, so that many small appends do
+/// not leave many small chunks.
 const MIN_FINAL_CHUNK_SIZE: u64 = 16 << 10;
 /// How many symbolic links a path may pass through.
 const MAX_LINKS: usize = 8;
@@ -36,18 +37,18 @@ pub struct Tree {
     summary: Summary,
 }
 
-/// A file or directory in a tree.
+/// The result of looking up a path in a stored snapshot: a file or directory, and where its data is.
 #[derive(Clone, Debug)]
 pub struct Selection {
     /// The path after following symbolic links.
     pub path: PathBuf,
     pub is_file: bool,
-    /// The part of the tree's contents that holds the selected files.
+    /// The byte range of the selected files within the concatenation of all files in the snapshot.
     pub range: Range<u64>,
 }
 
 impl Tree {
-    /// Fetches the root of a tree.
+    /// Opens a stored directory snapshot by fetching its root chunk.
     ///
     /// # Errors
     /// The chunk is unavailable, or is not a root in a known format.
@@ -60,7 +61,7 @@ impl Tree {
         self.summary
     }
 
-    /// Lists the entries in stored order. Fails at an entry that would be unsafe to extract.
+    /// Lists the snapshot's files, directories and links in stored order. Fails at one that would be unsafe to extract.
     pub fn entries(&self) -> BoxStream<'static, Result<Listed>> {
         let listing = Listing {
             source: self.read_sequence(&self.root.listing, 0..u64::MAX),
@@ -105,7 +106,7 @@ impl Tree {
         )))
     }
 
-    /// Passes the entries at and below `path` to `receive`, which runs on a thread of its own.
+    /// Downloads the file or directory at `path`. `receive` consumes the download on a thread of its own.
     ///
     /// # Errors
     /// The path does not exist, a chunk is unavailable or corrupt, or `receive` fails.
@@ -123,7 +124,8 @@ impl Tree {
         self.read_sequence(&self.root.contents, range)
     }
 
-    /// Lists all chunks with their declared lengths, in batches and possibly repeated. Fetches only the index chunks.
+    /// Lists the hash and declared stored size of every chunk of the snapshot, in batches; a chunk may appear more than once.
+    /// Fetches only the index chunks, not the data.
     pub fn chunks(&self) -> BoxStream<'static, Result<Vec<(BlobHash, u32)>>> {
         let root = vec![(self.summary.root, self.root.encode().len() as u32)];
         let store = self.store.clone();
@@ -138,7 +140,8 @@ impl Tree {
         stream::iter([Ok(root)]).chain(batches).boxed()
     }
 
-    /// Returns the blocking end of a download, and the future that feeds it.
+    /// Starts downloading `selection`. Returns the download, to be read on a blocking thread, and a future that must be polled to
+    /// supply it with data.
     pub(super) fn start_download(
         &self,
         selection: Selection,
@@ -147,7 +150,8 @@ impl Tree {
         Download::new(path, self.entries(), range.start, self.read(range))
     }
 
-    /// Returns the contents in a form that can be appended to.
+    /// Reopens the snapshot's concatenated file contents for appending. Fetches only the last index chunk and, if it is small, the
+    /// last data chunk.
     pub(super) async fn reopen_contents(&self) -> Result<Sequence> {
         let (indexes, stored) = (self.root.contents.clone(), self.root.stored);
         let mut sequence = Sequence { indexes, stored, ..Sequence::default() };
@@ -193,7 +197,7 @@ impl fmt::Debug for Tree {
     }
 }
 
-/// Decodes a tree's listing, and checks it against the totals in the root.
+/// Decodes a snapshot's file listing, and checks it against the totals that the root chunk declares.
 struct Listing {
     source: BoxStream<'static, Result<Bytes>>,
     buffer: BytesMut,
@@ -221,7 +225,7 @@ impl Listing {
     }
 }
 
-/// Returns the chunks that overlap `range`, each with the overlap relative to its own start.
+/// Returns the chunks that overlap the byte range `range`, each with the overlapping bytes as offsets within that chunk.
 fn overlapping(chunks: &[ChunkRef], range: &Range<u64>) -> Vec<(ChunkRef, Range<u64>)> {
     let mut start = 0;
     let overlaps = chunks.iter().filter_map(|chunk| {

@@ -1,4 +1,4 @@
-//! Uploads the chunks of a tree that the store does not have yet.
+//! Uploads a tree (a directory snapshot made of content-addressed chunks), sending only the chunks that the blob store lacks.
 
 use std::{
     collections::BTreeMap,
@@ -19,9 +19,10 @@ use super::thread::on_thread;
 use super::tree::{Store, Tree};
 use crate::model::BlobHash;
 
-/// A batch is sent once it has this many compressed bytes.
+/// A batch of chunks is uploaded once it has this many compressed bytes.
 const BATCH_BYTES: usize = 2 << 20;
-/// A batch is also sent once it covers this much input, so that highly compressible files show progress and can be cancelled.
+/// A batch of chunks is also uploaded once it holds this many uncompressed bytes, so that uploads of highly compressible files show
+/// progress and can be cancelled.
 const BATCH_INPUT_BYTES: u64 = 16 << 20;
 const CONCURRENT_BATCHES: usize = 3;
 
@@ -40,7 +41,7 @@ struct Batch {
 }
 
 impl Progress {
-    /// Returns how many uncompressed bytes the store has by now, whether they had to be sent or not.
+    /// Returns the upload's progress in uncompressed bytes, including data that the blob store already had.
     pub fn done(&self) -> u64 {
         self.done.load(Relaxed)
     }
@@ -51,7 +52,8 @@ impl Progress {
     }
 }
 
-/// Stores the entries that `fill` adds as a tree. `fill` runs on a thread of its own. Repeating an interrupted upload resumes it.
+/// Uploads the files that the callback `fill` supplies, as one directory snapshot. `fill` runs on a thread of its own. Repeating an
+/// interrupted upload resumes it.
 ///
 /// # Errors
 /// `fill` fails, an entry is unsafe, or the store refuses a chunk.
@@ -75,8 +77,8 @@ pub async fn upload<T: Send + 'static>(
     Ok(packed)
 }
 
-/// Stores a tree with one file, `name`, that holds the contents of the tree `previous` followed by `data`. Reads and rewrites only
-/// the end of the previous tree.
+/// Appends to a stored file: uploads a tree (directory snapshot) whose only file, `name`, holds the contents of the tree `previous`
+/// followed by `data`. Reads and rewrites only the end of `previous`.
 ///
 /// # Errors
 /// The previous tree cannot be read, or the store refuses a chunk.

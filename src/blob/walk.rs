@@ -1,4 +1,4 @@
-//! Reads a directory without leaving it, even while another process changes it.
+//! Reads a directory recursively for a file transfer. Never reads outside it, even while another process changes it.
 
 use std::{
     ffi::OsString,
@@ -14,7 +14,7 @@ use rustix::fs::{Mode, OFlags};
 use super::entry::{Entry, Kind, Limits, Sink, Validator, relative_path};
 use super::error::{Error, Result};
 
-/// How many messages of each kind a walk keeps.
+/// Maximum number of messages that a directory walk keeps for each kind of problem, such as unreadable files.
 const MAX_MESSAGES: usize = 20;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,7 +25,8 @@ pub struct WalkOptions {
     pub require_unchanged: bool,
 }
 
-/// What a walk sent and what it left out. A problem with one file does not stop the others from being sent.
+/// The report of a directory walk: what it sent and what it left out. A problem with one file does not stop the others from being
+/// sent.
 #[derive(Clone, Debug, Default)]
 pub struct Walked {
     /// The requested paths that do not exist.
@@ -39,7 +40,7 @@ pub struct Walked {
     pub entries: u64,
 }
 
-/// Adds files and directories to a sink, in sorted order. Symbolic links are sent as links.
+/// Walks directories in sorted order, and adds their files to the destination of a transfer. Symbolic links are sent as links.
 pub struct Walker<'a> {
     sink: &'a mut dyn Sink,
     options: WalkOptions,
@@ -95,7 +96,7 @@ pub fn walk(
 }
 
 impl Walked {
-    /// Checks that nothing but special files was left out.
+    /// Checks that the directory walk left out nothing except FIFOs, sockets and devices.
     ///
     /// # Errors
     /// A path is missing or was refused.
@@ -235,7 +236,7 @@ fn open(parent: &Dir, name: &Path) -> io::Result<Opened> {
     })
 }
 
-/// Returns a requested path in normal form, and with its symbolic links resolved.
+/// Returns two forms of a requested path: normalized, and with its symbolic links resolved.
 fn resolve(dir: &Dir, requested: &Path) -> Result<(PathBuf, PathBuf)> {
     let path = relative_path(requested)?;
     let error = match dir.canonicalize(Path::new(".").join(&path)) {

@@ -73,7 +73,7 @@ pub(super) struct Driver<'a> {
     planner: Planner,
     view: View,
     events: BinaryHeap<Reverse<(Timestamp, SimEvent)>>,
-    /// Each job's index in the trace.
+    /// Maps each simulated job's id to its index in the trace.
     jobs: BTreeMap<JobId, usize>,
     running: BTreeMap<AttemptId, Running>,
     /// Progress of the tasks that were preempted.

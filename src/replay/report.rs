@@ -55,7 +55,8 @@ pub struct Spread {
 /// The mean wait time of the tasks whose GPU count is in one range. Uses CPU counts if the cluster has no GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct WaitBySize {
-    /// The bucket's inclusive upper bound in GPUs per task (CPUs if the cluster has no GPUs). `None` for the last bucket.
+    /// The inclusive upper bound of this job size range, in GPUs per task (CPUs if the cluster has no GPUs). `None` for the last
+    /// range.
     pub at_most: Option<u64>,
     pub tasks: u64,
     #[serde(serialize_with = "Millis::serialize_raw")]

@@ -48,7 +48,8 @@ impl Reservation {
         from_others.flatten().or_else(|| Self::soonest(cx, candidate, None))
     }
 
-    /// Reserves the workers on which a waiting job can start soonest, without waiting for the attempts that `kept` could replace.
+    /// Reserves the workers on which a waiting job can start soonest. If the job `kept` is given, does not count on resources from
+    /// running attempts that have its user and queue and are at least as large as it.
     fn soonest<'a>(
         cx: &mut Context<'a>,
         candidate: &Candidate<'a>,
@@ -111,12 +112,13 @@ impl Reservation {
         self.estimates.get(&slot).map(|estimate| (&estimate.request, estimate.eligible))
     }
 
-    /// Whether a task that ends at `until` finishes before the reserved job can start.
+    /// Whether a task that ends at `until` finishes before the job that holds this reservation can start.
     fn starts_after(&self, until: Option<Timestamp>) -> bool {
         matches!((self.at, until), (Some(at), Some(until)) if until <= at)
     }
 
-    /// Whether the reserved job can still start on time if a task uses `resources` on the worker until `until`.
+    /// Whether the job that holds this reservation can still start on time if another task uses `resources` on the worker until
+    /// `until`.
     pub fn permits(&self, slot: Slot, resources: &Resources, until: Option<Timestamp>) -> bool {
         self.estimates.get(&slot).filter(|_| !self.starts_after(until)).is_none_or(|estimate| {
             let mut future = estimate.future.clone();

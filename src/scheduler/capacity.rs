@@ -176,7 +176,8 @@ impl GpuCapacity {
         self.allocated > Bytes(0)
     }
 
-    /// Returns the capacity that the GPU would have if jobs used exactly their allocated VRAM and only the driver used any more.
+    /// Returns the GPU's capacity going by allocations alone: ignores VRAM used by processes outside DRIGS, or by jobs beyond their
+    /// shares. The driver's VRAM still counts as used.
     pub fn as_allocated(&self) -> GpuCapacity {
         let free = self.total - self.reserved - self.allocated;
         GpuCapacity { free, others: Bytes(0), desktop: Bytes(0), ..*self }

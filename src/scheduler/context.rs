@@ -32,7 +32,8 @@ pub(super) struct Context<'a> {
     pub fleet: &'a mut Fleet,
     pub classes: &'a mut ClassCache,
     pub ledger: Option<&'a mut Ledger>,
-    /// Present only if the order is `fair-share` and several users or queues have waiting jobs.
+    /// The recent resource usage of each queue and user. Present only if the order is `fair-share` and several users or queues have
+    /// waiting jobs.
     pub recent_usage: Option<RecentUsage<'a>>,
     pub estimator: Option<&'a RuntimeEstimator>,
     pub scorer: &'a Scorer,
@@ -42,7 +43,7 @@ pub(super) struct Context<'a> {
     pub stopping: BTreeSet<AttemptId>,
     /// The tasks that this round has placed on each worker: when each ends at the latest, and the resources that it takes.
     pub planned: BTreeMap<Slot, Vec<(Deadline, Resources)>>,
-    /// The task indices of each job that this round placed.
+    /// The indices of the tasks that this round has placed, by job.
     pub placed: BTreeMap<JobId, BTreeSet<u32>>,
 }
 
@@ -97,8 +98,8 @@ impl<'a> Context<'a> {
         TimeWindow { state: self.state, job: candidate.job, now: self.view.now }
     }
 
-    /// Whether one more task from this group of waiting jobs fits in the GPU count that their queue is guaranteed, given the GPUs
-    /// that the queue already holds. False for jobs that need no GPU.
+    /// Whether the queue's guaranteed GPU count has room for one more task of `subqueue` (a group of equivalent waiting jobs),
+    /// besides the GPUs that the queue already holds. False for jobs that need no GPU.
     pub fn fits_guarantee(&self, subqueue: &Subqueue) -> bool {
         let Some(ledger) = &self.ledger else { return false };
         let (queue, _) = self.subqueues.owner(subqueue.owner);
@@ -135,8 +136,8 @@ impl<'a> Context<'a> {
         if others.count() >= hosts.class.nodes() { avoid } else { &NONE }
     }
 
-    /// Returns a worker's allocations, including this round's placements, each with its deadline. Omits the earlier allocations
-    /// that the job `except` could replace: those of its user and queue that are at least as large as its request.
+    /// Returns a worker's allocations, including this round's placements, each with its latest end time. If the job `except` is
+    /// given, omits allocations from earlier rounds that have its user and queue and are at least as large as its request.
     pub fn held_on(&self, slot: Slot, except: Option<&Job>) -> Vec<(Option<Timestamp>, Resources)> {
         let now = self.view.now;
         let planned = self.planned.get(&slot).into_iter().flatten();

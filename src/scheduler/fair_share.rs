@@ -1,4 +1,5 @@
-//! The `fair-share` order: ranks the queues, and the users of each queue, by their dominant share of recent usage.
+//! The `fair-share` scheduling order. Ranks the queues, and the users of each queue, by dominant share: the largest fraction of any
+//! one cluster resource that they used recently.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +11,12 @@ use crate::{
     state::State,
 };
 
-/// The recent usage of all queues and users at one time: that of finished attempts and of running ones, after decay.
+/// A snapshot of the recent resource usage of all queues and users. It counts finished and running attempts, and older usage
+/// decays.
 #[derive(Debug)]
 pub(super) struct RecentUsage<'a> {
     state: &'a State,
-    /// The usage that holding all registered workers causes in one millisecond.
+    /// The total capacity of all registered workers, as resource time per millisecond.
     capacity: ResourceTime,
     queues: BTreeMap<&'a QueueName, QueueUsage<'a>>,
 }
@@ -25,7 +27,7 @@ struct QueueUsage<'a> {
     users: BTreeMap<&'a UserName, ResourceTime>,
 }
 
-/// A queue or a user to be ranked against others.
+/// A queue or a user to be ranked in the fair-share order.
 struct Competitor {
     standing: Standing,
     dominant_share: u64,
@@ -34,10 +36,10 @@ struct Competitor {
 /// How far into the future current allocations are counted. A placement then raises its user's usage at once, so that users with
 /// equal usage take turns within one scheduling round.
 const LOOKAHEAD: Millis = Millis::from_secs(1);
-/// Number of fractional bits in a dominant share.
+/// Number of fractional bits in the fixed-point value of a dominant share (a queue's or user's usage of its most-used resource).
 const SHARE_BITS: u32 = 24;
 
-/// Returns the fair-share standings at the time `now`.
+/// Returns the fair-share rank, usage and target share of each queue and user at the time `now`.
 pub fn standings(state: &State, now: Timestamp) -> Standings {
     let mut recent = RecentUsage::new(state, now);
     let mut waiting: BTreeMap<(&QueueName, Option<&UserName>), u64> = BTreeMap::new();
@@ -93,12 +95,13 @@ impl<'a> RecentUsage<'a> {
         recent
     }
 
-    /// Counts resources that the current scheduling round has just allocated.
+    /// Adds resources that the current scheduling round has just allocated to the recent usage of their queue and user.
     pub fn charge(&mut self, queue: &'a QueueName, user: &'a UserName, slice: &Slice) {
         self.add(queue, user, self.state.usage_rate(slice).times(LOOKAHEAD));
     }
 
-    /// Returns the dominant shares of a queue and of a user in that queue, each divided by its weight. Lower goes first.
+    /// Returns the fair-share sort keys of a queue and of a user in it; lower goes first. Each is the recent usage of the most-used
+    /// resource (the dominant share), divided by the queue's or user's weight.
     pub fn weighted_shares(&self, queue: &QueueName, user: &UserName) -> (u64, u64) {
         let Some(usage) = self.queues.get(queue) else { return (0, 0) };
         let of_user = usage.users.get(user).copied().unwrap_or_default();
@@ -114,8 +117,8 @@ impl<'a> RecentUsage<'a> {
         *queue.users.entry(user).or_default() += usage;
     }
 
-    /// Returns the usage of the resource that `usage` takes the largest fraction of, as the milliseconds for which it would occupy
-    /// the whole cluster, in fixed point.
+    /// Returns the dominant share of `usage`. Divides its GPU, CPU and memory time by the cluster's capacity of each, and takes the
+    /// largest. The result is in milliseconds of the whole cluster, in fixed point.
     fn dominant_share(&self, usage: ResourceTime) -> u64 {
         let pairs = [
             (usage.milli_gpus, self.capacity.milli_gpus),
@@ -129,7 +132,8 @@ impl<'a> RecentUsage<'a> {
     }
 }
 
-/// Sorts competitors into the fair-share order, and fills in their ranks and their fractions of the weights and of the usage.
+/// Sorts queues or users into the fair-share order. Fills in each one's rank, its target (its fraction of the total weight) and its
+/// fraction of the total usage.
 fn ranked(mut competitors: Vec<Competitor>) -> Vec<Standing> {
     let weighted = |it: &Competitor| it.dominant_share / u64::from(it.standing.weight);
     competitors.sort_by_key(weighted);

@@ -16,7 +16,7 @@ use crate::{
     state::State,
 };
 
-/// Index of a worker in the fleet. Workers are in registration order.
+/// Index of a worker in the scheduler's cached list of workers, which is in registration order.
 pub(super) type Slot = usize;
 /// Identifies a group of workers with the same GPUs and labels. The `fragmentation` placement rule tries to leave free resources
 /// that future jobs can use, and it predicts those jobs separately for each group.

@@ -13,7 +13,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank(i64);
 
-/// Orders jobs across all queues. The smallest key is scheduled first.
+/// The key that orders waiting jobs across all queues. The smallest key is scheduled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SortKey {
     /// Sorts jobs that use guaranteed GPUs first. False if the job fits in the unused part of the GPU count guaranteed to its

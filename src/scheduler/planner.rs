@@ -35,7 +35,7 @@ pub struct Planner {
     /// Estimates of the jobs' remaining run times. Present only if the policy orders jobs by remaining GPU time.
     estimator: Option<RuntimeEstimator>,
     scorer: Scorer,
-    /// Jobs for which attempts were preempted. They are scheduled first until they are placed, so that no other job takes the
+    /// Waiting jobs that have preempted other jobs. They are scheduled first until they are placed, so that no other job takes the
     /// freed capacity. This set is not replicated: a new leader uses the normal order.
     preemptors: BTreeSet<JobId>,
 }

@@ -42,8 +42,8 @@ const LAS_MARGIN: Utility = 1.5;
 /// Under shortest-job-first policies, an attempt cannot be preempted until it has run this long. Otherwise jobs that together
 /// fill a worker could preempt each other in turn.
 const MIN_RUN_TIME: Millis = Millis(5 * 60_000);
-/// Maximum number of choices of workers that are scored when deciding where to preempt for a waiting job. The workers whose
-/// running attempts are cheapest to preempt are tried first.
+/// Maximum number of candidate sets of workers to score when deciding where to preempt for a waiting job. The workers whose running
+/// attempts are cheapest to preempt are tried first.
 const MAX_VICTIM_SETS: usize = 8;
 /// Number of later jobs in the queue that can count toward the benefit of a preemption. Preempting may free more resources than
 /// the first job needs, and is worth more if the later jobs can use the rest.

@@ -20,7 +20,7 @@ use crate::{
 /// leader, and bounds the delay that a wrong estimate causes.
 const PREFETCH_TIME: Millis = Millis(200);
 const MAX_PER_SLOT: u64 = 64;
-/// Number of tasks that must have finished before their mean run time is trusted.
+/// Number of an array job's tasks that must have finished before their mean run time is trusted.
 const MIN_FINISHED: u64 = 8;
 /// Limits how long tasks that are sent to a worker in advance wait behind an unexpectedly slow task.
 ///

@@ -11,19 +11,19 @@ const LEVELS: usize = 48;
 /// Number of job size classes, by powers of two: up to 1 GPU, up to 2, up to 4, and so on.
 const SIZES: usize = 20;
 const FIRST_LEVEL: Millis = Millis(600_000);
-/// Number of made-up jobs that each bucket of the run-time histogram starts with. They supply a default, heavy-tailed
+/// Number of synthetic jobs that each bucket of the run-time histogram starts with. They supply a default, heavy-tailed
 /// distribution until enough real jobs have run to outweigh them.
 const PRIOR_JOBS: f64 = 6.0;
 /// Assumed fraction of jobs that finish in each run-time bucket, before any are observed. At this rate, half of the remaining
 /// jobs finish whenever the run time doubles.
 const PRIOR_END_RATE: f64 = 0.3;
-/// Weight, in finished jobs, of the whole cluster's history in the run-time estimate for one job size (GPU count). A size with
-/// fewer finished jobs than this relies mostly on the cluster's history, and one with more relies mostly on its own.
+/// How much the run times of all jobs count in the estimate for one job size (GPU count): as much as this many finished jobs of
+/// that size. Once more than that have finished, the size's own run times dominate.
 const GLOBAL_WEIGHT: f64 = 3.0;
 /// Jobs of one user and size that are submitted at most this far apart count as one parameter sweep.
 const SWEEP_GAP: Millis = Millis(10 * 60_000);
-/// Weight, in finished jobs, of the history of similar-sized jobs in a parameter sweep's run-time estimate. Once more of the
-/// sweep's jobs than this have finished, its own run times count for more than that history.
+/// How much the run times of all similar-sized jobs count in the estimate for one parameter sweep: as much as this many finished
+/// jobs of the sweep. Once more than that have finished, the sweep's own run times dominate.
 const SIZE_WEIGHT: f64 = 4.0;
 
 /// Predicts a job's remaining run time from the time that the job has already run.
@@ -55,7 +55,7 @@ type Levels = [Level; LEVELS];
 /// Parameter sweeps (bursts of similar jobs), grouped by user and job size, in submission order.
 type Sweeps<T> = BTreeMap<(UserName, usize), Vec<Sweep<T>>>;
 
-/// A series of similar jobs submitted in quick succession, with their statistics.
+/// A parameter sweep, inferred from similar jobs that one user submitted in quick succession, with its run-time statistics.
 #[derive(Clone, Debug)]
 struct Sweep<T> {
     first: Timestamp,

@@ -55,7 +55,7 @@ pub enum Kind {
     TextList,
     CountList,
     TextMap,
-    /// A map from names to lists of texts.
+    /// A map from names to lists of strings.
     TextListMap,
     IntegerMap,
     /// A reference to the OpenAPI schema with this name.
@@ -179,14 +179,14 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         self
     }
 
-    /// Includes the key that was just declared when a job is printed, as a job file or by `--dry-run`. `value` extracts the key's
-    /// value from the job spec.
+    /// Makes the most recently declared job file key appear in printed job files and in `--dry-run` output. `value` extracts the
+    /// key's value from the job spec.
     pub fn write(self, value: fn(&JobSpec) -> Value) -> Self {
         self.write_some(move |spec| Some(value(spec)))
     }
 
-    /// Includes the key that was just declared when a job is printed as a job file. `value` extracts the key's value from the job
-    /// spec, or returns `None` to omit the key.
+    /// Makes the most recently declared job file key appear in printed job files, unless `value` returns `None`. `value` extracts
+    /// the key's value from the job spec.
     pub fn write_some(
         mut self,
         value: impl Fn(&JobSpec) -> Option<Value> + Send + Sync + 'static,

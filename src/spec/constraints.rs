@@ -1,4 +1,4 @@
-//! Parsers for dependencies, lists of workers and sweeps.
+//! Parsers for job dependencies, lists of worker names, and parameter sweeps.
 
 use std::collections::BTreeSet;
 
@@ -75,7 +75,8 @@ pub fn worker_names(text: &str) -> Parsed<BTreeSet<WorkerName>> {
     Ok(names.into_iter().map(WorkerName::new).collect())
 }
 
-/// Adds one name, or the names of one pattern with a range. Returns `None` if it is invalid or the list gets too long.
+/// Adds one worker name to `names`, or all names of a pattern such as `gpu[01-03]`. Returns `None` if `item` is invalid or the list
+/// gets too long.
 fn add_names(names: &mut Vec<String>, item: &str) -> Option<()> {
     let mut add = |name: String| {
         let is_valid =

@@ -75,7 +75,8 @@ impl Draft {
         Ok(spec)
     }
 
-    /// Gives a sweep one task for each combination, unless the user selected some, and applies `--max-running`.
+    /// Turns a parameter sweep into a job array with one task per combination of values, unless `--array` already selects the
+    /// tasks. Also applies `--max-running`.
     fn resolve_array(&self, spec: &mut JobSpec) -> Result<(), InputError> {
         if let (Some(sweep), None) = (&spec.sweep, &spec.array) {
             // Validation rejects a sweep that has no combinations or too many.
@@ -141,8 +142,8 @@ impl Draft {
         spec.distribution = Some(distribution);
     }
 
-    /// Removes the notifications for `--notify none`, and for `#SBATCH --mail-user` without `--mail-type`. Makes those of a Slurm
-    /// script optional, so that the script also runs on a cluster that sends no mail.
+    /// Turns the job's notifications off for `--notify none`, and for `#SBATCH --mail-user` without `--mail-type`. A Slurm script's
+    /// notifications default to optional, so that the script also runs on a cluster that sends no mail.
     fn resolve_notifications(&self, spec: &mut JobSpec) {
         let Some(notify) = &mut spec.notify else { return };
         notify.optional = self.notify_optional.unwrap_or(self.slurm.is_some());

@@ -13,10 +13,10 @@ use std::{
 use self::ignore::Ignore;
 use crate::model::{Bytes, Files};
 
-/// Maximum uncompressed size of an archive.
+/// Maximum uncompressed size of the files that are embedded in a job spec as an archive.
 const MAX_INPUT_SIZE: Bytes = Bytes::from_mib(256);
 const ZSTD_LEVEL: i32 = 9;
-/// Listing stops at this many files, which is also the most that the blob store takes in one upload.
+/// Maximum number of files to list for an upload. It is also the most that the blob store takes in one upload.
 const MAX_FILES: usize = 1_000_000;
 
 /// A file or symbolic link to upload.
@@ -156,7 +156,8 @@ fn list(
     expand(from_git.unwrap_or_else(|| vec![start]), &is_ignored).map_err(failed)
 }
 
-/// Replaces the directories in `pending` with their files. `is_ignored` takes a path, and whether it is a directory.
+/// Lists the files at and below the paths in `pending`, with their sizes. Skips a path if `is_ignored`, which also receives whether
+/// the path is a directory, returns true.
 fn expand(
     mut pending: Vec<PathBuf>,
     is_ignored: &dyn Fn(&Path, bool) -> bool,

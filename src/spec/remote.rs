@@ -14,7 +14,7 @@ pub fn relative_path(text: &str) -> Parsed<String> {
     Ok(if parts.is_empty() { String::from(".") } else { parts.join("/") })
 }
 
-/// Parses `JOB[.TASK][:PATH][=DIR]`.
+/// Parses an input of a job, written as `JOB[.TASK][:PATH][=DIR]`: another job's artifacts, and the directory to download them to.
 pub fn input(text: &str) -> Parsed<Input> {
     let (source, dest) = text.rsplit_once('=').unwrap_or((text, ""));
     let (id, path) = source.split_once(':').unwrap_or((source, ""));

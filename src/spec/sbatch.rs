@@ -19,7 +19,7 @@ enum Rule {
     Switch(&'static str),
     Gres,
     Signal,
-    /// A time limit. Values such as `UNLIMITED` mean no limit.
+    /// The `sbatch` option gives a time limit. Values such as `UNLIMITED` mean no limit.
     Time,
     /// The `sbatch` option gives the number of nodes. For a range such as `2-4`, DRIGS uses the minimum.
     Nodes,
@@ -27,7 +27,7 @@ enum Rule {
     NodeList,
     /// The `sbatch` option lists nodes to avoid. An empty list is allowed.
     Exclude,
-    /// The number of processes that `srun` would start. Only used to set `SLURM_NTASKS`.
+    /// The `sbatch` option gives the number of processes that `srun` would start. DRIGS uses it only to set `SLURM_NTASKS`.
     Tasks,
     TasksPerNode,
     MailType,

@@ -66,16 +66,17 @@ pub struct UpdateDraft {
 /// The heading in `--help` of the settings that cannot change once a job has started.
 const WAITING: &str = "Settings of a waiting job";
 
-/// How the user wrote the settings, which decides how errors name them and the default unit of sizes.
+/// Whether a job update was written as flags or as job file keys. This decides how errors name a setting, and the default unit of
+/// sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syntax {
     Flags,
-    /// The keys of a job file.
+    /// The settings were written with the keys of a job file, such as `time_limit`.
     Keys,
 }
 
 impl UpdateDraft {
-    /// Parses the settings.
+    /// Parses the new settings into a job update.
     ///
     /// # Errors
     /// Reports the first invalid value, with its flag or key.
@@ -157,7 +158,8 @@ impl Syntax {
     }
 }
 
-/// Parses `none` as the default value, with which a [`JobUpdate`] removes a setting.
+/// Parses `text` with `parse`, except that `none` gives the type's default value. In a [`JobUpdate`], that value removes the
+/// setting.
 fn or_none<T: Default>(text: &str, parse: fn(&str) -> Parsed<T>) -> Parsed<T> {
     if text == "none" { Ok(T::default()) } else { parse(text) }
 }

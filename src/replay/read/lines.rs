@@ -287,7 +287,7 @@ struct Duration(Millis);
 /// A timestamp in RFC 3339 format.
 #[derive(Clone, Copy, Debug)]
 struct Time(Timestamp);
-/// A node count, or `"any"`.
+/// A job's number of nodes, or `"any"` to let the scheduler choose.
 #[derive(Clone, Copy, Debug)]
 struct Nodes(Layout);
 /// A job array's indices and running limit, such as `"0-99%4"`.

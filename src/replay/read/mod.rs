@@ -28,7 +28,7 @@ pub enum Format {
     Swf,
 }
 
-/// A CSV format, the columns that identify it, and its reader.
+/// A CSV trace format, the column names that identify it, and its parser.
 type CsvFormat = (Format, [&'static str; 2], fn(&Table<'_>) -> Result<Trace, ReadError>);
 
 const CSV_FORMATS: [CsvFormat; 3] = [
@@ -38,7 +38,7 @@ const CSV_FORMATS: [CsvFormat; 3] = [
 ];
 
 impl Format {
-    /// Detects the format from the first lines.
+    /// Detects a trace's format from its first lines.
     pub fn of(text: &str) -> Option<Format> {
         let first = text.lines().map(str::trim).find(|line| !lines::is_blank_or_comment(line))?;
         if first.starts_with('{') {

@@ -1,4 +1,4 @@
-//! CSV with a header row, as programs and spreadsheets write it.
+//! Parses CSV files that have a header row, as programs and spreadsheets write them.
 
 use csv::StringRecord;
 
@@ -38,9 +38,9 @@ fn unquoted(field: &str) -> &str {
 }
 
 impl<'a> Table<'a> {
-    /// Returns the possible readings of a CSV file, each with a different one of its first lines as the header. Titles may
-    /// precede the real header, so the caller picks the reading whose columns it knows. Each reading uses the delimiter that
-    /// splits its header into the most columns.
+    /// Returns one candidate table for each of a CSV file's first lines, with that line as the header. Titles may precede the real
+    /// header, so the caller picks the table whose columns it knows. Each table uses the delimiter that splits its header into the
+    /// most columns.
     pub fn candidates(text: &'a str) -> impl Iterator<Item = Table<'a>> {
         let mut body = text;
         (1..=MAX_HEADER_LINE).zip(text.split_inclusive('\n')).filter_map(

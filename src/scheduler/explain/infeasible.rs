@@ -58,7 +58,8 @@ pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) ->
     })
 }
 
-/// Returns a remark on how many workers the job's queue and `--exclude` leave. It is empty if they leave all workers or none.
+/// Returns a message suffix such as "(the job's queue and --exclude allow 2 of 5 workers)". It is empty if they allow all workers
+/// or none.
 fn restriction(state: &State, class: &JobClass) -> String {
     let all = state.workers.values().count();
     match state.workers.values().filter(|it| class.exclusion(it).is_none()).count() {

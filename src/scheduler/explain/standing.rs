@@ -7,7 +7,8 @@ use crate::{
     state::State,
 };
 
-/// Describes the standing of the job's queue, if other queues compete with it, and of its user. Empty under other orders.
+/// Describes the fair-share rank and usage of the job's user, and of its queue if other queues compete with it. Returns no lines
+/// unless the scheduling order is `fair-share`.
 pub(super) fn describe(state: &State, job: &Job, now: Timestamp) -> Vec<String> {
     if state.policy().order != QueueOrder::FairShare {
         return Vec::new();
@@ -25,7 +26,8 @@ pub(super) fn describe(state: &State, job: &Job, now: Timestamp) -> Vec<String> 
     among_queues.into_iter().chain(among_users).chain([hint]).collect()
 }
 
-/// Describes `own` among `competitors`, which `group` names.
+/// Formats the fair-share rank, usage and target of one queue or user (`own`), and names the `competitors` that wait ahead of it.
+/// `group` describes the competitors, as in `3 queues`.
 fn line(own: &Standing, competitors: &[&Standing], group: String) -> String {
     let name = |it: &Standing| it.user.as_ref().map_or(it.queue.to_string(), ToString::to_string);
     let percent = |millionths: u32| f64::from(millionths) / 10_000.0;

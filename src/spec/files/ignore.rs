@@ -9,7 +9,7 @@ pub struct Ignore(Vec<Rule>);
 
 #[derive(Debug)]
 struct Rule {
-    /// One pattern for each path component; `None` is `**`.
+    /// The ignore rule's glob, as one pattern per path component. `None` stands for `**`.
     components: Vec<Option<Vec<Option<CharSet>>>>,
     is_negated: bool,
     only_directories: bool,
@@ -105,7 +105,7 @@ impl CharSet {
     }
 }
 
-/// Parses the pattern for one path component; `None` is `*`.
+/// Parses the glob for one path component into a set of allowed characters per position. `None` stands for `*`.
 fn parse_name(text: &str) -> Vec<Option<CharSet>> {
     let (mut chars, mut pattern) = (text.chars(), Vec::new());
     while let Some(character) = chars.next() {
