@@ -52,7 +52,8 @@ declare_calls! {
         CallInfo::read(Viewer, "explain jobs", consistency)
     }
 
-    /// Cancels, holds, releases, requeues or reprioritizes a job, once per idempotency key.
+    /// Cancels, holds, releases, requeues or reprioritizes a job. A repeated request with the same idempotency key has no further
+    /// effect.
     Unary ActOnJob: fn act_once(request: ActRequest) -> Acted {
         CallInfo {
             owned_job: Some(request.target.job()),
@@ -61,7 +62,7 @@ declare_calls! {
         }
     }
 
-    /// Changes the settings of an unfinished job, once per idempotency key.
+    /// Changes the settings of an unfinished job. A repeated request with the same idempotency key has no further effect.
     Unary UpdateJob: fn update_job(request: UpdateRequest) -> Updated {
         let write = CallInfo::write(User, "update jobs", request.job);
         CallInfo { owned_job: Some(request.job), read_barrier: true, ..write }
@@ -222,7 +223,8 @@ declare_calls! {
         CallInfo { poll_timeout: filter.patience, ..read }
     }
 
-    /// Returns the cluster's load over time. Works without a leader. A stale read has only the receiving controller's samples.
+    /// Returns the cluster's load over time. Works without a leader. A stale read returns only the samples that the answering
+    /// controller recorded.
     Unary GetUtilization: fn utilization(filter: UtilizationFilter, consistency: Consistency) -> UtilizationReport {
         CallInfo::read(Viewer, "read utilization", &Consistency::Stale)
     }
@@ -271,12 +273,12 @@ pub trait Handler: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the handle for stored job data, for [`Api::blobs`].
+    /// Returns the client for uploading and downloading stored job data, for [`Api::blobs`].
     fn blob_service(&self) -> Blobs {
         Blobs::default()
     }
 
-    /// Opens a byte stream to a running attempt, for [`Api::open_stream`].
+    /// Opens a byte stream to a running attempt (one run of a task), for [`Api::open_stream`].
     fn handle_stream(&self, _request: StreamRequest) -> Answer<Duplex> {
         super::stream::unsupported()
     }
@@ -377,7 +379,7 @@ pub struct TaskPage {
     pub next: Option<u32>,
 }
 
-/// Selects uploads of one job. An unset field matches every upload.
+/// Selects among a job's uploads: its stored files, artifacts, checkpoints and logs. An unset field matches every upload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlobFilter {
     pub job: JobId,
@@ -466,9 +468,9 @@ pub enum JobAction {
     Release,
     Requeue,
     SetPriority(u32),
-    /// Cancels only the tasks in these states. All controllers must be new enough to support this action (feature level 8).
+    /// Cancels only the tasks in these states. Needs feature level 8, a cluster version that all controllers must support.
     CancelInStates(StateSet),
-    /// Requeues only the tasks in these states. Needs feature level 10.
+    /// Requeues only the tasks in these states. Needs feature level 10, a cluster version that all controllers must support.
     RequeueInStates(StateSet),
 }
 
@@ -539,7 +541,7 @@ pub struct EventFilter {
     pub limit: u32,
     /// Long-poll timeout: how long to wait for a matching event.
     pub patience: Duration,
-    /// Return only the receiving controller's audit records, which are not replicated.
+    /// Return only the audit records of the controller that receives the call. Audit records are not replicated.
     pub own: bool,
 }
 
@@ -548,7 +550,8 @@ pub struct EventFilter {
 pub struct EventCursor {
     /// The position in the Raft log: an entry's index, and the number of the event among those that the entry produced.
     pub log: (u64, u32),
-    /// The number of the last audit record by controller ID. The key 0 holds a hash of the cluster's ID instead.
+    /// The position in each controller's audit log: the number of the last record, keyed by controller ID. The key 0 holds a hash
+    /// of the cluster's ID instead.
     pub own: BTreeMap<u64, u64>,
 }
 
@@ -592,12 +595,12 @@ impl FromStr for EventCursor {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberAction {
-    /// Adds a learner, which receives the log but does not vote.
+    /// Adds a controller as a Raft learner, which receives the log but does not vote.
     Add {
         id: u64,
         address: String,
     },
-    /// Promotes a learner that has caught up to a voter.
+    /// Makes a Raft learner a voter, once it has caught up with the log.
     Promote {
         id: u64,
     },
@@ -632,9 +635,9 @@ pub struct LogRequest {
     pub rank: Option<u32>,
     /// Keep streaming new output until the attempt finishes.
     pub follow: bool,
-    /// Start this many lines before the end.
+    /// Start this many lines before the end of the output.
     pub tail: Option<u64>,
-    /// Bytes to skip, to resume a broken stream.
+    /// Number of bytes of output to skip, to resume a broken stream.
     pub from: u64,
     /// Include the time at which each line was written.
     pub times: bool,

@@ -48,7 +48,7 @@ pub enum CallKind {
     Stream,
 }
 
-/// The controller that handles a call.
+/// Which controller handles an API call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Routing {
     /// The controller that received the call handles it, even if it is not the leader.
@@ -74,7 +74,7 @@ pub struct CallInfo {
     pub read_barrier: bool,
     /// Whether the call is safe to repeat. Other calls are sent only once.
     pub idempotent: bool,
-    /// The longest that a long poll waits; zero for other calls.
+    /// The maximum time for which the server waits for a change in a long-poll call; zero for other calls.
     pub poll_timeout: Duration,
 }
 

@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of input bytes that a client may send before they are acknowledged. The worker can buffer that many, so a
 /// command that does not read its input never delays a signal or a disconnect.
 pub(crate) const STDIN_WINDOW: usize = 2 << 20;
-/// How long the job of `drigs shell` waits for its first connection. The client may have been killed while the job was queued.
+/// How long the job that `drigs shell` submitted waits for the client to connect for the first time. The client may have been
+/// killed while the job was queued.
 pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the job of `drigs shell` waits for its client to reconnect, for example through another controller.
+/// How long the job that `drigs shell` submitted waits for the client to reconnect, for example through another controller.
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Exit code when DRIGS, not the command, failed. `docker exec` and `timeout` use the same.
+/// Exit code when DRIGS itself failed, rather than the user's command. `docker exec` and `timeout` use the same code.
 pub(crate) const EXEC_FAILED: u8 = 125;
 const MAX_PAYLOAD: usize = 1 << 20;
 const HEADER_LEN: usize = 5;
@@ -53,9 +54,9 @@ pub(crate) struct ExitStatus {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Frame {
-    /// The job's supervising process accepts a request. Only the worker's agent sees this frame.
+    /// Signals that the job's supervising process is ready for a request. It goes only to the worker daemon, never to the client.
     Ready,
-    /// The client's first frame.
+    /// The command to run. This is the first frame that the client sends.
     Request(ExecRequest),
     Stdin(Bytes),
     StdinEnd,
@@ -67,9 +68,9 @@ pub(crate) enum Frame {
     Signal(u8),
     Stdout(Bytes),
     Stderr(Bytes),
-    /// The command has consumed this many more bytes of input.
+    /// Acknowledges input: the command has consumed this many more bytes of its stdin.
     StdinAck(u32),
-    /// The worker's last frame. The client then closes the stream.
+    /// How the command ended. This is the last frame that the worker sends; the client then closes the stream.
     Exit(ExitStatus),
 }
 

@@ -1,4 +1,4 @@
-//! The requests and responses about what attempts and jobs used.
+//! The requests and responses of the calls that report the resource usage of jobs and their attempts (runs of a task).
 
 use serde::Serialize;
 
@@ -19,18 +19,18 @@ pub struct MetricsFilter {
     pub limit: u32,
 }
 
-/// What the running and finished attempts of a job held and used.
+/// The allocated and used resources of a job's running and finished attempts (runs of its tasks).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MetricsReport {
     /// One row for each node of each attempt, sorted by task, attempt and node.
     pub attempts: Vec<AttemptUsage>,
-    /// The sum of all matching rows, including those that the limit cut off.
+    /// The total usage of all matching attempts, including those omitted because of the request's row limit.
     pub total: UsageTotal,
-    /// Number of rows that the limit cut off.
+    /// Number of rows omitted because of the request's row limit.
     pub more: u64,
 }
 
-/// Selects the attempts that ran at some time in a period.
+/// Selects the period and jobs of a per-job usage report. It covers every attempt (run of a task) that overlaps the period.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobUsageFilter {
     pub since: Timestamp,
@@ -41,14 +41,14 @@ pub struct JobUsageFilter {
     pub limit: u32,
 }
 
-/// Usage by job. An attempt that ran at some time in the period counts in full.
+/// The resource usage of each job in a period. An attempt (run of a task) that overlaps the period counts in full.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct JobUsageReport {
     pub since_at: Timestamp,
     pub until_at: Timestamp,
     pub rows: Vec<JobUsage>,
-    /// The sum of all matching jobs, including those that the limit cut off.
+    /// The total usage of all matching jobs, including those omitted because of the request's row limit.
     pub total: UsageTotal,
-    /// Number of jobs that the limit cut off.
+    /// Number of jobs omitted because of the request's row limit.
     pub more: u64,
 }

@@ -17,7 +17,8 @@ pub struct DestinationView {
     pub updated_at: Timestamp,
 }
 
-/// Returns a destination's name for audit records and errors. An invalid name is left out, because it may be a misplaced URL.
+/// Returns a notification destination's name for audit records and errors. An invalid name becomes `?`, because it may be a secret
+/// URL that was given in place of the name.
 pub fn printable_name(name: &str) -> &str {
     if Destination::is_name(name) { name } else { "?" }
 }

@@ -43,8 +43,8 @@ pub trait Offline: Sync {
     /// [`Offline::survey`] reports.
     fn recover(&self, data_dir: &Path, cluster_id: &str) -> Result<RecoveredView, ApiError>;
 
-    /// Copies the backup file `state` to `out`, and adds the files, artifacts, checkpoints and logs that it refers to. Returns how
-    /// many of those are incomplete in `source`.
+    /// Copies the state-only backup file `state` to `out`, and adds the job files, artifacts, checkpoints and logs that it refers
+    /// to, read from `source`. Returns the number of those uploads for which `source` lacks some data.
     fn add_job_data<'a>(
         &self,
         _state: &'a Path,
@@ -54,7 +54,8 @@ pub trait Offline: Sync {
         Box::pin(std::future::ready(Err(unsupported())))
     }
 
-    /// Summarizes the job data in a verified backup. Returns `None` if the backup has only the state.
+    /// Summarizes the job files, artifacts, checkpoints and logs in a verified backup. Returns `None` if the backup contains only
+    /// the cluster state.
     fn job_data(&self, _file: &Path) -> Result<Option<JobDataView>, ApiError> {
         Ok(None)
     }
@@ -73,7 +74,7 @@ pub enum ChunkSource {
 pub struct JobDataView {
     pub chunks: u64,
     pub bytes: u64,
-    /// Number of uploads that lacked a chunk when the backup was made.
+    /// Number of uploads, such as a checkpoint or a log, whose data was partly missing when the backup was made.
     pub incomplete_uploads: u64,
 }
 
@@ -134,7 +135,7 @@ pub struct SurvivorView {
     pub last_term: u64,
     /// The time of the controller's last write, taken from the newest log entry that has a timestamp.
     pub last_written_at: Option<Timestamp>,
-    /// The last index known to be committed. Later entries may be uncommitted, and are kept.
+    /// The last Raft log index known to be committed. Later entries may be uncommitted, but recovery keeps them.
     pub known_committed: Option<u64>,
     /// An earlier recovery was interrupted and will be resumed.
     pub begun: bool,

@@ -8,7 +8,7 @@ use zeroize::Zeroize as _;
 use super::error::{ApiError, ErrorKind};
 use crate::model::{Timestamp, UserName};
 
-/// The user whose secrets a call concerns. It is determined like the owner of a new job.
+/// The user whose secrets an API call reads or changes. It is the caller, unless an admin names another user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecretOwner {
     pub user: UserName,
@@ -30,7 +30,8 @@ pub struct SecretView {
 }
 
 impl SecretOwner {
-    /// Returns `USER/NAME` for the audit log. An invalid name is left out, because it may be a mistyped value.
+    /// Returns `USER/NAME`, which identifies a secret in the audit log. An invalid name becomes `?`, because it may be the secret's
+    /// value, given by mistake.
     pub(super) fn audit_target(&self, name: &str) -> String {
         format!("{}/{}", self.user, check_name(name).map_or("?", |()| name))
     }

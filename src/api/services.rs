@@ -1,4 +1,4 @@
-//! Services: jobs that answer HTTP requests through the controllers' gateways.
+//! Types for services: jobs that answer HTTP requests. Clients reach them through a gateway, a reverse proxy on a controller.
 
 use std::net::SocketAddr;
 
@@ -26,7 +26,8 @@ pub struct ServiceView {
     pub ready: u32,
     /// Number of running tasks, not counting those that are being stopped.
     pub running: u32,
-    /// The reason why a task is not ready, or `None` if all running tasks are ready and there is at least one.
+    /// The reason why one of the service's tasks is not ready; `None` if at least one task is running and all running tasks are
+    /// ready.
     pub problem: Option<String>,
 }
 

@@ -18,7 +18,8 @@ impl Stamps {
         Stamps { zone: enabled.then(|| zone.clone()), within_line: false }
     }
 
-    /// Returns the chunk's text with a timestamp before each line. Chunks from older workers have no times and are unchanged.
+    /// Returns a chunk of job output with a timestamp before each line. Older workers record no times, so their output is returned
+    /// unchanged.
     pub fn put(&mut self, chunk: LogChunk) -> Vec<u8> {
         let Some(zone) = self.zone.as_ref().filter(|_| !chunk.times.is_empty()) else {
             return chunk.bytes;

@@ -1,4 +1,5 @@
-//! Byte streams between a client and a running attempt. They carry `drigs exec`, `port-forward`, `cp` and service requests.
+//! Byte streams between a client and a running attempt (one run of a task). They carry `drigs exec`, `port-forward`, `cp` and HTTP
+//! requests to services.
 
 use std::{
     collections::VecDeque,
@@ -18,12 +19,13 @@ use tokio_util::sync::CancellationToken;
 use super::error::{ApiError, ErrorKind};
 use crate::model::AttemptId;
 
-/// What a stream connects to inside an attempt.
+/// What a stream connects to inside a running job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamTarget {
     /// A TCP port on which one of the attempt's processes listens.
     Port(u16),
-    /// A new process. The command is the stream's first data, so that a retried open cannot run it twice.
+    /// A new process in the job. Its command is sent over the opened stream, so that retrying the request to open the stream cannot
+    /// run the command twice.
     Exec,
     /// A file or directory in the attempt's working directory.
     Files(String),
@@ -52,7 +54,7 @@ pub(crate) struct Monitor {
 
 /// Maximum size of the pieces in which a stream's data is buffered and sent.
 pub(crate) const MAX_FRAME_BYTES: usize = 64 << 10;
-/// Number of frames that each direction buffers before its writer must wait.
+/// Number of pieces of data that a stream buffers in each direction before the writer must wait.
 const BUFFERED_FRAMES: usize = 4;
 
 struct End {
@@ -274,8 +276,8 @@ impl Monitor {
         }
     }
 
-    /// If the watched end has read all data and more may follow, returns the number of bytes that it has received. The same number
-    /// twice means that the peer was idle in between.
+    /// Returns the total number of bytes that the monitored end of the stream has received, or `None` if some are unread or the
+    /// peer has finished sending. If two calls return the same number, the peer sent nothing between them.
     pub(crate) fn idle_position(&self) -> Option<u64> {
         let buffer = self.pipe.buffer(1 - self.side);
         (buffer.frames.is_empty() && !buffer.eof).then_some(buffer.written)
@@ -289,7 +291,7 @@ pub fn api_error(error: io::Error) -> ApiError {
     })
 }
 
-/// The answer of an API implementation that has no streams.
+/// Returns the error with which an API implementation that does not support streams answers a request to open one.
 pub(crate) fn unsupported() -> BoxFuture<'static, Result<Duplex, ApiError>> {
     let message = "this API implementation does not support streams";
     Box::pin(std::future::ready(Err(ApiError::new(ErrorKind::Invalid, message))))

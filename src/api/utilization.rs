@@ -28,19 +28,20 @@ pub struct UtilizationReport {
     pub unreachable: Vec<u64>,
 }
 
-/// Maximum number of steps in the period of one request.
+/// Maximum number of intervals (steps) into which one request may divide its period.
 const MAX_STEPS: u64 = 10_000;
 const DEFAULT_STEP_MINUTES: [u64; 10] = [1, 2, 5, 15, 30, 60, 120, 360, 720, 1440];
 
 impl UtilizationFilter {
-    /// Returns the shortest round step, up to a day, that divides a period of the given length into at most `steps` parts.
+    /// Chooses the interval between the points of a utilization report: the shortest round duration, up to a day, that divides
+    /// `period` into at most `steps` intervals.
     pub fn default_step(period: Millis, steps: u64) -> Millis {
         let minutes = period.min(UtilizationPoint::RETENTION).0 / 60_000;
         let fitting = DEFAULT_STEP_MINUTES.into_iter().find(|step| minutes <= step * steps);
         Millis::from_secs(60 * fitting.unwrap_or(1440))
     }
 
-    /// Returns a report without points for the period that this filter selects at the time `now`.
+    /// Validates this filter and returns a report for its period, with no data points yet. `now` is the current time.
     ///
     /// # Errors
     /// `Invalid` if the period is empty or has too many steps, or the step is out of range.

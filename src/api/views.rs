@@ -168,7 +168,7 @@ pub struct GpuView {
     /// The GPU's state: HEALTHY, QUARANTINED or OFFLINE (the GPU's worker is unreachable).
     pub state: String,
     pub reason: Option<String>,
-    /// The attempts that the GPU is allocated to.
+    /// The attempts (runs of tasks) that the GPU is allocated to.
     pub held_by: Vec<String>,
     /// VRAM in use according to the driver; `None` if there is no driver or it does not respond.
     pub used_memory_bytes: Option<Bytes>,
@@ -214,7 +214,8 @@ pub struct UsageReport {
     pub total: Usage,
     pub more: u64,
     pub answered_by: u64,
-    /// Unreachable controllers. The GPU utilization that they measured as leaders is missing from the report.
+    /// Controllers that could not be reached. The report lacks the GPU utilization that each of them recorded while it was the
+    /// leader.
     pub unheard: Vec<u64>,
 }
 
@@ -340,7 +341,7 @@ pub struct Printed {
     pub at: Timestamp,
 }
 
-/// One upload of a job: its files, or an attempt's artifacts, checkpoint or log.
+/// One stored upload of a job: its submitted files, or the artifacts, checkpoint or log of one run of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobView {
     pub key: BlobKey,

@@ -74,7 +74,7 @@ enum Controllers {
 
 const DEFAULT_CONTROLLER: &str = "127.0.0.1:7070";
 
-/// The resolved connection and output settings.
+/// The connection and output settings that result from the flags, the environment and the config file.
 pub struct Connection {
     client: ClientConfig,
     connector: Connector,
@@ -119,7 +119,8 @@ impl GlobalArgs {
         })
     }
 
-    /// Resolves the settings. Fails if the config file or the token file is unreadable or invalid.
+    /// Combines the flags with the config file into the final connection settings. Fails if the config file or the token file is
+    /// unreadable or invalid.
     pub fn connect(self) -> Result<Connection, Failure> {
         let (config, deadline) = (Config::load()?, self.deadline());
         let format = match (self.output, &config.output) {

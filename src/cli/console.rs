@@ -23,14 +23,16 @@ use crate::cli::{
 };
 
 const READ_BYTES: usize = 64 << 10;
-/// The number of reads or writes that are queued for a standard stream.
+/// Maximum number of reads or writes that are queued for stdin or the output streams.
 const BACKLOG: usize = 8;
-/// A second Ctrl-C within this time disconnects, which kills a command that ignores SIGINT. `srun` does the same.
+/// A second Ctrl-C within this time disconnects from the job, which kills a remote command that ignores SIGINT. `srun` does the
+/// same.
 const DISCONNECT_WINDOW: Duration = Duration::from_secs(1);
-/// Signals within this time count as one: `timeout` signals both its command and its process group.
+/// Signals that arrive within this time count as one, because the `timeout` program signals both its child and the process group.
 const DUPLICATE_WINDOW: Duration = Duration::from_millis(50);
 
-/// The local end of a remote command. It outlives a stream, so that `drigs shell` can reconnect.
+/// The local stdin, terminal and signals that are connected to a remote command. It outlives a single connection to the job, so
+/// that `drigs shell` can reconnect.
 pub struct Console {
     input: mpsc::Receiver<io::Result<Bytes>>,
     signals: Signals,
@@ -48,7 +50,7 @@ pub fn local_terminal() -> Terminal {
     Terminal { term: std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned()), rows, columns }
 }
 
-/// Makes `drigs` exit like the remote command.
+/// Converts the remote command's exit status to a result that makes `drigs` exit with the same code.
 pub fn exit_like(status: ExitStatus) -> Result<(), Failure> {
     if status.code == 0 { Ok(()) } else { Err(Failure::new(status.code, status.message)) }
 }
@@ -82,7 +84,8 @@ impl Console {
         })
     }
 
-    /// Sends `request`, and relays until the command has ended and all of its output is written.
+    /// Sends `request` to the job, then relays the input, output and signals of the remote command until it has ended and all of
+    /// its output is written.
     pub async fn relay(
         &mut self,
         stream: Duplex,
@@ -116,7 +119,8 @@ impl Console {
     }
 }
 
-/// Sends stdin as fast as the command consumes it. Returns only after a read error, which must not look like the input's end.
+/// Sends local stdin to the remote command, as fast as the command consumes it. Returns only after a read error, so that the
+/// command does not mistake the error for end-of-file.
 async fn forward_input(
     input: &mut mpsc::Receiver<io::Result<Bytes>>,
     window: &Semaphore,
@@ -134,8 +138,8 @@ async fn forward_input(
     std::future::pending().await
 }
 
-/// Passes signals on to the command. Returns when one should end this process instead. In raw mode that is every signal, because
-/// Ctrl-C then travels as input.
+/// Forwards signals to the remote command, and returns when a signal should end `drigs` itself instead. With the terminal in raw
+/// mode, every signal ends `drigs`, because Ctrl-C then reaches the command as input.
 async fn forward_signals(
     signals: &mut Signals,
     is_raw: bool,
@@ -155,7 +159,8 @@ async fn forward_signals(
     }
 }
 
-/// Writes the command's output on a detached thread, so that a stalled reader delays neither input nor signals.
+/// Prints the remote command's output and returns its exit status. Writes on a detached thread, so that a blocked stdout delays
+/// neither input nor signals.
 async fn print_output(stream: &Duplex, window: &Semaphore) -> Result<ExitStatus, Failure> {
     let (output, mut queued) = mpsc::channel::<(BorrowedFd<'static>, Bytes)>(BACKLOG);
     let (done, written) = oneshot::channel();

@@ -30,7 +30,7 @@ use crate::model::{AttemptId, TaskId, TaskState, counted};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long to wait for the artifacts of a job whose command has just ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for a worker before telling the user.
+/// How long to wait for a worker's response before printing a notice that the copy is waiting.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an interrupted copy may take to remove its temporary files.
@@ -93,7 +93,8 @@ fn parse_source(text: &str) -> Result<(TargetRef, String), String> {
     Ok((target.parse::<TargetRef>().map_err(|error| error.to_string())?, path.to_owned()))
 }
 
-/// Copies from the job's working directory. Returns `None` if the copy should read stored files instead.
+/// Copies from a running job's working directory on its workers. Returns `None` if the copy should instead read the job's stored
+/// artifacts or checkpoint.
 async fn copy_running(
     args: &CpArgs,
     path: &Path,
@@ -137,7 +138,8 @@ async fn copy_running(
     Err(failure)
 }
 
-/// Returns the attempt to read from and its number of nodes, or `None` if the copy should read stored files.
+/// Returns the running attempt (run of a task) to copy from, and its number of nodes. Returns `None` if the copy should instead
+/// read the job's stored artifacts or checkpoint.
 async fn running_attempt(
     args: &CpArgs,
     session: &mut Session<'_>,

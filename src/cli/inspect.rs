@@ -133,7 +133,7 @@ fn remote_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
     ]
 }
 
-/// Formats the events that a job notifies of, and the destinations or mail addresses that it names.
+/// Formats a job's notification settings: the events that trigger a notification, and any recipients that the job names.
 fn notifications(spec: &JobSpec) -> String {
     let Some(notify) = &spec.notify else { return String::new() };
     match notify.to.is_empty() {

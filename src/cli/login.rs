@@ -1,4 +1,5 @@
-//! `drigs login`: checks a join string against the cluster, and saves it as the client configuration.
+//! `drigs login`: checks a join string (the cluster's addresses and an access token) against the cluster, and saves it as the
+//! client configuration.
 
 use std::{
     fmt::{self, Write as _},
@@ -37,8 +38,8 @@ pub struct LoginArgs {
     string: Option<String>,
 }
 
-/// Starts the config file's line with the HTTP addresses for the Python client. It is a comment, because older versions of `drigs`
-/// reject unknown keys.
+/// Prefix of the config file line that lists the HTTP API's URLs for the Python client. The line is a YAML comment, because older
+/// versions of `drigs` reject unknown keys.
 const URL_KEY: &str = "# url";
 
 pub fn run(args: &LoginArgs, global: &GlobalArgs) -> Result<(), Failure> {
@@ -116,8 +117,8 @@ async fn verify(
     Ok(found.map(|address| format!("{scheme}://{address}")).collect())
 }
 
-/// Saves the cluster's CA next to the config file, and returns its path. The name depends on the content, so that the CA of
-/// another cluster is never overwritten.
+/// Saves the cluster's CA certificate next to the config file, and returns its path. The file name is derived from the content, so
+/// that another cluster's certificate is never overwritten.
 fn save_ca(tls: &Tls, config: &Path) -> Result<PathBuf, Failure> {
     const BYTES_PER_PEM_LINE: usize = 48;
     let mut pem = String::new();

@@ -1,4 +1,4 @@
-//! Shows what attempts and jobs used, for `drigs inspect` and `drigs usage --by job`.
+//! Shows the resource usage of jobs and their attempts (runs of a task), for `drigs inspect` and `drigs usage --by job`.
 
 use serde::Serialize;
 
@@ -20,7 +20,8 @@ struct WithMetrics<'a, T> {
 /// Maximum number of rows in the table of a job's attempts.
 const ATTEMPTS_OF_JOB: u32 = 20;
 
-/// Prints the details of a job or task, `view`, followed by the usage of its attempts. `table` draws the details.
+/// Prints `view`, the details of a job or task, followed by the resource usage of each of its runs. `table` formats the details for
+/// table output.
 pub async fn show_with_details(
     target: TargetRef,
     view: &impl Serialize,
@@ -56,8 +57,8 @@ pub async fn usage_by_job(
     Ok(())
 }
 
-/// Returns the usage of the attempts of `target`. Returns `None` if the controllers are too old to have it, and for output that
-/// scripts read by column.
+/// Fetches the resource usage of each run of a job or task. Returns `None` if the controllers are too old to report it, or if the
+/// output is CSV or a table without headers, which scripts read by column.
 async fn fetch(target: TargetRef, session: &Session<'_>) -> Result<Option<MetricsReport>, Failure> {
     let screen = &session.screen;
     if screen.format == Format::Csv || screen.is_table() && !screen.header {

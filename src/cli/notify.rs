@@ -100,7 +100,7 @@ pub async fn run(args: NotifyArgs, session: &mut Session<'_>) -> Result<(), Fail
     session.screen.report(&json!({ "destination": name, "done": done }))
 }
 
-/// Creates or replaces a destination, and returns its name.
+/// Creates or replaces a notification destination (a webhook or mail server), and returns its name.
 async fn set(args: SetArgs, session: &mut Session<'_>) -> Result<String, Failure> {
     let SetArgs { name, url, all_users, users, alerts, from, domains, admins } = args;
     if !url.is_empty() {

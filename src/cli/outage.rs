@@ -1,4 +1,4 @@
-//! Lets the commands that stay with a job (`run`, `shell` and `exec`) wait through a controller outage.
+//! Lets `drigs run`, `shell` and `exec`, which stay attached to a job, keep waiting while the controllers are unavailable.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},

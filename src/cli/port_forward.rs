@@ -64,7 +64,7 @@ struct Forwarding {
     remote_port: u16,
 }
 
-/// Opens streams to a task, and follows the task to its next attempt.
+/// Opens connections to a task's ports. If the task restarts, new connections go to its new run.
 struct Forwarder<'a> {
     api: &'a dyn Api,
     target: TargetRef,
@@ -169,8 +169,8 @@ impl<'a> Forwarder<'a> {
         Ok(Forwarder { api, target, node, attempt })
     }
 
-    /// Checks that the user may connect to the job and that its worker is reachable. It asks for port 0, on which nothing can
-    /// listen, so that the job sees no connection.
+    /// Checks that the user may connect to the job and that its worker is reachable. The check connects to port 0, on which nothing
+    /// can listen, so that the job sees no connection.
     async fn check_access(&self) -> Result<(), ApiError> {
         match self.open(0).await {
             Err(error) if error.kind != ErrorKind::NotFound => Err(error),
@@ -209,7 +209,7 @@ impl<'a> Forwarder<'a> {
         socket.splice(&self.open(port).await?).await
     }
 
-    /// Switches to the task's newest running attempt, and returns the task's state.
+    /// Directs new connections to the task's latest run if the task is running, and returns the task's state.
     fn follow(&self, progress: running::Progress) -> TaskState {
         if progress.state == TaskState::Running {
             self.attempt.set(progress.attempt.max(self.attempt.get()));
@@ -217,7 +217,7 @@ impl<'a> Forwarder<'a> {
         progress.state
     }
 
-    /// Returns the task's final state. Keeps waiting while the controllers are unreachable.
+    /// Waits until the task finishes, and returns its final state. Keeps waiting while the controllers are unreachable.
     async fn until_finished(&self) -> Result<TaskState, ApiError> {
         loop {
             sleep(POLL_INTERVAL).await;

@@ -173,7 +173,7 @@ fn worker_list(workers: &BTreeSet<WorkerName>) -> String {
     if names.is_empty() { String::from("all") } else { names.join(",") }
 }
 
-/// Warns about names that no worker has. They are allowed, because a worker may join later.
+/// Warns about names in a queue's worker list that match no worker. They are allowed, because a worker may join later.
 async fn warn_if_unknown(
     mut names: BTreeSet<WorkerName>,
     session: &mut Session<'_>,

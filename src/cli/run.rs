@@ -65,7 +65,7 @@ pub async fn run(args: submit::SubmitArgs, session: &mut Session<'_>) -> Result<
     Err(killed_by(signal))
 }
 
-/// Follows the job's tasks one after another.
+/// Streams the output of each of the job's tasks, one task after another.
 async fn print_output(job: JobId, session: &mut Session<'_>) -> Result<(), Failure> {
     let spec = session.api.job(job, session.consistency).await?.spec;
     let indices = spec.indices();

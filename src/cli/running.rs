@@ -1,4 +1,4 @@
-//! Finds the running attempt of a job, for commands that connect to it.
+//! Finds a job's running attempt (the current run of a task), for commands such as `drigs exec` that connect to it.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ pub(super) struct Progress {
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits until `target` is running, and returns its attempt. A task that is already running is found without a leader.
+/// Waits until the job or task `target` is running, and returns the ID of that run. If it is already running, this works even while
+/// the cluster has no leader.
 ///
 /// # Errors
 /// The task does not exist or has finished, or `target` is an array with several tasks.
@@ -40,8 +41,8 @@ pub(super) async fn wait_until_running(
     }
 }
 
-/// Returns the progress of `target`. Any controller may report a running task. Other answers are checked with the leader, because a
-/// follower's state can lag.
+/// Returns a task's state and latest attempt. Any controller's answer that the task is running is accepted. Other answers are
+/// checked with the leader, because a follower's state can lag.
 pub(super) async fn progress(api: &dyn Api, target: TargetRef) -> Result<Progress, ApiError> {
     let waiting = match read(api, target, Consistency::Stale).await {
         Ok(progress) if progress.state == TaskState::Running => return Ok(progress),
@@ -54,7 +55,7 @@ pub(super) async fn progress(api: &dyn Api, target: TargetRef) -> Result<Progres
     }
 }
 
-/// Returns the error for a command that needs `target` to be running.
+/// Returns the error for a command that needs a running job or task, when `target` has already finished.
 pub(super) fn finished(target: TargetRef, state: TaskState) -> Failure {
     let job = target.job();
     Failure::failed(format!(
@@ -62,7 +63,7 @@ pub(super) fn finished(target: TargetRef, state: TaskState) -> Failure {
     ))
 }
 
-/// Returns the progress of `target` from a single query.
+/// Queries a task's state and latest attempt once, at the given consistency level.
 pub(super) async fn read(
     api: &dyn Api,
     target: TargetRef,

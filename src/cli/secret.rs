@@ -80,8 +80,8 @@ pub async fn run(args: SecretArgs, session: &mut Session<'_>) -> Result<(), Fail
     session.screen.report(&json!({ "secret": name, "done": done }))
 }
 
-/// Reads a secret from standard input. A single line loses the line ending that `echo` or an editor adds. Text of several lines
-/// keeps it, because an SSH private key is invalid without it.
+/// Reads a secret from standard input. Strips the trailing newline, which `echo` or an editor adds, from a single-line value. A
+/// multi-line value keeps it, because an SSH private key is invalid without it.
 fn read_value(name: &str) -> Result<SecretValue, Failure> {
     let input = secret_input::read(&format!("Value of {name}"), 2 * SecretValue::MAX_LEN as u64)?;
     let text = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&input);

@@ -25,7 +25,8 @@ async fn show(session: &mut Session<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Draws the users of each queue. If there are several queues, each has a row of its own above its users.
+/// Formats the fair-share table, with one row per user in each queue. If there are several queues, each has a row of its own above
+/// its users.
 fn table(standings: &Standings, screen: &Screen<'_>) -> String {
     let mut rows: Vec<&Standing> = Vec::new();
     for queue in &standings.queues {

@@ -46,7 +46,7 @@ Examples:
 
 The job ends when you exit or disconnect. To enter a job that is already running, use `drigs exec`.";
 
-/// Starts the login shell of the job's user. Images rarely set `SHELL`.
+/// The command that `drigs shell` runs by default: `$SHELL`, or else bash or `/bin/sh`. Container images rarely set `SHELL`.
 const DEFAULT_COMMAND: [&str; 3] =
     ["/bin/sh", "-c", r#"exec "${SHELL:-$(command -v bash || echo /bin/sh)}""#];
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -137,7 +137,8 @@ fn request(spec: JobSpec, user: &UserName) -> SubmitRequest {
     }
 }
 
-/// Returns whether only a worker without support for streams could run the shell, as during an upgrade.
+/// Returns whether the shell's job could run only on an older worker that cannot relay a terminal through the controllers, as can
+/// happen during an upgrade.
 async fn needs_old_worker(spec: &JobSpec, session: &Session<'_>) -> Result<bool, Failure> {
     let workers = session.api.workers(session.consistency).await?;
     let old = workers.iter().filter(|it| !it.capabilities.contains(Capabilities::STREAMS)).count();
@@ -148,7 +149,8 @@ async fn needs_old_worker(spec: &JobSpec, session: &Session<'_>) -> Result<bool,
     Ok(session.api.submit(dry_run).await.is_err())
 }
 
-/// Waits for the job and relays its terminal. Returns the command's exit status, which an old worker does not send.
+/// Waits for the shell's job to start, and connects the local terminal to it. Returns the command's exit status, or `None` with an
+/// older worker, which does not send it.
 async fn interact(
     id: JobId,
     legacy: Option<legacy::Listener>,
@@ -205,7 +207,7 @@ async fn wait_for_start(job: JobId, session: &mut Session<'_>) -> Result<Attempt
     }
 }
 
-/// Relays the job's terminal. Reconnects if a controller or the worker's agent goes away.
+/// Connects the local terminal to the job's terminal. Reconnects if a controller or the worker daemon goes away.
 async fn attach(attempt: AttemptId, session: &mut Session<'_>) -> Result<ExitStatus, Failure> {
     let request = || ExecRequest {
         command: Vec::new(),
@@ -248,7 +250,7 @@ async fn open_stream(
     }
 }
 
-/// Waits until the job has released its resources, and exits like its command.
+/// Waits until the shell's job has released its resources. The result makes `drigs` exit with the remote command's exit code.
 async fn finish(
     job: JobId,
     status: Option<ExitStatus>,
@@ -275,7 +277,7 @@ async fn finish(
     exit_like(status)
 }
 
-/// Frees the job's resources. Ignores errors, because a job without a client also ends by itself.
+/// Cancels the shell's job to free its resources. Ignores errors, because the job also ends by itself when no client is connected.
 async fn cancel(job: JobId, session: &Session<'_>) {
     let _ = session.api.act(TargetRef::Job(job), JobAction::Cancel, session.user.clone()).await;
 }

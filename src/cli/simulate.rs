@@ -234,7 +234,8 @@ impl SimulateArgs {
         Ok(trace)
     }
 
-    /// Copies the weights from the flags into `trace`. Rejects names that the trace does not have, which are likely typos.
+    /// Copies the fair-share weights of users and queues from the flags into `trace`. Rejects a user or queue that has no jobs in
+    /// the trace, which is likely a typo.
     fn set_weights(&self, trace: &mut Trace) -> Result<(), Failure> {
         let unknown = |flag: &str, name: &str| {
             Failure::usage(format!("{flag}: {} has no jobs of `{name}`", self.trace.display()))

@@ -98,7 +98,7 @@ impl Prepared {
         self.upload.is_some()
     }
 
-    /// Uploads the files, and submits the request that `build` makes of the job's spec.
+    /// Uploads the job's files and submits the job. `build` turns the job spec into the submit request.
     ///
     /// # Errors
     /// The upload fails, or the job is rejected.
@@ -110,7 +110,8 @@ impl Prepared {
         Ok(self.send(&mut build(self.spec.clone()), session).await??)
     }
 
-    /// Uploads the files and submits the job. The outer error is the upload's, after which no job can exist.
+    /// Uploads the job's files and submits the job. The outer error means that the upload failed, so no job was created. The inner
+    /// error comes from the submission.
     async fn send(
         &self,
         request: &mut SubmitRequest,

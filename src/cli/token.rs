@@ -135,7 +135,8 @@ async fn create(args: CreateArgs, session: &mut Session<'_>) -> Result<(), Failu
     print_join_line(args, token, session)
 }
 
-/// Prints the command with which the token's holder connects. It goes to stderr, because scripts read the token from stdout.
+/// Prints the command that a new token's holder runs to connect to the cluster. It goes to stderr, because scripts read the token
+/// from stdout.
 fn print_join_line(
     args: CreateArgs,
     token: String,
@@ -164,8 +165,8 @@ fn print_join_line(
     Ok(())
 }
 
-/// Returns the configured and the discovered controller addresses that other machines may be able to reach. If there are only
-/// loopback addresses, returns the configured ones.
+/// Returns the controller addresses to give to a new token's holder: all configured and discovered ones, except loopback addresses.
+/// If that leaves none, returns the configured ones.
 fn default_addresses(configured: &[String], discovered: Vec<String>) -> Vec<String> {
     let others = discovered.into_iter().filter(|address| !configured.contains(address));
     let all = configured.iter().cloned().chain(others);

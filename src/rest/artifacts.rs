@@ -1,4 +1,4 @@
-//! Lists and downloads a job's artifacts and synced checkpoint.
+//! Lists and downloads a job's artifacts, and the copy of its checkpoint that the cluster stores.
 
 use std::{
     os::unix::ffi::OsStrExt as _,
@@ -27,7 +27,7 @@ use crate::model::BlobKind;
 
 pub(super) const OCTET_STREAM: &str = "application/octet-stream";
 pub(super) const TAR: &str = "application/x-tar";
-/// A page of a listing ends early once its paths and link targets are this long together.
+/// Maximum total bytes of paths and symbolic link targets in one page of a file listing. A page that reaches it ends early.
 const MAX_PAGE_NAME_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -183,7 +183,8 @@ impl SelectQuery {
     }
 }
 
-/// Returns a tar archive that holds `path` under its last component.
+/// Streams the stored file or directory `path` as a tar archive. The archive's top-level entry is named after the last component of
+/// `path`.
 fn archive(stored: &StoredFiles, path: PathBuf) -> BoxStream<'static, blob::Result<Bytes>> {
     let name = PathBuf::from(path.file_name().unwrap_or_default());
     let placement = Placement { parent: PathBuf::new(), directory: name.clone(), file: name };

@@ -16,9 +16,10 @@ use crate::api::{Consistency, blob::Scope};
 use crate::blob::{self, Limits, Progress};
 use crate::model::{Bytes, TreeRef};
 
-/// How much of the padding after an archive's end marker is read, so that the client can finish sending.
+/// Maximum number of padding bytes that are read after the end marker of an uploaded tar archive, so that the client can finish
+/// sending.
 const MAX_PADDING: u64 = 1 << 20;
-/// The first bytes of compressed formats that users may send by mistake.
+/// The magic bytes of compression formats, to detect a compressed upload where a plain tar archive is expected.
 const COMPRESSED: [(&str, &[u8]); 4] = [
     ("gzip", b"\x1f\x8b"),
     ("zstd", b"\x28\xb5\x2f\xfd"),

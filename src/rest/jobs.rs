@@ -356,7 +356,7 @@ pub(super) struct ActionResult {
 }
 
 impl ActionResult {
-    /// Returns a result without warnings. `word` says what happened to the job, such as `held`.
+    /// Builds the response to a job action, without warnings. `word` says what happened to the job, such as `held`.
     pub fn new(target: TargetRef, status: TaskState, word: &str) -> ActionResult {
         let message = format!("Job {target} is {word}.");
         ActionResult {

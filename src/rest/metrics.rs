@@ -1,4 +1,4 @@
-//! `GET /v1/jobs/{id}/metrics`: what a job's attempts used.
+//! `GET /v1/jobs/{id}/metrics`: the resource usage of a job's attempts (runs of its tasks).
 
 use axum::Json;
 use serde::Deserialize;

@@ -56,7 +56,7 @@ deprecated_aliases! { AppState as Site, Backend as Entrance, RaftStatus as Pulse
 
 /// Maximum request body size: a job file plus room for its JSON encoding.
 const MAX_BODY_BYTES: usize = 2 * JobSpec::MAX_SIZE;
-/// Maximum time that a request waits for a concurrency permit.
+/// Maximum time that a request waits for its turn when the limit on concurrent requests is reached.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(OpenApi)]

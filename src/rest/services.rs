@@ -16,7 +16,8 @@ use crate::api::services::{ServiceView, path_prefix, without_port};
 use crate::api::{Answer, Consistency, ErrorKind};
 use crate::model::UserName;
 
-/// Signs browsers in to the service gateway. A controller that runs a gateway adds this to each request as an extension.
+/// Signs browsers in to the gateway, the controller's reverse proxy for jobs that serve HTTP. A controller that runs a gateway adds
+/// this to each request as an extension.
 pub(crate) trait GatewaySignIn: Send + Sync {
     /// Creates a session for the sender of `request`, who must be allowed to use the service at the path `prefix`.
     fn sign_in(self: Arc<Self>, request: Parts, prefix: String) -> Answer<ServiceSession>;

@@ -1,4 +1,5 @@
-//! Typed calls to blob storage, over gRPC or within a controller.
+//! The client of blob storage, the store for job files, artifacts, checkpoints and logs. Calls go over gRPC, or directly within a
+//! controller.
 
 use std::{fmt, future::ready, sync::Arc};
 
@@ -14,15 +15,17 @@ use crate::model::{AttemptId, BlobHash, Downloads};
 
 type Pending<T> = BoxFuture<'static, Result<T, ApiError>>;
 
-/// One user's chunks. A chunk's name is the BLAKE3 hash of its bytes.
+/// Content-addressed storage for one user's data. Files are split into chunks, and each chunk is named by the BLAKE3 hash of its
+/// bytes.
 pub trait ChunkStore: Send + Sync + 'static {
-    /// Returns the chunks that must be uploaded. The others are kept from garbage collection as if they had just been uploaded.
+    /// Returns those of `hashes` that the store lacks, whose chunks must be uploaded. The chunks that it already has are protected
+    /// from garbage collection as if they had just been uploaded.
     fn missing(&self, hashes: Vec<BlobHash>) -> Pending<Vec<BlobHash>>;
 
     /// Stores chunks durably.
     fn put(&self, chunks: Vec<Bytes>) -> Pending<()>;
 
-    /// Returns a chunk whose hash has been verified.
+    /// Fetches the chunk with the given hash, and verifies that its bytes match the hash.
     fn get(&self, hash: BlobHash) -> Pending<Bytes>;
 }
 
@@ -48,7 +51,7 @@ impl Blobs {
         Arc::new(ScopedStore { blobs: self.clone(), scope })
     }
 
-    /// Checks that all chunks of a tree are durable, and records the tree in the cluster state.
+    /// Checks that all chunks of an uploaded directory are stored durably, then records the upload in the cluster state.
     pub fn commit(&self, commit: Commit) -> Pending<()> {
         self.run(Request::Commit(commit))
     }
@@ -65,13 +68,14 @@ impl Blobs {
         self.query(Request::Status, into_status)
     }
 
-    /// Runs garbage collection and repair on every controller, and returns their status. With `discard_uploads`, unfinished
-    /// uploads are deleted too.
+    /// Makes every controller delete unreferenced chunks and restore missing ones, and returns each controller's storage status.
+    /// With `discard_uploads`, unfinished uploads are deleted too.
     pub fn collect(&self, discard_uploads: bool) -> Pending<Vec<StorageStatus>> {
         self.query(Request::Collect { discard_uploads }, into_status)
     }
 
-    /// Starts, renews or ends a pause of garbage collection. `id` distinguishes concurrent backups.
+    /// Starts, renews or ends the pause of garbage collection that keeps stored data from being deleted during a backup. Each
+    /// concurrent backup uses its own `id`.
     pub(crate) fn pause_collection(&self, id: u64, paused: bool) -> Pending<()> {
         self.run(Request::Pause { id, paused })
     }

@@ -22,14 +22,15 @@ const FULL: &str = "storage is full";
 const INCOMPLETE: &str = "the upload is incomplete";
 const COPYING: &str = "stored job data is still being copied";
 
-/// Selects whose chunks a request is about. Each user has a separate namespace, so another user's hash gives no access.
+/// Selects the user whose stored data a request accesses. Each user's chunks are stored separately, so knowing the hash of another
+/// user's chunk gives no access to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// The caller's own chunks. An admin may name another user; for other callers the name is ignored.
     User(Option<UserName>),
-    /// The chunks of a job's owner, read-only, for that owner or an admin.
+    /// Read-only access to the data of the user who owns this job. The caller must be that user or an admin.
     Job(JobId),
-    /// The chunks of an attempt's owner, for a worker to which the attempt is assigned.
+    /// A worker's access to the data of the user whose job it runs. `attempt` (one run of a task) must be assigned to `worker`.
     Attempt { worker: Uuid, attempt: AttemptId },
 }
 
@@ -40,9 +41,9 @@ pub struct Commit {
     pub attempt: AttemptId,
     pub kind: BlobKind,
     pub root: BlobHash,
-    /// Orders an attempt's commits of one kind, so that a delayed request cannot replace a newer tree.
+    /// A sequence number that orders the attempt's uploads of this `kind`, so that a delayed request cannot replace a newer upload.
     pub sequence: u64,
-    /// Whether a log has all of the attempt's output.
+    /// For an uploaded log, whether it contains all of the attempt's output.
     pub complete: bool,
 }
 
@@ -50,20 +51,20 @@ pub struct Commit {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct StorageStatus {
     pub controller: u64,
-    /// The controller's `--storage`; empty if it did not answer.
+    /// The storage location that the controller's `--storage` flag sets; empty if the controller did not answer.
     pub location: String,
     pub used_bytes: Bytes,
     /// Space left for uploads; `None` if unlimited or unknown.
     pub available_bytes: Option<Bytes>,
     pub chunks: u64,
-    /// Number of chunks that the latest repair could not restore; `None` until one has finished.
+    /// Number of lost chunks that the latest repair pass could not restore; `None` until the first pass has finished.
     pub missing_chunks: Option<u64>,
     /// Up to 20 of the jobs to which the missing chunks belong.
     pub damaged_jobs: Vec<JobId>,
     pub error: Option<String>,
 }
 
-/// A request from a user or worker.
+/// A request that a user or worker sends to blob storage.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
     Missing { scope: Scope, hashes: Vec<BlobHash> },
@@ -76,27 +77,27 @@ pub enum Request {
     Pause { id: u64, paused: bool },
 }
 
-/// A request from one controller to another.
+/// A blob storage request from one controller to another.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PeerRequest {
     pub cluster_id: String,
-    /// ID of the intended receiver, whose address another controller may have taken over.
+    /// ID of the controller that the request is meant for. Another controller may have taken over its address.
     pub to: u64,
-    /// The sender's `--storage`.
+    /// The storage location that the sending controller's `--storage` flag sets.
     pub location: String,
     pub operation: Operation,
 }
 
-/// What one controller asks of another.
+/// The blob storage operation that one controller asks another to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Operation {
-    /// Protects chunks from garbage collection, and returns those that the receiver lacks.
+    /// Protects chunks from garbage collection on the receiving controller, and returns the hashes of those that it lacks.
     Hold {
         owner: UserName,
         hashes: Vec<BlobHash>,
         hold: ChunkHold,
     },
-    /// Stores chunks on the receiver. A repair is exempt from the owner's quota.
+    /// Stores chunks on the receiving controller. With `is_repair`, they replace lost copies and are exempt from the owner's quota.
     Put {
         owner: UserName,
         chunks: Vec<bytes::Bytes>,
@@ -115,20 +116,20 @@ pub enum Operation {
         id: u64,
         paused: bool,
     },
-    /// Asks the leader for a log index that includes every acknowledged write.
+    /// Asks the leader for a Raft log index that covers every acknowledged write.
     ReadIndex,
-    /// Asks the leader to start a new garbage collection epoch, and returns that command's log index.
+    /// Asks the leader to start a new garbage collection epoch through a Raft log entry, and returns that entry's index.
     AdvanceEpoch,
-    /// Fails unless the receiver has the sender's `--storage`.
+    /// Fails unless the receiving controller has the same `--storage` setting as the sender.
     CheckLocation,
 }
 
-/// How an unreferenced chunk is protected from garbage collection.
+/// How to protect a stored chunk from garbage collection while no job refers to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkHold {
-    /// Keeps the chunk for the upload grace period.
+    /// Keeps the chunk for the grace period that unfinished uploads get.
     Upload,
-    /// Keeps the chunk through the collection in progress, because a reference to it is about to commit.
+    /// Keeps the chunk until the current garbage collection ends, because its upload is about to be recorded in the cluster state.
     Commit,
     /// Ends the chunk's upload grace period, because the upload is complete.
     Release,
@@ -144,17 +145,19 @@ pub enum Response {
     LogIndex(u64),
 }
 
-/// Whether an upload was refused because of a quota, the size limit or the disk's reserve.
+/// Whether `error` means that an upload was refused because of a quota, the size limit or too little free disk space.
 pub fn is_full(error: &ApiError) -> bool {
     error.kind == ErrorKind::Conflict && error.message.contains(FULL)
 }
 
-/// Whether a commit or submission failed because chunks are missing. Uploading again repairs that.
+/// Whether `error` means that an upload could not be recorded, or a job submitted, because chunks are missing. Uploading the files
+/// again fixes that.
 pub fn is_incomplete(error: &ApiError) -> bool {
     error.kind == ErrorKind::Conflict && error.message.contains(INCOMPLETE)
 }
 
-/// Whether a membership change must be repeated, because the new voters do not have all chunks yet.
+/// Whether `error` means that a Raft membership change must be retried, because stored job data is still being copied to the new
+/// voters.
 pub fn is_copying(error: &ApiError) -> bool {
     error.message.contains(COPYING)
 }

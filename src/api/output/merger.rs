@@ -10,7 +10,7 @@ use crate::api::{LogChunk, stamps::Stamps};
 /// Maximum number of bytes of an unfinished line that a live display shows.
 const MAX_PREVIEW_BYTES: usize = 2048;
 
-/// What happens to a line that a program redraws, such as a progress bar.
+/// How merged output treats a line that a program redraws, such as a progress bar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Redraws {
     /// Outputs each line unchanged, with all its redraws, once the line is complete.

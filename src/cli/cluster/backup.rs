@@ -57,7 +57,7 @@ pub struct RestoreArgs {
     abandon_majority: bool,
 }
 
-/// The summary of a backup in JSON and YAML.
+/// The summary of a backup, as printed in JSON and YAML output.
 #[derive(Serialize)]
 struct Summary<'a> {
     #[serde(flatten)]
@@ -153,7 +153,7 @@ impl Drop for Draft {
     }
 }
 
-/// A backup of a running cluster.
+/// Downloads a backup from a running cluster.
 struct Download<'a> {
     api: &'a dyn Api,
     offline: &'a dyn Offline,
@@ -163,7 +163,8 @@ struct Download<'a> {
 }
 
 impl Download<'_> {
-    /// Writes the backup with garbage collection paused. Returns the number of incomplete uploads in it.
+    /// Writes the backup to `out`. If it includes stored job data, garbage collection is paused meanwhile. Returns the number of
+    /// uploads, such as checkpoints, whose data is partly missing from the backup.
     async fn write(&self, out: &mut dyn Write) -> Result<u64, Failure> {
         let (blobs, id) = (self.api.blobs(), rand::random());
         let state = self.api.backup();
@@ -191,7 +192,7 @@ impl Download<'_> {
     }
 }
 
-/// Pauses garbage collection. Returns false if the cluster is too old to store job data.
+/// Pauses garbage collection of stored job data for a backup. Returns false if the cluster is too old to store job data.
 async fn pause_collection(blobs: &Blobs, id: u64) -> Result<bool, ApiError> {
     match blobs.pause_collection(id, true).await {
         Err(error) if error == unsupported() => Ok(false),
@@ -199,7 +200,7 @@ async fn pause_collection(blobs: &Blobs, id: u64) -> Result<bool, ApiError> {
     }
 }
 
-/// Writes the state's backup to `out`, which is the file `path` or stdout.
+/// Copies the downloaded backup of the cluster state to `out`, which is the file `path` or stdout.
 async fn copy(
     mut state: BackupStream,
     out: &mut dyn Write,

@@ -119,7 +119,7 @@ fn base_params(
     Ok(params)
 }
 
-/// Replaces the file atomically, because a controller may reload it at any time.
+/// Writes a certificate or key file atomically, because a controller may reload it at any time.
 fn write_atomic(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let temp = path.with_extension("new");
     let written = OpenOptions::new()

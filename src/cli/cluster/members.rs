@@ -25,7 +25,7 @@ pub struct NewMember {
 
 /// A new controller (a Raft learner) counts as caught up when it is at most this many log entries behind the leader.
 const MAX_LAG: u64 = 128;
-/// How long a removal waits for stored job data to reach the remaining controllers.
+/// How long `drigs cluster remove` waits for stored job data to be copied to the remaining controllers.
 const REMOVE_TIMEOUT: Millis = Millis::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -67,7 +67,7 @@ pub async fn remove(id: u64, session: &mut Session<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Changes the set of voters, waiting up to `wait` while the leader copies stored job data to them.
+/// Changes which controllers are Raft voters. Waits up to `wait` while the leader copies stored job data to the new voters.
 async fn change_voters(
     action: MemberAction,
     wait: Millis,

@@ -93,7 +93,8 @@ async fn check_peers_lost(survivor: &SurvivorView, session: &Session<'_>) -> Res
     check_log_is_newest(survivor, clusters)
 }
 
-/// Fails if another controller has a newer log, which may hold the only copy of recently committed entries.
+/// Fails if another controller has a newer Raft log than the one being recovered. That log may hold the only copy of recently
+/// committed entries.
 fn check_log_is_newest<'a>(
     survivor: &SurvivorView,
     replies: impl Iterator<Item = &'a ClusterView>,

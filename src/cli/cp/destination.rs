@@ -24,13 +24,13 @@ enum Output {
     Stream(File),
 }
 
-/// Writes a single file as it is, and anything else as a tar archive.
+/// Writes the copied files to stdout, a FIFO or a device: a single file unchanged, and anything else as a tar archive.
 struct StreamSink<'a> {
     out: &'a File,
     archive: TarWriter<'a>,
     /// The name that the copied path has if it is a single file.
     file_name: &'a Path,
-    /// Whether the output is an archive. The first entry decides.
+    /// Whether the output is a tar archive; `None` until the first copied entry decides it.
     is_archive: Option<bool>,
 }
 
@@ -41,7 +41,8 @@ struct Counting<'a, T> {
 }
 
 impl Destination {
-    /// Decides where the job's path `source` goes. For a whole array, `dest` is a directory with a subdirectory for each task.
+    /// Decides where to write the copy of `source`, a path in the job. When copying from all tasks of a job array, `dest` is a
+    /// directory with a subdirectory for each task.
     ///
     /// # Errors
     /// Neither `dest` nor its parent directory can be opened.
@@ -82,7 +83,8 @@ impl Destination {
         matches!(self.output, Output::Stream(_))
     }
 
-    /// Copies the sources, and adds the size of what it extracts to `bytes`. Blocks.
+    /// Writes the job's files from `sources` to this destination, and adds the size of the extracted files to `bytes`. Blocks the
+    /// thread.
     pub fn write(self, sources: Sources, bytes: &AtomicU64) -> blob::Result<Walked> {
         match &self.output {
             Output::Directory(dir) => {

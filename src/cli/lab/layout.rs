@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::lab::LabArgs;
 
-/// A lab's configuration, saved as `lab.json` for `drigs lab start`, `stop` and `status`.
+/// The local test cluster's configuration, saved as `lab.json` for `drigs lab start`, `stop` and `status`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Layout {
     pub dir: PathBuf,

@@ -131,7 +131,7 @@ async fn wait_until_ready(
     }
 }
 
-/// Restarts exited processes of a lab and waits until they are ready.
+/// Restarts the exited controllers and workers of a local test cluster, and waits until they are ready.
 async fn start(layout: &Layout, names: &[String]) -> anyhow::Result<()> {
     let mut processes = Processes::restart(layout, names).await?;
     let (started, began) = (processes.all(), Instant::now());

@@ -1,4 +1,4 @@
-//! Starts and stops the controller and worker processes of a lab.
+//! Starts and stops the controller and worker processes of the local test cluster that `drigs lab` runs.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! Tracks a task's attempts for `drigs logs --follow`.
+//! Tracks a task's attempts (its first run and any retries) for `drigs logs --follow`.
 
 use std::time::Duration;
 

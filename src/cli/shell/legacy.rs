@@ -1,4 +1,4 @@
-//! `drigs shell` on a worker or cluster that is too old for streams.
+//! The fallback for `drigs shell` when the worker or cluster is too old to relay a terminal through the controllers.
 //!
 //! The job is a Python program that connects back to this machine over TLS. It verifies this machine's certificate and
 //! authenticates with a secret. Both are uploaded as job files, which other users cannot read.
@@ -36,7 +36,7 @@ const SECRET_LEN: usize = 32;
 /// and without this limit an idle connection could block the job's.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The port on this machine to which the job connects.
+/// A TLS listener on the user's machine, to which the shell's job connects back from its worker.
 pub struct Listener {
     socket: TcpListener,
     acceptor: TlsAcceptor,
@@ -44,7 +44,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Starts listening, and makes `job` connect back and run `command`.
+    /// Starts listening on this machine, and changes the spec `job` so that the job connects back here and runs `command`.
     pub async fn bind(
         job: &mut JobSpec,
         command: &[String],

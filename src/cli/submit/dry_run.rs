@@ -30,7 +30,7 @@ pub struct DryRun<'a> {
     directory: Option<&'a String>,
     python_environment: Option<&'a String>,
     variables: Vec<&'a str>,
-    /// The job's non-default settings that the dry-run summary does not already show, by job file key.
+    /// The job's non-default settings that the dry-run summary does not already show, keyed by their names in a job file.
     options: BTreeMap<&'static str, serde_json::Value>,
     #[serde(skip)]
     spec: &'a JobSpec,

@@ -22,9 +22,9 @@ use crate::cli::{Failure, Session, progress};
 use crate::model::{BlobHash, Bytes, Capabilities, Files, JobSpec, Remote, TreeRef};
 use crate::spec::{self, Draft, InputError, Span, files::Selected};
 
-/// Stands for the files in a job spec that is validated before they are uploaded.
+/// A dummy reference to uploaded files, so that a job spec can be validated before its files are uploaded.
 const PLACEHOLDER: TreeRef = TreeRef { root: BlobHash([0; 32]), size: Bytes(0) };
-/// The feature level that introduced the blob store.
+/// The feature level (the version that all controllers support) from which a cluster has a blob store for uploaded files.
 const BLOB_STORE_LEVEL: u32 = 9;
 const MAX_WARNINGS: usize = 5;
 
@@ -33,19 +33,20 @@ const MAX_WARNINGS: usize = 5;
 pub struct Upload {
     paths: Vec<PathBuf>,
     directory: PathBuf,
-    /// The names of the virtual environments that are left out.
+    /// The Python virtual environments that are left out of the upload.
     omitted: Vec<PathBuf>,
-    /// The files by their names in the job's directory.
+    /// The files to upload, keyed by their paths in the job's working directory.
     files: Arc<BTreeMap<PathBuf, Selected>>,
     size: Bytes,
-    /// The flag or job file line that errors refer to.
+    /// The flag or job file line that selected the files, for error messages.
     span: Span,
     /// Messages about selected files that the job will not get.
     warnings: Vec<String>,
 }
 
 impl Upload {
-    /// Takes the paths out of a draft and lists their files. Returns `None` for a job without `--files`.
+    /// Removes the `--files` paths from the unfinished job spec `draft`, and lists the files under them. Returns `None` for a job
+    /// without `--files`.
     ///
     /// # Errors
     /// A path does not exist or cannot be listed.
@@ -78,7 +79,7 @@ impl Upload {
         Ok(Some(Upload { paths, directory, omitted, files: Arc::new(files), size, span, warnings }))
     }
 
-    /// Returns the upload without the Python virtual environments below its paths, or `None` if there are none.
+    /// Returns a copy of this upload that omits the Python virtual environments inside its directories, or `None` if it has none.
     pub fn without_venvs(&self) -> Option<Upload> {
         let venvs = self.files.iter().filter_map(|(name, file)| {
             let venv = file.path.parent().filter(|_| name.ends_with("pyvenv.cfg"))?;
@@ -164,8 +165,9 @@ impl Upload {
         Ok(())
     }
 
-    /// Changes a request from inline files to the blob store or the reverse, and returns whether that was possible. An idempotency
-    /// key matches only an identical spec, and an earlier submission may have used the other form.
+    /// Switches a submit request between the two ways to send files: embedded in the job spec, or uploaded to the blob store.
+    /// Returns whether that was possible. A retry needs this if the first submission used the other way, because an idempotency key
+    /// matches only an identical spec.
     pub async fn switch_form(
         &self,
         request: &mut SubmitRequest,
@@ -202,13 +204,14 @@ impl Upload {
         Ok(TreeRef { root: summary.root, size: Bytes(summary.size) })
     }
 
-    /// Checks the names and symbolic links, without reading any file.
+    /// Checks that the paths and symbolic links to upload are allowed, without reading any file's contents.
     fn validate(&self) -> blob::Result<()> {
         let mut validator = Validator::default();
         self.files.iter().try_for_each(|(name, file)| validator.check(&to_entry(name, file)))
     }
 
-    /// Sends the files inline and prints `problem` as a warning, or fails with it if they do not fit.
+    /// Embeds the files in the job spec when the blob store cannot take them, and prints the cause, `problem`, as a warning. Fails
+    /// with `problem` if the files are too large to embed.
     fn fall_back(
         &self,
         problem: Failure,
@@ -226,7 +229,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Puts the files into the spec as an archive if they fit, and returns whether they did.
+    /// Embeds the files in the job spec as an archive if they are small enough, and returns whether they were.
     fn inline(&self, spec: &mut JobSpec) -> Result<bool, InputError> {
         let packed = spec::files::pack_if_small(&self.paths, &self.directory, &self.omitted);
         let Some(files) = packed.map_err(|error| self.span.error(error))? else { return Ok(false) };
@@ -262,7 +265,7 @@ fn to_entry(name: &Path, file: &Selected) -> Entry {
     Entry { path: name.to_owned(), kind }
 }
 
-/// Returns a warning if `file` is a symbolic link that works here, but whose target is not uploaded.
+/// Returns a warning if `file` is a symbolic link whose target exists on this machine but is not part of the upload.
 fn broken_link(
     name: &Path,
     file: &Selected,

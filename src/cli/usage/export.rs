@@ -1,4 +1,4 @@
-//! The cluster's history as a trace for `drigs simulate`.
+//! `drigs usage --export`: writes the cluster's job history as a trace for `drigs simulate`.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
