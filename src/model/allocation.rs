@@ -13,7 +13,7 @@ pub struct Slice {
     pub cpus: MilliCpus,
     pub memory: Bytes,
     pub gpus: Vec<GpuGrant>,
-    /// The worker runs the ranks `first_rank..first_rank + ranks`.
+    /// The first of the distributed job's ranks (processes) on this worker, which runs `first_rank..first_rank + ranks`.
     pub first_rank: u32,
     pub ranks: u32,
 }
@@ -34,7 +34,7 @@ pub struct Placement {
     /// Whether the attempt is sent to the worker before there is room for it. It waits there, holding no resources, until another
     /// attempt of its job ends. This saves a round trip to the controller between short tasks.
     pub prefetch: bool,
-    /// The [revision](crate::model::Job::revision) of the job for which the placement was planned.
+    /// The job's [revision](crate::model::Job::revision) (its number of updates) when the scheduler planned this placement.
     #[serde(default, skip_serializing_if = "is_default")]
     pub revision: u32,
 }

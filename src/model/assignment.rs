@@ -18,7 +18,8 @@ pub struct Assignments {
     pub orders: Vec<Assignment>,
     /// The minimum time without contact before the leader considers the worker unreachable.
     pub lease: Millis,
-    /// The controllers with which the worker can renew its run lease while it has no contact with a leader.
+    /// The controllers that the worker may ask to renew its run lease (its time-limited permission to keep executing attempts)
+    /// while it cannot reach a leader.
     pub renewal: RenewalGrant,
 }
 
@@ -39,8 +40,8 @@ pub struct Assignment {
     pub spec: Arc<JobSpec>,
     /// How long the attempt keeps running without contact with a leader.
     pub lost_after: LostAfter,
-    /// If set, the attempt freezes after this long without contact with any controller. It also freezes, instead of being
-    /// stopped, after `lost_after`.
+    /// If set, the worker freezes (pauses) the attempt after this long without contact with any controller. When `lost_after`
+    /// expires, such an attempt is also frozen instead of stopped.
     pub run_lease: Option<Millis>,
     /// If set, the worker must stop the attempt.
     pub stop: Option<StopReason>,
@@ -57,7 +58,7 @@ pub struct Assignment {
     pub begun: bool,
     /// The job's owner. Older controllers do not send this field.
     pub user: Option<UserName>,
-    /// The rule of the job's queue for idle GPUs.
+    /// How long the attempt may leave its GPUs idle before it is warned or stopped, as set by the job's queue.
     pub idle_gpus: IdleGpuRule,
 }
 

@@ -58,8 +58,8 @@ pub struct Attempt {
     /// Whether the attempt was sent to a busy worker in advance, to start as soon as an earlier attempt ends. Such an attempt
     /// holds no resources yet.
     pub prefetched: bool,
-    /// Whether the attempt's workers could change time limits when it was placed. Upgrading a worker later does not help, because
-    /// the process that supervises the attempt keeps its version.
+    /// Whether the attempt's time limit can be changed while it runs, which is so if its workers supported that when it was placed.
+    /// Upgrading a worker later does not help, because the process that supervises the attempt keeps its version.
     #[serde(default, skip_serializing_if = "is_default")]
     pub adjustable: bool,
 }
@@ -68,8 +68,8 @@ pub struct Attempt {
 pub struct Part {
     pub slice: Slice,
     pub status: PartStatus,
-    /// How long the attempt executes on this worker without contact with any controller, before it freezes. `None` if it never
-    /// freezes, and is stopped after its `lost_after` instead.
+    /// How long the attempt executes on this worker without contact with any controller before the worker freezes (pauses) it.
+    /// `None` if it is never frozen, and is instead stopped when its `lost_after` timeout expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_lease: Option<Millis>,
 }
@@ -100,7 +100,8 @@ pub struct Ending {
     /// the start time from the end time, and then clears it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_for: Option<Millis>,
-    /// What the processes used. Set only in a worker's report; the state machine passes it to the store and clears it.
+    /// The CPU, memory and GPU usage that the worker measured. Set only in a worker's report; the state machine passes it to the
+    /// database and clears it.
     #[serde(skip)]
     pub metrics: Option<Box<Metrics>>,
 }

@@ -8,7 +8,7 @@ use crate::model::{
     AttemptId, Bytes, Epoch, JobId, ParseIdError, TaskId, Timestamp, UserName, WorkerId, is_default,
 };
 
-/// The BLAKE3 hash that names a chunk in the blob store.
+/// The BLAKE3 hash that identifies a chunk (a piece of stored data) in the content-addressed blob store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct BlobHash(pub [u8; 32]);
@@ -32,7 +32,8 @@ named_enum! {
     }
 }
 
-/// Identifies one upload of a job. Task, attempt and node are zero for the files that were submitted with the job.
+/// Identifies one upload: a job's submitted files, or an attempt's artifacts, checkpoint or log from one node. Task, attempt and
+/// node are zero for the submitted files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobKey {
     pub job: JobId,
@@ -42,7 +43,7 @@ pub struct BlobKey {
     pub node: u32,
 }
 
-/// The record of one upload. Garbage collection keeps the upload's chunks while this record exists.
+/// The record of one upload to the blob store. Garbage collection keeps the uploaded data while this record exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRef {
     pub owner: UserName,
@@ -60,7 +61,7 @@ pub struct BlobRef {
     pub array: bool,
 }
 
-/// A request to record an attempt's upload, whose chunks the leader has verified as durable.
+/// A request to record that an attempt has uploaded data to the blob store. The leader has verified that the data is durable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobCommit {
     pub attempt: AttemptId,
@@ -72,8 +73,8 @@ pub struct BlobCommit {
     pub sequence: u64,
     /// For a log, whether it includes the end of the attempt's output.
     pub complete: bool,
-    /// The garbage collection epoch from before the chunks were verified. If a collection has started since, it may have deleted
-    /// them, so the commit is rejected.
+    /// The garbage collection counter, as read before the leader verified the uploaded data. If a collection has started since, it
+    /// may have deleted that data, so the commit is rejected.
     pub gc_epoch: u64,
 }
 
@@ -90,7 +91,8 @@ pub enum BlobChange {
     Expire {
         job: JobId,
     },
-    /// Starts a garbage collection by incrementing the epoch. Rejected unless `from` is the current epoch.
+    /// Starts a garbage collection of the blob store by incrementing its epoch, the counter of collections. Rejected unless `from`
+    /// is the current epoch.
     AdvanceGcEpoch {
         from: u64,
     },
@@ -111,7 +113,7 @@ pub struct InputTree {
     pub tree: TreeRef,
     /// The file or directory to download. `None` selects all artifacts.
     pub path: Option<String>,
-    /// The destination, relative to the working directory.
+    /// The directory to download into, relative to the job's working directory.
     pub directory: String,
 }
 

@@ -12,14 +12,14 @@ pub struct Capabilities(pub u32);
 
 impl Capabilities {
     pub const NONE: Self = Self(0);
-    /// `drigs exec`, port forwarding and services.
+    /// The worker supports `drigs exec`, port forwarding and services (HTTP servers in jobs).
     pub const STREAMS: Self = Self(1);
-    /// Transfers of files, artifacts, checkpoints and logs through the blob store.
+    /// The worker can transfer files, artifacts, checkpoints and logs through the blob store.
     pub const BLOBS: Self = Self(2);
     pub const SECRETS: Self = Self(4);
-    /// Freezing attempts when the worker's run lease expires.
+    /// The worker can freeze (pause) its attempts when it loses contact with all controllers, as fast failover requires.
     pub const FREEZE: Self = Self(8);
-    /// Changing the time limit of a running attempt, and sweeps.
+    /// The worker supports parameter sweeps, and changes to the time limit of a running attempt.
     pub const JOB_UPDATES: Self = Self(16);
     pub const ALL: Self = Self(
         Self::STREAMS.0 | Self::BLOBS.0 | Self::SECRETS.0 | Self::FREEZE.0 | Self::JOB_UPDATES.0,

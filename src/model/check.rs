@@ -1,5 +1,5 @@
-//! Validation of job specs, queues, rules and tokens. Clients validate to report errors early; controllers validate to keep
-//! invalid data out of the Raft log.
+//! Validation of job specs, queues, tokens, quotas, reservations and the scheduling policy. Clients validate to report errors
+//! early; controllers validate to keep invalid data out of the Raft log.
 
 use std::collections::BTreeSet;
 

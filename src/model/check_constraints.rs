@@ -1,4 +1,4 @@
-//! Validation of a job's conditions, excluded workers and sweep, and of a queue's limits.
+//! Validation of a job's dependency conditions, excluded workers and parameter sweep, and of a queue's limits.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Validation of a job's notifications and of a destination's settings.
+//! Validation of the notifications that a job requests, and of the settings of a destination (a webhook or mail server).
 
 use crate::model::{
     Destination, DestinationSettings, Notify,
@@ -7,7 +7,7 @@ use crate::model::{
 };
 
 const MAX_USERS: usize = 1000;
-/// Maximum number of mail domains, and of admin addresses, of one destination.
+/// Maximum length of a mail server's list of allowed recipient domains, and of its list of admin addresses.
 const MAX_MAIL_ENTRIES: usize = 16;
 
 impl Notify {
@@ -28,7 +28,7 @@ impl Notify {
 }
 
 impl DestinationSettings {
-    /// Validates the settings of the destination called `name`.
+    /// Validates the settings of the notification destination (webhook or mail server) called `name`.
     ///
     /// # Errors
     /// Reports the first invalid setting, or that the destination would receive nothing.

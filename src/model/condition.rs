@@ -1,4 +1,4 @@
-//! The kinds of dependency, including those on starts, on single tasks and on job names, and the workers that a job excludes.
+//! Job dependencies (on a job's outcome or start, on a single task, or on jobs of the same name) and excluded workers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,12 +20,13 @@ pub struct Constraints {
     pub exclude: BTreeSet<WorkerName>,
 }
 
-/// The constraints of a job that has none.
+/// The empty default, for jobs with no dependency conditions and no excluded workers.
 pub(super) static NO_CONSTRAINTS: Constraints =
     Constraints { conditions: Vec::new(), exclude: BTreeSet::new() };
 
-/// A dependency on anything but the outcome of a whole job, which is a [`Dependency`](crate::model::Dependency). The two types are
-/// separate because older workers and clients reject a spec with an unknown [`DependencyKind`].
+/// A dependency on a start, on individual tasks, or on jobs of the same name. A dependency on a whole job's outcome is a
+/// [`Dependency`](crate::model::Dependency) instead. The two types are separate because older workers and clients reject a spec
+/// with an unknown [`DependencyKind`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Condition {
@@ -50,21 +51,21 @@ named_enum! {
     }
 }
 
-/// A condition that a job still waits for.
+/// What a job is waiting for because one of its dependency conditions is not satisfied yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocker {
-    /// The job whose progress can change the condition.
+    /// The awaited job, whose progress can satisfy or fail the condition.
     pub job: JobId,
     /// For `aftercorr`, the tasks that still wait. Empty for the other conditions, which block all tasks.
     #[serde(default, skip_serializing_if = "IndexSet::is_empty")]
     pub tasks: IndexSet,
 }
 
-/// The conditions that a job still waits for.
+/// A job's unsatisfied dependency conditions, each with what it is waiting for.
 pub type Blockers = BTreeMap<Condition, Blocker>;
 
 impl Condition {
-    /// Returns the job that the condition names.
+    /// Returns the job that this dependency waits for, or `None` for `singleton`.
     pub fn job(self) -> Option<JobId> {
         match self {
             Condition::Started { job, .. } | Condition::Corresponding(job) => Some(job),
@@ -73,7 +74,7 @@ impl Condition {
         }
     }
 
-    /// Returns the index of the task that the condition names.
+    /// Returns the task index if this dependency waits for one specific task.
     pub fn index(self) -> Option<u32> {
         match self {
             Condition::Started { index, .. } => index,

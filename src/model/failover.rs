@@ -1,5 +1,5 @@
-//! Fast failover: a worker without contact freezes its attempts, so that their tasks can soon restart elsewhere. See
-//! `docs/decisions/0043-fast-failover.md`.
+//! Fast failover: a worker that cannot reach any controller freezes (pauses) its attempts, so that their tasks can soon restart
+//! elsewhere. See `docs/decisions/0043-fast-failover.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::model::{Millis, is_default};
 
-/// The failover timeout of a new cluster: the time within which tasks leave a dead machine.
+/// The default failover timeout: the time within which a dead machine's tasks are rescheduled on other workers.
 pub const DEFAULT_FAILOVER: Millis = Millis::from_secs(180);
 pub const MIN_FAILOVER: Millis = Millis::from_secs(30);
 pub const MAX_FAILOVER: Millis = Millis::from_secs(3600);
@@ -17,17 +17,19 @@ pub const MAX_FAILOVER: Millis = Millis::from_secs(3600);
 /// attempts keep executing after its last contact with a controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewers {
-    /// Increases when the controllers change and when the worker reconnects. A controller that has fenced a version never renews
-    /// that version or an earlier one.
+    /// The version of this list of controllers. Increases when the list changes and when the worker reconnects. A controller that
+    /// has fenced (durably stopped renewing) a version never renews that version or an earlier one.
     pub version: u64,
-    /// The ids of the controllers that the worker is told to ask for renewals.
+    /// The ids of the controllers that the worker is told to ask when it renews its lease to keep running attempts.
     pub controllers: BTreeSet<u64>,
-    /// Controllers of earlier versions, which the worker may still ask until it confirms that it has the current version.
+    /// Controllers that were removed from the list. The worker may still ask them to renew its lease until it confirms that it has
+    /// the current list.
     #[serde(default, skip_serializing_if = "is_default")]
     pub former: BTreeSet<u64>,
 }
 
-/// The leader's permission for a worker to renew its run lease with certain controllers, whether or not they lead.
+/// Tells a worker which controllers, leader or not, may renew its run lease: its time-limited permission to keep executing
+/// attempts. Sent by the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewalGrant {
     /// The version of the worker's [`Renewers`], which the worker presents with each renewal.
@@ -36,30 +38,33 @@ pub struct RenewalGrant {
     pub controllers: BTreeMap<u64, String>,
 }
 
-/// The part of a worker's heartbeat from which the leader chooses the controllers that renew the worker's run lease.
+/// The part of a worker's heartbeat that the leader uses to choose which controllers may renew the worker's run lease (its
+/// time-limited permission to keep executing attempts).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RenewalReport {
-    /// The kernel's boot id. A controller with the same id runs on the worker's machine.
+    /// The kernel's boot id on the worker's machine. A controller with the same boot id runs on that machine.
     pub machine: String,
     /// The version of the [`RenewalGrant`] that the worker has saved.
     pub version: u64,
 }
 
-/// The controller that a renewal or fence request is meant for. Another controller at the same address must reject the request.
+/// The intended receiver of a request to renew, or to stop renewing, a worker's lease. Any other controller at the same address
+/// must reject the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recipient {
     pub cluster_id: String,
     pub controller: u64,
 }
 
-/// One version of a worker's run lease.
+/// Identifies one version of a worker's run lease: its time-limited permission to keep executing attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunLease {
     pub worker: Uuid,
     pub version: u64,
 }
 
-/// A controller's confirmation that it has durably stopped renewing some run leases.
+/// A controller's confirmation that it has durably stopped renewing the requested run leases (workers' time-limited permissions to
+/// keep executing attempts).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FenceReply {
     /// The kernel's boot id on the controller's machine.
@@ -68,13 +73,14 @@ pub struct FenceReply {
     pub ages: Vec<Millis>,
 }
 
-/// Returns the run lease for a failover timeout. The last quarter of the timeout covers clock drift, freezing and rescheduling.
+/// Returns how long attempts may execute without contact with a controller: three quarters of the failover timeout. The last
+/// quarter covers clock drift, freezing the attempts and rescheduling their tasks.
 pub fn run_lease(failover: Millis) -> Millis {
     Millis(failover.0 / 4 * 3)
 }
 
 impl Renewers {
-    /// Returns every controller that the worker may be asking for renewals.
+    /// Returns every controller, current or former, that the worker may be asking to renew its lease.
     pub fn all(&self) -> impl Iterator<Item = u64> + '_ {
         self.controllers.union(&self.former).copied()
     }

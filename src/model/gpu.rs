@@ -33,7 +33,7 @@ pub struct GpuUsage {
     pub gpu: GpuUuid,
     /// VRAM used by all processes.
     pub used: Bytes,
-    /// VRAM used by processes that belong to no DRIGS job. Included in the figure for all processes.
+    /// VRAM used by processes that belong to no DRIGS job. It is part of the GPU's total used VRAM.
     pub foreign: Bytes,
     /// VRAM used by the machine's graphical desktop. Unlike other use from outside DRIGS, it does not prevent a job from getting
     /// the GPU exclusively.

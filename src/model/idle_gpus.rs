@@ -7,19 +7,19 @@ use crate::model::Millis;
 /// How long all of an attempt's GPUs on one worker may be idle without interruption. The default is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdleGpuRule {
-    /// The idle time after which the job's output gets a warning. If `None`, that is half of `timeout`.
+    /// The idle time after which a warning is written to the job's output. Defaults to half of `timeout`.
     pub warning: Option<Millis>,
     /// The idle time after which the attempt is stopped. If `None`, it keeps running.
     pub timeout: Option<Millis>,
 }
 
 impl IdleGpuRule {
-    /// Returns the idle time after which a job is warned, or `None` if the rule is off.
+    /// Returns how long a job's GPUs may be idle before it is warned, or `None` if there is no limit.
     pub fn warn_after(self) -> Option<Millis> {
         self.warning.or(self.timeout.map(|timeout| Millis(timeout.0 / 2)))
     }
 
-    /// Returns why the rule is invalid, if it is.
+    /// Returns an error message if the idle GPU warning time or timeout is under a second, or if they are in the wrong order.
     pub(super) fn problem(self) -> Option<String> {
         let mut times = self.warning.into_iter().chain(self.timeout);
         match times.any(|time| time < Millis::from_secs(1)) {

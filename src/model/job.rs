@@ -49,7 +49,7 @@ pub struct Job {
     pub latest_end: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_faults: Option<Box<GpuFaults>>,
-    /// The conditions in the job's spec that are not satisfied yet. `None` if there are none.
+    /// The job's unsatisfied dependency conditions, such as `after`, `aftercorr` and `singleton`. `None` if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blockers: Option<Box<Blockers>>,
     /// Number of times that the job was updated. A placement that was planned for an earlier revision is rejected.

@@ -1,4 +1,4 @@
-//! What attempts used, as their workers measured it.
+//! The CPU, memory and GPU usage of attempts (runs of tasks), as measured by their workers.
 
 use std::ops::AddAssign;
 
@@ -6,15 +6,15 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::model::{AttemptId, Bytes, JobId, Millis, QueueName, Timestamp, UserName, usage::hours};
 
-/// The measurements of one attempt on one worker.
+/// The measured resource usage of one attempt on one worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metrics {
     pub summary: MetricsSummary,
-    /// Absent for short attempts.
+    /// The usage over time. `None` for short attempts.
     pub series: Option<Series>,
 }
 
-/// The totals and peaks of an attempt, or of several. A value is `None` if it was not measured.
+/// The total and peak resource usage of one or more attempts. A value is `None` if it was not measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MetricsSummary {
     /// User and system CPU time of all processes.
@@ -31,7 +31,7 @@ pub struct MetricsSummary {
     pub gpu_utilization: Option<u32>,
 }
 
-/// Measurements at equal intervals from the start of an attempt.
+/// A time series of an attempt's resource usage, at equal intervals from its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Series {
     /// The length of each interval.
@@ -49,7 +49,7 @@ pub struct Sample {
     pub gpu_percent: Option<u32>,
 }
 
-/// What one attempt held and used on one of its nodes.
+/// The allocated resources and measured usage of one attempt on one of its nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct AttemptUsage {
     #[serde(rename = "attempt_id", serialize_with = "as_text")]
@@ -57,7 +57,7 @@ pub struct AttemptUsage {
     pub node: u32,
     pub worker: String,
     pub started_at: Timestamp,
-    /// `None` while the attempt runs.
+    /// The time at which the attempt ended on this node, or `None` while it runs.
     pub ended_at: Option<Timestamp>,
     /// Allocated GPU time.
     #[serde(serialize_with = "hours")]
@@ -71,7 +71,7 @@ pub struct AttemptUsage {
     pub series: Option<Series>,
 }
 
-/// What several attempts held and used together.
+/// The combined allocated resources and measured usage of several attempts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct UsageTotal {
     pub attempts: u64,
@@ -81,7 +81,7 @@ pub struct UsageTotal {
     /// The GPU time of the attempts whose GPU utilization is known.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_measured: Millis,
-    /// The measured GPU time, multiplied by the utilization.
+    /// The time for which GPUs were busy: the GPU time with known utilization, multiplied by that utilization.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_used: Millis,
     /// Allocated CPU time.
@@ -91,7 +91,7 @@ pub struct UsageTotal {
     pub summary: MetricsSummary,
 }
 
-/// What the attempts of one job held and used.
+/// The allocated resources and measured usage of one job, totalled over its attempts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct JobUsage {
     pub job_id: JobId,
@@ -103,12 +103,12 @@ pub struct JobUsage {
 }
 
 impl Series {
-    /// Maximum number of samples. A longer attempt gets longer intervals instead of more samples.
+    /// Maximum number of samples in an attempt's time series. A longer attempt gets longer intervals instead of more samples.
     pub const MAX_SAMPLES: usize = 120;
 }
 
 impl UsageTotal {
-    /// Returns the total with its mean GPU utilization computed from the measured and the used GPU time.
+    /// Returns this total with its mean GPU utilization set to `gpu_hours_used` as a percentage of `gpu_hours_measured`.
     pub fn with_gpu_utilization(mut self) -> UsageTotal {
         let (used, measured) = (self.gpu_hours_used.0, self.gpu_hours_measured.0);
         let percent =
@@ -118,7 +118,8 @@ impl UsageTotal {
     }
 }
 
-/// A multi-node attempt is counted as an attempt on its first node only.
+/// Converts an attempt's usage on one node to a total. Only the first node adds to `attempts`, so that a multi-node attempt counts
+/// once.
 impl From<&AttemptUsage> for UsageTotal {
     fn from(part: &AttemptUsage) -> UsageTotal {
         let (allocated, percent) = (part.gpu_hours_asked, part.summary.gpu_utilization);

@@ -1,4 +1,4 @@
-//! The notifications that a job asks for, and the destinations that admins configure for them.
+//! The notifications that a job requests, and the destinations (webhooks and mail servers) that admins configure for them.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::{Millis, Timestamp, UserName, is_default};
 
 named_enum! {
-    /// An event of a job that its owner can be notified of. An array has each event once, not once per task.
+    /// A job event that the owner can be notified of. A job array triggers each event once, not once per task.
     pub enum NotifyEvent {
         /// The job's first task started.
         Start = "start",
@@ -24,7 +24,8 @@ named_enum! {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notify {
     pub on: BTreeSet<NotifyEvent>,
-    /// Names of destinations, and mail addresses. If empty, every destination that is open to the job's owner is used.
+    /// Where to send the notifications: mail addresses, and names of configured webhooks or mail servers. If empty, all webhooks
+    /// and mail servers that the job's owner may use are notified.
     #[serde(default, skip_serializing_if = "is_default")]
     pub to: BTreeSet<String>,
     /// Whether the job is accepted even if the cluster cannot notify as requested. The default for Slurm scripts, which must run
@@ -33,28 +34,28 @@ pub struct Notify {
     pub optional: bool,
 }
 
-/// The notifications that a job has already caused since it was submitted, or requeued after it finished.
+/// The notifications that a job has already triggered, so that none repeats. Cleared when the job finishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notified {
     pub start: bool,
-    /// The time limit that the last warning was about. A changed limit gets a new warning.
+    /// The time limit that the owner was last warned about. If the limit changes, the owner is warned again.
     pub time_limit: Option<Millis>,
 }
 
-/// The settings that decide which notifications a destination receives.
+/// The settings that decide which notifications a destination (a webhook or mail server) receives.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DestinationSettings {
-    /// Whether the jobs of all users may notify the destination.
+    /// Whether every user's jobs may send notifications to this webhook or mail server.
     pub all_users: bool,
-    /// The users whose jobs may notify the destination.
+    /// The users whose jobs may send notifications to this webhook or mail server.
     pub users: BTreeSet<UserName>,
     /// Whether the destination receives alerts about lost workers and quarantined GPUs.
     pub alerts: bool,
     /// The sender's mail address. Set for a mail server, and `None` for a webhook.
     pub from: Option<String>,
-    /// The domains that jobs may send mail to. A user's own address is in the first.
+    /// The domains that jobs may send mail to. The first also gives each user's default address, `USER@DOMAIN`.
     pub domains: Vec<String>,
-    /// The mail addresses that receive the alerts.
+    /// The mail addresses that receive alerts about lost workers and quarantined GPUs.
     pub admins: BTreeSet<String>,
 }
 
@@ -67,12 +68,12 @@ pub struct Destination {
     pub status: DeliveryStatus,
 }
 
-/// A destination's URL, which is a credential.
+/// The URL of a webhook or mail server, stored encrypted because it is a credential.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptedUrl {
     /// The URL's scheme, host and port, in plain text.
     pub server: String,
-    /// Identifies the encryption key, which is the key for users' secrets.
+    /// Identifies the key that encrypted the URL. The same key encrypts users' secrets.
     pub key_id: String,
     /// The nonce and the encrypted URL, in Base64.
     pub ciphertext: String,
@@ -83,10 +84,10 @@ pub struct DeliveryStatus {
     /// Number of notifications that wait for delivery.
     pub backlog: u64,
     pub delivered: u64,
-    /// Number of notifications that were given up: refused by the receiver, too old, or displaced from a full backlog.
+    /// Number of notifications that were dropped: refused by the receiver, too old, or evicted from a full backlog.
     pub dropped: u64,
     pub last_delivered_at: Option<Timestamp>,
-    /// The latest error of a delivery. It stays after later successes, until the destination is set again.
+    /// The most recent delivery error. Later successes do not clear it; only reconfiguring the webhook or mail server does.
     pub last_error: Option<String>,
     pub last_error_at: Option<Timestamp>,
 }
@@ -97,12 +98,12 @@ impl Notify {
 }
 
 impl Destination {
-    /// Maximum number of destinations in a cluster.
+    /// Maximum number of notification destinations (webhooks and mail servers) in a cluster.
     pub const MAX_COUNT: usize = 64;
-    /// Maximum number of notifications that wait for one destination. A further one displaces the oldest.
+    /// Maximum number of undelivered notifications per webhook or mail server. Beyond it, the oldest is dropped.
     pub const MAX_BACKLOG: u64 = 5_000;
 
-    /// Whether `name` can be the name of a destination. A mail address or a URL cannot.
+    /// Whether `name` is a valid name for a webhook or mail server. Mail addresses and URLs are never valid names.
     pub fn is_name(name: &str) -> bool {
         name.len() <= 63
             && name.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -125,8 +126,8 @@ impl DestinationSettings {
         mail_domain(address).is_some_and(is_listed)
     }
 
-    /// Returns a user's own mail address: the user name if it is an address, and otherwise the name in the first domain. Returns
-    /// `None` if jobs may not send mail to that address.
+    /// Returns a user's mail address: the user name itself if it contains `@`, and otherwise `USER@DOMAIN` with the first allowed
+    /// domain. Returns `None` if jobs may not send mail to that address.
     pub fn address_of(&self, user: &UserName) -> Option<String> {
         let address = match user.as_str().contains('@') {
             true => user.to_string(),

@@ -1,4 +1,4 @@
-//! Notifications that wait for delivery, and the commands that change them and their destinations.
+//! The outbox of undelivered notifications, and the commands that change it and its destinations (webhooks and mail servers).
 
 use std::collections::BTreeSet;
 
@@ -17,11 +17,11 @@ pub struct OutboxKey {
     pub number: u64,
 }
 
-/// One message to one webhook or mail address. It holds all of its facts, because it can outlive its job or worker.
+/// One message to one webhook or mail address. It is self-contained, because it can outlive the job or worker that it is about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notification {
     pub at: Timestamp,
-    /// The mail address. `None` for a webhook.
+    /// The recipient's mail address. `None` for a webhook.
     pub recipient: Option<String>,
     pub event: NotificationEvent,
 }
@@ -59,7 +59,7 @@ pub enum NotificationEvent {
         uuid: GpuUuid,
         reason: String,
     },
-    /// A message that an admin sends to check a destination. It never enters the outbox.
+    /// A test message that an admin sends to check a webhook or mail server. It is never queued in the outbox.
     Test {
         destination: String,
     },
@@ -86,17 +86,17 @@ pub struct FailureSummary {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotifyChange {
-    /// Creates a destination, or replaces its settings and URL and keeps its backlog.
+    /// Creates a destination (a webhook or mail server), or replaces its settings and URL. Undelivered notifications are kept.
     Put { name: String, settings: DestinationSettings, url: EncryptedUrl },
-    /// Deletes a destination, if it exists, and its backlog.
+    /// Deletes a webhook or mail server, if it exists, and its undelivered notifications.
     Delete { name: String },
-    /// Removes the notifications that the leader has delivered or given up from the outbox.
+    /// Removes notifications from the outbox after the leader has delivered or dropped them.
     Acknowledge { name: String, results: DeliveryResults },
-    /// Queues a job's time limit warning, if it is still due.
+    /// Queues the warning that a job is near its time limit, if that warning is still due.
     WarnTimeLimit { job: JobId },
 }
 
-/// The results of the leader's latest deliveries to one destination. Notifications are given by their sequence numbers.
+/// The results of the leader's latest deliveries to one webhook or mail server. Notifications are identified by sequence number.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryResults {
     pub delivered: BTreeSet<u64>,

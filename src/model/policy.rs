@@ -15,7 +15,7 @@ pub struct Policy {
     pub ageing: Option<Millis>,
     /// Maximum number of preemptions per task. 0 disables preemption.
     pub preemptions: u32,
-    /// The time after which past usage counts half for [`QueueOrder::FairShare`]. `None` means [`HalfLife::DEFAULT`].
+    /// The half-life with which past usage decays for [`QueueOrder::FairShare`]. `None` means [`HalfLife::DEFAULT`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub half_life: Option<Millis>,
 }
@@ -97,7 +97,7 @@ impl Policy {
         self.half_life.map_or(HalfLife::DEFAULT, HalfLife)
     }
 
-    /// Whether the policy has the `fair-share` order or a half-life, which older controllers do not know.
+    /// Whether the policy uses a setting that older controllers do not support: the `fair-share` order or a usage half-life.
     pub fn has_fair_share_settings(&self) -> bool {
         self.order == QueueOrder::FairShare || self.half_life.is_some()
     }

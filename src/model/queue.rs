@@ -46,7 +46,7 @@ pub struct QueueLimits {
 }
 
 impl QueueLimits {
-    /// Returns the limits of a queue that has none.
+    /// Returns the empty default limits, which restrict nothing.
     pub fn none() -> &'static QueueLimits {
         static NONE: QueueLimits = QueueLimits {
             default_time: None,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{AttemptId, BlobKey, BlobRef, Capabilities, JobId, TreeRef, is_default};
 
-/// The data and connections that the controllers relay for a job.
+/// A job's settings for the data and connections that controllers relay: file transfers, secrets, ports and its HTTP service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remote {
     /// Files that were uploaded to the blob store. The job runs in a copy of them.
@@ -55,7 +55,7 @@ pub struct Service {
     pub shared: bool,
 }
 
-/// The remote settings of a job that has none.
+/// The empty default, for jobs that use no file transfers, secrets, ports or service.
 pub(super) static EMPTY: Remote = Remote {
     files: None,
     artifacts: Vec::new(),
@@ -91,11 +91,11 @@ impl Remote {
 }
 
 impl Input {
-    /// Maximum number of uploads, one per task and node of the source jobs, that a job can take as input.
+    /// Maximum number of artifact uploads that a job can take as input. Each task and node of a source job counts as one upload.
     pub const MAX_TREES: usize = 10_000;
 
-    /// Returns the directory that receives one upload of the source job, relative to the working directory. When the source is
-    /// a whole array, each task gets a subdirectory.
+    /// Returns the directory into which one of the source job's artifact uploads is downloaded, relative to the working directory.
+    /// When the source is a whole job array, each task gets a subdirectory.
     pub fn directory(&self, key: &BlobKey, blob: &BlobRef) -> String {
         let base = self.dest.clone().unwrap_or_else(|| format!("inputs/{}", self.job));
         match blob.array && self.task.is_none() {

@@ -17,7 +17,8 @@ pub struct Settings {
     pub max_files_size: Bytes,
     /// Whether only a job's owner and admins can see its environment, command and output.
     pub private_jobs: bool,
-    /// The time within which tasks leave a dead machine. `None` turns fast failover off, so that only `lost_after` applies.
+    /// The time within which a dead machine's tasks are rescheduled. `None` turns fast failover off, so that tasks are rescheduled
+    /// only when their `lost_after` timeout expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Millis>,
 }

@@ -1,5 +1,5 @@
-//! Past resource usage that decays exponentially, and the fair-share standings computed from it. All arithmetic on usage is in
-//! integers, so that every replica computes the same values.
+//! Past resource usage, which decays exponentially, and the fair-share ranking of queues and users that is computed from it. All
+//! arithmetic on usage is in integers, so that every replica computes the same values.
 
 use std::ops::{AddAssign, RangeInclusive};
 
@@ -29,35 +29,37 @@ pub struct PastUsage {
     pub usage: ResourceTime,
 }
 
-/// The time after which past usage counts half.
+/// The half-life of past resource usage: the time after which it counts half as much for fair share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HalfLife(pub Millis);
 
-/// The fair-share standings of the queues and users that have recent usage or waiting jobs.
+/// The fair-share ranking of the queues and users that have recent usage or waiting jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Standings {
-    /// Whether the cluster's order is `fair-share`. Usage is recorded under every order.
+    /// Whether the scheduler currently orders jobs by fair share. Usage is recorded even if it does not.
     pub active: bool,
     pub half_life: Millis,
     /// The queues, sorted by rank.
     pub queues: Vec<Standing>,
-    /// The users of each queue, sorted by the rank of the queue and then by their own.
+    /// The users of each queue, sorted by the queue's rank and then by the user's rank.
     pub users: Vec<Standing>,
 }
 
-/// The standing of a queue among the queues, or of a user among the users of one queue.
+/// One row of the fair-share ranking: a queue compared with the other queues, or a user with the other users of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Standing {
     pub queue: QueueName,
-    /// `None` in the standing of a queue.
+    /// The user that this row describes, or `None` if it describes a whole queue.
     pub user: Option<UserName>,
-    /// The position in the fair-share order, from 1. Equal standings have the same rank.
+    /// The position in the fair-share ranking, from 1. Tied queues or users have the same rank.
     pub rank: u32,
     pub weight: u32,
-    /// This weight divided by the sum of the weights that it competes with, in millionths.
+    /// The share that the queue or user is entitled to, in millionths: its weight divided by the total weight of all competing
+    /// queues or users.
     #[serde(rename = "target_percent", serialize_with = "percent")]
     pub target: u32,
-    /// This dominant share of recent usage divided by the sum of the shares that it competes with, in millionths.
+    /// The share that the queue or user has recently used, in millionths: its dominant resource share divided by the sum of those
+    /// of all competing queues or users.
     #[serde(rename = "usage_percent", serialize_with = "percent")]
     pub usage: u32,
     /// Allocated GPU time, after decay.
@@ -80,16 +82,17 @@ const MAX_HALF_LIVES: u64 = 20;
 
 impl HalfLife {
     pub const DEFAULT: HalfLife = HalfLife(Millis::from_hours(7 * 24));
-    /// The half-lives that a policy may have.
+    /// The allowed range for the scheduling policy's usage half-life.
     pub const RANGE: RangeInclusive<Millis> = Millis::from_secs(1)..=Millis::from_hours(365 * 24);
 
-    /// Returns what is left of `past` at the time `now`.
+    /// Returns the usage `past`, decayed up to the time `now`.
     pub fn decay(self, past: &PastUsage, now: Timestamp) -> ResourceTime {
         let factor = self.factor(now.since(past.at));
         past.usage.map(|amount| multiply(amount, factor))
     }
 
-    /// Returns how much the period `from..to` counts at the time `now`: the integral of the decay over that period.
+    /// Returns the length of the period `from..to`, discounted for its age at the time `now`: the integral of the decay factor over
+    /// that period.
     pub fn decayed_length(self, from: Timestamp, to: Timestamp, now: Timestamp) -> Millis {
         let difference = self.factor(now.since(to)).saturating_sub(self.factor(now.since(from)));
         let length = u128::from(self.0.0) * u128::from(difference) + u128::from(LN_2 / 2);

@@ -49,10 +49,11 @@ pub struct JobSpec {
     /// Data transfers, secrets, ports and the service. `None` if the job uses none of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<Box<Remote>>,
-    /// Dependencies on starts, single tasks and job names, and excluded workers. `None` if the job has none.
+    /// The job's excluded workers and its dependency conditions, such as `after`, `aftercorr` and `singleton`. `None` if it has
+    /// none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub constraints: Option<Box<Constraints>>,
-    /// The parameter values that the tasks of an array get.
+    /// The parameter sweep, if any: the values from which each array task gets one combination.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sweep: Option<Box<Sweep>>,
     /// The notifications that the job asks for, if any.
@@ -346,7 +347,7 @@ impl JobSpec {
         self.remote.get_or_insert_default()
     }
 
-    /// Returns the job's conditions and excluded workers, which are empty for most jobs.
+    /// Returns the job's dependency conditions (such as `after` and `singleton`) and excluded workers. Most jobs have none.
     pub fn constraints(&self) -> &Constraints {
         self.constraints.as_deref().unwrap_or(&NO_CONSTRAINTS)
     }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The values of each parameter. Tasks go through the combinations with the alphabetically last parameter changing fastest.
+/// The values of each parameter of a sweep. Each array task gets one combination; as the task index rises, the alphabetically last
+/// parameter changes fastest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Sweep(pub BTreeMap<String, Vec<String>>);
@@ -31,7 +32,8 @@ impl Sweep {
         command.iter().map(|word| substitute(word, &values)).collect()
     }
 
-    /// Returns a parameter whose `{NAME}` is in a word of `command` that [`Sweep::command`] leaves unchanged.
+    /// Returns a parameter whose `{NAME}` placeholder [`Sweep::command`] would not replace, because it is in an argument that may
+    /// be a script.
     pub fn ignored_placeholder(&self, command: &[String]) -> Option<&str> {
         self.0.keys().map(String::as_str).find(|name| {
             let mut texts = command.iter().filter(|word| is_program_text(word));
@@ -43,12 +45,13 @@ impl Sweep {
     }
 }
 
-/// Whether a word may be a script, such as the argument of `sh -c`. A value that is inserted there would run as code.
+/// Whether a command argument may be a script, as after `sh -c`. A parameter value inserted there would run as code.
 fn is_program_text(word: &str) -> bool {
     word.contains(char::is_whitespace)
 }
 
-/// Replaces the placeholders in one word. Inserted values are not searched again, and a shell's `${NAME}` is no placeholder.
+/// Replaces the `{NAME}` placeholders in one command argument. Inserted values are not expanded again, and a shell's `${NAME}` is
+/// left alone.
 fn substitute(word: &str, values: &BTreeMap<String, String>) -> String {
     if is_program_text(word) {
         return word.to_owned();

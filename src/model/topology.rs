@@ -17,9 +17,9 @@ pub struct Topology {
 /// The link between two GPUs, slowest first. Names and meanings follow `nvidia-smi topo -m`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Link {
-    /// The interconnect between NUMA nodes.
+    /// The link crosses the interconnect between NUMA nodes.
     Sys,
-    /// The interconnect between the PCIe host bridges of one NUMA node.
+    /// The link crosses the interconnect between the PCIe host bridges of one NUMA node.
     Node,
     /// The link crosses one PCIe host bridge, typically the CPU.
     Phb,

@@ -29,7 +29,7 @@ pub struct JobUpdate {
     pub queue: Option<QueueName>,
     #[serde(skip_serializing_if = "is_default")]
     pub begin: Option<Timestamp>,
-    /// Replaces all dependencies, except those that the job's inputs imply.
+    /// The job's new dependencies. They replace all existing ones, except those on jobs whose artifacts it takes as input.
     #[serde(skip_serializing_if = "is_default")]
     pub dependencies: Option<Dependencies>,
     #[serde(skip_serializing_if = "is_default")]
@@ -71,7 +71,7 @@ pub struct Dependencies {
 }
 
 impl JobUpdate {
-    /// Returns the name of a changed setting that cannot change while tasks of the job are placed on workers.
+    /// If the update changes a setting that is fixed while the job has tasks on workers, such as the queue, returns its name.
     pub fn setting_of_waiting_jobs(&self) -> Option<&'static str> {
         let settings = [
             ("queue", self.queue.is_some()),
@@ -166,7 +166,7 @@ fn replace<T: Clone + Default + PartialEq>(setting: &mut Option<T>, new: &Option
     }
 }
 
-/// Keeps one rank per GPU in a distributed job that had one rank per GPU.
+/// Adjusts a distributed job's world size to its new GPU count, if the job had one rank per GPU before the update.
 fn update_world_size(old: &JobSpec, new: &mut JobSpec) {
     let one_per_gpu = |spec: &JobSpec| spec.request.gpus.count.max(1).saturating_mul(spec.nodes());
     let ranks = one_per_gpu(new);

@@ -11,25 +11,25 @@ pub struct UtilizationPoint {
     /// The start of the interval.
     pub at: Timestamp,
     pub samples: u64,
-    /// GPUs of reachable workers.
+    /// Number of GPUs on reachable workers, summed over the samples.
     pub gpus: u64,
-    /// GPUs that are allocated to at least one task.
+    /// Number of GPUs that are allocated to at least one task, summed over the samples.
     pub allocated: u64,
-    /// GPUs whose driver reported their utilization.
+    /// Number of GPUs whose driver reported their utilization, summed over the samples.
     pub measured: u64,
-    /// The utilization of the measured GPUs, in percent of one GPU.
+    /// GPU utilization in percent, summed over the samples and over all GPUs that reported it.
     pub busy: u64,
-    /// Queued tasks. Held and blocked tasks are not counted.
+    /// Number of queued tasks, summed over the samples. Held and blocked tasks are not counted.
     pub waiting: u64,
 }
 
 impl UtilizationPoint {
-    /// The length of the intervals that controllers store.
+    /// The length of each interval in the stored history of the cluster's load.
     pub const RESOLUTION: Millis = Millis::from_secs(60);
-    /// How long controllers keep an interval.
+    /// How long controllers keep the history of the cluster's load.
     pub const RETENTION: Millis = Millis::from_hours(30 * 24);
 
-    /// Returns the average per sample of one of this point's sums, rounded to two decimals.
+    /// Divides `sum`, one of this interval's fields, by the number of samples. Rounds to two decimals.
     pub fn average(&self, sum: u64) -> f64 {
         ratio(sum, self.samples)
     }

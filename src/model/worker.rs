@@ -42,10 +42,12 @@ pub struct Worker {
     /// earlier leader's longer lease. Zero in clusters below feature level 3, which do not store it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lease: Millis,
-    /// The optional features that the worker's version supports. Empty in clusters below feature level 9.
+    /// The optional features that the worker's version supports. Empty until the cluster's feature level (the version of the state
+    /// machine's rules) reaches 9.
     #[serde(default, skip_serializing_if = "is_default")]
     pub capabilities: Capabilities,
-    /// The controllers that can renew the worker's run lease. Empty unless the cluster uses fast failover.
+    /// The controllers that can renew the worker's run lease (its time-limited permission to keep executing attempts). Empty unless
+    /// the cluster uses fast failover.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renewers: Renewers,
 }
@@ -103,8 +105,9 @@ impl Worker {
         self.gpus.iter().find(|gpu| gpu.uuid == *uuid)
     }
 
-    /// Whether this worker has the labels and hardware to take over a job's `slice` from another worker, once it is idle. This is
-    /// an estimate, on which only the speed of a failover depends. `apply` uses it, so changing it needs a new feature level.
+    /// Whether this worker, when idle, has the labels and hardware to replace the worker on which a job holds the resources
+    /// `slice`. The answer is an estimate that affects only how fast a failover is. The state machine uses it, so changing it needs
+    /// a new feature level.
     pub fn could_run(&self, spec: &JobSpec, slice: &Slice) -> bool {
         let has_label = |(key, value): (&String, &String)| match self.labels.get(key) {
             Some(own) => own == value,

@@ -20,7 +20,7 @@ pub(super) struct BlobIndex {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct UserTrees {
     pub reference_counts: BTreeMap<TreeRef, u32>,
-    /// Total size in bytes. It is 128 bits wide, so that the sum of any sizes is exact.
+    /// Total size of the user's distinct snapshots, in bytes. It is 128 bits wide, so that the sum cannot overflow.
     total: u128,
     /// Stored logs, least recently updated first.
     logs: BTreeSet<(Timestamp, BlobKey)>,
@@ -55,7 +55,8 @@ impl BlobIndex {
         }
     }
 
-    /// Returns the oldest log of the user who has the most, so that one user's large array does not evict the logs of others.
+    /// Returns the next log to evict: the oldest of the user with the most logs, so that one user's large job array does not evict
+    /// other users' logs.
     pub fn log_to_evict(&self) -> Option<BlobKey> {
         let user = self.users.values().max_by_key(|user| user.logs.len())?;
         user.logs.first().map(|(_, key)| *key)

@@ -27,7 +27,8 @@ impl State {
         self.blobs.range(key_range(task.job, Some(kind), Some(task.index)))
     }
 
-    /// Returns the uploads of the newest attempt that has any, for one task or for each task of a job.
+    /// Returns the latest uploads of one kind for `task`, or for every task of the job. For each task, those are the uploads of its
+    /// newest attempt that made any.
     pub fn latest_blobs(
         &self,
         job: JobId,
@@ -111,7 +112,7 @@ impl State {
         })
     }
 
-    /// Returns the stored artifacts that an input selects. Fails if there are none.
+    /// Returns the stored artifacts of another job that a job's `input` refers to. Fails if there are none.
     pub(super) fn input_blobs(
         &self,
         input: &Input,
@@ -121,7 +122,7 @@ impl State {
     }
 }
 
-/// Returns the range of a job's keys. `task` can be given only together with `kind`.
+/// Returns the key range of a job's uploads, optionally narrowed to one `kind` and `task`. `task` requires `kind`.
 fn key_range(job: JobId, kind: Option<BlobKind>, task: Option<u32>) -> RangeInclusive<BlobKey> {
     let [first, .., last] = BlobKind::ALL;
     let key = |any_kind, any| BlobKey {

@@ -24,8 +24,8 @@ pub struct Batch {
 pub enum Command {
     // Requests from users.
     SubmitJob(Box<SubmitJob>),
-    /// Submits a job whose files are in the blob store. `gc_epoch` is the garbage collection epoch from before the leader verified
-    /// the files. The submission is rejected if a collection has started since.
+    /// Submits a job whose files are in the blob store. `gc_epoch` is the garbage collection counter, as read before the leader
+    /// verified the files. The submission is rejected if a collection has started since.
     SubmitJobWithFiles {
         submission: Box<SubmitJob>,
         gc_epoch: u64,
@@ -75,7 +75,8 @@ pub enum Command {
 
     // Reports from workers.
     RegisterWorker(RegisterWorker),
-    /// Records the capabilities of a worker that registered before the cluster's feature level allowed storing them.
+    /// Records which optional features a worker supports, if it registered before the cluster's feature level (the version of the
+    /// state machine's rules) allowed storing them.
     SetCapabilities {
         worker: WorkerId,
         epoch: Epoch,
@@ -108,14 +109,15 @@ pub enum Command {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// Sets the controllers that can renew a worker's run lease. `confirmed` is the version of that list which the worker has.
+    /// Sets the controllers that can renew a worker's run lease (its time-limited permission to keep executing attempts).
+    /// `confirmed` is the version of that list which the worker has saved.
     SetRenewers {
         worker: WorkerId,
         controllers: BTreeSet<u64>,
         confirmed: u64,
     },
-    /// Marks an attempt as lost on an unreachable worker. Proposed once the attempt's `lost_after` time or run lease has expired,
-    /// so that the worker has stopped or paused the attempt by itself.
+    /// Marks an attempt as lost on an unreachable worker. Proposed only once the worker must have stopped or paused the attempt by
+    /// itself, because the attempt's time limit for running without a controller (`lost_after` or its run lease) has expired.
     GiveUpAttempt {
         attempt: AttemptId,
         worker: WorkerId,
@@ -235,7 +237,7 @@ impl RegisterWorker {
 }
 
 impl Command {
-    /// Returns the minimum feature level at which the command can be proposed.
+    /// Returns the minimum cluster feature level (version of the state machine's rules) at which the command can be proposed.
     pub fn level(&self) -> u32 {
         match self {
             Command::Once { command, .. } => command.level(),
@@ -357,9 +359,10 @@ pub(super) const MACHINE_FAULT_FIRST: u32 = 8;
 pub const REMOTE_LEVEL: u32 = 9;
 /// First feature level with fast failover, fair share, job updates, queue limits, resource usage and notifications.
 pub const SHARED_CLUSTER_LEVEL: u32 = 10;
-/// First feature level at which a job's inline files are kept after it finishes, so that it can be requeued.
+/// First feature level at which a finished job keeps the uploaded files in its record, so that it can be requeued.
 pub(super) const REQUEUE_FILES: u32 = 9;
-/// First feature level at which a rejected deletion of a reservation does not drop the expired reservations.
+/// First feature level at which a rejected request to delete a reservation changes nothing. At earlier levels, it still removes
+/// expired reservations.
 pub(super) const ATOMIC_UNBOOK: u32 = 9;
 
 impl Target {

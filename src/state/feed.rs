@@ -4,8 +4,8 @@ use std::{collections::VecDeque, sync::Arc};
 
 use crate::model::{JobId, WorkerId};
 
-/// Number of recent changes that the feed keeps. A reader that falls further behind rebuilds its index from the whole state,
-/// which costs about as much as processing this many changes.
+/// Number of recent state changes that the change feed keeps. A consumer, such as the scheduler, that falls further behind rebuilds
+/// its index from the whole state, which costs about as much as processing this many changes.
 const CAPACITY: usize = 1 << 18;
 
 /// An object in the state that has changed.
@@ -19,7 +19,7 @@ pub enum Touched {
     Room(WorkerId),
 }
 
-/// Records how far a reader has read the feed of state changes. Valid only for the feed that it came from.
+/// A consumer's position in the feed of state changes. Valid only for the feed that it came from.
 #[derive(Clone, Debug)]
 pub struct Bookmark {
     feed: Arc<()>,

@@ -52,24 +52,24 @@ pub(super) struct Indexes {
     pub stopping: BTreeSet<AttemptId>,
     /// Number of active tasks per job.
     pub active: BTreeMap<JobId, u32>,
-    /// Tasks that wait for another attempt.
+    /// Tasks that were placed before and are waiting to run again.
     pub requeued: BTreeSet<TaskId>,
     /// Jobs with at least one task that waits to be started.
     pub pending: BTreeSet<JobId>,
     pub dependents: BTreeMap<JobId, BTreeSet<JobId>>,
-    /// Unsatisfied conditions, as the awaited job, the awaited task index if there is one, and the waiting job.
+    /// Unsatisfied dependency conditions, as tuples of awaited job, awaited task index (if any) and waiting job.
     pub waiters: BTreeSet<(JobId, Option<u32>, JobId)>,
-    /// Jobs whose conditions the current command must evaluate again. Empty between commands.
+    /// Jobs whose dependency conditions must be re-evaluated before the current command ends. Empty between commands.
     pub marked: BTreeSet<JobId>,
     /// Unfinished preemptible jobs.
     pub preemptible: BTreeSet<JobId>,
-    /// Started jobs that still want a warning about their time limit.
+    /// Started jobs whose owners asked to be warned near the time limit, and have not been warned yet.
     pub time_limit_watched: BTreeSet<JobId>,
     /// Total size of the uploaded files of unfinished jobs.
     pub files: Bytes,
-    /// Finished jobs whose inline files are still kept for a requeue, earliest finish first.
+    /// Finished jobs whose records still hold their uploaded files for a possible requeue, earliest finish first.
     pub kept_files: BTreeSet<(Timestamp, JobId)>,
-    /// Total size of the inline files that are kept for finished jobs.
+    /// Total size of the uploaded files that the records of finished jobs still hold.
     pub kept_files_size: Bytes,
     /// For each job, the unfinished jobs that take its artifacts as input.
     pub consumers: BTreeMap<JobId, BTreeSet<JobId>>,

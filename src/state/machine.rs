@@ -27,7 +27,7 @@ pub struct State {
     /// The finish time of each finished job that has uploads. Their retention period starts then.
     pub retained_jobs: Table<JobId, Timestamp, Timestamp>,
     pub secrets: Table<SecretId, Secret>,
-    /// The decayed usage of finished attempts, for the `fair-share` order.
+    /// Each user's past resource usage in each queue, from finished attempts. It decays over time and is used for fair share.
     pub shares: Table<ShareKey, PastUsage>,
     /// The webhooks and mail servers that receive notifications, by name.
     pub destinations: Table<String, Destination>,
@@ -82,14 +82,15 @@ pub struct Counters {
     pub skipped_jobs: IndexSet,
     #[serde(default, skip_serializing_if = "is_default")]
     pub rules: Rules,
-    /// Increases whenever a garbage collection of the blob store starts. An upload must be verified and committed in one epoch.
+    /// The blob store's garbage collection counter, which increases whenever a collection starts. An upload is rejected if it
+    /// changes between the upload's verification and its commit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gc_epoch: u64,
-    /// The highest version that any worker's list of run lease renewers has had.
+    /// The latest version number given to any worker's list of lease-renewing controllers, for fast failover.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renewal_version: u64,
-    /// The time of the last recovery or restore, at which all retention periods restart. Otherwise the data in an old backup would
-    /// expire as soon as it was restored.
+    /// The time of the last recovery or restore, at which the retention periods of all uploads restart. Otherwise the data in an
+    /// old backup would expire as soon as it was restored.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retention_restarted_at: Timestamp,
     /// The id of the key that encrypts the secrets. `None` until the first secret is set.

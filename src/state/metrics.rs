@@ -5,7 +5,7 @@ use crate::model::{Attempt, AttemptId, AttemptUsage, Metrics, Timestamp, WorkerI
 use crate::state::{SHARED_CLUSTER_LEVEL, State, usage::allocations};
 
 impl State {
-    /// Returns what an attempt has held and used on its node `node` up to the time `now`, or `None` if it has not started.
+    /// Returns an attempt's allocated resources and measured usage on one node up to `now`, or `None` if it has not started.
     pub fn attempt_usage(
         &self,
         id: AttemptId,
@@ -31,7 +31,7 @@ impl State {
         })
     }
 
-    /// Passes the usage of an attempt that has just ended on `worker` to the store.
+    /// Buffers the resource usage of an attempt that has just ended on `worker`, to be written to the database.
     pub(super) fn record_metrics(
         &mut self,
         id: AttemptId,

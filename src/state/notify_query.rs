@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use crate::model::{Destination, JobId, Notification, Notify, OutboxKey, Timestamp, UserName};
 use crate::state::State;
 
-/// The name of a destination, with the recipient's address if the destination is a mail server.
+/// Where one notification goes: the name of a webhook or mail server and, for a mail server, the recipient's address.
 pub(super) type Route = (String, Option<String>);
 
 impl State {
-    /// Returns the notifications that wait for a destination, oldest first, with their sequence numbers.
+    /// Returns the undelivered notifications for a webhook or mail server, oldest first, with their sequence numbers.
     pub fn backlog(&self, name: &str) -> impl Iterator<Item = (u64, &Notification)> + use<'_> {
         let key = |number| OutboxKey { destination: name.to_owned(), number };
         self.outbox.range(key(0)..=key(u64::MAX)).map(|(key, it)| (key.number, it))
@@ -35,7 +35,7 @@ impl State {
         })
     }
 
-    /// Explains why a job of `user` would not be notified as it requests, or returns `None` if it would.
+    /// Returns why the notifications requested by a job of `user` could not be sent, or `None` if they could.
     pub fn notify_problem(&self, notify: &Notify, user: &UserName) -> Option<String> {
         let choices = self.open_destinations(user).map(|(name, it)| match it.settings.is_mail() {
             true => format!("{name} (addresses at {})", it.settings.domains.join(", ")),
@@ -55,7 +55,7 @@ impl State {
         })
     }
 
-    /// Returns where the notifications of a job of `user` go under the current destinations.
+    /// Returns the webhooks and mail recipients that currently receive the notifications requested by a job of `user`.
     pub(super) fn routes(&self, notify: &Notify, user: &UserName) -> BTreeSet<Route> {
         let targets: Vec<&String> = match notify.to.is_empty() {
             true => self.destinations.keys().collect(),
@@ -64,7 +64,8 @@ impl State {
         targets.into_iter().filter_map(|target| self.route_to(target, user)).collect()
     }
 
-    /// Resolves a destination's name or a mail address. Returns `None` if `user` may not notify it.
+    /// Resolves `target`, a mail address or the name of a webhook or mail server, to where the notification is sent. Returns `None`
+    /// if `user` may not notify it.
     fn route_to(&self, target: &str, user: &UserName) -> Option<Route> {
         let (name, destination) = self
             .open_destinations(user)

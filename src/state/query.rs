@@ -52,7 +52,7 @@ impl State {
         self.secrets.range(first..).take_while(move |(id, _)| id.user == user)
     }
 
-    /// Returns the unfinished jobs that provide a service, oldest first. They all belong to one user.
+    /// Returns the unfinished jobs that run the HTTP service with this name, oldest first. They all belong to one user.
     pub fn service_jobs(&self, name: &str) -> impl Iterator<Item = (JobId, &Job)> + use<'_> {
         let ids = self.indexes.services.get(name).into_iter().flatten();
         ids.filter_map(|id| Some((*id, self.jobs.get(id)?)))
@@ -93,7 +93,7 @@ impl State {
         self.tasks.range(task_range(job))
     }
 
-    /// The tasks of `job` that wait for another attempt.
+    /// Returns the tasks of `job` that were placed before and are waiting to run again.
     pub fn requeued_of(&self, job: JobId) -> impl Iterator<Item = TaskId> + '_ {
         self.indexes.requeued.range(task_range(job)).copied()
     }

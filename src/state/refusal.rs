@@ -2,7 +2,7 @@
 
 use crate::model::{Condition, JobId, Millis, QueueName, SpecError, TaskId, WorkerName};
 
-/// A request whose values are not allowed.
+/// The reason for rejecting a request that contains an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidValue {
     #[error(transparent)]
@@ -35,7 +35,7 @@ pub enum InvalidValue {
     DefaultQueue,
 }
 
-/// A request that conflicts with the current state of a job or queue.
+/// The reason for rejecting a request that conflicts with the current state of a job or queue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error(

@@ -4,12 +4,12 @@
 use crate::model::{Attempt, HalfLife, JobId, PastUsage, ResourceTime, ShareKey, Slice, Timestamp};
 use crate::state::{SHARED_CLUSTER_LEVEL, State, usage::allocations};
 
-/// Maximum number of pairs of a queue and a user whose past usage is kept. Every replica enforces this limit, so changing it needs
-/// a new feature level.
+/// Maximum number of past usage records, of which there is one per queue and user. Every replica enforces this limit, so changing
+/// it needs a new feature level (version of the state machine's rules).
 pub(super) const MAX_SHARE_KEYS: usize = 10_000;
 
 impl State {
-    /// Returns the resources that an attempt has held up to the time `now`, after decay.
+    /// Returns an attempt's fair-share usage up to `now`: its allocated resources multiplied by time, with older time decayed.
     pub fn decayed_usage(&self, attempt: &Attempt, now: Timestamp) -> ResourceTime {
         let half_life = self.policy().half_life();
         let mut usage = ResourceTime::default();
@@ -19,7 +19,7 @@ impl State {
         usage
     }
 
-    /// Returns the usage that holding `slice` causes in one millisecond.
+    /// Returns the fair-share usage per millisecond of `slice`, an attempt's resources on one worker.
     pub fn usage_rate(&self, slice: &Slice) -> ResourceTime {
         ResourceTime {
             milli_gpus: self.milli_gpus(slice).into(),
@@ -45,7 +45,8 @@ impl State {
         self.shares.insert(key, PastUsage { at: now, usage });
     }
 
-    /// Decays all past usage up to now if the half-life is about to change to `new`, so that the change is not retroactive.
+    /// Prepares for a change of the fair-share half-life to `new`: decays all past usage up to now with the old half-life, so that
+    /// the change is not retroactive.
     pub(super) fn prepare_half_life(&mut self, new: HalfLife) {
         let (old, now) = (self.policy().half_life(), self.counters.now);
         if new == old {
@@ -62,8 +63,8 @@ impl State {
         }
     }
 
-    /// Makes room for one more record of past usage. Deletes the expired records and, at the size limit, the least recently
-    /// charged one.
+    /// Makes room for one more record of past usage. Deletes the expired records or, if there are none and the table is full, the
+    /// least recently updated one.
     fn evict_shares(&mut self) {
         let (half_life, now) = (self.policy().half_life(), self.counters.now);
         let expired = self.shares.iter().filter(|(_, past)| half_life.has_expired(past, now));

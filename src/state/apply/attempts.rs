@@ -408,7 +408,7 @@ impl State {
         self.fail_blocked_tasks(id.task.job, events);
     }
 
-    /// Gives a worker's freed resources to the attempts that were queued on it in advance, in queue order.
+    /// Gives a worker's freed resources to the attempts that were sent to it early and are waiting there, in queue order.
     pub(super) fn promote_prefetched(&mut self, worker: WorkerId, events: &mut Vec<Event>) {
         loop {
             let Some(id) = self.prefetched(worker).next() else { return };

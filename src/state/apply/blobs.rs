@@ -73,8 +73,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks an upload against its owner's quota and the limit on the number of uploads. One that does not increase the owner's
-    /// total is accepted even above the quota, so that a running job can still replace its checkpoint.
+    /// Checks an upload against its owner's storage quota and the limit on the number of uploads. An upload that does not increase
+    /// the owner's total is accepted even above the quota, so that a running job can still replace its checkpoint.
     pub(super) fn check_storage(
         &self,
         user: &UserName,
@@ -145,7 +145,7 @@ impl State {
         }
     }
 
-    /// Removes the retention period of a job that was requeued or has no uploads left.
+    /// Cancels the scheduled expiry of a job's uploads, because the job was requeued or has no uploads left.
     pub(super) fn cancel_retention(&mut self, job: JobId) {
         if let Some(at) = self.retained_jobs.get(&job) {
             self.blob_index.retained.remove(&(*at, job));

@@ -1,4 +1,4 @@
-//! Tracks the dependencies on starts, single tasks and job names ([`Condition`]), and finds dependency cycles.
+//! Tracks dependency conditions ([`Condition`]), such as `after`, `aftercorr` and `singleton`, and finds dependency cycles.
 //!
 //! When tasks start or end, the jobs that wait for them are marked. Their conditions are evaluated at the end of the same command.
 
@@ -10,7 +10,7 @@ use crate::model::{
 };
 use crate::state::{Event, InvalidValue, Rejection, State};
 
-/// The result of evaluating one condition.
+/// The result of evaluating one of a job's dependency conditions.
 enum Evaluation {
     Satisfied,
     Waiting(Blocker),
@@ -22,7 +22,7 @@ enum Evaluation {
 const MAX_CYCLE_SHOWN: usize = 10;
 
 impl State {
-    /// Checks that the jobs and tasks in a spec's conditions exist.
+    /// Checks that the jobs and tasks named in a spec's dependency conditions exist.
     pub(super) fn check_conditions(&self, spec: &JobSpec) -> Result<(), Rejection> {
         for &condition in &spec.constraints().conditions {
             let Some(job) = condition.job() else { continue };
@@ -51,8 +51,8 @@ impl State {
         Ok(())
     }
 
-    /// Evaluates all conditions in the spec of `job`, which need not be stored yet. Also returns a condition that can no longer
-    /// be satisfied. That one remains a blocker until [`State::resolve_conditions`] fails the tasks that it blocks.
+    /// Returns the unsatisfied dependency conditions of `job`, which need not be stored yet, and the first that can never be
+    /// satisfied, if any. Such a condition keeps blocking its tasks until [`State::resolve_conditions`] fails them.
     pub(super) fn new_blockers(
         &self,
         id: JobId,
@@ -83,7 +83,7 @@ impl State {
         ((!blockers.is_empty()).then(|| Box::new(blockers)), failed)
     }
 
-    /// Marks the jobs that wait for the given tasks of job `id`, which have just started or ended.
+    /// Marks for re-evaluation the jobs that depend on the given tasks of job `id`, which have just started or ended.
     pub(super) fn mark_waiters(&mut self, id: JobId, indices: impl Iterator<Item = (u32, u32)>) {
         let ranges = indices.map(|(first, last)| (Some(first), Some(last))).chain([(None, None)]);
         for (first, last) in ranges {
@@ -93,7 +93,8 @@ impl State {
         }
     }
 
-    /// Evaluates the conditions of the marked jobs. Failing their tasks can mark further jobs, which are evaluated too.
+    /// Re-evaluates the dependency conditions of the jobs whose awaited tasks have started or ended. If that fails some tasks, the
+    /// jobs that wait for those are re-evaluated too.
     pub(super) fn resolve_conditions(&mut self, events: &mut Vec<Event>) {
         while let Some(id) = self.indexes.marked.pop_first() {
             let blockers = self.jobs.get(&id).and_then(|job| job.blockers.as_deref());
@@ -138,7 +139,7 @@ impl State {
         self.end_never_started(id, &failed, failure);
     }
 
-    /// Evaluates a condition for the job as a whole. `aftercorr` never blocks a whole job; see [`State::corresponding`].
+    /// Evaluates a dependency condition for the job as a whole. `aftercorr` never blocks a whole job; see [`State::corresponding`].
     fn evaluate(&self, id: JobId, job: &Job, condition: Condition) -> Evaluation {
         let waiting = |job| Evaluation::Waiting(Blocker { job, tasks: IndexSet::new() });
         match condition {
@@ -159,8 +160,8 @@ impl State {
         }
     }
 
-    /// Returns those of `tasks` whose corresponding task in job `awaited` is unfinished, and those whose corresponding task has
-    /// failed or was cancelled.
+    /// Evaluates `aftercorr` for `tasks`, each of which waits for the task with the same index in job `awaited`. Returns two sets:
+    /// the tasks that must still wait, and those whose awaited task has failed or was cancelled.
     fn corresponding(&self, awaited: JobId, tasks: &IndexSet) -> (IndexSet, IndexSet) {
         match self.jobs.get(&awaited) {
             Some(job) => {
@@ -174,7 +175,8 @@ impl State {
         }
     }
 
-    /// Returns whether a task succeeded, or `None` if it is unfinished. A task of an archived job has the job's outcome.
+    /// Returns whether a task succeeded, or `None` if it is unfinished. If its job was evicted from memory, returns the whole job's
+    /// outcome.
     fn task_succeeded(&self, TaskId { job: id, index }: TaskId) -> Option<bool> {
         let Some(job) = self.jobs.get(&id) else { return self.job_succeeded(id) };
         let has_failed = job.failed.contains(index) || job.cancelled.contains(index);

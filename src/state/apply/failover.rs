@@ -1,4 +1,5 @@
-//! The replicated records of fast failover: which attempts freeze without contact, and which controllers renew a worker's run lease.
+//! The replicated records of fast failover: which attempts a worker freezes (pauses) when it cannot reach any controller, and which
+//! controllers can renew its lease to keep running them.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +9,9 @@ use crate::model::{
 use crate::state::{Outcome, Rejection, State};
 
 impl State {
-    /// Returns the run lease for one of the `slices` of a new attempt. Returns `None` if the attempt must not freeze there: fast
-    /// failover is off, the job sets `lost_after`, the worker is too old, or no other worker could take over.
+    /// Returns how long a new attempt may execute on the worker of `slice` without contact with a controller before it is frozen
+    /// (paused). Returns `None` if it must never be frozen there: fast failover is off, the job sets `lost_after`, the worker is
+    /// too old, or no worker outside `slices` could take over.
     pub(super) fn run_lease_for(
         &self,
         spec: &JobSpec,
@@ -44,7 +46,8 @@ impl State {
         Ok(Vec::new())
     }
 
-    /// Returns a reconnecting worker's renewers under a new version, because controllers may have fenced the old one.
+    /// Gives a new version number to the list of controllers that renew a reconnecting worker's lease, because they may have
+    /// permanently stopped renewing the old version.
     pub(super) fn reissue(&mut self, renewers: Renewers) -> Renewers {
         match renewers.version {
             0 => renewers,
@@ -57,7 +60,8 @@ impl State {
         self.counters.renewal_version
     }
 
-    /// Records that the attempts on a downgraded worker may not freeze, so that they are given up only after `lost_after`.
+    /// Records that a downgraded worker might not freeze (pause) its attempts when it loses contact. They are then declared lost
+    /// only when their `lost_after` timeout expires.
     pub(super) fn drop_run_leases(&mut self, worker: WorkerId) {
         for id in self.attempts_on(worker).collect::<Vec<_>>() {
             let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();

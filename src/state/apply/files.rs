@@ -5,9 +5,9 @@ use std::sync::Arc;
 use crate::model::{BlobKey, BlobKind, BlobRef, Bytes, Job, JobId, JobSpec, UserName};
 use crate::state::{Rejection, State, command::REQUEUE_FILES};
 
-/// Maximum total size of the inline files of all unfinished jobs.
+/// Maximum total size of the files that are stored inline (in the job's record) for all unfinished jobs.
 const MAX_UPLOAD_TOTAL: Bytes = Bytes::from_mib(256);
-/// Maximum total size of the inline files that are kept so that finished jobs can be requeued.
+/// Maximum total size of the files that are kept inline (in the job's record) so that finished jobs can be requeued.
 const MAX_KEPT_TOTAL: Bytes = Bytes::from_mib(64);
 
 impl State {
@@ -58,7 +58,8 @@ impl State {
         self.check_upload_limit(spec)
     }
 
-    /// Drops the inline files of the jobs that finished first, until the rest fit into their memory limit.
+    /// Drops the uploaded files from the records of finished jobs, earliest finish first, until the rest fit into their memory
+    /// limit.
     pub(super) fn evict_inline_files(&mut self) {
         while self.indexes.kept_files_size > MAX_KEPT_TOTAL
             && let Some(&(_, id)) = self.indexes.kept_files.first()

@@ -13,7 +13,8 @@ use crate::state::{Event, Outcome, REMOTE_LEVEL, Rejection, State};
 /// After a recovery or restore, job ids jump ahead to a multiple of this number, so that the ids of lost jobs are not reused.
 const JOBS_SKIPPED: u64 = 1_000_000;
 const ATTEMPTS_SKIPPED: u32 = 1000;
-/// After a recovery or restore, the garbage collection epoch jumps past any value that lost log entries may have reached.
+/// How far the blob store's garbage collection counter (epoch) jumps after a recovery or restore, to pass any value that lost log
+/// entries may have reached.
 const GC_EPOCHS_SKIPPED: u64 = 1 << 20;
 
 impl State {

@@ -225,7 +225,7 @@ impl State {
         Ok(events)
     }
 
-    /// Returns a copy of `job` with the dependencies and conditions that it must wait for once its `finished` tasks are requeued.
+    /// Returns a copy of `job` in which the `finished` tasks are queued again and its unsatisfied dependencies block it again.
     fn restored_dependencies(
         &self,
         id: JobId,

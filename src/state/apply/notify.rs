@@ -1,4 +1,5 @@
-//! Fills the outbox as jobs and workers change, and applies the commands for destinations and deliveries.
+//! Queues notifications as jobs and workers change. Also applies the commands that configure webhooks and mail servers and record
+//! deliveries.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,7 @@ impl State {
         Ok(Vec::new())
     }
 
-    /// Notifies that a job has started, unless it asks for no such notification or has already had it.
+    /// Queues the notification that a job has started, if the job requests one and none was queued before.
     pub(super) fn notify_start(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(&id) else { return };
         if !job.notifies(NotifyEvent::Start) || job.notified.as_ref().is_some_and(|it| it.start) {
@@ -37,7 +38,7 @@ impl State {
         self.put_job(id, job);
     }
 
-    /// Notifies that a job has just finished in `state`, if it asks for that.
+    /// Queues the notification that a job has just finished in `state`, if the job requests one.
     pub(super) fn notify_finish(&mut self, id: JobId, state: TaskState) {
         let Some(job) = self.jobs.get(&id) else { return };
         let is_wanted = job.notifies(NotifyEvent::End)
@@ -61,7 +62,7 @@ impl State {
         self.notify_owner(&job.clone(), &event);
     }
 
-    /// Alerts the admins if replacing a worker's record by `new` makes the worker unreachable or quarantines a GPU.
+    /// Alerts the admins if a worker's updated record, `new`, shows that it has become unreachable or has a newly quarantined GPU.
     pub(super) fn alert_on_worker_change(&mut self, id: WorkerId, new: &Worker) {
         if self.destinations.is_empty() {
             return;
@@ -121,7 +122,7 @@ impl State {
         routes.into_iter().for_each(|route| self.enqueue(route, event));
     }
 
-    /// Adds a notification to the outbox. If the destination's backlog is full, drops its oldest notification.
+    /// Queues a notification for a webhook or mail server. If that destination's backlog is full, drops its oldest notification.
     fn enqueue(&mut self, (name, recipient): Route, event: &NotificationEvent) {
         let mut destination = self.destinations.get(&name).expect("a route's destination").clone();
         if destination.status.backlog < Destination::MAX_BACKLOG {
@@ -157,7 +158,8 @@ impl State {
         self.destinations.insert(name, destination);
     }
 
-    /// Removes a notification from the outbox, and returns whether it was there. The caller must update the destination's status.
+    /// Removes a notification from the delivery queue, and returns whether it was there. The caller must update the delivery
+    /// counters of its webhook or mail server.
     fn remove_notification(&mut self, name: &str, number: u64) -> bool {
         let key = OutboxKey { destination: name.to_owned(), number };
         let existed = self.outbox.contains(&key);

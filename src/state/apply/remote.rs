@@ -27,8 +27,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks that an input's source job belongs to `user`, and has or will have artifacts. Returns the expected number of
-    /// uploads: one per selected task and node.
+    /// Checks that the job whose artifacts are requested as an input belongs to `user`, and has or will have artifacts. Returns the
+    /// expected number of artifact uploads: one per selected task and node.
     fn check_input(&self, input: &Input, user: &UserName) -> Result<u64, Rejection> {
         let source = self.jobs.get(&input.job);
         let stored_owner = || self.blobs_of(input.job, None).next().map(|(_, blob)| &blob.owner);
