@@ -68,7 +68,7 @@ impl AddressCheck {
     }
 }
 
-/// Returns how many voters report that they cannot reach this leader, or 0 if any voter can reach it.
+/// Returns how many voters report that they cannot reach this leader. Returns 0 if at least one other voter can reach it.
 async fn count_failed_probes(peers: &Peers, metrics: &Metrics) -> usize {
     let (mut others, voters) = (peers.others(metrics), voters(metrics));
     others.retain(|(id, _)| voters.contains(id));

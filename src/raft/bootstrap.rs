@@ -27,8 +27,8 @@ pub struct Bootstrap {
     pub network: Network,
     pub core: Core,
     pub alarm: Alarm,
-    /// Tells the rest of this controller why it has no cluster yet, for example because a peer is unreachable. Holds `None` once
-    /// it belongs to a cluster.
+    /// Publishes the reason why this controller has not joined a cluster yet, such as an unreachable peer. Holds `None` once it has
+    /// joined.
     pub waits_for: watch::Sender<Option<String>>,
 }
 

@@ -23,7 +23,8 @@ use crate::raft::NodeId;
 /// Clones share one clock.
 #[derive(Clone)]
 pub struct Clock {
-    /// Reads this machine's wall clock. It is one input to the median of the voters' clocks, with no extra weight.
+    /// Reads this machine's wall clock. The cluster's time is the median of all voters' wall clocks, and this one has no extra
+    /// weight.
     wall: Read<Timestamp>,
     steady: Steady,
     /// Milliseconds to add to `CLOCK_BOOTTIME` to get the time that the controllers agree on. The offset never decreases, so time
@@ -89,7 +90,7 @@ impl Clock {
         (self.wall)()
     }
 
-    /// Sets whose wall clocks determine the time: those of the Raft `voters`. `own` is this controller's ID.
+    /// Sets the Raft `voters`, whose wall clocks determine the cluster's time. `own` is this controller's ID.
     pub(super) fn set_voters(&self, own: NodeId, voters: BTreeSet<NodeId>) {
         let mut readings = self.readings();
         (readings.own, readings.voters) = (own, voters);
@@ -127,7 +128,7 @@ impl Steady {
         Timestamp(self.ahead) + (self.boot)()
     }
 
-    /// Returns the number of milliseconds to add to the current `CLOCK_BOOTTIME` to get `time`.
+    /// Returns `time` as an offset in milliseconds from the current `CLOCK_BOOTTIME`.
     fn offset_to(&self, time: Timestamp) -> u64 {
         time.0.saturating_sub((self.boot)().0)
     }

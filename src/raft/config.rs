@@ -31,7 +31,7 @@ pub struct Config {
     /// Number of already applied entries that log compaction keeps, so that a slightly lagging follower can catch up without a
     /// snapshot.
     pub keep_entries: u64,
-    /// Limit, in bytes, on the log entries retained after compaction.
+    /// Maximum total size, in bytes, of the already applied entries that log compaction keeps for lagging followers.
     pub keep_bytes: u64,
     /// Disables log compaction, so that the whole log can be inspected later.
     pub keep_log: bool,

@@ -30,7 +30,7 @@ pub enum Eviction {
     },
 }
 
-/// Stops this controller when it must no longer participate in the cluster.
+/// Shuts this controller down when it must no longer take part in Raft, for example because it was removed from the cluster.
 #[derive(Clone)]
 pub struct Evictor {
     pub id: NodeId,

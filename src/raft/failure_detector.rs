@@ -35,7 +35,7 @@ pub struct FailureDetector {
     id: NodeId,
     core: Core,
     connector: Connector,
-    /// Set while a check of the leader is in progress.
+    /// Set while this follower is checking whether the leader's process is dead.
     checking: Arc<AtomicBool>,
 }
 
@@ -56,7 +56,8 @@ impl FailureDetector {
         FailureDetector { id, core, connector, checking: Arc::default() }
     }
 
-    /// Reports a broken stream from `peer`. If `peer` is the leader, checks in the background whether it is dead.
+    /// Handles the loss of a gRPC stream from controller `peer`. If `peer` is the leader, checks in the background whether it is
+    /// dead.
     pub fn suspect(&self, peer: NodeId) {
         let leads = self.core.metrics().borrow_watched().current_leader == Some(peer);
         if !leads || self.checking.swap(true, Ordering::SeqCst) {

@@ -92,7 +92,8 @@ impl Raft {
         (value, Position { index, term, node: self.inner.id })
     }
 
-    /// Watches the index of the last applied and stored log entry. [`Raft::read`] reflects at least this entry.
+    /// Returns a watch channel with the index of the last log entry that was applied and written to the state database.
+    /// [`Raft::read`] reflects at least this entry.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.inner.shared.progress.watch_stored()
     }
@@ -110,7 +111,7 @@ impl Raft {
         self.inner.dir.cluster_id().unwrap_or_default()
     }
 
-    /// Whether this cluster was restored from a backup of cluster `other` and accepts its workers.
+    /// Whether this cluster was restored from a backup of the cluster with ID `other`, and so accepts that cluster's workers.
     pub fn adopts(&self, other: &str) -> bool {
         let adopted = self.read(|state| state.counters.adopted_cluster.clone());
         adopted.is_some_and(|adopted| relation(&adopted, other) != Relation::Stranger)
@@ -122,7 +123,7 @@ impl Raft {
         self.inner.network.evictor.evict(&Eviction::Superseded(newer.to_owned()));
     }
 
-    /// Watches the addresses of all members, including this controller.
+    /// Returns a watch channel with the addresses of all controllers, including this one.
     pub fn members(&self) -> watch::Receiver<BTreeMap<NodeId, String>> {
         self.inner.network.book.watch()
     }

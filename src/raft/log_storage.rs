@@ -92,7 +92,7 @@ impl LogStorage {
         self.db.is_in_place()
     }
 
-    /// Runs a closure on the tracker that records how many bytes the log entries occupy.
+    /// Runs a closure on the tracker of the Raft log's size in bytes.
     pub fn size<T>(&self, read: impl FnOnce(&LogSize) -> T) -> T {
         read(&self.cache().size)
     }
@@ -206,7 +206,8 @@ impl RaftLogReader<Types> for LogStorage {
         Ok(self.cache().vote)
     }
 
-    /// Returns at most a few megabytes of entries, to bound the messages to a lagging follower.
+    /// Reads log entries for replication, at most a few megabytes at a time, which limits the size of messages to a lagging
+    /// follower.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,

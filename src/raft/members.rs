@@ -239,8 +239,8 @@ impl Members {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
 
-    /// Fails unless a majority of the proposed voters reply to a probe. Past heartbeats are not used, because they miss a recent
-    /// crash and a new leader has none yet.
+    /// Fails unless a majority of the voters in the proposed membership reply to a probe. Past heartbeats are not used, because
+    /// they miss a recent crash and a new leader has none yet.
     async fn check_quorum(
         &self,
         metrics: &Metrics,

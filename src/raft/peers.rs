@@ -41,7 +41,7 @@ impl Peers {
         self.core.metrics().borrow_watched().clone()
     }
 
-    /// Returns the Raft metrics, or `NotLeader` on a follower.
+    /// Returns openraft's metrics if this controller is the leader, and `NotLeader` otherwise.
     pub fn leader_metrics(&self) -> Result<Metrics, MemberError> {
         let leadership = self.leadership.borrow().clone();
         match leadership.is_me {

@@ -87,8 +87,8 @@ impl Proposer {
     }
 }
 
-/// Proposals that are committed together as one log entry. A proposal can carry a fence, which makes it valid in one Raft term
-/// only. The entry is accepted or rejected as a whole, so its proposals all have the same fence, or all have none.
+/// Proposals that are committed together as one log entry. A proposal may be restricted to one Raft term by a fencing token. The
+/// entry is accepted or rejected as a whole, so its proposals all have the same token, or all have none.
 #[derive(Default)]
 struct ProposalBatch {
     fence: Option<Fence>,

@@ -185,7 +185,7 @@ impl Replica {
         }
     }
 
-    /// Returns the configured peers as the members of a cluster that is not bootstrapped yet.
+    /// Returns the configured peers as a member list, for use until the cluster is bootstrapped.
     pub fn initial_members(&self) -> Vec<Member> {
         let member = |(id, address): (&NodeId, &String)| Member {
             id: *id,
@@ -220,7 +220,7 @@ impl RaftRuntime {
         Ok((RaftRuntime(Mutex::new(Some(runtime))), handle))
     }
 
-    /// Stops the runtime without blocking, so it is safe to call from an async task.
+    /// Stops the Raft core's tokio runtime without blocking, so this is safe to call from an async task.
     fn stop(&self) {
         if let Some(runtime) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() {
             runtime.shutdown_background();

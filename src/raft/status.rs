@@ -25,7 +25,7 @@ pub struct Status {
     /// Index of the last log entry whose changes are synced to the state database. Entries up to it are not needed after a crash.
     pub snapshot: Option<u64>,
     pub purged: Option<u64>,
-    /// Hash of all applied entries. Equal on all replicas with the same `applied` index.
+    /// Running hash of all applied log entries. It is equal on all replicas that have applied the log up to the same index.
     pub state_hash: String,
     /// Two feature levels (state machine versions): the one that the cluster uses, and the highest that this replica supports.
     pub feature_levels: (u32, u32),

@@ -28,7 +28,7 @@ openraft::declare_raft_types!(
 #[derive(Clone, PartialEq, Eq)]
 pub struct Encoded(pub Bytes);
 
-/// The outcome of each command in a batch. Empty for blank and membership entries.
+/// The result of applying one log entry: the outcome of each of its commands. Empty for Raft's no-op and membership entries.
 #[derive(Debug, Default)]
 pub struct Outcomes(pub Vec<Outcome>);
 

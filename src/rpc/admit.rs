@@ -46,7 +46,7 @@ pub trait AdmitWorker: Send + Sync + 'static {
 /// The identity that a worker's connection has proved: one specific worker, any worker, or a new worker that is joining.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WorkerPrincipal {
-    /// Any worker: the caller holds the cluster secret.
+    /// The caller holds the cluster secret, and so may act as any worker.
     Any,
     Worker(Uuid),
     /// A new worker that presented a join token. It may only exchange that token for a worker token of its own.

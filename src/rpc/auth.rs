@@ -1,4 +1,4 @@
-//! Reading a caller's token, and the errors for a missing or wrong one.
+//! Reads a caller's bearer token, and defines the errors for a missing or invalid token.
 
 use tonic::metadata::MetadataMap;
 

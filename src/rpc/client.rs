@@ -40,7 +40,8 @@ pub struct Client {
     dialer: Dialer,
 }
 
-/// Minimum interval between the polls of [`wait`], because a controller may return early.
+/// Minimum interval between the long polls with which [`wait`] waits for jobs to finish. It prevents a busy loop if a controller
+/// answers early.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 
 impl ClientConfig {
@@ -64,8 +65,8 @@ impl Client {
         Client::with(config, connector, false)
     }
 
-    /// Creates a client with which a controller forwards calls. The receiver never forwards them again. Each call is tried once,
-    /// because the forwarding controller knows best where to retry.
+    /// Creates the client that one controller uses to forward API calls to another, which never forwards them again. Each call is
+    /// tried once, because the forwarding controller knows best where to retry.
     ///
     /// # Errors
     /// As [`Client::new`].
@@ -87,7 +88,8 @@ impl Client {
         Ok(Client { sender, dialer: dialer.with_timeout(deadline) })
     }
 
-    /// Returns a dialer for dedicated connections, with this client's token and all controllers that it knows.
+    /// Returns a dialer, which opens separate connections for bulk data. It uses this client's token and known controller
+    /// addresses.
     pub(crate) fn dialer(&self) -> Dialer {
         self.dialer.set_members(self.sender.route.members());
         self.dialer.clone()

@@ -69,7 +69,8 @@ impl Connector {
         }
     }
 
-    /// Returns the address that this machine connects to in order to reach `address`: the proxy's, or else `address` itself.
+    /// Returns the address to open a TCP connection to in order to reach `address`: the HTTP proxy's if one applies, otherwise
+    /// `address`.
     pub(crate) fn next_hop<'a>(&'a self, address: &'a str) -> &'a str {
         if let Connector::Proxied(proxy, _) = self
             && proxy.applies_to(address)

@@ -32,14 +32,14 @@ pub struct Dialer {
 
 #[derive(Default)]
 struct Addresses {
-    /// The addresses that the user configured.
+    /// The controller addresses that the user configured.
     seeds: Vec<String>,
-    /// The addresses that the cluster reported.
+    /// The controller addresses that were learned from the cluster's responses.
     members: Vec<String>,
     preferred: Option<String>,
 }
 
-/// Runs a connection's background tasks until the token is cancelled.
+/// An executor for an HTTP/2 connection's background tasks. Cancelling its token stops them, which closes the connection.
 #[derive(Clone)]
 struct CancellableExecutor(CancellationToken);
 
@@ -67,12 +67,13 @@ impl Dialer {
         Dialer { timeout, ..self }
     }
 
-    /// Returns the time for which a caller should keep trying controllers.
+    /// Returns how long a caller should keep retrying while the controllers are unavailable.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// Returns the controllers in the order in which to try them: the preferred one, the configured ones, then the other members.
+    /// Returns the controller addresses in the order in which to try them: the last one that worked, the configured ones, then
+    /// those learned from the cluster.
     pub fn addresses(&self) -> Vec<String> {
         let known = self.lock();
         let others = known.members.iter().filter(|member| !known.seeds.contains(member));

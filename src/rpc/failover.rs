@@ -1,4 +1,5 @@
-//! The gRPC calls with which a worker renews its run lease, and the leader has other controllers stop renewing one.
+//! gRPC calls for run leases, which let a worker keep running its jobs for a limited time. A worker calls a controller to renew its
+//! lease. The leader calls the other controllers to fence a lease, which makes them stop renewing it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,10 +21,11 @@ use crate::rpc::{
     server::{Services, credentials},
 };
 
-/// Timeout of one renewal or fence request, including the time to connect.
+/// Timeout of one request to renew a worker's lease or to stop its renewal, including the time to connect.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The controller's side of the run lease services. Each method authenticates and authorizes its caller.
+/// Handles, on a controller, the requests to renew a worker's run lease (its time-limited permission to keep running jobs) or to
+/// stop renewing it. Each method authenticates and authorizes its caller.
 #[tonic::async_trait]
 pub trait RunLeaseHandler: Send + Sync + 'static {
     async fn renew(
@@ -41,14 +43,15 @@ pub trait RunLeaseHandler: Send + Sync + 'static {
     ) -> Result<FenceReply, ApiError>;
 }
 
-/// Adds the run lease services. Over TLS, fencing requires a controller certificate.
+/// Adds the gRPC services that renew workers' leases and that fence them (stop their renewal). Over TLS, fencing requires a
+/// controller certificate.
 pub fn mount(services: Services, handler: Arc<dyn RunLeaseHandler>) -> Services {
     services
         .mount(Routes::new(RunLeasesServer::new(Service(handler.clone()))))
         .merge(Routes::new(FencingServer::new(Service(handler))))
 }
 
-/// Asks the controller at `address` to renew this worker's run lease.
+/// Asks the controller at `address` to renew this worker's run lease, its time-limited permission to keep running jobs.
 pub async fn renew(
     dialer: &Dialer,
     address: &str,
@@ -60,7 +63,7 @@ pub async fn renew(
     with_timeout(TIMEOUT, address, RunLeasesClient::new(channel).renew(request)).await.map(drop)
 }
 
-/// Asks the controller at `address` to stop renewing `leases`.
+/// Asks the controller at `address` to stop renewing the given workers' leases, so that their jobs can safely restart elsewhere.
 pub async fn fence(
     dialer: &Dialer,
     address: &str,

@@ -32,7 +32,7 @@ pub struct JoinString {
     pub token: String,
 }
 
-/// Who a join string is for.
+/// Whether a join string (the addresses and token for connecting to a cluster) is meant for a worker or for a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Audience {
@@ -41,7 +41,7 @@ pub enum Audience {
 }
 
 impl Audience {
-    /// Returns the command that takes this audience's join string.
+    /// Returns the command to which a worker or user passes the join string, such as `drigs login`.
     pub fn command(self) -> &'static str {
         match self {
             Audience::Worker => "drigs-worker --join",
@@ -57,7 +57,7 @@ impl JoinString {
         !text.contains(':') && (text.contains(PREFIX) || text.len() > MAX_DNS_LABEL_LEN)
     }
 
-    /// Fails if a value that was given as a token is a join string.
+    /// Fails if `token` is really a join string (`drigs1_...`), passed by mistake where an access token is expected.
     pub fn reject_as_token(token: Option<&str>) -> anyhow::Result<()> {
         match token.and_then(|token| decode(token.trim().strip_prefix(PREFIX)?)) {
             Some(join) => anyhow::bail!(
@@ -100,7 +100,7 @@ impl JoinString {
         (!self.ca.is_empty()).then(|| Tls::pinned(self.ca.clone())).transpose()
     }
 
-    /// Returns a warning if the string has only loopback addresses.
+    /// Returns a warning if all controller addresses in the join string are loopback addresses, which other machines cannot use.
     pub fn loopback_warning(&self) -> Option<String> {
         self.controllers.iter().all(|address| is_local(address)).then(|| {
             format!(
@@ -126,7 +126,7 @@ pub fn parse_address(address: &str) -> Result<String, ApiError> {
     transport::endpoint(address).map(|_| address.to_owned())
 }
 
-/// Whether `host:port` always means the machine that connects to it.
+/// Whether `host:port` always refers to the connecting machine itself, as a loopback address does.
 pub fn is_local(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {

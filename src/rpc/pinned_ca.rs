@@ -19,7 +19,8 @@ use rustls::{
 #[derive(Debug)]
 pub(super) struct PinnedCa {
     fingerprints: Vec<String>,
-    /// The matching CA certificates received so far. They also verify older controllers, which do not send their CA.
+    /// The CA certificates received so far that match a trusted fingerprint. They are kept to verify older controllers, which do
+    /// not send their CA certificate.
     received: Mutex<Vec<CertificateDer<'static>>>,
     provider: Arc<CryptoProvider>,
 }
@@ -46,7 +47,7 @@ impl PinnedCa {
         PinnedCa { fingerprints, received: Mutex::default(), provider }
     }
 
-    /// Remembers those certificates of `chain` that match a fingerprint, and returns all matching certificates received so far.
+    /// Saves the certificates in `chain` that match a trusted fingerprint, and returns all certificates saved so far.
     pub(super) fn learn(&self, chain: &[CertificateDer<'_>]) -> Vec<CertificateDer<'static>> {
         let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
         for ca in chain.iter().filter(|it| self.fingerprints.contains(&fingerprint(it))) {

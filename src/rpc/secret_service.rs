@@ -21,14 +21,16 @@ use crate::rpc::{
     transport::MESSAGE_LIMIT,
 };
 
-/// Timeout for a key exchange. It is shorter than the time for which a follower waits for the leader's answer.
+/// Timeout for sending or fetching a secrets encryption key between controllers. It is shorter than the time that a follower waits
+/// for the leader to answer a forwarded call.
 const KEY_TIMEOUT: Duration = Duration::from_millis(2500);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The values of a job's secrets, by name.
 pub type SecretValues = BTreeMap<String, SecretValue>;
 
-/// The controller's side of the secret services. Each method authenticates and authorizes its caller.
+/// Handles, on a controller, the requests for a job's secrets and for the keys that encrypt them. Each method authenticates and
+/// authorizes its caller.
 #[tonic::async_trait]
 pub trait SecretHandler: Send + Sync + 'static {
     async fn fetch(
@@ -44,7 +46,8 @@ pub trait SecretHandler: Send + Sync + 'static {
     async fn put_key(&self, caller: Credentials, key: SecretValue) -> Result<String, ApiError>;
 }
 
-/// Adds the secret services. Over TLS, the key exchange requires a controller certificate.
+/// Adds the gRPC services for job secrets and for their encryption keys. Over TLS, the key service requires a controller
+/// certificate.
 pub fn mount(services: Services, handler: Arc<dyn SecretHandler>) -> Services {
     services
         .mount(Routes::new(JobSecretsServer::new(Service(handler.clone()))))
@@ -84,7 +87,7 @@ pub async fn get_key(dialer: &Dialer, address: &str, id: &str) -> Result<SecretV
     Ok(SecretValue(call(address, KEY_TIMEOUT, stub.get(request)).await?.key.into()))
 }
 
-/// Has another controller store an encryption key durably.
+/// Sends an encryption key to another controller, which stores it durably.
 pub async fn put_key(dialer: &Dialer, address: &str, key: &SecretValue) -> Result<(), ApiError> {
     let mut stub = SecretKeysClient::new(dialer.channel(address)?);
     let request = dialer.request(proto::SecretKey { key: key.to_proto() });

@@ -67,7 +67,7 @@ impl Services {
         Services { routes: self.routes.add_service(service), ..self }
     }
 
-    /// Adds gRPC services that authenticate their callers themselves, from [`credentials`].
+    /// Adds gRPC services that do their own authentication, using [`credentials`] to read the caller's token.
     pub(crate) fn mount(self, routes: Routes) -> Services {
         let added = routes.into_axum_router().reset_fallback();
         Services { routes: self.routes.into_axum_router().merge(added).into(), ..self }
@@ -89,7 +89,7 @@ impl Services {
     }
 }
 
-/// Returns the token and the origin of a gRPC call.
+/// Returns the bearer token of a gRPC call, and the caller's address and uid.
 pub(crate) fn credentials<T>(call: &tonic::Request<T>) -> Credentials {
     let token = auth::credential(call.metadata()).map(str::to_owned);
     Credentials { token, peer: Caller::peer_of(call) }

@@ -43,21 +43,22 @@ pub struct Report {
     pub attempts: Vec<AttemptReport>,
     /// All of the worker's GPUs, or `None` if they have not changed since the worker registered at the start of this session.
     pub gpus: Option<Vec<Gpu>>,
-    /// Whether the worker has no attempts left other than those that the leader assigned on this connection. After a restore from
-    /// backup, this confirms that the worker runs nothing that the restored cluster does not know about.
+    /// Whether every attempt on the worker was assigned by the leader on this connection. After a restore from backup, this
+    /// confirms that the worker runs nothing unknown to the restored cluster.
     pub settled: bool,
     /// The reason why the worker is unhealthy and cannot start jobs, such as a full disk.
     pub unwell: Option<String>,
-    /// The machine is about to shut down, so its jobs must move elsewhere.
+    /// Whether the worker's machine is about to shut down, so that its jobs must move elsewhere.
     pub leaving: bool,
-    /// Current usage of the GPUs whose driver reports it.
+    /// Live telemetry of each GPU for which the driver provides it.
     pub usage: Vec<GpuUsage>,
     /// The GPU driver's error, if any. When it is set, the worker's list of GPUs may be incomplete.
     pub gpu_trouble: Option<String>,
     pub confinement: Option<Isolation>,
-    /// The worker's machine and renewal grant, or `None` from a worker that is too old for fast failover.
+    /// What the leader needs in order to choose which controllers may renew this worker's lease: the machine's boot id, and the
+    /// version of the last such choice that the worker saved. `None` from a worker that is too old for fast failover.
     pub renewal: Option<RenewalReport>,
-    /// The measurements of those running attempts for which an update is due.
+    /// Resource usage metrics of running attempts. An attempt is included only when its next update is due.
     pub metrics: BTreeMap<AttemptId, Metrics>,
 }
 

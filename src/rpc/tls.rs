@@ -62,7 +62,7 @@ pub struct Tls(Source);
 #[derive(Clone)]
 enum Source {
     Files(Arc<Files>),
-    /// The configuration of a client that knows only the fingerprint of the CA.
+    /// The TLS configuration of a client that has no CA file, and trusts the CA by its certificate's fingerprint.
     Pinned(Arc<PinnedCa>, Configs),
 }
 
@@ -150,7 +150,8 @@ impl Tls {
         Ok(Tls(Source::Pinned(verifier, Configs { client, server: None })))
     }
 
-    /// Takes a pinned CA from a file, for older controllers that do not send it. Ignores certificates with other fingerprints.
+    /// Loads the CA certificate from `file` for a client that knows only its fingerprint. This is needed for older controllers,
+    /// which do not send the certificate in the handshake. Certificates with other fingerprints are ignored.
     pub(crate) fn preload_pinned(&self, file: &Path) -> anyhow::Result<()> {
         if let Source::Pinned(verifier, _) = &self.0 {
             verifier.learn(&certificates(file)?);
@@ -158,7 +159,7 @@ impl Tls {
         Ok(())
     }
 
-    /// Returns the trusted CA certificates. A pinned CA is known only after the first connection.
+    /// Returns the trusted CA certificates. A client that was given only the CA's fingerprint has none until its first connection.
     pub(crate) fn ca_certificates(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         match &self.0 {
             Source::Files(files) => certificates(&files.ca),
@@ -201,8 +202,8 @@ impl Tls {
         self.configs().server.map(|(_, http)| http)
     }
 
-    /// Logs a daily warning while this controller's certificate is invalid or about to expire. Rejections appear only in the logs
-    /// of other machines, where they are easy to miss.
+    /// Logs a daily warning while this controller's certificate is invalid or about to expire. Otherwise the problem would show
+    /// only as failed handshakes in the logs of other machines, where it is easy to miss.
     pub async fn monitor_expiry(self) {
         loop {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

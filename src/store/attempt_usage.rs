@@ -1,4 +1,4 @@
-//! Stores and queries what finished attempts held and used.
+//! Stores and queries the resources that each finished attempt (one run of a task) was allocated and actually used.
 
 use std::fmt::Write as _;
 
@@ -9,22 +9,22 @@ use crate::model::{
     TaskId, Timestamp, UsageTotal, UserName,
 };
 
-/// Selects finished attempts. An unset field matches every attempt.
+/// Filter for the usage records of finished attempts. An unset field matches every attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttemptQuery {
     pub job: Option<JobId>,
     pub index: Option<u32>,
     pub attempt: Option<u32>,
     pub user: Option<String>,
-    /// Matches the attempts that ran at some time between these two.
+    /// A time range, as start and end. Matches the attempts that ran at any time within it.
     pub period: Option<(Timestamp, Timestamp)>,
-    /// The attempts, each with a node, that the caller has already counted as running. They are left out, because they may have
-    /// ended since.
+    /// Pairs of attempt and node index to exclude, because the caller has already counted them as running. If one has finished
+    /// since, it would otherwise be counted twice.
     pub running: Vec<(AttemptId, u32)>,
     pub limit: u32,
 }
 
-/// The first rows that match a query, with the number and the sum of all matching rows.
+/// The result of a usage query: the rows up to the query's limit, and the count and total usage of all matching rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsageRows<T> {
     pub rows: Vec<T>,
@@ -32,9 +32,10 @@ pub struct UsageRows<T> {
     pub total: UsageTotal,
 }
 
-/// Number of most recent series that are kept. The summaries of older attempts remain.
+/// Number of metric time series that are kept, newest first. Older attempts keep only their usage summary.
 const MAX_SERIES: i64 = 50_000;
-/// The columns that [`total`] reads. The sums are floating-point, because an integer sum fails on overflow.
+/// SQL expressions that aggregate resource usage, in the order in which [`total`] reads them. The sums are floating-point, because
+/// SQLite's integer sum fails on overflow.
 const SUMS: &str = "total(node = 0), total(gpu_ms), total(gpu_ms * (gpu_percent IS NOT NULL)), \
     total(gpu_ms * gpu_percent / 100), total(cpu_ms), sum(cpu_time_ms * 1.0), \
     max(peak_memory_bytes), max(peak_vram_bytes)";
@@ -44,7 +45,7 @@ pub(super) fn insert(connection: &Connection, parts: &[AttemptUsage]) -> rusqlit
     insert_keeping(connection, parts, MAX_SERIES)
 }
 
-/// Returns the matching attempts, sorted by job, task, attempt and node.
+/// Returns the usage records that match `query`, sorted by job, task, attempt and node.
 pub(super) fn attempts(
     connection: &Connection,
     query: &AttemptQuery,
@@ -61,7 +62,8 @@ pub(super) fn attempts(
     with_total(connection, query, rows.collect::<Result<_, _>>()?, "*")
 }
 
-/// Sums the matching attempts by job. Returns the jobs that have running attempts, and the `limit` others with the most usage.
+/// Returns the usage of the attempts that match `query`, summed per job. Includes every job with a running attempt, plus the
+/// `query.limit` other jobs with the highest usage.
 pub(super) fn jobs(
     connection: &Connection,
     query: &AttemptQuery,
@@ -124,7 +126,7 @@ fn insert_keeping(
     Ok(())
 }
 
-/// Returns the `WHERE` clause of a query. Its text has only numbers from the query; the user name is the parameter `?1`.
+/// Builds the SQL `WHERE` clause for `query`. Only numbers are interpolated; the user name must be bound as parameter `?1`.
 fn filter(query: &AttemptQuery) -> String {
     let mut sql =
         String::from("WHERE (?1 IS NULL OR (SELECT user FROM jobs WHERE jobs.id = job) = ?1)");
@@ -153,7 +155,8 @@ fn running_jobs(query: &AttemptQuery) -> String {
     jobs.join(",")
 }
 
-/// Adds the sum of all matching attempts to `rows`. `counted` is the argument of SQL's `count`.
+/// Returns `rows` together with the count and total usage of everything that matches `query`. `counted` is the SQL expression to
+/// count, such as `DISTINCT job`.
 fn with_total<T>(
     connection: &Connection,
     query: &AttemptQuery,
@@ -166,7 +169,7 @@ fn with_total<T>(
     })
 }
 
-/// Reads the columns of [`SUMS`], starting at the row's second column.
+/// Reads the usage totals that [`SUMS`] selects from an SQL result row, starting at its second column.
 fn total(row: &Row<'_>) -> rusqlite::Result<UsageTotal> {
     let sum = |column| row.get(column).map(|sum: f64| sum as u64);
     let total = UsageTotal {
@@ -219,7 +222,8 @@ fn compress(series: &Series) -> Vec<u8> {
     zstd::bulk::compress(&json, 1).expect("compression in memory cannot fail")
 }
 
-/// Decodes a stored series. A damaged one counts as missing, because it is only shown.
+/// Decodes an attempt's compressed metric time series. Returns `None` if it is damaged, which is harmless because it is only
+/// displayed.
 fn decompress(bytes: &[u8]) -> Option<Series> {
     serde_json::from_slice(&zstd::decode_all(bytes).ok()?).ok()
 }

@@ -132,7 +132,8 @@ pub fn unpack(file: &Path, database: &Path) -> Result<Header, Error> {
     unpack_with_blobs(file, database, None)
 }
 
-/// Returns the owner and root chunk of each stored tree that the backup in `file` refers to.
+/// Lists the stored job directories (such as uploaded files and artifacts) that the backup in `file` refers to. Returns each one's
+/// owner and root hash.
 pub(crate) fn blob_roots(file: &Path) -> Result<Vec<(UserName, BlobHash)>, Error> {
     let scratch = TempFile(with_suffix(file, "database"));
     unpack(file, &scratch.0)?;
@@ -141,7 +142,7 @@ pub(crate) fn blob_roots(file: &Path) -> Result<Vec<(UserName, BlobHash)>, Error
     Ok(state.blob_roots().map(|(owner, tree)| (owner.clone(), tree.root)).collect())
 }
 
-/// Extracts a backup like [`unpack`]. With `data_dir`, also extracts the stored job data there.
+/// Extracts a backup's database like [`unpack`]. If `data_dir` is given, also extracts the backup's job files into it.
 pub(crate) fn unpack_with_blobs(
     file: &Path,
     database: &Path,

@@ -1,4 +1,5 @@
-//! The layout of blob chunks in a data directory, and the part of a backup that holds them.
+//! Defines where chunks (content-addressed pieces of stored job files) are kept in a data directory, and the backup format that
+//! includes them.
 //!
 //! ```text
 //! "DRIGS-BACKUP 2\n"
@@ -21,27 +22,29 @@ use std::{
 use crate::model::{BlobHash, UserName};
 
 pub const MAGIC: &[u8] = b"DRIGS-BACKUP 2\n";
-/// The subdirectory of the data directory that holds the chunks.
+/// The subdirectory of a controller's data directory that holds job files, as content-addressed chunks.
 pub const DIRECTORY: &str = "blobs";
 /// The file in the data directory that lists the cluster's IDs from before each restore or recovery, one per line.
 const FORMER_IDS: &str = "blobs.former-clusters";
 const MAX_CHUNK_BYTES: usize = 1 << 20;
 const TRAILER_BYTES: i64 = 3 * 8 + 32;
 
-/// Identifies one user's chunks. It is a hash of the user's name, which may be unsuitable as a file name.
+/// The namespace in which one user's file chunks are stored. It is a hash of the user name, because the name itself may not be a
+/// valid file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Namespace(pub u128);
 
-/// A summary of the chunks in a backup.
+/// Statistics of the job file data in a backup, such as the number of chunks and their total size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     pub chunks: u64,
     pub bytes: u64,
-    /// Number of referenced directory trees that lacked a chunk when the backup was taken.
+    /// Number of stored job directories that the backup holds only in part, because some of their data was missing when it was
+    /// taken.
     pub incomplete_trees: u64,
 }
 
-/// Writes a backup with chunks.
+/// Writes a backup that holds the cluster state followed by the chunks of the stored job files.
 pub struct Writer<'a> {
     out: &'a mut dyn Write,
     hasher: blake3::Hasher,
@@ -54,7 +57,7 @@ impl Namespace {
         Namespace(u128::from_be_bytes(*hash.first_chunk().expect("a hash has 32 bytes")))
     }
 
-    /// Returns a chunk's path relative to [`DIRECTORY`].
+    /// Returns the path, relative to [`DIRECTORY`], of the file that holds this user's chunk with the given hash.
     pub fn path(self, hash: BlobHash) -> String {
         format!("{self}/{:02x}/{hash}", hash.0[0])
     }
@@ -67,7 +70,7 @@ impl fmt::Display for Namespace {
 }
 
 impl<'a> Writer<'a> {
-    /// Starts a backup with `state`, which is a backup in format 1.
+    /// Starts writing a backup to `out`: first the format's magic line, then `state`, a complete backup of the cluster state alone.
     pub fn new(state: &mut dyn Read, out: &'a mut dyn Write) -> io::Result<Self> {
         out.write_all(MAGIC)?;
         io::copy(state, out)?;
@@ -98,7 +101,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Verifies the chunks that follow the state in a backup. With `data_dir`, also extracts them there durably.
+/// Reads and verifies the part of a backup that holds the chunks of job files. If `data_dir` is given, also writes the chunks there
+/// durably.
 pub fn read(source: &mut dyn Read, data_dir: Option<&Path>) -> io::Result<()> {
     let damaged = || {
         io::Error::new(io::ErrorKind::InvalidData, "the stored job data is damaged in this backup")
@@ -132,7 +136,8 @@ pub fn read(source: &mut dyn Read, data_dir: Option<&Path>) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the summary at the end of a verified backup, or `None` if the backup has only the state.
+/// Returns the statistics of the job file data from the end of an already verified backup, or `None` if the backup holds only the
+/// cluster state.
 pub fn totals(backup: &Path) -> io::Result<Option<Totals>> {
     if !backup.is_file() {
         return Ok(None);
@@ -146,7 +151,8 @@ pub fn totals(backup: &Path) -> io::Result<Option<Totals>> {
     Ok(Some(Totals { chunks: next()?, bytes: next()?, incomplete_trees: next()? }))
 }
 
-/// Records the ID that a cluster had before a restore or recovery, so that it can find its earlier chunks in an S3 bucket.
+/// Records the ID that a cluster had before a restore or recovery, so that it can still find the job files that it stored in S3
+/// under that ID.
 pub fn add_former_id(data_dir: &Path, cluster_id: &str) -> io::Result<()> {
     let mut file = File::options().create(true).append(true).open(data_dir.join(FORMER_IDS))?;
     file.write_all(format!("{cluster_id}\n").as_bytes())?;

@@ -88,11 +88,11 @@ impl Checkpointer {
 /// Result of a WAL checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// The checkpoint finished.
+    /// The WAL checkpoint copied all pages into the database file.
     Complete,
-    /// A reader blocked part of the checkpoint.
+    /// The WAL checkpoint could not finish, because another SQLite connection had a read transaction open.
     Partial,
-    /// Another checkpoint was running, so this one did nothing.
+    /// The WAL checkpoint did not start, because another one was running.
     Busy,
 }
 

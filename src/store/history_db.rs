@@ -1,5 +1,5 @@
-//! `history.db`: one controller's copy of the cluster events, its audit records and the cluster's utilization. The file is
-//! outside Raft, and no decision depends on it.
+//! The `history.db` database: one controller's local record of cluster events, audit records and cluster utilization. It is not
+//! replicated by Raft, and no decision depends on it.
 
 use std::{
     fs, io,
@@ -22,65 +22,66 @@ pub struct HistoryDb {
     max_size: Bytes,
 }
 
-/// A sequence of stored events. The streams share the database's size limit, and the largest one loses its oldest events first.
+/// The category under which an event is stored. All categories share the database's size limit; when it is reached, the oldest
+/// events of the largest category are deleted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EventStream {
     #[default]
     Jobs = 0,
-    /// Events from the Raft log that concern no job.
+    /// Events from the Raft log that are not about a job.
     Cluster = 1,
     Audit = 2,
-    /// Markers for missing events. A marker has the cursor and time of the last event that is missing.
+    /// Markers for gaps in the history. Each has the position and time of the last event that is missing.
     Gaps = 3,
 }
 
-/// An event or audit record with its final text.
+/// An event or audit record as stored in the history database, with its message already formatted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredEvent {
     pub stream: EventStream,
-    /// The event's position in the Raft log, or an audit record's sequence number and 0.
+    /// For an event, its position in the Raft log. For an audit record, the pair of its sequence number and 0.
     pub cursor: EventCursor,
     pub at: Timestamp,
     /// The event type, such as `SUBMITTED`.
     pub kind: String,
     pub job: Option<JobId>,
     pub workers: Vec<String>,
-    /// The job's owner.
+    /// The owner of the job that the event is about, if any.
     pub owner: Option<String>,
     /// The name of the user who caused the event.
     pub actor: Option<String>,
-    /// Who caused the event, as shown to users. An audit record also names the token.
+    /// Who caused the event, formatted for display. For an audit record, this includes the name of the access token used.
     pub caller: Option<String>,
     pub text: String,
 }
 
-/// Selects events. An unset field matches every event.
+/// Filter for stored events. An unset field matches every event.
 #[derive(Clone, Debug, Default)]
 pub struct EventQuery {
-    /// Select the first events after this cursor. Without it, the newest events are selected.
+    /// Selects the first events after this position. If unset, the newest events are selected.
     pub after: Option<EventCursor>,
-    /// The last cursor to include.
+    /// Matches only events at or before this position.
     pub until: Option<EventCursor>,
     pub since: Option<Timestamp>,
     pub kind: Option<&'static str>,
     pub job: Option<JobId>,
     pub no_jobs: bool,
     pub worker: Option<String>,
-    /// The job's owner, or the user who caused the event.
+    /// Matches events that this user caused, or that are about a job that this user owns.
     pub user: Option<String>,
     pub limit: usize,
 }
 
 const FILE: &str = "history.db";
-/// The name under which an unusable database is kept for inspection.
+/// File name to which an unusable history database is renamed, so that it can be inspected later.
 const DISCARDED_FILE: &str = "history.db.discarded";
-/// Commits survive the death of the process without a sync. A power failure may lose the newest ones, but corrupts nothing.
-/// `auto_vacuum` shrinks the file when the size limit is lowered.
+/// SQLite settings of the history database. Commits are not synced: they survive a process crash, and a power failure may lose the
+/// newest ones but corrupts nothing. `auto_vacuum` shrinks the file when the size limit is lowered.
 const PRAGMAS: &str = "PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; \
     PRAGMA journal_size_limit = 4194304;";
-/// Longer event texts and caller names are cut to this many bytes.
+/// Maximum stored length of an event's text or caller name, in bytes. Longer ones are truncated.
 const MAX_TEXT_BYTES: usize = 2000;
-/// Number of events that are deleted at a time to make room.
+/// Number of old events that are deleted at a time when the database exceeds its size limit.
 const PRUNE_EVENTS: u32 = 256;
 
 impl HistoryDb {
@@ -116,8 +117,8 @@ impl HistoryDb {
         Ok(db)
     }
 
-    /// Renames the closed database in `dir`, so that the next [`HistoryDb::open`] creates an empty one. Replaces the database
-    /// that was discarded before, and returns the new path.
+    /// Moves the history database in `dir` aside, so that the next [`HistoryDb::open`] creates an empty one. The database must be
+    /// closed. Overwrites any database that was moved aside earlier, and returns the new path.
     pub fn discard(dir: &Path) -> Result<PathBuf, Error> {
         let (path, target) = (dir.join(FILE), dir.join(DISCARDED_FILE));
         let files =
@@ -133,12 +134,12 @@ impl HistoryDb {
         Ok(target)
     }
 
-    /// Returns the cursor up to which the events of the Raft log are stored, or marked as missing.
+    /// Returns how far the history has got in the Raft log: every event up to this position is stored or marked as missing.
     pub fn position(&self) -> Result<EventCursor, Error> {
         self.read(|db| db.query_row("SELECT entry, number FROM position", [], cursor))
     }
 
-    /// Stores events, and advances the database's position to `position`. Ignores events that are stored already. Deletes the
+    /// Stores `events`, skipping duplicates, and records that the history now covers the Raft log up to `position`. Deletes the
     /// oldest events as needed to stay within the size limit.
     pub fn append(&mut self, events: &[StoredEvent], position: EventCursor) -> Result<(), Error> {
         self.write(|db| {
@@ -149,7 +150,7 @@ impl HistoryDb {
         })
     }
 
-    /// Returns the events of one stream that match `query`, oldest first.
+    /// Returns the stored events of one category (`stream`) that match `query`, oldest first.
     pub fn events(
         &self,
         stream: EventStream,
@@ -158,7 +159,8 @@ impl HistoryDb {
         self.read(|db| select(db, stream, query))
     }
 
-    /// Adds a sample to the sums of its minute, and deletes the minutes that have expired.
+    /// Adds a cluster utilization sample to the totals for the minute in which it was taken. Deletes totals older than the
+    /// retention period.
     pub fn add_utilization(&mut self, sample: &UtilizationPoint) -> Result<(), Error> {
         let UtilizationPoint { at, samples, gpus, allocated, measured, busy, waiting } = *sample;
         let minute = at.0 - at.0 % UtilizationPoint::RESOLUTION.0;
@@ -174,7 +176,8 @@ impl HistoryDb {
         })
     }
 
-    /// Returns one point for each multiple of `step` whose interval has samples in the period, oldest first.
+    /// Returns the cluster's utilization in a time range, aggregated into intervals of length `step`, oldest first. Intervals
+    /// without samples are omitted.
     pub fn utilization(
         &self,
         since: Timestamp,
@@ -225,8 +228,8 @@ impl HistoryDb {
     }
 }
 
-/// Hands the history over to a recovered cluster. Log entries after `applied` may differ in that cluster, so their events are
-/// deleted. They are stored again as the entries are applied.
+/// Switches the history to the new cluster ID after `drigs cluster recover`. Deletes the events after log position `applied`,
+/// because the recovered log may differ from there on. They are stored again as the entries are applied.
 fn begin_generation(
     db: &Connection,
     cluster_id: &str,
@@ -268,7 +271,7 @@ fn cut(text: &str) -> &str {
     if text.len() <= MAX_TEXT_BYTES { text } else { &text[..end.unwrap_or(0)] }
 }
 
-/// Deletes the oldest events of the largest stream until the database fits in `max_size`, and marks them as missing.
+/// Deletes the oldest events of the largest category until the database fits in `max_size`, and records the gap that this leaves.
 fn prune(db: &Connection, max_size: Bytes) -> rusqlite::Result<()> {
     while used_bytes(db)? > signed(max_size.0) {
         let largest = "SELECT stream FROM streams ORDER BY bytes DESC LIMIT 1";
@@ -365,7 +368,7 @@ fn decode(stream: EventStream, row: &Row<'_>) -> rusqlite::Result<StoredEvent> {
     })
 }
 
-/// Reads an event cursor from the first two columns of a row.
+/// Reads an event's position in the Raft log from the first two columns of an SQL result row.
 fn cursor(row: &Row<'_>) -> rusqlite::Result<EventCursor> {
     Ok((row.get::<_, i64>(0)? as u64, row.get(1)?))
 }
@@ -376,10 +379,10 @@ fn signed(number: u64) -> i64 {
 }
 
 impl StoredEvent {
-    /// The type of the event that marks missing events.
+    /// The event type of a marker for a gap in the history.
     pub const GAP: &str = "GAP";
 
-    /// Returns the marker which says that events up to `cursor` and the time `at` may be missing.
+    /// Returns a marker event for a gap in the history: events up to position `cursor` and time `at` may be missing.
     pub fn gap(cursor: EventCursor, at: Timestamp) -> StoredEvent {
         StoredEvent {
             stream: EventStream::Gaps,

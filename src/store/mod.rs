@@ -36,7 +36,7 @@ pub use self::snapshot::Snapshot;
 pub use self::state_db::{Check, Snapshots, StateDb};
 pub use self::usage::{UsageQuery, UsageSums, add_local_usage, read_local_usage};
 
-/// Makes every later append to the log fail, to simulate a failing disk.
+/// Makes every later append to the Raft log database fail, to simulate a failing disk.
 #[cfg(test)]
 pub(crate) fn break_log(log: &std::path::Path) {
     let connection = rusqlite::Connection::open(log).expect("the log exists");

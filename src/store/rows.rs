@@ -37,7 +37,8 @@ pub struct Rows {
     ///
     /// The hash that detects diverged replicas skips usage, because no scheduling decision depends on it.
     usage: BTreeMap<Account, Usage>,
-    /// The usage of finished attempts. Like the accounting totals, it is not hashed.
+    /// Per-attempt resource usage records to insert, for attempts that have finished. The hash that detects diverged replicas skips
+    /// them.
     attempt_usage: Vec<AttemptUsage>,
 }
 

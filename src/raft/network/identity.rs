@@ -63,8 +63,9 @@ impl Identity {
     }
 }
 
-/// Compares the cluster ID in a request's headers with this controller's, `own`. Returns how the two relate, and the caller's
-/// cluster ID. Different IDs can be related, because `drigs cluster recover` gives a cluster a new ID.
+/// Compares the cluster ID in a request's headers with this controller's, `own`. Returns whether the caller's cluster is the same,
+/// older, newer or unrelated, and the caller's cluster ID. One cluster can have older and newer IDs, because
+/// `drigs cluster recover` gives it a new one.
 pub fn relation<'a>(
     metadata: &'a MetadataMap,
     own: Option<&str>,

@@ -103,7 +103,7 @@ impl PeerService {
         last >= acknowledged
     }
 
-    /// Whether `member` fails to answer at its registered address.
+    /// Whether controller `member` fails to answer a probe at the address that the cluster membership lists for it.
     async fn cannot_reach(&self, member: NodeId) -> bool {
         let Some(address) = self.network.book.address(member) else { return false };
         match self.network.peer(member, &address) {

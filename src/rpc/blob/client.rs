@@ -1,4 +1,5 @@
-//! Clients of blob storage: one with failover for users and workers, and one for calls between controllers.
+//! gRPC clients of blob storage, where the controllers keep job files. Users and workers have a client that fails over between
+//! controllers. Controllers have a separate one for calling each other.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,15 +16,16 @@ use crate::api::{
 use crate::model::BlobHash;
 use crate::rpc::{convert::Wire, dialer::Dialer, proto};
 
-/// Sends blob requests to other controllers, without retries.
+/// The client with which a controller sends blob storage requests to other controllers. It does not retry.
 pub struct PeerClient(Links);
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
-/// How long a request is retried while the controllers are busy with other transfers.
+/// How long a blob storage request is retried while the controllers reject it as overloaded.
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Returns a client that uses any controller. It retries a request until the dialer's timeout has passed since the first failure.
+/// Returns a blob storage client that fails over between the controllers. While they are unavailable, it retries a request for the
+/// dialer's timeout, counted from the first failure.
 pub fn over(dialer: Dialer) -> Blobs {
     let links = Arc::new(Links::new(dialer, CLIENT_PATH));
     Blobs::new(move |request| {
@@ -58,7 +60,8 @@ async fn call(
     }
 }
 
-/// Tries each controller once. If all fail, returns a controller's own error in preference to a connection error.
+/// Sends a request to each controller in turn until one succeeds. If all fail, prefers an error that a controller returned to a
+/// connection error.
 async fn try_each(
     links: &Links,
     body: &Bytes,
@@ -93,7 +96,7 @@ impl PeerClient {
         self.0.call(address, message.encode_to_vec().into(), wanted).await
     }
 
-    /// Whether the latest connection to `address` broke.
+    /// Whether the most recent connection to the controller at `address` has failed.
     pub fn has_failed(&self, address: &str) -> bool {
         self.0.has_failed(address)
     }

@@ -1,4 +1,5 @@
-//! Connections for blob requests. They tell a slow transfer from a controller that has stopped responding.
+//! gRPC connections for blob storage (job file) requests. During a request, the controller is probed to distinguish a slow transfer
+//! from a controller that has stopped responding.
 
 use std::{
     collections::BTreeMap,
@@ -26,15 +27,15 @@ use crate::rpc::{
 
 pub const CLIENT_PATH: &str = "/drigs.v1.Blobs/CallBlobs";
 pub const PEER_PATH: &str = "/drigs.v1.BlobPeer/CallBlobPeer";
-/// Request header with the size of the message, in bytes.
+/// Request header that gives the size of the request body in bytes, so that the server can reserve memory before reading it.
 pub const LENGTH_HEADER: &str = "drigs-length";
 /// Timeout of one request, including its transfer.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// While a request is pending, the controller is probed on a new connection at this interval.
+/// Interval between liveness probes of a controller while a request to it is pending. Each probe uses a new connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One connection to each controller, opened on first use.
+/// A pool of connections for blob storage requests: one to each controller, opened on first use.
 pub struct Links {
     pub dialer: Dialer,
     path: &'static str,
@@ -44,7 +45,7 @@ pub struct Links {
 
 struct Link {
     channel: GrpcChannel,
-    /// The time and success of the latest probe, which concurrent requests share.
+    /// When the controller was last probed for liveness, and whether it responded. Concurrent requests share this result.
     probed: tokio::sync::Mutex<(Instant, bool)>,
 }
 
@@ -53,7 +54,8 @@ impl Links {
         Links { dialer, path, open: Mutex::default() }
     }
 
-    /// Sends an encoded request once. A chunk in the response must have the hash `wanted`.
+    /// Sends an encoded blob storage request to the controller at `address`, without retries. If the response is a chunk of file
+    /// data, fails unless its hash is `wanted`.
     pub async fn call(
         &self,
         address: &str,
@@ -83,7 +85,7 @@ impl Links {
         }
     }
 
-    /// Whether the latest connection to `address` broke.
+    /// Whether the most recent connection to the controller at `address` has failed.
     pub fn has_failed(&self, address: &str) -> bool {
         self.lock().get(address).is_some_and(Option::is_none)
     }
@@ -123,7 +125,7 @@ impl Links {
         }
     }
 
-    /// Sends an empty request, which a working controller rejects at once.
+    /// Whether the controller at `address` is alive. The probe is an empty request, which a working controller rejects at once.
     async fn responds(&self, address: &str) -> bool {
         let Ok(channel) = self.dialer.channel(address) else { return false };
         let result = timeout(PROBE_TIMEOUT, self.send(channel, Bytes::new())).await;

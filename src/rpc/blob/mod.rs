@@ -1,4 +1,5 @@
-//! Blob storage over gRPC, on connections that carry nothing else.
+//! gRPC transport for blob storage, where the controllers keep job files. It uses dedicated connections, so that large transfers do
+//! not delay other calls.
 
 mod client;
 mod link;

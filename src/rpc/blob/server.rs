@@ -1,4 +1,5 @@
-//! The gRPC services of blob storage. A request is authenticated, and memory is reserved for it, before its body is read.
+//! The gRPC services of blob storage, where the controllers keep job files. The server authenticates a request and reserves memory
+//! for it before reading its body.
 
 use std::{future::ready, sync::Arc};
 
@@ -25,10 +26,10 @@ use crate::rpc::{
 
 /// Authenticates the callers of blob storage.
 pub trait AdmitBlobs: Send + Sync + 'static {
-    /// Returns blob storage with the rights of a user or worker.
+    /// Authenticates a user or worker, and returns a blob storage handle that is limited to that caller's permissions.
     fn admit_client(&self, credentials: Credentials) -> Answer<Blobs>;
 
-    /// Returns the handler for another controller's request.
+    /// Authenticates another controller, and returns the handler for its blob storage requests.
     fn admit_controller(&self, credentials: Credentials) -> Answer<PeerHandler>;
 }
 
@@ -39,10 +40,10 @@ type Authenticate = Arc<dyn Fn(Credentials) -> Answer<Handler> + Send + Sync>;
 
 /// Maximum total size of the requests that one service handles at a time, in bytes.
 const MEMORY_BUDGET: usize = 96 << 20;
-/// Memory reserved for a small request, whose response may be a chunk.
+/// Minimum memory reserved for a request, in bytes. Even a small request may get a whole chunk of file data as its response.
 const MIN_RESERVATION: usize = 256 << 10;
 
-/// Returns the service for users and workers.
+/// Returns the gRPC routes of the blob storage service that users and workers call.
 pub fn client_routes(admission: Arc<dyn AdmitBlobs>) -> Routes {
     let handler = |blobs: Blobs| -> Handler {
         Box::new(move |body| Ok(blobs.call(decode::<proto::BlobRequest, _>(body)?)))
@@ -53,7 +54,7 @@ pub fn client_routes(admission: Arc<dyn AdmitBlobs>) -> Routes {
     )
 }
 
-/// Returns the service for other controllers.
+/// Returns the gRPC routes of the blob storage service that other controllers call.
 pub fn peer_routes(admission: Arc<dyn AdmitBlobs>) -> Routes {
     let handler = |handle: PeerHandler| -> Handler {
         Box::new(move |body| Ok(handle(decode::<proto::BlobPeerRequest, _>(body)?)))

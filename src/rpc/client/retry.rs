@@ -51,8 +51,8 @@ pub(super) struct Deadline(Instant);
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
-/// Minimum time that must remain for another try. With less, even a healthy controller would time out and give a misleading
-/// error.
+/// Minimum time that must remain before a call's deadline for a retry to start. With less, even a healthy controller would time out
+/// and give a misleading error.
 const MIN_TRY_TIME: Duration = Duration::from_millis(50);
 
 impl TryError {

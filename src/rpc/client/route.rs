@@ -34,7 +34,7 @@ pub(super) struct Connection {
 pub(super) struct Route {
     names: usize,
     current: Mutex<Option<Connection>>,
-    /// The comma-separated controller addresses from the latest response.
+    /// The addresses of all controllers, comma-separated, as listed in the header of the latest response.
     members: Mutex<String>,
     search: tokio::sync::Mutex<Search>,
 }
@@ -122,7 +122,7 @@ impl Route {
         Ok(connection)
     }
 
-    /// Records the member addresses from a response.
+    /// Records the list of all controllers' addresses that came with a response.
     pub(super) fn set_members(&self, latest: &str) {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         if *members != latest {
@@ -141,7 +141,8 @@ impl Route {
         self.names
     }
 
-    /// Stops using `connection`, unless another call has already replaced it.
+    /// Stops using `connection`, so that the next call picks another controller. Does nothing if another call has already replaced
+    /// it.
     pub(super) fn abandon(&self, connection: &Connection) {
         let mut current = self.lock();
         if current.as_ref().is_some_and(|known| known.number == connection.number) {

@@ -55,10 +55,10 @@ pub(super) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 /// Time added to the deadline of calls that the leader can answer only after it has contacted the other controllers. A client
 /// that chose a shorter deadline than the default gets no extra time.
 const SLOW_CALL_TIME: Duration = Duration::from_secs(4);
-/// Added to the timeout that is sent to the server, so that the client times out first.
+/// Margin added to the gRPC timeout that is sent to the server, so that the client times out before the server does.
 const SERVER_GRACE: Duration = Duration::from_millis(100);
-/// If a controller is silent for this long, a pending call is also sent to the next controller. A response to any call ends the
-/// silence. A long poll or other slow call first gets its expected duration.
+/// Time without any response from a controller after which a pending call is also sent to the next controller. For a long poll or
+/// other slow call, the call's expected duration is added.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
 /// When a call is sent to several controllers in parallel and the latest one fails, the client waits this long before it tries
 /// the next.

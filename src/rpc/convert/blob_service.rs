@@ -1,4 +1,4 @@
-//! Conversions of the messages in `blob.proto`.
+//! Protobuf conversions for the messages in `blob.proto`, which upload and download job files.
 
 use crate::api::blob::{
     ChunkHold, Commit, Operation, PeerRequest, Request, Response, Scope, StorageStatus,

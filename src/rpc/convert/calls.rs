@@ -1,4 +1,4 @@
-//! Binds each API call to its messages in `controller.proto`.
+//! Maps each API call to its protobuf request and response messages in `controller.proto`.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::model::{
 use crate::rpc::proto;
 use crate::state::Target;
 
-/// The encoded messages of a response. A call that does not stream has exactly one.
+/// The body of a gRPC response, as a stream of encoded protobuf messages. A unary call has exactly one message.
 type Frames = BoxStream<'static, Result<Bytes, ApiError>>;
 
 macro_rules! bind {
@@ -50,7 +50,7 @@ macro_rules! bind {
             }
         }
 
-        /// Decodes the response of the controller at `address`.
+        /// Decodes a controller's response to the API call `method`. `address` identifies the controller in error messages.
         pub(crate) async fn decode_reply(method: Method, mut frames: Frames, address: String) -> Result<Reply, ApiError> {
             let malformed = move |error| malformed_response(&address, &error);
             Ok(match method {
@@ -386,7 +386,8 @@ oneof!(MemberAction <=> act_on_members_request::Action {
 });
 wrapper!(Bytes => BackupChunk.data);
 
-/// Whether a spec has fields that a released controller would drop without an error.
+/// Whether a job spec uses newer fields, such as placement constraints or a parameter sweep, that an older controller would
+/// silently ignore.
 fn has_new_fields(spec: &JobSpec) -> bool {
     let must_notify = spec.notify.as_ref().is_some_and(|notify| !notify.optional);
     spec.remote.is_some() || spec.constraints.is_some() || spec.sweep.is_some() || must_notify
@@ -411,7 +412,7 @@ fn has_job(task: TaskId, _: &'static str) -> Checked<TaskId> {
     is_set(task.job, "task.job").map(|_| task)
 }
 
-/// Whether a queue has settings that a controller below feature level 10 would ignore.
+/// Whether a queue has limits or an idle-GPU rule, which a controller below feature level (state machine version) 10 would ignore.
 fn has_limits(queue: &Queue) -> bool {
     queue.limits.is_some() || queue.idle_gpus.warn_after().is_some()
 }

@@ -1,4 +1,5 @@
-//! Conversions of the messages about run leases.
+//! Protobuf conversions for the messages about run leases. A run lease lets a worker keep running its jobs for a limited time, and
+//! the worker must keep renewing it with a controller.
 
 use super::checks::valid_name;
 use super::wire::{Malformed, Wire};

@@ -77,8 +77,9 @@ pub(crate) fn from_status(status: &Status) -> Failure {
     }
 }
 
-/// Explains the error with which an older controller rejects a request that uses newer features. This client always sends the
-/// spec, queue or action, but for such a request in a field that the controller does not know, such as `remote_spec`.
+/// Replaces an older controller's "field is missing" error with advice to upgrade. A request that uses newer features carries its
+/// job spec, queue or action in a newer protobuf field, such as `remote_spec`, so an older controller finds the original field
+/// missing.
 fn reword_missing_field(message: &str) -> &str {
     let explanations = [
         (

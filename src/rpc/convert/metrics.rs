@@ -1,4 +1,4 @@
-//! Conversions of job metrics, usage by job, and the rule for idle GPUs.
+//! Protobuf conversions for job metrics, per-job resource usage, and the rule that warns or stops jobs whose GPUs are idle.
 
 use super::checks::{Checked, is_set, within};
 use super::wire::{Malformed, Wire};

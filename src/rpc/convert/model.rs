@@ -1,4 +1,4 @@
-//! Conversions of the types in `job.proto`, except the job spec.
+//! Protobuf conversions for the types in `job.proto`, except the job spec.
 
 use super::checks::{has_text, is_set, valid_weight};
 use super::wire::{Malformed, Wire, invalid};

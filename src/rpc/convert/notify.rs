@@ -1,4 +1,5 @@
-//! Conversions of a job's notifications, of destinations, and of their calls and commands.
+//! Protobuf conversions for job notifications: a job's settings, the destinations that receive notifications, and the related API
+//! calls and Raft commands.
 
 use super::wire::{Malformed, Wire};
 use crate::api::{SecretValue, notify::DestinationView};

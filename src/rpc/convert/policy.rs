@@ -1,4 +1,4 @@
-//! Conversions of the scheduling policy and the fair-share standings.
+//! Protobuf conversions for the scheduling policy and the fair-share ranking of queues and users.
 
 use super::wire::{Malformed, Wire};
 use crate::model::{Policy, QueueOrder, Standing, Standings};
@@ -33,7 +33,8 @@ message!(Standing <=> Standing {
     memory_gib_hours: memory_gib_ms,
 });
 
-/// Encodes an order. `fair-share` becomes the closest order that older clients know, and has a flag of its own in the policy.
+/// Encodes the order in which queued jobs are scheduled. Older clients do not know `fair-share`, so it is encoded as the closest
+/// order, DRF, and a separate flag in the policy message marks it.
 fn encode_order(order: QueueOrder) -> proto::QueueOrder {
     match order {
         QueueOrder::Fifo => proto::QueueOrder::Fifo,

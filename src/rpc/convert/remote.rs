@@ -1,4 +1,4 @@
-//! Conversions of blob references, encrypted secrets, cluster settings, and the job fields that use them.
+//! Protobuf conversions for references to stored job files, encrypted secrets, cluster settings, and the job fields that use them.
 
 use super::wire::{Malformed, Wire, invalid};
 use crate::model::{

@@ -1,4 +1,4 @@
-//! Conversions of the messages in `worker.proto`, except assignments.
+//! Protobuf conversions for the messages between a worker and the leader (`worker.proto`), except the list of attempts to run.
 
 use uuid::Uuid;
 

@@ -1,4 +1,4 @@
-//! Conversions of the job spec.
+//! Protobuf conversions for the job spec.
 
 use super::checks::{is_set, within};
 use super::wire::{Malformed, Wire, invalid};

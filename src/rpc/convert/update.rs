@@ -1,4 +1,4 @@
-//! Conversions of job updates, queue limits, and a job's constraints and sweep.
+//! Protobuf conversions for job updates, queue limits, job constraints (dependencies and excluded workers) and parameter sweeps.
 
 use super::checks::{is_set, valid_name};
 use super::wire::{Malformed, Wire, invalid};

@@ -1,4 +1,4 @@
-//! The conversion trait, and its implementations for scalars and containers.
+//! Defines `Wire`, the trait that converts Rust types to and from protobuf, and implements it for scalars and containers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -102,7 +102,7 @@ macro_rules! repeated {
 repeated!(Vec);
 repeated!(BTreeSet, Ord);
 
-/// A map is sent as a list of messages that each contain their key.
+/// Encodes a map as a repeated protobuf field, with one message per entry that holds both the key and the value.
 impl<P, K: Clone + Ord, V: Clone> Wire<Vec<P>> for BTreeMap<K, V>
 where
     (V, K): Wire<P>,

@@ -92,7 +92,7 @@ pub(crate) struct Connection {
     keepalive: Keepalive,
 }
 
-/// The client end of a connection.
+/// The server's handle for one client connection: it identifies the client, and can close the connection.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub address: Option<SocketAddr>,
@@ -106,7 +106,8 @@ pub(crate) struct Caller {
 struct Keepalive {
     last_read: Instant,
     timer: Pin<Box<Sleep>>,
-    /// Whether the peer has been silent for so long that a ping was due. The timer then runs for the reply.
+    /// Whether the peer has been silent for so long that a keepalive ping was due. If so, the timer is the deadline for the ping's
+    /// reply.
     awaits_reply: bool,
 }
 
@@ -121,7 +122,7 @@ impl Keepalive {
         self.awaits_reply = false;
     }
 
-    /// Returns whether the peer has timed out. If not, wakes the task when it should check again.
+    /// Whether the peer has failed to answer a keepalive ping in time. If not, schedules a wake-up for the next check.
     fn has_expired(&mut self, cx: &mut Context<'_>) -> bool {
         while self.timer.as_mut().poll(cx).is_ready() {
             if self.awaits_reply {

@@ -29,7 +29,7 @@ pub enum Trust {
 
 pub struct MaybeTlsStream {
     state: State,
-    /// Close plaintext connections if TLS is configured.
+    /// Whether to close a plaintext connection when TLS is configured.
     strict: bool,
     trust: Arc<OnceLock<Trust>>,
 }

@@ -1,4 +1,5 @@
-//! Opens a stream to an attempt through any controller that can reach its worker.
+//! Opens a byte stream from a client to a running job (for exec, port forwarding or file copies), through any controller that can
+//! reach the job's worker.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -23,7 +24,8 @@ use crate::rpc::{
 const HEDGE_DELAY: Duration = Duration::from_millis(700);
 /// Pause after all controllers have failed, before they are tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Time for a controller to connect an acknowledged request to the worker. Longer than the controller's own timeout.
+/// Time allowed for a controller to connect the stream to the worker after it has acknowledged the request. Longer than the
+/// controller's own timeout for that.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Opener {
@@ -32,7 +34,8 @@ struct Opener {
     forwarded: bool,
 }
 
-/// Opens a stream for a client. While the controllers or the worker are unavailable, retries until the dialer's timeout.
+/// Opens a byte stream from a client to a running job. While the controllers or the job's worker are unavailable, retries until the
+/// dialer's timeout.
 pub fn open(dialer: Dialer, request: StreamRequest) -> Answer<Duplex> {
     Box::pin(async move {
         let deadline = Instant::now() + dialer.timeout();
@@ -48,15 +51,15 @@ pub fn open(dialer: Dialer, request: StreamRequest) -> Answer<Duplex> {
     })
 }
 
-/// Opens a stream for a controller that has authorized the request but has no connection to the worker. Tries each of the other
-/// controllers once, and they do not forward the request again.
+/// Opens a byte stream to a job through another controller. Used by a controller that has authorized the request but has no
+/// connection to the job's worker. Each other controller is tried once, and does not forward the request again.
 pub fn forward(dialer: Dialer, request: StreamRequest) -> Answer<Duplex> {
     let deadline = Instant::now() + dialer.timeout();
     Box::pin(async move { Opener { dialer, request, forwarded: true }.try_each(deadline).await })
 }
 
 impl Opener {
-    /// Tries the controllers in turn, until one opens the stream or gives an error that another would give too.
+    /// Tries the controllers in turn, until one opens the stream or returns an error that the others would also return.
     async fn try_each(&self, deadline: Instant) -> Result<Duplex, ApiError> {
         let mut untried = VecDeque::from(self.dialer.addresses());
         let mut answered = None;
@@ -84,8 +87,8 @@ impl Opener {
         }
     }
 
-    /// Returns the call to the first controller that acknowledges the request. Removes that controller and those that failed from
-    /// `untried`, and cancels the other calls.
+    /// Sends the request to the controllers in `untried`, and returns the gRPC call of the first that acknowledges it. Removes that
+    /// controller and those that failed from `untried`, and cancels the other calls.
     async fn first_to_respond(
         &self,
         untried: &mut VecDeque<String>,

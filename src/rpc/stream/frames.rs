@@ -1,4 +1,5 @@
-//! The messages of a stream, and the task that copies between a gRPC call and a [`Duplex`].
+//! The messages (frames) that carry a byte stream over a gRPC call, and the task that copies between the call and an in-process
+//! pipe, a [`Duplex`].
 
 use std::time::Duration;
 
@@ -16,33 +17,34 @@ use crate::rpc::{
     proto::{self, StreamFrame, stream_frame::Kind, stream_request::Target},
 };
 
-/// A controller's request that a worker open a stream. The worker quotes `id` when it connects back.
+/// A controller's request that a worker open a byte stream to one of its jobs. The worker connects back to the controller, and
+/// sends `id` to identify the request.
 #[derive(Clone, Debug)]
 pub struct Offer {
     pub id: u64,
     pub request: StreamRequest,
 }
 
-/// Both directions of the gRPC call that carries one stream.
+/// The sending and receiving halves of the gRPC call that carries one byte stream.
 pub(super) struct Call {
     pub inbound: Streaming<StreamFrame>,
     pub outbound: mpsc::Sender<StreamFrame>,
-    /// The other side of the call as named in errors, such as "the worker".
+    /// How error messages refer to the other side of the gRPC call, such as "the worker".
     pub peer: String,
 }
 
-/// The peer did not acknowledge an abort in time, so its connection must be closed to free the unsent data.
+/// Error for a peer that did not acknowledge an aborted stream in time. Its connection must be closed to free the unsent data.
 pub(super) struct Stalled;
 
 /// Maximum size of a gRPC message of the stream service: a full data frame and its header.
 pub(super) const MAX_MESSAGE_BYTES: usize = MAX_FRAME_BYTES + 16;
-/// Time for the peer of an aborted stream to read the remaining data and the error.
+/// Time allowed for the peer to read the remaining data and the error after a stream is aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 const QUEUED_FRAMES: usize = 4;
-/// Linux's `PATH_MAX`.
+/// Maximum length of a file path in bytes: Linux's `PATH_MAX`.
 const MAX_PATH_BYTES: usize = 4096;
 
-/// Returns a queue for outgoing frames, and the message stream for gRPC, which begins with `first`.
+/// Creates a channel for outgoing frames, with `first` already queued. Returns its sender, and its receiver as a stream for gRPC.
 pub(super) fn queue(first: Kind) -> (mpsc::Sender<StreamFrame>, ReceiverStream<StreamFrame>) {
     let (sender, receiver) = mpsc::channel(QUEUED_FRAMES);
     sender.try_send(first.into()).expect("a new queue is open and empty");
@@ -55,8 +57,8 @@ pub(super) async fn next(inbound: &mut Streaming<StreamFrame>) -> Result<Option<
 }
 
 impl Call {
-    /// Carries a new stream over the call in a background task, and returns its local end. The task ends with the stream, and then
-    /// closes the connection.
+    /// Creates an in-process pipe and returns one end. A background task copies between the other end and this gRPC call, and
+    /// closes the connection when the stream ends.
     pub(super) fn spawn(self, connection: DropGuard) -> Duplex {
         let (local, carried) = Duplex::pair();
         tokio::spawn(async move {
@@ -66,8 +68,9 @@ impl Call {
         local
     }
 
-    /// Copies between the call and `local` until the peer ends the call. When the other end of `local` closes first, this ends the
-    /// outgoing direction and still waits for the peer, because closing the connection earlier could discard data in transit.
+    /// Copies bytes both ways between this gRPC call and the in-process pipe `local`, until the peer ends the call. If the pipe
+    /// closes first, stops sending but still waits for the peer, because closing the connection earlier could discard data in
+    /// transit.
     pub(super) async fn carry(self, local: Duplex) -> Result<(), Stalled> {
         let Call { inbound, outbound, peer } = self;
         let sending = async {
@@ -97,7 +100,8 @@ impl Call {
     }
 }
 
-/// Sends the data of `local` until its other end closes. Send errors are ignored, because the caller watches for a closed queue.
+/// Reads from the in-process pipe `local` until it closes, and queues the data on `outbound` as frames. Send errors are ignored,
+/// because the caller detects a closed queue itself.
 async fn send(local: &Duplex, outbound: &mpsc::Sender<StreamFrame>) {
     while let Ok(data) = local.recv().await {
         let is_eof = data.is_none();

@@ -1,4 +1,4 @@
-//! The controller's gRPC service for streams, which delegates to a [`StreamHandler`].
+//! The controller's gRPC service that relays byte streams between clients and running jobs. It delegates to a [`StreamHandler`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::rpc::{
     transport::FORWARDED_HEADER,
 };
 
-/// Connects clients to workers. Every call is authenticated before its frames are read.
+/// Relays byte streams between clients and workers. Every gRPC call is authenticated before its messages are read.
 #[tonic::async_trait]
 pub trait StreamHandler: Send + Sync + 'static {
     /// An authenticated caller.
@@ -29,7 +29,8 @@ pub trait StreamHandler: Send + Sync + 'static {
 
     async fn admit_worker(&self, credentials: Credentials) -> Result<Self::Principal, ApiError>;
 
-    /// Opens a stream to an attempt. `forwarded` is set if the caller claims to be a controller that has authorized the request.
+    /// Opens a byte stream to a running attempt (one run of a task). `forwarded` is set if the caller claims to be a controller
+    /// that has already authorized the request.
     async fn open(
         &self,
         client: Self::Principal,
@@ -37,7 +38,8 @@ pub trait StreamHandler: Send + Sync + 'static {
         forwarded: bool,
     ) -> Result<Duplex, ApiError>;
 
-    /// Returns the offers for `worker`, which counts as connected until the result is dropped.
+    /// Subscribes `worker` to this controller's requests to open a stream (offers). The worker counts as connected until the
+    /// returned subscription is dropped.
     fn listen(
         &self,
         caller: Self::Principal,
@@ -45,7 +47,7 @@ pub trait StreamHandler: Send + Sync + 'static {
         cluster_id: &str,
     ) -> Result<BoxStream<'static, Offer>, ApiError>;
 
-    /// Passes a worker's answer to the client that waits for the offer `id`.
+    /// Passes the byte stream that a worker opened, or its error, to the client that is waiting on stream request `id`.
     fn answer(
         &self,
         caller: Self::Principal,
@@ -61,7 +63,7 @@ type Frames = BoxStream<'static, Result<StreamFrame, Status>>;
 /// Time allowed for the first frame of a call to arrive.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the routes of the stream service.
+/// Returns the gRPC routes of the service that relays byte streams between clients and workers.
 pub fn routes(handler: impl StreamHandler) -> Routes {
     let server = streams_server::StreamsServer::new(Service(Arc::new(handler)));
     Routes::new(server.max_decoding_message_size(MAX_MESSAGE_BYTES))
@@ -73,7 +75,8 @@ impl<H: StreamHandler> streams_server::Streams for Service<H> {
     type AcceptStream = Frames;
     type ListenStream = BoxStream<'static, Result<proto::StreamOffer, Status>>;
 
-    /// Sends the response headers at once, so that the client can tell a frozen controller from a slow worker.
+    /// Handles a client's request to open a stream. Sends the response headers at once, so that the client can distinguish a frozen
+    /// controller from a slow worker.
     async fn open(
         &self,
         call: Request<Streaming<StreamFrame>>,

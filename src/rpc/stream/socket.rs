@@ -1,4 +1,4 @@
-//! The TCP connection at either end of a forwarded port.
+//! The TCP socket at the client's or the job's end of a `drigs port-forward` tunnel.
 
 use std::{io, time::Duration};
 
@@ -10,8 +10,8 @@ use crate::api::{
     stream::{Duplex, api_error},
 };
 
-/// A TCP connection that is reset unless its stream ends normally, even if this process is killed. The program at its other end
-/// therefore never mistakes truncated data for complete data.
+/// A forwarded TCP connection that closes with a reset (RST) unless the transfer ends normally, even if this process is killed. The
+/// program at its other end therefore never mistakes truncated data for complete data.
 pub struct ForwardedSocket(TcpStream);
 
 impl ForwardedSocket {

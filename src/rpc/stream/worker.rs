@@ -1,4 +1,5 @@
-//! The worker's side of streams: it listens for a controller's offers, and answers each on a new connection.
+//! The worker's side of byte streams between clients and jobs. The worker listens for a controller's requests to open a stream
+//! (offers), and answers each by connecting back on a new connection.
 
 use futures::{StreamExt as _, stream::BoxStream};
 use uuid::Uuid;
@@ -14,18 +15,18 @@ use crate::rpc::{
     proto::{self, stream_frame::Kind, streams_client::StreamsClient},
 };
 
-/// A controller's request that this worker open a stream.
+/// A controller's request that this worker open a byte stream to one of its jobs.
 pub struct ReceivedOffer {
     pub id: u64,
-    /// `None` if this version does not understand the request.
+    /// What the client wants to connect to, or `None` if this version of the worker does not understand the request.
     pub request: Option<StreamRequest>,
 }
 
-/// Number of connections on which a worker tries to answer one offer. Behind a load balancer, a connection may reach a controller
-/// other than the one that made the offer.
+/// Maximum number of connections that a worker opens to answer one stream request. Behind a load balancer, a connection may reach a
+/// controller other than the one that sent the request.
 const ANSWER_TRIES: usize = 16;
 
-/// Subscribes to the stream offers that the controller at `address` has for `worker`.
+/// Subscribes `worker` to the requests to open a stream (offers) from the controller at `address`.
 ///
 /// # Errors
 /// The controller is unreachable, has no streams, belongs to another cluster, or rejects the token.
@@ -47,8 +48,8 @@ pub async fn listen(
     Ok(decoded.boxed())
 }
 
-/// Answers the offer `id`, and returns the worker's end of the stream. With a `refusal`, the client gets that error instead of a
-/// stream.
+/// Connects back to the controller to answer its stream request `id`, and returns the worker's end of the byte stream. If `refusal`
+/// is set, the client gets that error instead of a stream.
 ///
 /// # Errors
 /// The controller is unreachable, or no longer waits for the answer.
