@@ -14,7 +14,7 @@ use crate::{
 const DRIVER: &str = "driver";
 const GPU: &str = "gpu";
 
-/// Returns one line for each GPU of this machine, or one line that says why there is none.
+/// Returns a one-line description of each GPU of this machine, or a single line that says why no GPU was found.
 pub async fn describe_gpus() -> Vec<String> {
     match read_cards().await {
         Ok(cards) if cards.is_empty() => vec![String::from("none")],

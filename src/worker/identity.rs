@@ -30,7 +30,8 @@ pub struct Identity {
     /// `--join` have been replaced.
     #[serde(default)]
     pub controllers: Vec<String>,
-    /// The controllers that renew the worker's run lease. Saved so that jobs keep running if the agent restarts without a leader.
+    /// The controllers that renew this worker's run lease, its time-limited permission to keep executing jobs. Saved so that jobs
+    /// keep running if the worker daemon restarts while the cluster has no leader.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renewal: RenewalGrant,
     /// The inode of the data directory, used to detect that the directory was copied. A worker started from a copy could pose as

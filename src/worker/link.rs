@@ -13,7 +13,7 @@ use crate::rpc::{
 };
 use crate::worker::{credential::Credential, machine::address_towards};
 
-/// One attempt to register with a controller.
+/// The parameters of one try to connect to a controller and register this worker.
 pub struct Link<'a> {
     pub address: &'a str,
     /// The addresses of all known controllers.
@@ -23,7 +23,7 @@ pub struct Link<'a> {
     pub hello: Hello,
 }
 
-/// A session that the leader has accepted, and its connection.
+/// The worker's open connection to the leader, after the leader has accepted its registration.
 pub struct Joined {
     pub stream: Session,
     pub hub: HubClient,
@@ -32,7 +32,7 @@ pub struct Joined {
     pub welcome: Welcome,
 }
 
-/// The reason why a session ended or could not be opened.
+/// The reason why the worker's session with a controller ended or could not be opened.
 pub enum SessionEnd {
     /// The controller is not the leader. Contains the leader's address, if known.
     Redirect(Option<String>),
@@ -52,7 +52,7 @@ pub struct ControllerPicker {
     /// The addresses given with `--join`.
     seeds: Vec<String>,
     index: usize,
-    /// The leader's address from the last redirect.
+    /// The leader's address, as given by the last controller that redirected this worker.
     leader: Option<String>,
     failures: u32,
 }
@@ -141,7 +141,7 @@ impl ControllerPicker {
         self.failures = 0;
     }
 
-    /// Records a redirect. `leader` is `None` if the controller knows no leader.
+    /// Records the leader address to which a controller redirected this worker. `leader` is `None` if that controller knows none.
     pub fn redirect(&mut self, leader: Option<String>) {
         self.failures = self.failures.saturating_add(1);
         self.leader = leader;

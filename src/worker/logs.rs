@@ -18,12 +18,12 @@ use crate::worker::{
 };
 
 const CHUNK_BYTES: usize = 256 << 10;
-/// Interval at which a followed output file is polled.
+/// How often a job's output file is checked for new data while a client follows the log.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of bytes searched for the last lines of an output.
+/// Maximum number of bytes searched at the end of a job's output when a client asks for its last N lines.
 const MAX_TAIL_BYTES: u64 = 4 << 20;
 
-/// Uploads the requested output in a separate task, so that a slow reader does not block the agent.
+/// Sends the requested job output to the controller. Runs in a separate task, so that a slow client does not block the worker.
 pub fn send(dir: DataDir, hub: HubClient, stream: u64, request: LogRequest) {
     // The task exits at the end of the output, or when the controller closes the stream.
     tokio::spawn(async move {
@@ -33,7 +33,7 @@ pub fn send(dir: DataDir, hub: HubClient, stream: u64, request: LogRequest) {
     });
 }
 
-/// A reader's position in an attempt's output.
+/// How far a client's log request has read in an attempt's output.
 #[derive(Clone)]
 struct Position {
     dir: DataDir,
@@ -147,7 +147,7 @@ fn latest(dir: &DataDir, task: TaskId) -> io::Result<Option<u32>> {
     Ok(latest)
 }
 
-/// Returns the offset at which the last `lines` lines begin.
+/// Returns the byte offset at which the last `lines` lines of an attempt's output begin.
 fn tail_offset(dir: &AttemptDir, rank: Option<u32>, lines: u64) -> io::Result<u64> {
     let end = output::read_of(dir, rank, u64::MAX, 0)?.end;
     let from = end.saturating_sub(MAX_TAIL_BYTES);

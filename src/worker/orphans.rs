@@ -20,7 +20,7 @@ use crate::worker::{
 };
 
 pub const NONCE: &str = "DRIGS_ATTEMPT_NONCE";
-/// The shim's process name, as `ps` shows it.
+/// The name that `ps` shows for an attempt's supervising process (shim).
 pub const SHIM_NAME: &std::ffi::CStr = c"drigs-shim";
 
 const TERM_GRACE: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ pub fn any(prepared: &Prepared) -> bool {
     !find(Proof { prepared: Some(prepared), known: &[] }).is_empty()
 }
 
-/// Returns the shims started for the data directory `root`, even if that directory was deleted.
+/// Returns the supervising processes (shims) of all attempts in the worker data directory `root`, even if it was deleted.
 pub fn shims_of(root: &Path) -> Vec<Process> {
     let is_for = |process: &Process| {
         let dir = process.proc_dir();

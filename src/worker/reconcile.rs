@@ -1,4 +1,5 @@
-//! Computes a worker's next actions from its assignments and its local attempts. Does no I/O.
+//! Compares the attempts that the leader has assigned to this worker with those that exist here, and returns what to start, stop or
+//! report. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +42,7 @@ pub struct Capacity {
     pub memory: Bytes,
 }
 
-/// Returns the actions that bring the local attempts in line with the assignments.
+/// Returns the actions that make the attempts on this worker match those that the leader has assigned to it.
 pub fn reconcile(
     assignments: &[Assignment],
     local: &BTreeMap<AttemptId, Local>,

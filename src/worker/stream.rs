@@ -1,5 +1,6 @@
-//! Serves the streams that clients open to this worker's attempts. The worker accepts no connections: it listens for offers on a
-//! connection to every controller, and dials back for each stream.
+//! Serves client connections (streams) to this worker's jobs, for `drigs exec`, `shell`, `cp` and port forwarding. The worker
+//! accepts no inbound connections. Each controller announces waiting clients over a connection that the worker keeps open, and the
+//! worker dials back for each one.
 
 mod port;
 mod sockets;
@@ -25,7 +26,7 @@ use crate::rpc::{
 };
 use crate::worker::{attempt_dir::DataDir, identity::Identity};
 
-/// Listens for stream offers from all controllers. Dropping it closes all streams.
+/// Listens to all controllers for clients that want to connect to a job on this worker. Dropping it closes those connections.
 pub struct Listener {
     dialer: Dialer,
     cluster_id: watch::Sender<Option<String>>,
@@ -42,9 +43,11 @@ struct Server {
 }
 
 const MAX_STREAMS: u64 = 1024;
-/// Streams that `exec`, `shell` and `cp` may open beyond the limit, so that a busy service cannot lock users out.
+/// Number of extra connections that `drigs exec`, `shell` and `cp` may open beyond the worker's limit, so that a busy service
+/// cannot lock users out.
 const RESERVED_STREAMS: usize = 32;
-/// The open file limit is divided by this to limit the streams. Each needs two descriptors, and half are left for other uses.
+/// Open files budgeted per client connection; the open-file limit divided by this caps the connections. Each needs two descriptors,
+/// so half of the limit is left for other uses.
 const FILES_PER_STREAM: u64 = 4;
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
@@ -52,7 +55,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const DENIED_BACKOFF: Duration = Duration::from_secs(10);
 
 impl Listener {
-    /// Starts the listener. It connects as soon as the worker has joined a cluster, which may have been before a restart.
+    /// Starts the listener. It connects to the controllers once the worker has joined a cluster, or at once if it joined before a
+    /// restart.
     pub fn start(dir: DataDir, dialer: Dialer, identity: &Identity) -> Listener {
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let max_streams = MAX_STREAMS.min(open_files / FILES_PER_STREAM) as usize;
@@ -72,7 +76,7 @@ impl Listener {
         listener
     }
 
-    /// Applies the worker's current cluster and controller addresses, and retries failed connections at once.
+    /// Takes the current cluster id and controller addresses from `identity`, and retries failed connections at once.
     pub fn update(&self, identity: &Identity) {
         self.dialer.set_members(identity.controllers.clone());
         self.cluster_id.send_replace(identity.cluster_id.clone());
@@ -96,7 +100,7 @@ impl Server {
         }
     }
 
-    /// Serves the offers of one controller, and reconnects whenever the connection ends.
+    /// Serves the client connections that one controller announces, and reconnects to that controller whenever it disconnects.
     async fn listen(
         self: Arc<Self>,
         address: String,

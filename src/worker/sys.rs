@@ -171,7 +171,7 @@ pub fn poll_readable(descriptors: &[BorrowedFd<'_>], timeout: Duration) -> io::R
     }
 }
 
-/// Returns a signalfd that is readable while [`wait_signal`] has a signal to return.
+/// Returns a signalfd that is readable while a blocked signal is pending. [`wait_signal`] then returns that signal.
 pub fn signal_fd() -> io::Result<OwnedFd> {
     let signals = every_signal();
     // SAFETY: the set is valid for the whole call.

@@ -47,7 +47,7 @@ pub struct Client {
     requests: OwnedWriteHalf,
 }
 
-/// The launcher's reply to a start request: the shim's pid, or the `fork` error.
+/// The launcher's reply to a request to start an attempt: the pid of its supervising process (shim), or the `fork` error.
 #[derive(Debug)]
 pub struct Reply {
     pub attempt: AttemptId,

@@ -1,5 +1,6 @@
-//! The launcher is a small, single-threaded process that forks a shim for each attempt. A fork takes about 0.1 ms, whereas an
-//! exec of the whole program takes several. The launcher outlives the agent, and shims outlive the launcher.
+//! The launcher is a small, single-threaded process that forks a supervising process (shim) for each attempt. A fork takes about
+//! 0.1 ms, whereas an exec of the whole program takes several. The launcher outlives the worker daemon (agent), and shims outlive
+//! the launcher.
 //!
 //! The protocol is line-based. The reply to `start 12.0.1` is `12.0.1 PID` or `12.0.1 error ERRNO`. After an upgrade, `retire`
 //! makes the launcher exit once its shims have exited. `start-with-secrets` is like `start`, and comes with the descriptor of a
@@ -227,7 +228,8 @@ fn wait_for_shims() -> io::Result<()> {
     Ok(())
 }
 
-/// Whether any shim is running. The kernel reaps exited shims, so `wait` fails exactly when there are no children.
+/// Whether any of the launcher's children, the processes that supervise jobs, is running. The kernel reaps those that exit, so
+/// `wait` fails exactly when there are no children.
 fn has_shims() -> bool {
     wait(WaitOptions::NOHANG).is_ok()
 }

@@ -1,5 +1,5 @@
-//! Measures what the worker's attempts use. A background task samples their processes, the agent adds each GPU poll, and the
-//! attempt's exit record completes the totals.
+//! Measures the CPU, memory and GPU usage of the worker's attempts. A background task samples their processes, and the worker
+//! daemon adds each GPU reading. When an attempt exits, its final resource usage completes the totals.
 
 mod processes;
 mod recording;
@@ -25,7 +25,7 @@ use crate::worker::{
     process::{Process, Stat},
 };
 
-/// Holds the measurements of the attempts whose outcome has not been reported yet.
+/// Records the resource usage of each attempt on this worker, until the attempt's result is reported.
 pub struct Recorder {
     entries: Entries,
     _sampler: AbortOnDropHandle<()>,
@@ -37,23 +37,23 @@ struct Entries(Arc<Mutex<BTreeMap<AttemptId, Entry>>>);
 struct Entry {
     recording: Recording,
     container: Option<Contained>,
-    /// The process whose descendants are the job: the shim, or the first process of the job's container.
+    /// The root of the job's process tree: its supervising process (shim), or the first process of its container.
     root: Option<Process>,
     is_running: bool,
-    /// When the measurements were last sent to the leader, and the number of samples that they had.
+    /// When this attempt's metrics were last sent to the leader, and how many samples they had then.
     reported: Option<(BootTime, usize)>,
     saved_at: BootTime,
 }
 
-/// Maximum time between two updates of a running attempt's measurements, on the leader and on disk.
+/// Maximum interval at which a running attempt's metrics are sent to the leader and saved to disk.
 const UPDATE_INTERVAL: Millis = Millis::from_secs(15);
-/// The sampler pauses for at least this multiple of the CPU time that it took, which limits it to 2% of a CPU.
+/// After each round of sampling, the sampler sleeps at least this many times the CPU time it used. This limits it to 2% of a CPU.
 const PAUSE_FACTOR: u32 = 50;
-/// The file in an attempt's directory from which a restarted agent continues the measurements.
+/// Name of the file in an attempt's directory that holds its metrics so far, so that they survive a worker restart.
 const FILE: &str = "metrics.json";
 
 impl Recorder {
-    /// Starts sampling, and continues the measurements of the attempts that were `found` on disk.
+    /// Starts sampling resource usage, and loads the saved metrics of the attempts that were `found` on disk at startup.
     pub fn start(dir: &DataDir, found: &[Found]) -> Recorder {
         let entries = Entries::default();
         let sampler = AbortOnDropHandle::new(tokio::spawn(entries.clone().run(dir.clone())));
@@ -75,7 +75,7 @@ impl Recorder {
         recorder
     }
 
-    /// Begins the measurements of an attempt that is about to be launched.
+    /// Starts recording metrics for an attempt that is about to be launched.
     pub fn insert(&self, launch: &Launch) {
         let entry = Entry::new(launch, Recording::new(BootTime::now()));
         self.entries.lock().insert(launch.attempt, entry);
@@ -98,7 +98,7 @@ impl Recorder {
         });
     }
 
-    /// Adds a GPU poll to the measurements of the running attempts, `tenants`.
+    /// Adds the latest GPU memory and utilization readings to the metrics of the running attempts, which `tenants` lists.
     pub fn on_gpu_poll(&self, tenants: &[Tenant], snapshot: &GpuSnapshot) {
         let now = BootTime::now();
         for tenant in tenants.iter().filter(|it| it.shim.is_some() && !it.gpus.is_empty()) {
@@ -109,12 +109,12 @@ impl Recorder {
         }
     }
 
-    /// Makes the next report carry the measurements of all running attempts, because a new leader has none.
+    /// Makes the worker's next heartbeat carry the metrics of all running attempts, because a new leader has none.
     pub fn begin_session(&self) {
         self.entries.lock().values_mut().for_each(|entry| entry.reported = None);
     }
 
-    /// Returns the measurements of the running attempts that have a new sample, or were last reported long ago.
+    /// Returns the metrics that are due to be sent to the leader: those of attempts with a new sample or no recent update.
     pub fn take_updates(&self) -> BTreeMap<AttemptId, Metrics> {
         let now = BootTime::now();
         let update = |(attempt, entry): (&AttemptId, &mut Entry)| {
@@ -129,7 +129,7 @@ impl Recorder {
         self.entries.lock().iter_mut().filter_map(update).collect()
     }
 
-    /// Ends the measurements of an attempt, and returns them if there are any.
+    /// Stops recording an attempt's metrics, and returns them if there are any.
     pub fn remove(&self, attempt: AttemptId) -> Option<Box<Metrics>> {
         let metrics = self.entries.lock().remove(&attempt)?.recording.to_metrics();
         (metrics != Metrics::default()).then(|| Box::new(metrics))
@@ -137,7 +137,7 @@ impl Recorder {
 }
 
 impl Entries {
-    /// Samples the running attempts until the task is aborted.
+    /// Periodically samples the CPU and memory usage of the running attempts, until the task is aborted.
     async fn run(self, dir: DataDir) {
         let mut pause = FIRST_STEP.to_duration();
         loop {
@@ -190,7 +190,8 @@ impl Entries {
         }
     }
 
-    /// Collects values from the running attempts, so that the caller can block without holding the lock.
+    /// Returns what `select` yields for each running attempt, so that the caller can then do blocking work without holding the
+    /// lock.
     fn running<T>(&self, select: impl Fn(&Entry) -> Option<T>) -> Vec<(AttemptId, T)> {
         let entries = self.lock();
         let running = entries.iter().filter(|(_, entry)| entry.is_running);

@@ -9,18 +9,19 @@ use crate::worker::{
     sys,
 };
 
-/// The usage of a job's processes at one time.
+/// The CPU and memory usage of a job's processes at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessUsage {
     /// CPU time so far, including that of exited processes.
     pub cpu_time: Millis,
     /// Resident memory. Pages that several of the processes share count once.
     pub memory: Bytes,
-    /// The most resident memory that one of the processes has ever had.
+    /// The highest peak resident memory (`VmHWM`) of any single process of the job.
     pub largest_peak: Bytes,
 }
 
-/// Measures the descendants of `root` among `all` processes, and `root` itself if `includes_root`. Returns `None` if none is left.
+/// Sums the CPU and memory usage of the descendants of `root`, and of `root` itself if `includes_root`. `all` is the machine's
+/// process table. Returns `None` if none of these processes is left.
 pub fn measure(all: &[Stat], root: Process, includes_root: bool) -> Option<ProcessUsage> {
     let mut processes = descendants(all, &[root], Process::is_there);
     let (own_ticks, mut ticks) = cpu_ticks(root).filter(|_| root.is_there())?;
@@ -74,7 +75,7 @@ fn read(process: Process, file: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&fs::read(process.proc_dir().join(file)).ok()?).into_owned())
 }
 
-/// Returns the bytes in the line of `text` that starts with `key`, such as `VmRSS:  2048 kB`.
+/// Parses the line of `text` that starts with `key`, such as `VmRSS: 2048 kB`, and returns its size in bytes.
 fn size(text: &str, key: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(key))?;
     Some(value.split_whitespace().next()?.parse::<u64>().ok()? * 1024)

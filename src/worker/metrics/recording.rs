@@ -6,13 +6,14 @@ use super::processes::ProcessUsage;
 use crate::model::{Bytes, Metrics, MetricsSummary, Millis, Sample, Series};
 use crate::worker::clock::BootTime;
 
-/// The measurements of an attempt in intervals of equal length. When the intervals become too many, their length doubles.
+/// A time series of an attempt's resource usage, in intervals of equal length. When there are too many intervals, neighbours are
+/// merged and the length doubles.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recording {
     start: BootTime,
     step: Millis,
     intervals: Vec<Interval>,
-    /// The time of the latest measurement of the processes, from the attempt's start.
+    /// When CPU and memory usage were last sampled, as the time since the attempt's start.
     measured_until: Millis,
     cpu_time: Option<Millis>,
     peak_memory: Option<Bytes>,
@@ -30,9 +31,10 @@ struct Interval {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Mean(u64, u64);
 
-/// The initial length of the intervals, and the usual time between two measurements of the processes.
+/// The initial resolution of an attempt's usage time series, and the usual time between two samples of CPU and memory.
 pub const FIRST_STEP: Millis = Millis::from_secs(2);
-/// Number of intervals from which an attempt has a series. Shorter attempts add only their summary to the Raft log.
+/// Minimum number of samples for an attempt's metrics to include a time series. Shorter attempts add only a summary to the Raft
+/// log.
 const MIN_SAMPLES: usize = 3;
 
 impl Recording {
@@ -47,7 +49,7 @@ impl Recording {
         }
     }
 
-    /// Adds a measurement of the processes. It applies to the whole time since the previous one.
+    /// Adds a sample of the attempt's CPU and memory usage. The sample covers the whole time since the previous one.
     pub fn add_processes(&mut self, now: BootTime, usage: ProcessUsage) {
         let (from, to) = (self.measured_until.0, now.since(self.start).0);
         let used = usage.cpu_time.0.saturating_sub(self.cpu_time.unwrap_or_default().0);
@@ -66,7 +68,7 @@ impl Recording {
         self.measured_until = Millis(to);
     }
 
-    /// Adds a GPU poll: the VRAM in use on the fullest GPU, and the mean utilization.
+    /// Adds a sample of the attempt's GPU usage: the VRAM in use on its fullest GPU, and the mean utilization of its GPUs.
     pub fn add_gpus(&mut self, now: BootTime, vram: Option<Bytes>, percent: Option<u32>) {
         let index = self.interval_at(now.since(self.start));
         let interval = &mut self.intervals[index];
@@ -76,7 +78,7 @@ impl Recording {
         }
     }
 
-    /// Raises the CPU time and the peak memory to at least the given values.
+    /// Raises the attempt's recorded CPU time and peak memory to at least the given values.
     pub fn raise_totals(&mut self, cpu_time: Millis, peak_memory: Bytes) {
         self.cpu_time = self.cpu_time.max(Some(cpu_time));
         self.peak_memory = self.peak_memory.max(Some(peak_memory));
@@ -100,7 +102,8 @@ impl Recording {
         Metrics { summary, series }
     }
 
-    /// Returns the index of the interval that contains the time `elapsed`, after adding and merging intervals as needed.
+    /// Returns the index of the time series interval that covers `elapsed` since the attempt's start. Adds and merges intervals as
+    /// needed.
     fn interval_at(&mut self, elapsed: Millis) -> usize {
         while elapsed.0 / self.step.0 >= Series::MAX_SAMPLES as u64 {
             self.intervals = self.intervals.chunks(2).map(Interval::merge).collect();

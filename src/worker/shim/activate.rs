@@ -11,10 +11,10 @@ use serde::Deserialize;
 use crate::model::submit_context::{CONDA_PREFIX, VIRTUAL_ENV, Variables};
 use crate::worker::{driver::env::SHELL_PATH, sys::error_text};
 
-/// Sources the activation scripts of conda packages and prints the resulting environment.
+/// A shell command that sources the activation scripts of conda packages and prints the resulting environment.
 const RUN_CONDA_HOOKS: &str = r#"for hook in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do [ -r "$hook" ] && . "$hook" >&2; done; exec /usr/bin/env -0 -u SHLVL -u _"#;
 
-/// `conda-meta/state`, written by `conda env config vars set`.
+/// The contents of a conda environment's `conda-meta/state`, which holds the variables from `conda env config vars set`.
 #[derive(Default, Deserialize)]
 struct CondaState {
     env_vars: Variables,

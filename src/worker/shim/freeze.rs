@@ -13,7 +13,7 @@ pub struct Freezer {
     frozen_since: Option<BootTime>,
     /// The processes that were suspended with SIGSTOP, parents first.
     suspended: Vec<Process>,
-    /// Total length of the job's past freezes.
+    /// Total time for which the job has been frozen, excluding a freeze in progress.
     pub frozen_for: Millis,
     pub thawed_at: BootTime,
 }
@@ -26,10 +26,10 @@ impl Freezer {
         self.frozen_since.is_some()
     }
 
-    /// Stops the job from executing.
+    /// Suspends all of the job's processes.
     ///
     /// # Errors
-    /// Some process may still execute, so the caller must kill the job.
+    /// A process may still be running, so the caller must kill the job.
     pub fn freeze(&mut self, launch: &Launch, now: BootTime) -> io::Result<()> {
         self.frozen_since = Some(now);
         if let Some(container) = &launch.container {

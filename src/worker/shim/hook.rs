@@ -1,5 +1,5 @@
-//! Runs the prolog and epilog, which administrators use for health checks, mounts and cleanup. Hooks are children of the shim, so
-//! an agent crash does not affect them.
+//! Runs the prolog and epilog hooks, which administrators use for health checks, mounts and cleanup. Hooks are children of the
+//! job's supervising process (shim), so a crash of the worker daemon does not affect them.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +31,7 @@ pub enum HookError {
     Cancelled(Stopped),
 }
 
-/// Whether the shim has received SIGTERM or SIGINT.
+/// Whether this process, the job's supervisor (shim), has received SIGTERM or SIGINT.
 pub type GotSignal = bool;
 
 /// The `PATH` of hooks. Hooks may run as root, so they must not use the job's `PATH`.

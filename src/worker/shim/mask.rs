@@ -2,18 +2,19 @@
 
 use std::{fmt, sync::Arc};
 
-/// Shorter values are not masked, because they also occur in ordinary output.
+/// Minimum length in bytes of a secret that is masked. Shorter values also occur in ordinary output.
 const MIN_LEN: usize = 6;
 
-/// A streaming filter for one output pipe. It keeps the output's length. Each line of a secret is masked separately, so the filter
-/// never delays a complete line.
+/// A streaming filter that masks secrets in one output pipe, without changing the output's length. Each line of a secret is masked
+/// separately, so the filter never delays a complete line.
 #[derive(Clone)]
 pub struct Masker {
     /// The lines of all secrets, grouped by their first byte.
     patterns: Arc<Vec<Vec<Vec<u8>>>>,
-    /// The end of the input so far, which is held back because it may be the start of a secret.
+    /// The latest output bytes, which are held back because they may be the start of a secret.
     pending: Vec<u8>,
-    /// Number of held-back bytes that belong to a secret that was already found.
+    /// Number of bytes at the start of `pending` that must be masked, because they are the rest of a secret that has already
+    /// matched.
     covered: usize,
 }
 
@@ -29,13 +30,14 @@ impl Masker {
         is_needed.then(|| Masker { patterns: Arc::new(patterns), pending: Vec::new(), covered: 0 })
     }
 
-    /// Takes the next bytes of output, and returns those that are ready to be written.
+    /// Takes the job's next output bytes, and returns them with secrets masked. Holds back a suffix that may be the start of a
+    /// secret.
     pub fn push(&mut self, input: &[u8]) -> Vec<u8> {
         self.pending.extend_from_slice(input);
         self.drain(false)
     }
 
-    /// Returns the bytes that were held back. Call it at the end of the output.
+    /// Returns the bytes that were held back as the possible start of a secret. Call it at the end of the output.
     pub fn finish(&mut self) -> Vec<u8> {
         self.drain(true)
     }

@@ -188,7 +188,7 @@ impl Members {
         self.all.iter_mut().for_each(|member| member.output.finish());
     }
 
-    /// Copies what is waiting in the pipes to the output files.
+    /// Copies the job's pending output from its pipes to its output files.
     pub fn copy_output(&mut self) {
         self.all.iter_mut().for_each(|member| member.output.copy_from_pipe());
     }

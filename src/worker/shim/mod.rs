@@ -1,6 +1,6 @@
-//! The shim is a small process that supervises one attempt and is the ancestor of all its processes. It outlives the agent,
-//! enforces the time limit and the lost-contact limit, and records the result. The launcher forks it; it has one thread and no
-//! async runtime.
+//! The shim is a small process that supervises one attempt and is the ancestor of all its processes. It outlives the worker daemon
+//! (agent), and records the result. It enforces the time limit, and the limit on running without contact with the controllers. The
+//! launcher, a helper process of the agent, forks it; it has one thread and no async runtime.
 
 mod activate;
 pub(super) mod exec;
@@ -70,14 +70,15 @@ const LOST_CONTACT_GRACE: Millis = LostAfter::GRACE;
 /// How long the other ranks may keep running after one rank fails. The first rank to exit may only have noticed a peer's crash,
 /// so this gives that peer time to exit with its own error.
 const RANK_FAILURE_DELAY: Millis = Millis::from_secs(1);
-/// How long background processes may continue after the main process, such as a `tee` that still has output to write.
+/// How long a job's background processes may keep running after its main process exits, such as a `tee` with output left to write.
 const BACKGROUND_GRACE: Millis = Millis::from_secs(2);
 const BACKGROUND_NOTICE: &str = "stopping background processes that outlived the job's command; end the script with `wait` to let them finish";
 const FREEZE_NOTICE: &str = "job paused, because its worker has no contact with the controllers; it resumes when contact returns, unless it has restarted on another worker";
 /// If a distributed job fails within this time of its start and prints that `MASTER_PORT` is in use, the failure is reported as a
 /// port conflict. Later, it counts as an ordinary job failure.
 const RENDEZVOUS_WINDOW: Millis = Millis::from_secs(600);
-/// Timeout for notifying a busy agent. A lost notification is harmless, because the agent also polls every second.
+/// Timeout for notifying the worker daemon that an attempt's state has changed. A lost notification is harmless, because the daemon
+/// also polls every second.
 const NOTIFY_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout of `docker inspect`.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -121,7 +122,7 @@ struct Shim {
     lost_contact: bool,
     freezer: Freezer,
     stalled: bool,
-    /// The checkpoint signal that precedes the time limit has been sent.
+    /// Whether the job has been sent the signal that asks it to save a checkpoint before its time limit.
     notified: bool,
     escalation: Option<Escalation>,
     /// A signalfd that is readable while a signal is pending.
@@ -305,7 +306,8 @@ impl Shim {
         }
     }
 
-    /// Copies output until a signal or an exec request arrives or `timeout` has passed, then handles the next pending signal.
+    /// Copies the job's output to its log until a signal or a `drigs exec` request arrives or `timeout` has passed. Then handles
+    /// the next pending signal.
     fn wait_for_signal(&mut self, timeout: Duration) {
         let exec = self.exec.descriptor().filter(|_| !self.freezer.is_frozen());
         let wakers: Vec<_> = exec.into_iter().chain([self.signals.as_fd()]).collect();
@@ -518,8 +520,9 @@ impl Shim {
         self.dir.publish_exit(exit)
     }
 
-    /// Freezes the job when its run lease expires, and thaws it when the worker has contact again. Stops a job without a run lease
-    /// instead, which also shortens a stop in progress.
+    /// Handles lost contact with the controllers. A job with a run lease (a renewable permission to execute) is frozen when the
+    /// lease expires, and thawed when contact returns. Any other job is stopped instead, or stopped sooner if it is already
+    /// stopping.
     fn check_contact(&mut self, now: BootTime) {
         let Some(deadline) = self.contact_lost_at() else { return };
         match (now >= deadline, self.freezer.is_frozen()) {

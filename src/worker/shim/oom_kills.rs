@@ -20,7 +20,7 @@ pub struct OomKills {
 #[derive(Clone, Debug)]
 struct Source {
     file: PathBuf,
-    /// The counter covers only this job's cgroup, not the whole machine.
+    /// Whether the kernel's OOM kill counter covers only this job's cgroup, not the whole machine.
     is_own: bool,
 }
 

@@ -46,15 +46,15 @@ const MAX_UNWRITTEN_BYTES: usize = 4 << 20;
 /// bytes. A read at that moment may see zeroes, so it is repeated. The last try is accepted as is.
 const READ_TRIES: usize = 3;
 
-/// A piece of an attempt's output.
+/// A byte range read from an attempt's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
-    /// The offset of `bytes`. Greater than the requested offset if that part of the output was dropped.
+    /// The position of `bytes` in the job's output. Greater than the requested offset if the size limit removed the requested part.
     pub offset: u64,
     pub bytes: Vec<u8>,
     /// The current end offset of the output.
     pub end: u64,
-    /// The output before this offset has been dropped.
+    /// The offset before which output has been deleted to enforce the log size limit.
     pub dropped_before: u64,
     /// The attempt has finished and this chunk reaches the end of its output.
     pub complete: bool,

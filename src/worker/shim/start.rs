@@ -1,4 +1,4 @@
-//! Forks and executes the process that a [`Launch`] describes.
+//! Forks and executes a job's process, with the command, environment and user from its [`Launch`] settings.
 
 use std::{
     ffi::CString,
@@ -93,7 +93,7 @@ pub fn start(
     start_with(proof, launch, &Stdio { streams, is_terminal: false, shows_notices: true }, pre_exec)
 }
 
-/// Like [`start`], with any standard streams.
+/// Starts a process like [`start`], but with the given stdin, stdout and stderr.
 pub fn start_with(
     proof: &SingleThreaded,
     launch: &Launch,
@@ -307,7 +307,7 @@ fn explain_dir(denied: Errno, launch: &Launch) -> String {
     )
 }
 
-/// The arguments of `exec`.
+/// A job's command and environment, converted to the arguments of `execve`.
 struct Program {
     /// The paths to try for the command, in the order of the job's `PATH`.
     candidates: Vec<CString>,

@@ -2,7 +2,7 @@
 
 use crate::{model::Millis, worker::clock::BootTime};
 
-/// Maximum grace period of processes that outlive the main process.
+/// Maximum time between the stop signal and SIGKILL for a job's processes that outlive its main process.
 const LEFTOVERS_GRACE: Millis = Millis::from_secs(2);
 const KILL_AGAIN_AFTER: Millis = Millis::from_secs(1);
 const GIVE_UP_AFTER: Millis = Millis::from_secs(60);
@@ -84,7 +84,7 @@ impl Escalation {
         self.signal_main_at.take_if(|at| now >= *at).map(|_| StopStep::SignalMain)
     }
 
-    /// Returns the time of the next step.
+    /// Returns when the next step of stopping the job, such as sending SIGKILL, is due.
     pub fn due(&self) -> BootTime {
         let next = self.next_kill.min(self.kill_at + GIVE_UP_AFTER);
         [self.signal_main_at, self.signal_tree_at].into_iter().flatten().fold(next, BootTime::min)

@@ -3,10 +3,11 @@
 use crate::model::Millis;
 use crate::worker::attempt_dir::{AttemptDir, Launch};
 
-/// Copies the time limit from the attempt's `time_limit.json`, if there is one, to `launch`. `elapsed` is the attempt's run time.
+/// Applies a time limit that `drigs update` has changed, by copying it from the attempt's `time_limit.json` to `launch`. `elapsed`
+/// is the attempt's run time.
 ///
-/// Returns whether the limit has changed so that the time for its checkpoint signal is still ahead. A signal that was sent for
-/// the old limit must then be sent again.
+/// Returns `true` if the limit has changed, and the checkpoint signal that precedes the new limit is not due yet. A signal that was
+/// sent for the old limit must then be sent again.
 pub(super) fn reload(dir: &AttemptDir, launch: &mut Launch, elapsed: Millis) -> bool {
     let Some(limit) = dir.time_limit().filter(|limit| *limit != launch.time_limit) else {
         return false;

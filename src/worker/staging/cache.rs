@@ -1,5 +1,6 @@
-//! A size-bounded disk cache of downloaded chunks, in `cache/OWNER/CHUNK`; both names are hashes. Each user has a directory, so
-//! that naming another user's chunk finds nothing. A cache error only causes a download.
+//! A size-bounded disk cache of downloaded chunks (content-addressed pieces of job files). They are stored as `cache/OWNER/CHUNK`;
+//! both names are hashes. Each user has a separate directory, so that a job cannot read another user's chunk by knowing its hash.
+//! After a cache error, the chunk is simply downloaded.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -43,7 +44,7 @@ impl Cache {
         Arc::new(Cache { root: data_dir.join("cache"), limit, used: Mutex::new(None) })
     }
 
-    /// Returns a store that reads `owner`'s chunks from the cache, or else from `source`.
+    /// Wraps the chunk store `source` so that reads try the cached chunks of the user `owner` first.
     pub fn wrap(self: &Arc<Self>, owner: &str, source: Arc<dyn ChunkStore>) -> Arc<dyn ChunkStore> {
         let dir = self.root.join(BlobHash::of(owner.as_bytes()).to_string());
         Arc::new(CachedStore { cache: self.clone(), dir, source })
@@ -69,7 +70,7 @@ impl Cache {
         Ok(())
     }
 
-    /// Makes space for `size` bytes, and returns whether they fit.
+    /// Evicts cached chunks as needed to make space for `size` more bytes, and returns whether they fit.
     fn reserve(&self, size: u64) -> io::Result<bool> {
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         let disk = statvfs(&self.root)?;

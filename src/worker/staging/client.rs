@@ -22,7 +22,7 @@ use crate::worker::clock::BootTime;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The connections to the controllers during one session with a leader.
+/// The connections over which job data is transferred to and from the controllers. They last for one session with a leader.
 pub struct Connection {
     worker: Uuid,
     dialer: Dialer,
@@ -32,10 +32,10 @@ pub struct Connection {
 #[derive(Clone)]
 pub struct Client {
     pub attempt: AttemptId,
-    /// `None` while the worker has no session with a leader.
+    /// The current connection to the controllers; `None` while the worker has no session with a leader.
     pub connection: watch::Receiver<Option<Arc<Connection>>>,
-    /// How long a call is retried within one session. Without a session, calls wait until their task is cancelled, because the
-    /// worker could not report a failure either.
+    /// How long a failing call is retried while the worker stays connected to one leader. Without a leader, calls wait until their
+    /// task is cancelled, because the worker could not report a failure either.
     pub retry_for: watch::Receiver<Duration>,
 }
 
@@ -65,7 +65,8 @@ impl Client {
         })
     }
 
-    /// Records an uploaded tree in the cluster's state. `complete` says that the attempt will not replace it.
+    /// Records in the cluster's state that the attempt has uploaded a log, checkpoint or artifacts with the hash `root`. `complete`
+    /// says that the attempt will not replace this upload.
     pub fn commit(&self, kind: BlobKind, root: BlobHash, complete: bool) -> Answer<()> {
         // The time since boot orders an attempt's commits, also across agent restarts.
         let sequence = BootTime::now().0;
@@ -75,7 +76,7 @@ impl Client {
         })
     }
 
-    /// Completes when the worker has had one session with a leader for `length`.
+    /// Waits until the worker has been connected to one leader for the time `length` without interruption.
     pub async fn connected_for(&self, length: Duration) {
         let mut connection = self.connection.clone();
         while connection.wait_for(Option::is_some).await.is_ok() {
@@ -134,7 +135,7 @@ impl ChunkStore for Client {
     }
 }
 
-/// Whether the store is unreachable or has lost data, as opposed to refusing the request.
+/// Whether `error` means that the cluster's file store is unreachable or has lost data, as opposed to refusing the request.
 pub fn is_store_failure(error: &blob::Error) -> bool {
     error.is_transient()
         || matches!(

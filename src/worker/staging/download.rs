@@ -35,10 +35,10 @@ use crate::worker::{
 
 /// Maximum wait for a directory that may be on a hung network file system.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum unpacked size of files that were submitted as an archive inside the job.
+/// Maximum unpacked size of a job's `--files`, when they are embedded in the job spec as a compressed archive.
 const MAX_INLINE_SIZE: Bytes = Bytes::from_gib(16);
 
-/// An attempt whose data is on this worker.
+/// The result of downloading everything that an attempt needs before it can start.
 pub struct Staged {
     pub plan: Plan,
     pub directories: Directories,
@@ -55,10 +55,11 @@ pub struct Draft {
     _in_use: oneshot::Sender<()>,
 }
 
-/// Whose fault a failed download is, with a message for the user. Only the job's own fault uses a retry.
+/// A failed download, classified by who is at fault, with a message for the user. Only a failure that is the job's own fault counts
+/// against its retry limit.
 pub enum Failure {
     Job(String),
-    /// The store has failed, or this job's data does not fit the disk. Other jobs can still start here.
+    /// The cluster's file store has failed, or this job's data does not fit on the disk. Other jobs can still start on this worker.
     Cluster(String),
     Worker(String),
 }
@@ -233,7 +234,8 @@ impl Draft {
     }
 }
 
-/// Downloads the artifacts of one task into the working directory. Only one of its `nodes` needs to have the requested path.
+/// Downloads the artifacts of an earlier task into this job's working directory. `nodes` has one upload for each node of that task.
+/// The requested path needs to exist in only one of them.
 async fn fetch_input(
     nodes: &[InputTree],
     plan: &Plan,
@@ -272,7 +274,7 @@ async fn fetch_input(
     Ok(())
 }
 
-/// Adds the account and the remedy to an error that says that the working directory is not writable.
+/// If `error` says that the working directory is not writable, adds the job's Unix user and a suggested fix to it.
 fn explain_denial(error: blob::Error, plan: &Plan) -> blob::Error {
     let denials = [io::ErrorKind::PermissionDenied, io::ErrorKind::ReadOnlyFilesystem];
     if !matches!(&error, blob::Error::Io { source, .. } if denials.contains(&source.kind())) {
@@ -284,7 +286,8 @@ fn explain_denial(error: blob::Error, plan: &Plan) -> blob::Error {
     ))
 }
 
-/// Writes `part` of a tree, or all of it if `part` is empty, to the directory `below` inside `base`. Returns the updated rules.
+/// Downloads the path `part` of the stored directory `tree`, or all of it if `part` is empty, into `base/below`. `rules` decides
+/// which existing files may be replaced. Returns `rules` with the downloaded paths recorded, for the next node's download.
 async fn extract(
     store: &Arc<dyn ChunkStore>,
     tree: TreeRef,
@@ -306,7 +309,7 @@ async fn extract(
     Tree::open(store, tree.root).await?.download(Path::new(part), write).await
 }
 
-/// Refuses a download that would fill the disk under the running jobs.
+/// Fails if the file system of `dir` has less than `size` free, so that a download does not fill the disk that running jobs use.
 fn ensure_space(dir: &Dir, size: Bytes) -> blob::Result<()> {
     // Some file systems report no size at all.
     let disk = fstatvfs(dir).ok().filter(|disk| disk.f_blocks > 0);
@@ -327,7 +330,7 @@ fn unpack(packed: &[u8], dir: &Dir) -> blob::Result<()> {
     extractor.finish()
 }
 
-/// Whether the disk is full, as opposed to the user's quota on it.
+/// Whether `error` means that the disk is full. An exceeded user quota does not count.
 fn is_disk_full(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::StorageFull
 }

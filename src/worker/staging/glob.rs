@@ -41,7 +41,7 @@ pub fn expand(dir: &Dir, pattern: &Path) -> blob::Result<Vec<PathBuf>> {
     Ok(if found.is_empty() { vec![pattern.to_owned()] } else { found })
 }
 
-/// Adds the children of `parent` whose names match `part` to `found`.
+/// Adds to `found` the paths in the directory `parent` whose names match `part`, one component of a wildcard pattern.
 fn add_matches(dir: &Dir, parent: &Path, part: &OsStr, found: &mut Vec<PathBuf>) -> io::Result<()> {
     if !has_wildcard(part) {
         return dir.symlink_metadata(parent.join(part)).map(|_| found.push(parent.join(part)));

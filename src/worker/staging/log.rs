@@ -1,4 +1,5 @@
-//! Uploads an attempt's output in batches. Each batch is appended to the stored log, and costs one Raft entry.
+//! Uploads an attempt's output to the cluster's file store in periodic batches. Each batch is appended to the stored log, and costs
+//! one Raft entry.
 
 use std::{
     collections::BTreeMap,
@@ -30,20 +31,21 @@ use crate::worker::{
     token_bucket::TokenBucket,
 };
 
-/// The time until a job's first batch. Later ones follow after a tenth of the job's age, if that is longer.
+/// Time from a job's start to the first upload of its output. Later uploads are this far apart, or a tenth of the job's run time if
+/// that is longer.
 pub const MIN_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_EPHEMERAL_INTERVAL: Duration = Duration::from_secs(60);
-/// The amount of output that is read into memory for one append.
+/// Number of bytes of job output that are read into memory and uploaded at a time.
 const APPEND_BYTES: usize = 1 << 20;
-/// Timeout of one append or commit.
+/// Timeout of one call that uploads job output, or that records the upload in the cluster's state.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum time by which the last batch delays a job's result.
+/// Maximum time for which a finished job's result waits for the upload of its remaining output.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a log upload times out, jobs finish without waiting for their log uploads for this long.
 const OUTAGE_PAUSE: Millis = Millis::from_secs(120);
 
-/// The limits that all log uploads of a worker share.
+/// The rate limits that all log uploads of a worker share.
 pub struct Budget {
     max_interval: Duration,
     batches: Mutex<TokenBucket>,
@@ -57,7 +59,7 @@ pub struct Uploader {
     dir: AttemptDir,
     budget: Arc<Budget>,
     stored: Option<Summary>,
-    /// For each rank, the offset up to which its output is in `stored`.
+    /// For each rank, the offset up to which its output has been uploaded.
     offsets: Offsets,
     is_committed: bool,
 }
@@ -74,7 +76,8 @@ impl Budget {
         })
     }
 
-    /// Whether the result of a job may wait for the upload of its output. A job `is_short` if it ended before its first batch.
+    /// Whether the rate limits allow a finished job to upload its remaining output, which delays its result. `is_short` says that
+    /// the job ended before its first periodic upload.
     pub fn admits_last_batch(&self, is_short: bool) -> bool {
         let now = BootTime::now();
         now.0 >= self.paused_until.load(Ordering::Relaxed)
@@ -88,7 +91,7 @@ impl Uploader {
         Uploader { client, dir, budget, stored: None, offsets: Offsets::new(), is_committed: true }
     }
 
-    /// Uploads batches until it is cancelled.
+    /// Periodically uploads the job's new output, until the future is dropped.
     pub async fn run(&mut self) {
         let began = Instant::now();
         loop {
@@ -117,7 +120,7 @@ impl Uploader {
         }
     }
 
-    /// Uploads the output that exists now. Cancel safe.
+    /// Uploads the output that the job has printed since the previous upload. Cancel safe.
     async fn upload(&mut self, is_last: bool) -> blob::Result<()> {
         let (header, ends, limit) = self.read(describe).await?;
         // Upload the log again from the start, so that the stored copy omits the middle of a long output like the local one.
@@ -174,12 +177,12 @@ impl Uploader {
     }
 }
 
-/// Whether the store lacks earlier batches, as after a restore from a backup.
+/// Whether `error` suggests that the previously uploaded part of the log is lost, as after the cluster is restored from a backup.
 fn is_lost(error: &blob::Error) -> bool {
     !error.is_transient() && !matches!(error, blob::Error::Store(error) if is_full(error))
 }
 
-/// Runs `work` with a timeout that passes only while the worker has a session with a leader.
+/// Runs `work` with a timeout. The timer runs only while the worker is connected to a leader, and restarts at each reconnect.
 async fn within<T>(
     client: &Client,
     timeout: Duration,
@@ -191,7 +194,7 @@ async fn within<T>(
     }
 }
 
-/// Returns the log's header, the current size of each rank's output, and the worker's limit on their sum.
+/// Returns the header for an attempt's uploaded log, the current size of each rank's output, and the size limit on their sum.
 fn describe(dir: &AttemptDir) -> io::Result<(Header, Offsets, u64)> {
     let launch = dir.prepared()?.launch;
     let per_rank = !dir.output().exists() && !launch.ranks.is_empty();
@@ -205,7 +208,8 @@ fn describe(dir: &AttemptDir) -> io::Result<(Header, Offsets, u64)> {
     Ok((Header { first_rank, ranks, per_rank }, ends, launch.log_limit))
 }
 
-/// Appends records with the output between `offsets` and `ends` to `data`, until it is full. Also returns the new offsets.
+/// Encodes each rank's output from `offsets` to `ends` as log records, and appends them to `data` until it reaches `APPEND_BYTES`.
+/// Returns `data` and the offsets reached.
 fn encode(
     dir: &AttemptDir,
     mut data: Vec<u8>,

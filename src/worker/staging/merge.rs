@@ -13,13 +13,14 @@ use crate::blob::{self, Dir, Entry, Kind, Sink};
 
 #[derive(Clone, Debug, Default)]
 pub struct MergeRules {
-    /// The existing files are the user's own, so none may change.
+    /// Whether files that already exist in the target directory belong to the user, and so must not be overwritten.
     pub protects_existing: bool,
-    /// The files that earlier nodes of a gang have supplied, which later nodes do not replace. `None` for a single node.
+    /// The paths downloaded so far from the artifacts of a multi-node job. A later node's file with the same path is skipped.
+    /// `None` if the artifacts come from a single node.
     pub supplied: Option<BTreeSet<PathBuf>>,
 }
 
-/// Passes on to `sink` the entries that the `rules` allow in `dir`.
+/// A filter on downloaded files, which passes to `sink` only those that `rules` allows to be written into `dir`.
 pub struct Merge<'a> {
     pub rules: &'a mut MergeRules,
     pub dir: &'a Dir,

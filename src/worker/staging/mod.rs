@@ -1,5 +1,5 @@
-//! Moves job data between the cluster's store and this worker. Each attempt has one background task at a time: a download
-//! before it starts, and then an upload, which holds back its result until its artifacts are stored.
+//! Moves job data between the cluster's file store and this worker. Each attempt has one background task at a time: a download
+//! before it starts, and then an upload. The attempt's result is not reported until its artifacts are stored.
 
 mod cache;
 mod checkpoint;

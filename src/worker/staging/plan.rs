@@ -13,13 +13,14 @@ use crate::model::{Assignment, JobSpec, submit_context::SUBMIT_DIR};
 use crate::worker::{account::Account, attempt_dir::AttemptDir, driver::checkpoints::Checkpoints};
 
 pub const PLAN_FILE: &str = "staging.json";
-/// The directory, inside the attempt's, for checkpoints that have no other place on the host.
+/// Name of the subdirectory of an attempt's directory that holds its checkpoints if they have no other location on the host.
 pub const CHECKPOINTS: &str = "checkpoints";
 
-/// What an agent must know to upload an attempt's results, also after a restart. Fields may be added but never changed.
+/// What the worker must know to upload an attempt's artifacts and checkpoints. Saved to disk to survive a restart, so fields may be
+/// added but never changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The account whose rights apply to the job's files; `None` for the agent's own user.
+    /// The Unix user as which the job's files are accessed; `None` for the worker daemon's own user.
     pub account: Option<Account>,
     /// The host path of the working directory; `None` if it exists only inside a container, or is chosen when the job starts.
     pub working_dir: Option<PathBuf>,
@@ -34,7 +35,7 @@ pub struct Plan {
 /// The directories of an attempt as the job sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Directories {
-    /// The job runs in a new directory inside the attempt's.
+    /// Whether the job's working directory is newly created for it, inside the attempt's directory.
     pub is_private: bool,
     pub checkpoint_dir: Option<String>,
     /// Additional bind mounts of a container, from host path to container path.
@@ -55,8 +56,9 @@ pub fn moves_data(spec: &JobSpec) -> bool {
 }
 
 impl Plan {
-    /// Chooses an attempt's directories. `has_submit_dir` says whether the job's user can enter the directory from which the job
-    /// was submitted. Returns a message for the user if the worker could not reach the job's files.
+    /// Chooses an attempt's working and checkpoint directories. `has_submit_dir` says whether the job's user can enter the
+    /// directory from which the job was submitted. Fails with a message for the user if inputs or artifacts would be in a directory
+    /// that exists only inside the container.
     pub fn new(
         assignment: &Assignment,
         account: Option<Account>,
@@ -113,7 +115,8 @@ impl Plan {
         Ok((plan, directories))
     }
 
-    /// Reads an attempt's plan. Returns `None` for an attempt that needed no staging.
+    /// Reads the saved plan from an attempt's `staging.json`. Returns `None` if the attempt needed no downloads or uploads of
+    /// files.
     pub fn read(dir: &AttemptDir) -> io::Result<Option<Plan>> {
         match fs::read(dir.path().join(PLAN_FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),

@@ -28,15 +28,18 @@ use crate::worker::{
     config::Config,
 };
 
-/// How long a failing store is retried before a job's start. The task can start again later at no cost.
+/// How long a download before a job's start is retried while the cluster's file store fails. It is short, because the task can
+/// start again later at no cost.
 const DOWNLOAD_RETRY: Duration = Duration::from_secs(120);
-/// How long a failing store is retried for a job's results, which are lost unless the job runs again.
+/// How long the upload of a job's results is retried while the cluster's file store fails. It is long, because the results are
+/// otherwise lost unless the job runs again.
 const UPLOAD_RETRY: Duration = Duration::from_secs(1800);
 
-/// How long a failing store is retried for a job that was cancelled or preempted, whose resources others are waiting for.
+/// How long the uploads of a cancelled or preempted job are retried while the cluster's file store fails. It is short, because
+/// other jobs are waiting for the resources.
 const STOPPING_RETRY: Duration = Duration::from_secs(30);
 
-/// Dropping this value cancels all transfers.
+/// The running downloads and uploads of all attempts on this worker. Dropping this value cancels them.
 pub struct Transfers {
     dir: DataDir,
     worker: String,
@@ -45,7 +48,8 @@ pub struct Transfers {
     connection: watch::Sender<Option<Arc<Connection>>>,
     tasks: JoinSet<Option<(AttemptId, Event)>>,
     active: BTreeMap<AttemptId, (AbortHandle, Phase)>,
-    /// The tasks of one array download in turn, so that all but the first find their chunks in the cache.
+    /// One lock per job. It makes the tasks of a job array download one at a time, so that all but the first find the data in the
+    /// cache.
     turns: BTreeMap<JobId, Weak<Mutex<()>>>,
 }
 
@@ -86,7 +90,7 @@ impl Transfers {
         }
     }
 
-    /// Sets the connections that transfers use. With `None`, transfers wait.
+    /// Sets the controller connection that downloads and uploads use. With `None`, they wait for the next connection.
     pub fn set_connection(&self, connection: Option<Connection>) {
         self.connection.send_replace(connection.map(Arc::new));
     }
@@ -132,7 +136,7 @@ impl Transfers {
         self.active.insert(attempt, (task, Phase::Running { exit, has_results, retry_for }));
     }
 
-    /// Resumes the uploads of an attempt that an earlier agent started.
+    /// Resumes the uploads of an attempt that was started before the worker daemon restarted.
     pub fn adopt(&mut self, attempt: AttemptId) {
         let plan = Plan::read(&self.dir.attempt(attempt));
         self.watch(attempt, plan.map_or(true, |plan| plan.is_some_and(|it| it.has_results())));
@@ -157,7 +161,7 @@ impl Transfers {
         outcome
     }
 
-    /// Makes the last uploads of an attempt that is being stopped give up sooner if the store fails.
+    /// Shortens the time for which an attempt's final uploads are retried. Used when the attempt is cancelled or preempted.
     pub fn shorten_retries(&self, attempt: AttemptId) {
         if let Some((_, Phase::Uploading { retry_for, .. })) = self.active.get(&attempt) {
             retry_for.send_replace(STOPPING_RETRY);
@@ -188,7 +192,7 @@ impl Transfers {
         None
     }
 
-    /// Cancels an attempt's transfers. Returns the outcome that was waiting for them, if any.
+    /// Cancels an attempt's downloads and uploads. If it has exited and was waiting for its uploads, returns the outcome to report.
     pub fn cancel(&mut self, attempt: AttemptId) -> Option<Ending> {
         let (task, phase) = self.active.remove(&attempt)?;
         task.abort();
@@ -226,7 +230,7 @@ impl Transfers {
     }
 }
 
-/// Whether the last lines that are reported with `outcome` preserve all of the attempt's output.
+/// Whether the log tail that is reported with `outcome` preserves all of the attempt's output, so that no log upload is needed.
 fn tail_suffices(outcome: &Ending, assignment: Option<&Assignment>) -> bool {
     if outcome.reason == EndReason::SupervisorLost
         || assignment.is_some_and(|it| it.slice.ranks > 1)

@@ -17,11 +17,12 @@ use crate::blob::{self, Progress, Sink, WalkOptions, Walked};
 use crate::model::{BlobKind, EndReason, Ending};
 use crate::worker::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
 
-/// An empty file in the attempt's directory, which says that all artifacts are stored.
+/// Name of an empty marker file in the attempt's directory, which is created once all artifacts are uploaded.
 pub const UPLOADED: &str = "uploaded";
-/// Maximum number of paths that a failure message names.
+/// Maximum number of missing or rejected artifact paths that an error message lists.
 const MAX_PATHS_LISTED: usize = 3;
-/// Maximum number of tries to upload artifacts if files change or the store loses chunks before the commit.
+/// Maximum number of tries to upload artifacts. An upload is repeated if files change during it, or if the cluster's file store
+/// loses part of the data before the upload is recorded.
 const MAX_TRIES: u32 = 3;
 
 pub struct Upload {
@@ -34,8 +35,8 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// Runs until `exit` has delivered the job's outcome and all uploads are over. `exit` also says whether to store the output.
-    /// Returns the outcome to report, or `None` if the sender was dropped.
+    /// Runs an attempt's uploads until the job has exited and its final uploads are done. `exit` delivers the job's outcome, and
+    /// whether to upload its remaining output. Returns the outcome to report, or `None` if the sender of `exit` was dropped.
     pub async fn run(self, exit: oneshot::Receiver<(Ending, bool)>) -> Option<Ending> {
         let dir = self.data_dir.attempt(self.client.attempt);
         let (plan, started) = match self.has_results {
@@ -151,7 +152,8 @@ impl Upload {
     }
 }
 
-/// Records that results are missing. A job that has succeeded fails; any other keeps its reason.
+/// Adds `problem`, which says why the job's artifacts are incomplete, to its `outcome`. A successful outcome becomes a failure; any
+/// other keeps its reason.
 pub fn fail(outcome: &mut Ending, is_clusters_fault: bool, problem: &str) {
     if outcome.reason != EndReason::Success {
         return outcome.append_message(problem);
@@ -177,7 +179,7 @@ fn describe_omissions(walked: Walked, expects_all: bool) -> Option<String> {
     (!problems.is_empty()).then(|| problems.join("; "))
 }
 
-/// Creates an empty file in the attempt's directory, which usually works even on a full disk.
+/// Creates the empty marker file `name` in the attempt's directory. Being empty, it can usually be created even on a full disk.
 async fn mark(dir: &AttemptDir, name: &str) {
     let path = dir.path().join(name);
     if let Ok(Err(error)) = spawn_blocking(move || create_private(&path)).await {

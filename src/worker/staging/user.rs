@@ -33,8 +33,8 @@ pub fn switch_thread(account: Option<&Account>) -> blob::Result<()> {
         .map_err(|errno| io_error("switch to the user", &account.name)(errno.into()))
 }
 
-/// Opens a directory that a job has named. Refuses `/proc` and its links, through which any thread can reach the directories
-/// that the agent has open for other users.
+/// Opens a directory whose path the job's user chose. Refuses `/proc` and its magic links, which would expose the directories that
+/// the worker daemon has open for other users.
 pub fn open_dir(path: &Path) -> blob::Result<Dir> {
     let open = || -> io::Result<Dir> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;

@@ -33,7 +33,7 @@ enum Owner {
     ProcessTree { shim: Process, account: Option<Account> },
     /// The sockets of the processes in the container with this id, which uses the host's network.
     Container(String),
-    /// All sockets in the private network of the container that has this first process.
+    /// All sockets in a container's private network namespace. Holds the container's init process.
     Network(Process),
 }
 
@@ -69,7 +69,7 @@ pub fn connect(launch: &Launch, shim: Process, port: u16) -> Result<TcpStream, A
 }
 
 impl Container {
-    /// Returns the container that `shim` supervises. Docker is asked only once while the container runs.
+    /// Looks up the running container of the job that the process `shim` supervises. The result is cached while the container runs.
     fn find(container: &Contained, shim: Process) -> io::Result<Container> {
         static CACHE: Mutex<BTreeMap<Process, Container>> = Mutex::new(BTreeMap::new());
         let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
@@ -121,7 +121,8 @@ impl Container {
 }
 
 impl Owner {
-    /// Connects to a listener of the attempt. `only` is the one reachable address, if this thread is outside the attempt's network.
+    /// Connects to a socket on which the attempt listens at `port`. If this thread is outside the job's network namespace, `only`
+    /// gives the one address at which the job is reachable.
     fn connect(&self, port: u16, only: Option<IpAddr>) -> io::Result<TcpStream> {
         let table = self.table(port)?;
         let processes = table.listeners().next().map(|_| self.processes()).unwrap_or_default();
@@ -160,7 +161,8 @@ impl Owner {
         Err(failure)
     }
 
-    /// Checks that the attempt received `stream`. `listeners` and `processes` are those that it had before the connection.
+    /// Checks that the other end of the TCP connection `stream` belongs to the attempt. `listeners` and `processes` are the
+    /// attempt's listening sockets and processes from just before connecting.
     fn verify(
         &self,
         stream: &TcpStream,

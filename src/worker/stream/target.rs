@@ -1,4 +1,4 @@
-//! Connects a stream to its target in an attempt: a port, a new process or the attempt's files.
+//! Connects a client's stream to its target in a running attempt: a TCP port, a new process or the attempt's files.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::worker::{
     staging::files_stream,
 };
 
-/// The target of a stream, in an attempt that was found to be running.
+/// What a client's stream connects to in a running attempt: a TCP port, a new process or files.
 pub enum Target {
     Port(ForwardedSocket),
     Exec(AttemptDir),
@@ -25,11 +25,11 @@ pub enum Target {
 
 /// Limits the threads that connect to ports, so that a burst of connections leaves threads for starting and stopping jobs.
 static OPENING: Semaphore = Semaphore::const_new(32);
-/// Maximum wait for a thread that connects to a port. The controller withdraws its offer soon afterwards.
+/// Maximum wait for a free thread on which to connect to a job's port. Soon afterwards, the controller gives up on the request.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Target {
-    /// Checks that the requested attempt runs on this worker, and connects to the port if the target is one.
+    /// Checks that the requested attempt runs on this worker. If the client asked for a TCP port, also connects to it.
     pub async fn open(dir: DataDir, request: StreamRequest) -> Result<Target, ApiError> {
         let _permit = match request.target.is_port() {
             true => Some(timeout(QUEUE_TIMEOUT, OPENING.acquire()).await.map_err(|_| {
@@ -42,7 +42,7 @@ impl Target {
         opening.await.map_err(|error| ApiError::new(ErrorKind::Internal, error.to_string()))?
     }
 
-    /// Serves `stream` until it ends.
+    /// Relays data between the client's `stream` and this target until the stream ends.
     pub async fn serve(self, stream: Duplex) -> Result<(), ApiError> {
         match self {
             Target::Port(socket) => socket.splice(&stream).await,

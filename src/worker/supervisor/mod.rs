@@ -135,7 +135,7 @@ impl Supervisor {
     /// Requests that an attempt stop. A repeated request can shorten the grace period, but not extend it.
     ///
     /// # Errors
-    /// The attempt is not on this worker, or the request cannot be delivered to its shim.
+    /// The attempt is not on this worker, or the request cannot be delivered to its supervising process (shim).
     pub async fn stop(&self, attempt: AttemptId, intent: Intent) -> Result<(), Error> {
         let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
         blocking(move || Ok(stop(&dir, &boot_id, attempt, &intent))).await??;

@@ -1,4 +1,5 @@
-//! Tracks live attempts. Checks an attempt when its shim sends a notification, and every second in case one is lost.
+//! Tracks unfinished attempts. Checks an attempt's status when its supervising process (shim) sends a notification, and every
+//! second in case a notification is lost.
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
@@ -31,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of unanswered start requests to the job launcher process. More could fill the socket buffers in both
 /// directions.
 const MAX_IN_FLIGHT: usize = 256;
-/// Maximum number of shim notifications handled in one batch.
+/// Maximum number of state-change notifications from supervising processes (shims) that are handled in one batch.
 const MAX_HINTS: usize = 256;
 /// An attempt's start is cancelled if no shim (supervising process) has taken ownership of it within this time.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -93,7 +94,7 @@ pub struct Watcher {
 #[derive(Debug)]
 struct Watched {
     launch: LaunchState,
-    /// The job's secrets, kept until a shim has been forked with them.
+    /// The job's secrets, kept in memory until its supervising process (shim) has been forked and has received them.
     secrets: Option<SecretEnv>,
     start_reported: bool,
     cleanup: Cleanup,
@@ -226,7 +227,7 @@ impl Watcher {
         }
     }
 
-    /// Returns the number of unanswered start requests.
+    /// Returns the number of start requests that the job launcher process has not answered yet.
     fn in_flight(&self) -> usize {
         let is_requested = |watched: &&Watched| matches!(watched.launch, LaunchState::Requested);
         self.attempts.values().filter(is_requested).count()

@@ -32,14 +32,14 @@ const END_OF_INPUT: u8 = 4;
 
 pub struct Command {
     main: Main,
-    /// How the command's main process ended, once it has.
+    /// The exit status of the command's main process; `None` while it runs.
     pub status: Option<ExitStatus>,
-    /// The command's processes inside the job's container. In that case, `main` is only the Docker client.
+    /// The command's processes inside the job's container, if the job has one. `main` is then only the Docker client.
     pub in_container: Option<ExecProcesses>,
     pub pipes: Pipes,
 }
 
-/// The non-blocking ends of a command's standard streams. Each is `None` once it is closed.
+/// This process's non-blocking ends of the command's stdin, stdout and stderr. Each is `None` once it is closed.
 #[derive(Default)]
 pub struct Pipes {
     stdin: Option<File>,
@@ -49,12 +49,12 @@ pub struct Pipes {
     terminal: Option<File>,
     input: BytesMut,
     input_ended: bool,
-    /// The number of input bytes consumed since the last acknowledgement.
+    /// Number of bytes written to the command's stdin that have not yet been acknowledged to the client.
     consumed: usize,
 }
 
 impl Command {
-    /// Starts the command of `launch` with the standard streams that `request` asks for.
+    /// Starts the command that `launch` describes, on pipes or on a pseudo-terminal as the client's `request` asks.
     pub fn start(
         proof: &SingleThreaded,
         mut launch: Launch,
@@ -118,7 +118,8 @@ impl Command {
         true
     }
 
-    /// Asks all of the command's processes to exit. Interactive shells ignore SIGTERM, and `nohup` ignores SIGHUP.
+    /// Sends SIGHUP and SIGTERM to all of the command's processes. Both are needed, because interactive shells ignore SIGTERM and
+    /// `nohup` ignores SIGHUP.
     pub fn hang_up(&mut self) {
         for signal in [Signal::HUP, Signal::TERM] {
             self.in_container.iter_mut().for_each(|processes| processes.signal_all(signal));
@@ -133,7 +134,7 @@ impl Command {
 }
 
 impl Pipes {
-    /// Creates three pipes. Also returns the command's ends of them.
+    /// Creates pipes for the command's stdin, stdout and stderr. Returns this process's ends and the command's ends.
     fn new() -> io::Result<(Pipes, [OwnedFd; 3])> {
         let (stdin, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
         let ends: [OwnedFd; 3] = [stdin.1.into(), stdout.0.into(), stderr.0.into()];
@@ -183,13 +184,14 @@ impl Pipes {
         self.input_ended = true;
     }
 
-    /// Drops the input of a lost connection, so that the next connection starts with a full flow control window.
+    /// Discards the buffered stdin data of a disconnected client, so that the next connection starts with a full flow control
+    /// window.
     pub fn discard_input(&mut self) {
         self.input.clear();
         self.consumed = 0;
     }
 
-    /// Writes as much buffered input as the command takes.
+    /// Writes as much buffered input to the command's stdin as is possible without blocking.
     pub fn write_input(&mut self) {
         if let Some(stdin) = self.stdin.as_mut().filter(|_| !self.input.is_empty()) {
             match if_ready(stdin.write(&self.input)) {
@@ -207,7 +209,8 @@ impl Pipes {
         }
     }
 
-    /// Returns the frames that are ready for the client: an acknowledgement of input, and one read of each output.
+    /// Returns the messages to send to the client now: an acknowledgement of consumed stdin bytes, and the data from one read each
+    /// of stdout and stderr.
     pub fn read_frames(&mut self) -> Vec<Frame> {
         let consumed = std::mem::take(&mut self.consumed);
         let frames = [
@@ -230,7 +233,8 @@ impl Pipes {
     }
 }
 
-/// Reads the available output, and closes the stream at its end. A pseudo-terminal reports its end as an error.
+/// Reads the available bytes from one of the command's output streams, and closes it at end of file. A pseudo-terminal reports end
+/// of file as an error.
 fn read(stream: &mut Option<File>) -> Option<Bytes> {
     let mut bytes = [0; READ_BYTES];
     match if_ready(stream.as_mut()?.read(&mut bytes)) {

@@ -1,4 +1,5 @@
-//! A non-blocking, framed connection between a command in a job and the agent, which relays it to the client.
+//! The non-blocking Unix socket connection that carries the I/O of a `drigs exec` or `drigs shell` command as framed messages. Its
+//! peer is the worker daemon (agent), which relays them to and from the client.
 
 use std::{
     io::{self, ErrorKind, Read as _, Write as _},
@@ -27,7 +28,7 @@ pub struct Connection {
     unsent: BytesMut,
 }
 
-/// Accepts a waiting connection, if it comes from the agent's user.
+/// Accepts a pending connection, if the peer runs as the same Unix user as this process, as the worker daemon does.
 pub fn accept(listener: &UnixListener) -> Option<UnixStream> {
     let (socket, _) = listener.accept().ok()?;
     (sys::peer_uid(&socket).ok()? == getuid().as_raw()).then_some(socket)
@@ -42,7 +43,7 @@ pub fn if_ready<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 impl Connection {
-    /// Tells the agent that the connection was accepted, and waits for its request.
+    /// Tells the worker daemon that its connection was accepted, and waits for the request that says which command to run.
     pub fn handshake(mut socket: UnixStream) -> io::Result<(Connection, ExecRequest)> {
         socket.write_all(&Frame::Ready.to_bytes())?;
         socket.set_nonblocking(true)?;
@@ -57,7 +58,7 @@ impl Connection {
         Err(ErrorKind::TimedOut.into())
     }
 
-    /// Buffers the bytes that have arrived. Fails once the client has disconnected.
+    /// Reads the available bytes from the socket into the receive buffer. Fails once the client has disconnected.
     pub fn read(&mut self) -> io::Result<()> {
         let mut bytes = [0; READ_BYTES];
         match if_ready(self.socket.read(&mut bytes))? {
@@ -76,7 +77,7 @@ impl Connection {
         frame.encode(&mut self.unsent);
     }
 
-    /// Sends as much of the queued frames as the socket takes.
+    /// Writes as much of the send buffer to the socket as is possible without blocking.
     pub fn write(&mut self) -> io::Result<()> {
         if !self.unsent.is_empty() {
             let count = if_ready(self.socket.write(&self.unsent))?;

@@ -1,4 +1,4 @@
-//! Accepts the requests of `drigs exec` in a job's supervising process (shim), and forks a session process for each.
+//! Accepts `drigs exec` requests in a job's supervising process (shim). For each, forks a session process that runs the command.
 
 use std::{
     io::{self, Write as _},
@@ -24,14 +24,14 @@ use crate::worker::{
     sys::SingleThreaded,
 };
 
-/// The socket in an attempt's directory on which the agent requests commands.
+/// Name of the Unix socket in an attempt's directory to which the worker daemon sends `drigs exec` requests.
 pub const EXEC_SOCKET: &str = "exec.sock";
-/// Maximum number of concurrent commands in one attempt on one worker.
+/// Maximum number of concurrent `drigs exec` commands in one attempt on one worker.
 const MAX_SESSIONS: usize = 64;
-/// The signal that tells sessions that the job has ended. They also receive the job's stop and checkpoint signals, so this is one
-/// that jobs do not use.
+/// The signal that tells the processes serving `drigs exec` that the job has ended. They also receive the job's stop and checkpoint
+/// signals, so this must be a signal that jobs do not use.
 const JOB_ENDED: Signal = Signal::POWER;
-/// Maximum wait for a job's container to start. A job counts as running as soon as `docker run` does.
+/// How long `drigs exec` waits for the job's container to start. The job counts as running as soon as `docker run` is launched.
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(15);
 const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -41,7 +41,7 @@ pub struct ExecListener {
 }
 
 impl ExecListener {
-    /// Starts listening. If that fails, as on a full disk, the job still runs, but without `drigs exec`.
+    /// Starts listening for `drigs exec` requests. If that fails, as on a full disk, the job still runs, but without `drigs exec`.
     pub fn bind(dir: &AttemptDir) -> ExecListener {
         let socket = UnixListener::bind(dir.path().join(EXEC_SOCKET)).ok();
         let socket = socket.filter(|socket| socket.set_nonblocking(true).is_ok());
@@ -53,7 +53,7 @@ impl ExecListener {
         self.socket.as_ref().map(|socket| socket.as_fd())
     }
 
-    /// Starts a session for a waiting request, if there is one.
+    /// Accepts a pending `drigs exec` request, if there is one, and forks a process to serve it.
     pub fn accept(&mut self, proof: &SingleThreaded, job: &Launch) {
         let Some(mut socket) = self.socket.as_ref().and_then(accept) else { return };
         self.sessions.retain(|session| session.is_alive());
@@ -71,7 +71,7 @@ impl ExecListener {
         let _ = socket.write_all(&Frame::Exit(refusal).to_bytes());
     }
 
-    /// Refuses further requests, and tells the sessions to end their commands.
+    /// Refuses further `drigs exec` requests, and tells the processes that serve earlier ones to end their commands.
     pub fn close(&mut self) {
         self.socket = None;
         for session in self.sessions.drain(..) {

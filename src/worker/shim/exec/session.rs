@@ -1,4 +1,4 @@
-//! The process that relays between one command of `drigs exec` or `drigs shell` and its client.
+//! The session process, which relays input and output between one `drigs exec` or `drigs shell` command and its client.
 
 use std::{
     io,
@@ -26,7 +26,8 @@ const KILL_AFTER: Duration = Duration::from_secs(1);
 const OUTPUT_GRACE: Duration = Duration::from_secs(1);
 /// How long a job that is ending waits for the client to receive the command's exit status.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
-/// The number of reads that empties the largest pipe (1 MiB) or a pseudo-terminal. Background processes could write forever.
+/// Maximum number of reads of a command's output after it has ended. Enough to empty the largest pipe (1 MiB) or a pseudo-terminal.
+/// The limit is needed because background processes could write forever.
 const FINAL_READS: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The exit code with which a shell reports SIGHUP.
@@ -37,7 +38,7 @@ pub struct Session {
     disconnected_at: Instant,
     /// The socket on which a client can reconnect. Without it, a disconnect ends the command at once.
     pub listener: Option<UnixListener>,
-    /// The job's checkpoint signal, if it is to be passed on to the command.
+    /// The signal that asks the job to save a checkpoint, if this process should forward it to the command.
     pub checkpoint_signal: Option<Signal>,
     /// The signals by which this process learns that the job is ending.
     stop_signals: Vec<i32>,
@@ -45,7 +46,8 @@ pub struct Session {
     pub is_job_ending: bool,
 }
 
-/// Turns a fork of the shim into a session process. Closes the shim's descriptors, and returns a copy of `socket`.
+/// Prepares a child forked from the job's supervising process (shim) to serve one command. Closes the inherited descriptors, and
+/// returns a copy of `socket`.
 pub fn detach(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     sys::duplicate_onto(socket, 0)?;
     sys::close_from(3);
@@ -110,7 +112,8 @@ impl Session {
         status
     }
 
-    /// Returns the command's exit status, or else the reason why the command must be stopped.
+    /// Relays input and output until the command exits, and returns its exit status. An error gives the reason why the command must
+    /// be stopped early, such as a disconnected client.
     fn relay(&mut self, command: &mut Command) -> Result<ExitStatus, &'static str> {
         let mut output_deadline = None;
         loop {
@@ -145,8 +148,8 @@ impl Session {
         }
     }
 
-    /// Moves the data that is ready in both directions. Returns whether the client's signals were delivered, and fails if the
-    /// client has disconnected.
+    /// Passes pending input and signals from the client to the command, and pending output back. Returns `false` if a signal could
+    /// not be delivered. Fails if the client has disconnected.
     fn exchange(&mut self, command: &mut Command) -> io::Result<bool> {
         let Some(client) = &mut self.client else { return Ok(true) };
         let mut delivered = true;
@@ -176,7 +179,8 @@ impl Session {
         Ok(delivered)
     }
 
-    /// Accepts a waiting client. It replaces the current one, whose connection may have failed unnoticed.
+    /// Accepts a pending client connection, and returns its request. The new connection replaces the current one, which may have
+    /// failed unnoticed.
     fn accept_client(&mut self) -> Option<ExecRequest> {
         let (client, request) = Connection::handshake(accept(self.listener.as_ref()?)?).ok()?;
         self.client = Some(client);

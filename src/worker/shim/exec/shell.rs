@@ -23,10 +23,11 @@ use crate::worker::{
     sys::{self, SingleThreaded},
 };
 
-/// The socket in an attempt's directory on which the agent connects a client to the job's terminal.
+/// Name of the Unix socket in an attempt's directory through which the worker daemon attaches `drigs shell` to the job's terminal.
 pub const ATTACH_SOCKET: &str = "attach.sock";
 
-/// Forks the job's main process. Only its own errors go to `output`; what the terminal shows is not logged.
+/// Forks the main process of a `drigs shell` job. Only that process's own errors go to the log file `output`; the terminal's
+/// contents are not logged.
 pub fn start_shell(
     proof: &SingleThreaded,
     dir: &AttemptDir,

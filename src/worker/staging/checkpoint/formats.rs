@@ -21,12 +21,12 @@ const MAX_HEADER_BYTES: u64 = 16 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Integrity {
     Truncated,
-    /// The format does not show whether the writer has finished.
+    /// The file's format does not show whether it was written completely.
     Unknown,
     Complete,
 }
 
-/// Whether the file's name is typical of saved tensors.
+/// Whether the file's extension is typical of saved tensors, such as `.pt` or `.safetensors`.
 pub fn is_weights(path: &Path) -> bool {
     path.extension().is_some_and(|it| WEIGHT_EXTENSIONS.iter().any(|known| it == *known))
 }
@@ -64,7 +64,8 @@ fn is_complete(path: &Path, file: &File, size: u64) -> io::Result<Option<bool>> 
     Ok((size == 0 && needs_data).then_some(false))
 }
 
-/// A safetensors file is the length of a JSON header, the header, and the byte ranges that the header lists.
+/// Whether a safetensors file contains all the byte ranges that its header lists; `None` if the header is too large to check. The
+/// format is the length of a JSON header, the header, and then the tensor data.
 fn is_complete_safetensors(file: &File, size: u64) -> io::Result<Option<bool>> {
     #[derive(Deserialize)]
     struct Tensor {

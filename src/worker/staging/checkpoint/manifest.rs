@@ -1,4 +1,4 @@
-//! The description that is stored with each uploaded checkpoint, because trees keep no modification times.
+//! The metadata file that is stored with each uploaded checkpoint. It is needed because uploads do not preserve modification times.
 
 use std::{collections::BTreeMap, path::Path, time::SystemTime};
 
@@ -11,16 +11,16 @@ use crate::blob::{self, Entry, Kind, Sink, Tree};
 const FILE: &str = ".drigs-checkpoint.json";
 const MAX_BYTES: u64 = 32 << 20;
 
-/// Fields may be added but never changed.
+/// The modification times and links of an uploaded checkpoint. This is a stored format: fields may be added but never changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The top-level entries with the times of their last writes, oldest first.
+    /// The checkpoint's top-level files and directories with their modification times, oldest first.
     pub entries: Vec<(String, SystemTime)>,
-    /// The entry that the file or link `latest` names.
+    /// The file or directory that the job marked as its newest checkpoint, through a text file or symbolic link called `latest`.
     pub latest: Option<String>,
-    /// The file `latest` ends with a newline.
+    /// Whether the job's text file `latest`, which names its newest checkpoint, ends with a newline.
     pub latest_has_newline: bool,
-    /// Symbolic links to entries, with their targets.
+    /// The symbolic links in the checkpoint directory, as a map from link name to target.
     pub links: BTreeMap<String, String>,
 }
 
@@ -39,7 +39,7 @@ impl Manifest {
         sink.add(&Entry { path: FILE.into(), kind }, &mut json.as_slice())
     }
 
-    /// Returns the step numbers of the entries, newest first.
+    /// Returns the training step numbers in the names of the checkpoint's files and directories, newest first.
     pub fn steps(&self) -> impl Iterator<Item = u64> {
         self.entries.iter().rev().filter_map(|(name, _)| step(name))
     }

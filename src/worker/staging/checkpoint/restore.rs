@@ -19,14 +19,15 @@ use crate::blob::{self, Dir, Entry, Extractor, Limits, Sink, Tree};
 use crate::model::TreeRef;
 use crate::worker::{driver::checkpoints::LATEST, staging::user::io_error};
 
-/// The longest timer interval of a Linux kernel.
+/// The longest timer tick of a Linux kernel, which limits the precision of file modification times.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
-/// Switches the calling thread to the job's user, and opens the checkpoint directory.
+/// A function that switches the calling thread to the job's user, and opens the checkpoint directory.
 pub type Enter = Arc<dyn Fn() -> blob::Result<Dir> + Send + Sync>;
 
-/// Merges the checkpoints that the nodes of a task have uploaded; where they have the same file, the first in `stored` wins.
-/// Unless the directory `is_new`, it may have newer checkpoints from an earlier attempt, and those are kept.
+/// Downloads a task's checkpoint into its checkpoint directory. `stored` has one upload per node; if several contain the same file,
+/// the first wins. Unless `is_new` is set, the directory may already hold newer checkpoints from an earlier attempt, which are
+/// kept.
 pub async fn restore(
     store: &Arc<dyn ChunkStore>,
     stored: &[TreeRef],
@@ -71,7 +72,8 @@ pub async fn restore(
     Ok(())
 }
 
-/// Drops the steps that only some nodes of a gang had uploaded, if there is an earlier step that all of them have.
+/// Makes all nodes of a multi-node job resume from the same training step. Finds the newest step that all nodes have uploaded, if
+/// there is one, and removes later steps from `manifests`.
 fn keep_common_step(manifests: &mut [Manifest]) {
     let steps = manifests.iter().map(|it| it.steps().collect::<BTreeSet<_>>());
     let steps: Vec<_> = steps.filter(|it| !it.is_empty()).collect();
@@ -88,7 +90,8 @@ fn keep_common_step(manifests: &mut [Manifest]) {
     }
 }
 
-/// Hides the entries that an earlier attempt left half written after `saved_at`, and lists the others.
+/// Renames half-written checkpoints in `dir` to hidden names, and returns a listing of the rest. Checks only those modified after
+/// `saved_at`, the time of the uploaded checkpoint.
 fn set_aside_truncated(dir: &Dir, saved_at: SystemTime) -> io::Result<Listing> {
     let mut listing = Listing::read(dir)?;
     let is_truncated = |it: &mut scan::Entry| {

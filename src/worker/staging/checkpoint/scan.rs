@@ -20,11 +20,11 @@ const LOG_EXTENSIONS: [&str; 6] = ["csv", "err", "jsonl", "log", "out", "wandb"]
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// The oldest entry comes first.
+    /// The top-level files and directories of the checkpoint directory, oldest first.
     pub entries: Vec<Entry>,
-    /// The entry that a file or link called `latest` names.
+    /// The file or directory that the job marked as its newest checkpoint, through a text file or symbolic link called `latest`.
     pub latest: Option<String>,
-    /// The symbolic links that name an entry, such as `last.ckpt`, with their targets.
+    /// The symbolic links in the checkpoint directory, such as `last.ckpt`, as a map from link name to target.
     pub links: BTreeMap<String, String>,
 }
 
@@ -32,7 +32,7 @@ pub struct Listing {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub name: String,
-    /// The regular files, by their paths in the checkpoint directory. Never empty.
+    /// The regular files that make up this entry, keyed by their paths relative to the checkpoint directory. Never empty.
     pub files: BTreeMap<PathBuf, Version>,
 }
 
@@ -44,7 +44,7 @@ pub struct Version {
 }
 
 impl Listing {
-    /// Lists everything except logs and temporary entries.
+    /// Lists the checkpoint directory `dir`, skipping logs and temporary files.
     pub fn read(dir: &Dir) -> io::Result<Listing> {
         let (mut listing, mut budget) = (Listing::default(), MAX_FILES);
         let mut entries = Vec::new();
@@ -74,7 +74,7 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Returns the names of the entries with a file that a process has open for writing.
+    /// Returns the names of the top-level files and directories in which some process has a file open for writing.
     pub fn being_written(&self) -> BTreeSet<String> {
         let mut files = BTreeMap::<_, Vec<_>>::new();
         for entry in &self.entries {
@@ -136,7 +136,7 @@ impl Entry {
         self.files.keys().any(|path| formats::is_weights(path))
     }
 
-    /// Whether the entry is a directory that has only some of the files of `other`.
+    /// Whether this entry is a directory whose file names are a strict subset of those in `other`, as in a half-written checkpoint.
     pub fn is_part_of(&self, other: &Entry) -> bool {
         let is_shared =
             |path: &PathBuf| path.strip_prefix(&self.name).is_ok_and(|it| other.has(it));
@@ -170,7 +170,8 @@ fn is_log(path: &Path, by_extension: bool) -> bool {
         || (by_extension && LOG_EXTENSIONS.iter().any(has_extension))
 }
 
-/// Returns the text of the file `latest`, if it is the name of another entry.
+/// Returns the contents of the text file `latest`, with which a job names its newest checkpoint. Returns `None` unless it names
+/// something that exists in `dir`.
 pub fn read_pointer(dir: &Dir) -> Option<String> {
     let mut text = String::new();
     open(dir, Path::new(LATEST)).ok()?.take(MAX_NAME_BYTES).read_to_string(&mut text).ok()?;

@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::scan::{Entry, Listing};
 
-/// A number after one of these words identifies a part of a checkpoint, not a step.
+/// Words in a checkpoint's file name after which a number identifies a part, such as a shard or rank, and not a training step.
 const PART_WORDS: [&str; 9] =
     ["fold", "layer", "node", "of", "part", "rank", "seed", "shard", "rng_state"];
 
-/// Returns the newest `depth` complete entries of each series, oldest first. Returns nothing if a part of the checkpoint is
-/// being rewritten. `is_complete` also gets the previous entry of the series.
+/// Chooses the files and directories to upload, oldest first. From each series (names that differ only in the step number), takes
+/// the newest `depth` complete entries. Returns nothing if a part of the checkpoint is being rewritten. `is_complete` is called
+/// with an entry and its predecessor in the series.
 pub fn select<'a>(
     listing: &'a Listing,
     depth: usize,
@@ -58,7 +59,8 @@ pub fn step(name: &str) -> Option<u64> {
     parse(name).1
 }
 
-/// Splits a name into its series and its last step number: `("rank1-step#.pt", 200)` for `rank1-step200.pt`.
+/// Splits a checkpoint's file name into a pattern with `#` for step numbers, and the last such number. For example,
+/// `rank1-step200.pt` gives `("rank1-step#.pt", 200)`.
 pub fn parse(name: &str) -> (String, Option<u64>) {
     let is_extension = |(_, end): &(&str, &str)| {
         end.starts_with(char::is_alphabetic) && end.chars().all(char::is_alphanumeric)

@@ -25,11 +25,13 @@ use crate::worker::staging::{
     user::{self, io_error},
 };
 
-/// Interval between listings. An entry that is the same in two listings is no longer being written.
+/// Interval between scans of the checkpoint directory. A file that is unchanged between two scans counts as no longer being
+/// written.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause after an upload grows to this length as the job gets older, which bounds the commits of a job that saves often.
+/// Maximum pause after a checkpoint upload. The pause grows with the job's run time, which limits the Raft writes of a job that
+/// saves often.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// The user is told when new files have made no complete checkpoint for this long.
+/// How long the checkpoint directory may hold only incomplete or changing files before a warning is printed in the job's output.
 const WARN_AFTER: Duration = Duration::from_secs(600);
 
 pub struct Uploader {
@@ -44,27 +46,27 @@ pub struct Uploader {
 #[derive(Clone, Default)]
 struct Observation {
     listing: Listing,
-    /// The entries that were open for writing.
+    /// The names of the top-level files and directories in which a file was open for writing.
     open: BTreeSet<String>,
-    /// The newest complete checkpoint, which may be empty.
+    /// The files of the newest complete checkpoint; empty if there is none.
     chosen: Listing,
-    /// Polling again gives the same result unless the listing changes.
+    /// Whether the job's writes have settled, so that the checkpoint need not be chosen again until the directory listing changes.
     is_settled: bool,
-    /// When the job started. Older entries were restored or submitted with the job.
+    /// When the job started. Files older than this were restored from an earlier attempt or submitted with the job.
     started: Option<SystemTime>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Writer {
     Running,
-    /// The job chose when to exit, so it had finished writing.
+    /// The job exited on its own terms, so it had finished writing its checkpoint.
     Finished,
     /// The job crashed or was killed at this time.
     Interrupted(SystemTime),
 }
 
 impl Uploader {
-    /// Returns `None` if the job's checkpoints are not uploaded.
+    /// Creates a checkpoint uploader, or returns `None` if the job does not use `--checkpoint-sync`.
     pub fn new(client: Client, plan: Plan, started: Option<SystemTime>) -> Option<Uploader> {
         let path = plan.checkpoint_dir.clone()?;
         let seen = Observation { started, ..Observation::default() };
@@ -125,7 +127,8 @@ impl Uploader {
         self.sync(writer).await.map(drop)
     }
 
-    /// Returns whether there was a new checkpoint to upload. Cancel safe.
+    /// Scans the checkpoint directory, and uploads the newest complete checkpoint if it is new. Returns whether it did. Cancel
+    /// safe.
     async fn sync(&mut self, writer: Writer) -> blob::Result<bool> {
         // A gang's nodes upload independently, so each keeps two steps, of which one is likely to be common to all.
         let depth = if self.plan.nodes > 1 { 2 } else { 1 };
@@ -233,7 +236,7 @@ impl Observation {
     }
 }
 
-/// Adds a checkpoint to `sink`. Fails if any of its files has changed since it was listed.
+/// Writes a checkpoint's metadata and files to the upload `sink`. Fails if any file has changed since the directory was scanned.
 fn send(dir: &Dir, checkpoint: Listing, sink: &mut dyn Sink) -> blob::Result<()> {
     let Listing { entries, latest, links } = checkpoint;
     let times = entries.iter().map(|it| (it.name.clone(), it.modified())).collect();
