@@ -172,7 +172,7 @@ impl Access {
     }
 }
 
-/// Resolves with the error once the credential is revoked or expires.
+/// Waits until the caller's credential is revoked or expires, and returns the resulting error.
 pub(super) async fn until_invalid(check: CredentialCheck) -> ApiError {
     loop {
         tokio::time::sleep(RECHECK_INTERVAL).await;

@@ -14,7 +14,7 @@ use crate::state::State;
 pub struct LiveAttempt {
     pub owner: UserName,
     pub spec: Arc<JobSpec>,
-    /// The worker of each node, or `None` for a node on which the attempt has ended.
+    /// The worker that runs each node of the attempt, or `None` for a node on which the attempt has ended.
     pub workers: Vec<Option<Uuid>>,
 }
 
@@ -56,7 +56,8 @@ pub fn ended(id: AttemptId) -> ApiError {
     ApiError::new(ErrorKind::Conflict, message)
 }
 
-/// Returns the attempt, an error if it has ended, or `None` if a later log entry could still create it.
+/// Looks up the attempt `id` in the cluster state. Returns an error if it has ended, or `None` if a later Raft log entry could
+/// still create it.
 fn look_up(state: &State, id: AttemptId) -> Option<Result<LiveAttempt, ApiError>> {
     let Some(job) = state.jobs.get(&id.task.job) else {
         return (id.task.job.0 <= state.counters.jobs_submitted).then(|| Err(ended(id)));

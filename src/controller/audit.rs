@@ -26,7 +26,7 @@ pub struct AuditLog {
 
 struct Buffer {
     records: Mutex<VecDeque<AuditRecord>>,
-    /// The buffer holds every record with a higher sequence number than this one.
+    /// Every audit record with a sequence number above this value is still in the buffer.
     complete_after: AtomicU64,
     count: watch::Sender<u64>,
 }
@@ -124,22 +124,25 @@ impl AuditLog {
         }
     }
 
-    /// Declares that records up to the sequence number `number` may exist outside the buffer. New records get higher numbers.
+    /// Notes that audit records up to the sequence number `number` may exist outside the in-memory buffer, such as in the history
+    /// file. New records get higher numbers.
     pub(super) fn continue_after(&self, number: u64) {
         self.buffer.complete_after.fetch_max(number, Ordering::SeqCst);
     }
 
-    /// Declares that an earlier process may have stored records up to the current time.
+    /// Makes the audit sequence numbers, which derive from the clock, continue above any that this controller may have used before
+    /// it restarted.
     pub(super) fn continue_after_restart(&self) {
         self.continue_after((self.clock)().0 * 1000);
     }
 
-    /// Returns the sequence number after which the buffer holds every record.
+    /// Returns the sequence number above which every audit record is still in the in-memory buffer.
     pub(super) fn complete_after(&self) -> u64 {
         self.buffer.complete_after.load(Ordering::SeqCst)
     }
 
-    /// Returns a sequence number that no existing audit record exceeds, and that every later one does.
+    /// Returns the audit log's current position: existing records have at most this sequence number, and later ones get higher
+    /// numbers.
     pub fn latest(&self) -> u64 {
         let records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
         records.back().map_or(0, |last| last.number).max(self.complete_after())

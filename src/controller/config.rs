@@ -125,7 +125,7 @@ pub struct HistoryArgs {
     pub history_max_size: Bytes,
 }
 
-/// The smallest history file. Thirty days of utilization take about 2 MiB of it.
+/// Minimum size limit of the history file. Thirty days of utilization samples take about 2 MiB of it.
 const MIN_HISTORY_SIZE: Bytes = Bytes::from_mib(8);
 
 /// Default API rate limit per token, high enough for many scripts at once.

@@ -1,4 +1,4 @@
-//! Converts cluster events and audit records to the form in which they are stored, and that form to API responses.
+//! Converts cluster events and audit records to stored rows, and stored rows to API responses.
 
 use crate::api::{EventView, TargetRef};
 use crate::controller::audit::AuditRecord;

@@ -18,10 +18,10 @@ use crate::model::{ClusterEvent, Timestamp};
 use crate::raft::{NodeId, Raft};
 use crate::store::{self, EventQuery, EventStream, HistoryDb, StoredEvent, end_of_entry};
 
-/// Maximum duration of one long poll.
+/// Maximum time for which a long-polling request waits for new events.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
-/// The key in [`EventCursor::own`] that holds a hash of the cluster's ID. No controller has this ID, and older controllers pass
-/// the entry on unchanged.
+/// A reserved key in [`EventCursor::own`], a map that is otherwise keyed by controller ID. Its value is a hash of the cluster's ID.
+/// No controller has this ID, and older controllers pass the entry on unchanged.
 const CLUSTER_KEY: u64 = 0;
 
 /// Reads the cluster events and audit records that this controller holds.
@@ -34,15 +34,15 @@ pub struct EventFeed {
 
 /// One page of the events from the Raft log.
 struct Logged {
-    /// The events in log order, with markers for missing events if the query had a cursor.
+    /// The events in log order. If the query continued from a cursor, gap markers show where events are missing.
     events: Vec<StoredEvent>,
     next: store::EventCursor,
     known_since: Timestamp,
 }
 
-/// The part of the history file that a query selects from the events of the Raft log.
+/// The cluster events that a query found in the history file.
 struct Stored {
-    /// The file has the events up to this cursor.
+    /// The cursor up to which events have been written to the history file.
     position: store::EventCursor,
     events: Vec<StoredEvent>,
     known_since: Timestamp,
@@ -157,8 +157,8 @@ impl EventFeed {
         (!id.is_empty()).then(|| u32::from_le_bytes([a, b, c, d]).into())
     }
 
-    /// Returns the cursor just before the latest restore or recovery, and the time of that event. Without one, returns the start
-    /// of the log.
+    /// Returns the event cursor just before the cluster's latest restore or recovery, and the time at which that happened. If there
+    /// was none, returns the start of the log.
     async fn start_of_generation(&self) -> (store::EventCursor, Timestamp) {
         let query =
             EventQuery { kind: Some("RECOVERED"), no_jobs: true, limit: 1, ..Default::default() };
@@ -274,13 +274,13 @@ fn is_audit(event: &EventView) -> bool {
     matches!(&*event.event, "ASKED" | "DENIED")
 }
 
-/// Whether the page warns that events after its cursor may be missing.
+/// Whether a page of events contains a gap marker, which warns that some events may be missing.
 pub fn has_gap(page: &EventPage) -> bool {
     page.events.iter().any(|event| event.event == StoredEvent::GAP)
 }
 
-/// Closes the gap in a page that was read after the cursor `after`, if another controller has the missing events. That
-/// controller's events from the Raft log then replace the page's own.
+/// Fills in the events that are missing from `page`, which was read from the cursor `after`. If one of the other controllers' pages
+/// has no gap, its cluster events replace those in `page`. Audit records are kept.
 pub fn fill_gap(page: &mut EventPage, after: &EventCursor, others: &[(NodeId, EventPage)]) {
     let cluster = |page: &EventPage| page.next.own.get(&CLUSTER_KEY).copied();
     let is_complete = |other: &&EventPage| {

@@ -1,4 +1,5 @@
-//! The decisions of fast failover: which controllers renew a worker's run lease, and when the lease has certainly expired.
+//! Decision logic for fast failover, which moves attempts off an unreachable worker early. It chooses the controllers that renew a
+//! worker's run lease (its time-limited permission to run attempts), and determines when that lease has certainly expired.
 //!
 //! A worker freezes its attempts when no controller has renewed its run lease in time. The leader *fences* an unreachable worker
 //! by having each of those controllers durably stop renewing. See `docs/decisions/0043-fast-failover.md`.
@@ -11,34 +12,39 @@ use uuid::Uuid;
 use crate::model::{Millis, RenewalReport, Renewers, Timestamp, Worker, WorkerId};
 use crate::state::Command;
 
-/// What the leader has learned about run leases during its term.
+/// What the leader has learned in its term about run leases (workers' time-limited permissions to run attempts): where the voters
+/// run, what the workers reported, and which controllers have stopped renewing.
 #[derive(Clone, Debug, Default)]
 pub struct Observations {
     /// The boot id of each voter's machine, or `None` if the voter has not answered this leader.
     voters: BTreeMap<u64, Option<String>>,
     workers: BTreeMap<WorkerId, RenewalReport>,
-    /// For each worker and controller: the fenced version, and the latest time at which the controller may have renewed it.
+    /// For each worker and controller: the version of the worker's run lease that the controller has stopped renewing, and the
+    /// latest time at which it may have renewed that lease.
     fences: BTreeMap<(WorkerId, u64), (u64, Timestamp)>,
 }
 
-/// One controller's record of the run leases that it has renewed and fenced.
+/// One controller's record of when it last renewed each worker's run lease (permission to run attempts), and of which leases it
+/// refuses to renew.
 #[derive(Clone, Debug)]
 pub struct Renewals {
     fences: Fences,
     renewed_at: BTreeMap<Uuid, Timestamp>,
-    /// Renewals before this time are not recorded, so any worker may have had one until then.
+    /// The time from which the record of lease renewals is complete. A worker with no entry may have renewed its lease as late as
+    /// this.
     known_since: Timestamp,
 }
 
-/// The versions of run leases that a controller refuses to renew. They must be on disk before the leader is told.
+/// For each worker, the highest version of its run lease (permission to run attempts) that this controller refuses to renew. A
+/// refusal must be on disk before it is confirmed to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fences {
-    /// Versions up to this one are refused for every worker.
+    /// Lease versions up to and including this one are never renewed, for any worker.
     floor: u64,
     versions: BTreeMap<Uuid, u64>,
 }
 
-/// Maximum number of workers whose fences and renewals a controller records individually.
+/// Maximum number of workers for which a controller tracks lease renewals and refusals individually.
 const MAX_WORKERS: usize = 10_000;
 
 impl Observations {
@@ -58,7 +64,8 @@ impl Observations {
         };
     }
 
-    /// Records that `controller` has durably fenced `version` of a worker's run lease, and last renewed it no later than `renewed`.
+    /// Records that `controller` has durably stopped renewing `version` of a worker's run lease, and last renewed it no later than
+    /// `renewed`.
     pub fn record_fence(
         &mut self,
         worker: WorkerId,
@@ -82,7 +89,8 @@ impl Observations {
         })
     }
 
-    /// Returns the command, if one is needed, that brings a connected worker's renewers in line with the current voters.
+    /// Returns the command that updates which controllers may renew a connected worker's run lease, to match the current Raft
+    /// voters. Returns `None` if no change is needed.
     pub fn renewers_command(&self, id: WorkerId, worker: &Worker) -> Option<Command> {
         let report = self.workers.get(&id).filter(|_| !self.voters.is_empty())?;
         let current = &worker.renewers;
@@ -96,8 +104,9 @@ impl Observations {
         })
     }
 
-    /// Chooses the voters that renew the run lease of a worker on `machine`. Voters on that machine are left out, because they
-    /// would die with the worker and could not be fenced. They stay if the cluster has no quorum without them anyway.
+    /// Chooses the voters that may renew the run lease of a worker on `machine`. Voters on the same machine are left out: they
+    /// would fail together with the worker, and could then not confirm that they have stopped renewing. They are included if the
+    /// cluster has no quorum without them anyway.
     fn renewers_for(&self, machine: &str, current: &Renewers) -> BTreeSet<u64> {
         let is_remote = |(id, known): &(&u64, &Option<String>)| match known {
             Some(known) => known != machine,
@@ -113,12 +122,14 @@ impl Observations {
 }
 
 impl Renewals {
-    /// Creates the record of a controller that starts at `now` with the `fences` from its disk.
+    /// Creates an empty record of lease renewals for a controller that starts at `now`. `fences` lists the leases that it refused
+    /// to renew before it restarted.
     pub fn new(fences: Fences, now: Timestamp) -> Self {
         Renewals { fences, renewed_at: BTreeMap::new(), known_since: now }
     }
 
-    /// Renews the run lease of `worker`. Returns false, without renewing, if that version of the lease is fenced.
+    /// Renews the run lease of `worker`. Returns false instead if the leader has told this controller to stop renewing that version
+    /// of the lease.
     pub fn renew(&mut self, worker: Uuid, version: u64, now: Timestamp) -> bool {
         if version <= self.fences.of(worker) {
             return false;
@@ -142,7 +153,7 @@ impl Renewals {
 }
 
 impl Fences {
-    /// Returns fences that refuse every renewal, for a controller that cannot read its saved ones.
+    /// Returns a value that refuses every lease renewal. A controller uses it if it cannot read its saved list of refused leases.
     pub fn refuse_all() -> Fences {
         Fences { floor: u64::MAX, versions: BTreeMap::new() }
     }

@@ -1,5 +1,5 @@
-//! The leader's requests to the voters for fast failover: it asks on which machine each voter runs, and has them stop renewing the
-//! run leases of unreachable workers.
+//! The leader's side of fast failover. It asks each voter which machine it runs on, and tells the voters to stop renewing the run
+//! leases (permissions to run attempts) of unreachable workers.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ pub struct Fencer {
 #[derive(Clone, Copy)]
 struct Asked {
     at: Instant,
-    /// Whether the voter failed to fence a worker, which is logged only once.
+    /// Whether the voter failed a request to stop renewing a worker's lease. Used to log the failure only once.
     has_failed: bool,
 }
 
@@ -34,7 +34,8 @@ const TICK: Duration = Duration::from_millis(500);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Fencer {
-    /// Sends requests whenever this controller leads a cluster that uses fast failover.
+    /// Polls the voters and tells them which workers' leases to stop renewing, whenever this controller leads a cluster that uses
+    /// fast failover. Runs until `stopping` is cancelled.
     pub async fn run(self, terms: watch::Receiver<Option<Arc<Term>>>, stopping: CancellationToken) {
         let mut asked = BTreeMap::new();
         while stopping.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
@@ -97,7 +98,8 @@ impl Fencer {
     }
 }
 
-/// Whether fast failover is on, or was on earlier, so that running attempts may have a run lease.
+/// Whether fast failover is or ever was enabled in the cluster. If so, running attempts may still depend on controllers renewing
+/// their leases.
 fn is_in_use(state: &State) -> bool {
     let was_on = state.counters.renewal_version > 0;
     !state.workers.is_empty() && (was_on || state.settings().failover.is_some())

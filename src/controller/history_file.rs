@@ -27,17 +27,17 @@ type Request = Box<dyn FnOnce(&mut Owner) + Send>;
 struct Owner {
     raft: Raft,
     max_size: Bytes,
-    /// `None` before the first request and after an error. The next request opens the database.
+    /// The open database. It is `None` before the first request and after an error; the next request then opens it.
     db: Option<HistoryDb>,
 }
 
-/// Number of requests that can wait for the thread.
+/// Maximum number of requests that can be queued for the database thread.
 const BACKLOG: usize = 64;
 /// Time after which a query gives up on the database.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl HistoryFile {
-    /// Starts the thread. It ends when the last handle is dropped.
+    /// Starts the thread that owns `history.db`. The thread ends when the last handle is dropped.
     pub fn start(&self, raft: Raft, max_size: Bytes) -> std::io::Result<()> {
         let (sender, mut requests) = mpsc::channel::<Request>(BACKLOG);
         let mut owner = Owner { raft, max_size, db: None };
@@ -103,7 +103,8 @@ impl Owner {
         }
     }
 
-    /// Moves the closed database aside if `error` shows that it will never be usable. Returns the error for the caller.
+    /// Handles a database error, and returns it for the caller. If the error shows that `history.db` will never be usable (it is
+    /// corrupt or belongs to another cluster), moves the closed file aside.
     fn handle_error(&self, error: store::Error) -> anyhow::Error {
         let cause = match error {
             store::Error::Corrupt { record, .. } => format!("history.db is damaged: {record}"),

@@ -72,7 +72,7 @@ struct Health {
 /// A connection is closed after this long without any response bytes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An upload keeps its connection open while it sends this many bytes per idle timeout.
+/// Number of bytes that an upload must send within each idle timeout to keep its connection open.
 const MIN_UPLOAD_BYTES: usize = 256 << 10;
 
 /// An HTTP listener that closes idle connections.

@@ -1,5 +1,5 @@
-//! Reports what attempts used. The measurements of running attempts come from the workers' reports and are only in the leader's
-//! memory; those of finished attempts are in the store.
+//! Reports the resource usage of attempts. The measurements of running attempts come from the workers' reports and are only in the
+//! leader's memory; those of finished attempts are in the database.
 
 use std::{
     cmp::Reverse,
@@ -113,7 +113,7 @@ impl LiveMetrics {
         Ok(JobUsageReport { since_at: since, until_at: until, rows, total, more })
     }
 
-    /// Returns the usage of `attempts` on each node on which they have not ended.
+    /// Returns the latest resource usage of `attempts`, with one entry for each node on which an attempt has not ended.
     fn running<'a>(
         &self,
         state: &State,
@@ -143,7 +143,8 @@ impl LiveMetrics {
     }
 }
 
-/// Returns a query for up to `limit` stored attempts other than those in `running`.
+/// Returns a database query for the usage of up to `limit` attempts. It excludes those in `running`, whose usage was already read
+/// from memory.
 fn excluding(running: &[AttemptUsage], limit: u32) -> AttemptQuery {
     let running = running.iter().map(|part| (part.attempt, part.node)).collect();
     AttemptQuery { running, limit, ..AttemptQuery::default() }

@@ -258,8 +258,9 @@ impl Leases {
         }
     }
 
-    /// Returns the time by which an attempt with the given run lease has certainly frozen on an unreachable worker. Returns `None`
-    /// until every controller that could renew the lease has been fenced.
+    /// Returns the time by which an unreachable worker has certainly frozen an attempt because its run lease (time-limited
+    /// permission to run) expired. Returns `None` until every controller that could renew the lease has confirmed that it no longer
+    /// will.
     ///
     /// The lease counts from the worker's last report to this leader, its last renewal, or the last moment at which the previous
     /// leader could have answered it, whichever is latest.

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use crate::api::{ApiError, ErrorKind, LogChunk};
 use crate::model::WorkerId;
 
-/// Matches the upload streams that workers open with the clients that requested them.
+/// Pairs each log stream that a worker opens to this controller with the client that asked for that job output.
 #[derive(Debug, Default)]
 pub struct LogBroker {
     next: AtomicU64,
@@ -50,7 +50,7 @@ impl LogBroker {
         (PendingStream { stream, broker: self }, receiver)
     }
 
-    /// Forwards `chunks` to the reader until either side closes.
+    /// Forwards a worker's job output to the client that requested it, until either side closes.
     ///
     /// # Errors
     /// `stream` was not requested from this worker, or its reader has disconnected.

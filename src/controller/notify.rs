@@ -1,5 +1,5 @@
-//! Notifications by webhook and mail. `State::apply` fills the outbox, and the leader delivers it. This file handles the calls
-//! that manage destinations.
+//! Notifications by webhook and mail. `State::apply` adds them to the outbox, a queue in the replicated state, and the leader
+//! delivers them. This file handles the API calls that manage destinations (webhooks and mail servers).
 
 mod delivery;
 mod message;
@@ -24,7 +24,8 @@ use crate::model::{
 };
 use crate::state::{Command, SHARED_CLUSTER_LEVEL};
 
-/// Time allowed for a test message. It must end before a forwarded call times out.
+/// Time allowed for sending a test notification. It must be shorter than the timeout of an API call that a follower forwards to the
+/// leader.
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles the client calls that manage notification destinations.
@@ -68,7 +69,7 @@ impl Notifications {
         self.propose(NotifyChange::Put { name, settings, url }).await
     }
 
-    /// Deletes a destination. Succeeds if it does not exist, because a call whose response was lost is repeated.
+    /// Deletes a notification destination. Succeeds if it does not exist, so that a call whose response was lost can be retried.
     pub async fn delete(&self, name: String) -> Result<(), ApiError> {
         match self.replica.raft.read(|state| state.destinations.contains(&name)) {
             true => self.propose(NotifyChange::Delete { name }).await,
@@ -76,7 +77,8 @@ impl Notifications {
         }
     }
 
-    /// Sends a test message at once, ahead of the backlog. Mail goes to `to`, or else to the first admin.
+    /// Sends a test notification to the destination `name` at once, ahead of any queued ones. Mail goes to `to`, or else to the
+    /// destination's first admin address.
     pub async fn test(&self, name: String, to: Option<String>) -> Result<(), ApiError> {
         let Some(destination) = self.replica.raft.read(|it| it.destinations.get(&name).cloned())
         else {
@@ -111,8 +113,9 @@ impl Notifications {
     }
 }
 
-/// Checks that the cluster can send the notifications that a new job asks for. If they are optional, returns a problem as a
-/// warning, and removes them from `spec` if the cluster's feature level is too low to store them.
+/// Checks that the cluster can send the notifications that a new job asks for. If it cannot and the job marks them as optional,
+/// returns a warning instead of an error. Optional notifications are also removed from `spec` if the cluster's feature level is too
+/// low to store them.
 ///
 /// # Errors
 /// The notifications are required, and the cluster cannot send them.

@@ -19,7 +19,7 @@ use crate::state::Rejection;
 
 /// Time allowed for a worker to open a requested log stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time allowed for a worker to open a log stream if the blob store has most of that output too.
+/// Shorter timeout for a worker to open a log stream, used when an uploaded copy of most of the output is available as a fallback.
 const STORED_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of workers to ask at once when it is not known which of them has an attempt's output.
 const SEARCH_CONCURRENCY: usize = 32;
@@ -332,7 +332,7 @@ fn not_started(task: TaskId) -> ApiError {
     ApiError::new(ErrorKind::Conflict, message)
 }
 
-/// Returns the text that follows a stored log whose last batch is missing. `error` says why the worker cannot send the rest.
+/// Returns the note to append to an uploaded log whose end was never uploaded. `error` says why the worker cannot send the rest.
 fn unfinished_note(error: &ApiError, tail: Option<&Tail>, request: &LogRequest) -> String {
     let note = format!("drigs: {}; any later output was not uploaded", error.message);
     match tail.filter(|tail| tail.rank.is_none() || tail.rank == request.rank) {

@@ -33,7 +33,7 @@ pub enum Subject {
 }
 
 impl Principal {
-    /// Returns the caller as a client.
+    /// Returns the caller's identity as an API client, as opposed to a worker.
     ///
     /// # Errors
     /// `Denied` for a worker's token.
@@ -59,7 +59,7 @@ impl Principal {
         matches!(self.subject, Subject::Client(Caller::Cluster))
     }
 
-    /// Returns the worker whose own token the caller presented.
+    /// Returns the worker's UUID if the caller authenticated with a worker token.
     pub fn worker(&self) -> Option<Uuid> {
         match self.subject {
             Subject::Worker(uuid) => Some(uuid),
@@ -118,7 +118,7 @@ impl Principal {
         (self.check)()
     }
 
-    /// Resolves with the error within seconds after the caller's token is revoked or expires.
+    /// Returns a future that yields an error within seconds after the caller's token is revoked or expires.
     pub fn revoked(&self) -> BoxFuture<'static, ApiError> {
         Box::pin(until_invalid(self.check.clone()))
     }

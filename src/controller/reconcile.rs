@@ -12,7 +12,7 @@ use crate::model::{
 use crate::scheduler::{Planner, View};
 use crate::state::{Command, State};
 
-/// Number of expired uploads after which one reconcile round selects no more jobs for deletion.
+/// Limits how much expired job data one reconcile round deletes: it selects no further jobs once it has reached this many uploads.
 const EXPIRED_PER_ROUND: usize = 512;
 
 /// Limits on the work per reconcile round and on the history kept in memory.
@@ -230,7 +230,8 @@ fn give_up_attempts(
     }
 }
 
-/// Returns the run lease of an attempt on an unreachable worker, if it has one and another worker could take over now.
+/// Returns the run lease (time-limited permission to run) of an attempt on an unreachable worker, if the attempt has one and
+/// another worker could take over its task now.
 ///
 /// That other worker must have been connected for a whole lease. After a network outage, the workers return within seconds of each
 /// other, and the first must not cause the frozen attempts of the rest to be given up.
@@ -253,7 +254,8 @@ fn movable_run_lease(
     part.run_lease.filter(|_| state.workers.iter().any(can_take_over))
 }
 
-/// Returns, by controller id, the run leases that the controller must stop renewing before attempts can leave unreachable workers.
+/// Returns, for each controller id, the run leases (permissions to run attempts) that it must stop renewing before the tasks on
+/// unreachable workers can be restarted elsewhere.
 pub fn pending_fences(
     state: &State,
     leases: &Leases,
@@ -275,7 +277,8 @@ pub fn pending_fences(
     pending
 }
 
-/// Returns the controllers with which `worker` can renew its run lease. `members` has the address of each controller.
+/// Returns the controllers that `worker` may ask to renew its run lease (permission to run attempts). `members` has the address of
+/// each controller.
 pub fn renewal_grant(worker: &Worker, members: &BTreeMap<u64, String>) -> RenewalGrant {
     let with_address = |id: &u64| Some((*id, members.get(id)?.clone()));
     let controllers = worker.renewers.controllers.iter().filter_map(with_address).collect();

@@ -29,11 +29,13 @@ pub struct Recorder {
 
 /// Maximum number of events, and of audit records, in one transaction.
 const MAX_BATCH: usize = 1000;
-/// Average interval between the writes of a busy cluster, so that its events form batches.
+/// Average interval between writes to `history.db` in a busy cluster, so that events are written in batches.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of writes that may ignore that interval. A quiet cluster thus stores each event at once, before a crash can lose it.
+/// Number of writes that may happen in a burst, without waiting for `BATCH_INTERVAL`. A quiet cluster thus stores each event at
+/// once, before a crash can lose it.
 const BURST_WRITES: u32 = 20;
-/// The writer pauses at least this many times as long as it has worked, which leaves the CPU and the disk to the Raft log.
+/// After each write to `history.db`, the writer pauses at least this many times as long as the write took. This leaves the CPU and
+/// the disk to the Raft log.
 const PAUSE_FACTOR: u32 = 3;
 /// Pause after a failed write or sample, and the longest pause after a slow write.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -124,12 +126,12 @@ async fn record_events(feed: EventFeed, metrics: Arc<Metrics>, stopping: Cancell
 struct Written {
     /// The sequence number of the last stored audit record.
     last_record: u64,
-    /// Whether the batch held everything that was not stored yet.
+    /// Whether the batch included all pending events and audit records, so that none remain to be written.
     is_complete: bool,
 }
 
-/// Stores the buffered events after the database's position, and the audit records after the number `last_record`. Events of
-/// log entries that are applied again after a crash lie before that position, so they are not stored twice.
+/// Writes one batch to `history.db`: the buffered events that are newer than the last stored one, and the audit records after the
+/// sequence number `last_record`. Events that Raft replays after a crash are not newer, so they are not stored twice.
 fn write_batch(
     db: &mut HistoryDb,
     feed: &EventFeed,

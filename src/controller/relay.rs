@@ -1,4 +1,5 @@
-//! Connects clients to running attempts. Every controller relays from its own state, so streams need no leader.
+//! Relays byte streams (for `exec`, `shell`, `cp` and ports) between clients and running attempts. Every controller does this from
+//! its own copy of the cluster state, so streams need no leader.
 
 mod limits;
 mod listeners;
@@ -30,7 +31,7 @@ use crate::rpc::{
 };
 use crate::state::{REMOTE_LEVEL, State};
 
-/// A controller's stream relay. Clones share it.
+/// Relays byte streams between clients and running attempts through this controller. Clones share their state.
 #[derive(Clone)]
 pub struct Relay {
     raft: Raft,
@@ -51,9 +52,9 @@ enum Origin<'a> {
     Peer,
 }
 
-/// Time for a worker to connect back after it is offered a stream.
+/// Time allowed for a worker to connect back to this controller after it is asked to open a stream.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval at which an open stream's attempt is checked.
+/// Interval at which the relay checks that the attempt behind an open stream is still running.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After an attempt has ended, its stream is aborted once the worker has sent nothing for this long.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -164,7 +165,8 @@ impl StreamHandler for Relay {
         Ok(client)
     }
 
-    /// Workers are not rate-limited here, because clients decide how many streams a worker must answer.
+    /// Authenticates a worker for the stream relay. Workers are not rate-limited here, because clients decide how many streams a
+    /// worker must answer.
     async fn admit_worker(&self, credentials: Credentials) -> Result<Principal, ApiError> {
         let worker = self.admission.authenticate_unmetered(&credentials).await?;
         worker.require_worker()?;
@@ -209,7 +211,8 @@ impl StreamHandler for Relay {
     }
 }
 
-/// Aborts a stream when its client's or worker's token is revoked or its attempt ends. Holds the permit until the stream is closed.
+/// Aborts a stream when its client's or worker's token is revoked or its attempt ends. Holds `_permit`, the stream's slot in the
+/// limit on open streams, until the stream is closed.
 async fn supervise(
     stream: Monitor,
     raft: Raft,
@@ -246,7 +249,7 @@ async fn until_idle(stream: &Monitor) {
     }
 }
 
-/// Returns the name of a stream request in permission errors and audit records.
+/// Returns the action name under which a stream request appears in permission errors and audit records.
 fn action(target: &StreamTarget) -> &'static str {
     match target {
         StreamTarget::Port(_) => "connect to ports of jobs",

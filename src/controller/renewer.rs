@@ -1,4 +1,5 @@
-//! Renews workers' run leases, with or without a quorum, until the leader fences them. The fences are kept in `fences.json`.
+//! Renews workers' run leases (time-limited permissions to run attempts), even without a Raft quorum, until the leader fences a
+//! lease by telling this controller to stop. Fenced leases are saved in `fences.json`.
 
 use std::{
     fs::{self, File},
@@ -30,17 +31,19 @@ pub struct Renewer(Arc<Inner>);
 struct Inner {
     raft: Raft,
     admission: Admission,
-    /// The kernel's boot id.
+    /// The kernel's boot id, which identifies the machine that this controller runs on.
     machine: String,
     started: Instant,
     renewals: Mutex<Renewals>,
-    /// The fences that are on disk. The lock is held while they are written, so that an older copy never replaces a newer one.
+    /// The leases that this controller refuses to renew, as last saved to `fences.json`. The lock is held while the file is
+    /// written, so that an older copy never replaces a newer one.
     saved: Mutex<Fences>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct FenceFile {
-    /// Versions of run leases mean nothing in another cluster, or in another generation of this one.
+    /// The cluster that the file belongs to. The saved lease versions mean nothing in another cluster, or in this one after a
+    /// restore or recovery.
     cluster_id: String,
     fences: Fences,
 }
@@ -65,7 +68,7 @@ impl Renewer {
         }))
     }
 
-    /// Stops renewing `leases`, and returns once that is on disk.
+    /// Makes this controller stop renewing the given worker leases, and returns once that decision is saved to disk.
     pub async fn fence_locally(&self, leases: Vec<RunLease>) -> Result<FenceReply, ApiError> {
         let fence = |it: &RunLease| self.0.renewals().fence(it.worker, it.version, self.0.now());
         let ages = leases.iter().map(fence).collect();
@@ -136,7 +139,7 @@ impl Inner {
         self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the fence file atomically, if the fences have changed.
+    /// Atomically rewrites `fences.json`, the list of leases that this controller refuses to renew, if the list has changed.
     fn save(&self) -> io::Result<()> {
         let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
         let fences = self.renewals().fences().clone();

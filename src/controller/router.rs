@@ -164,8 +164,8 @@ impl Router {
         Ok(ServiceList { gateways, services })
     }
 
-    /// Reads cluster events from the leader, or locally if there is no leader, and adds every controller's audit records. Events
-    /// that the first controller lacks come from the others.
+    /// Reads cluster events from the leader, or locally if there is no leader, and adds every controller's audit records. Gaps in
+    /// the events are filled from the other controllers.
     async fn gather_events(&self, filter: EventFilter) -> Result<EventPage, ApiError> {
         let poll =
             EventFilter { patience: filter.patience.min(MAX_FORWARDED_POLL), ..filter.clone() };

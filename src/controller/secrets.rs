@@ -25,7 +25,8 @@ use crate::state::{Command, REMOTE_LEVEL};
 pub struct Secrets {
     replica: Replica,
     keyring: Keyring,
-    /// A generated key that is not committed yet. Retries reuse it, so that they leave no unused key files behind.
+    /// A newly generated encryption key whose id is not yet committed in Raft. Retries reuse it, so that they leave no unused key
+    /// files behind.
     candidate: Arc<Mutex<Option<Key>>>,
 }
 
@@ -36,7 +37,8 @@ impl Secrets {
         Secrets { replica, keyring, candidate: Arc::default() }
     }
 
-    /// Adds the gRPC services for workers and controllers, and keeps this controller's copy of the key intact until `stopping`.
+    /// Adds the gRPC services that give secrets to workers and the encryption key to other controllers. Until `stopping`, also
+    /// fetches the key again whenever this controller's copy is missing or damaged.
     pub fn start(
         &self,
         services: Services,
@@ -116,7 +118,8 @@ impl Secrets {
         self.install_key(&mut candidate, self.keyring.current_id()).await.map(drop)
     }
 
-    /// Makes sure that removing a controller does not remove the only copy of the key.
+    /// Before a controller is removed or replaced, copies the encryption key to the remaining ones, so that the only copy is not
+    /// lost.
     pub async fn prepare_member_change(&self, action: &MemberAction) -> Result<(), ApiError> {
         if let MemberAction::Remove { id } | MemberAction::Replace { old: id, .. } = action {
             self.keyring.hand_over(*id).await?;
@@ -134,7 +137,8 @@ impl Secrets {
         self.keyring.get(&id).await
     }
 
-    /// Stores a new key on a majority, then commits its id. The commit is a compare-and-set, so two leaders cannot both succeed.
+    /// Stores a new encryption key on a majority of the controllers, then commits its id in Raft. The commit is a compare-and-set,
+    /// so two leaders cannot both succeed.
     async fn install_key(
         &self,
         candidate: &mut Option<Key>,

@@ -13,14 +13,14 @@ use crate::state::State;
 /// Maximum time to find the requested position in a stored log.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The stored logs of one attempt that may hold the requested output.
+/// The logs that workers uploaded to blob storage for one attempt, one for each selected node.
 pub struct StoredLog {
     pub attempt: AttemptId,
     nodes: Vec<BlobRef>,
 }
 
 impl StoredLog {
-    /// Finds the logs of the task's newest attempt among `attempts`, on one `node` or on all.
+    /// Finds the uploaded logs of the task's newest attempt in the range `attempts`. With `node`, considers only that node's log.
     pub fn find(
         state: &State,
         request: &LogRequest,
@@ -38,12 +38,13 @@ impl StoredLog {
         Some(StoredLog { attempt, nodes: nodes.map(|(_, log)| log.clone()).collect() })
     }
 
-    /// Whether the workers uploaded their last batches.
+    /// Whether every node's log was uploaded to its end.
     pub fn is_complete(&self) -> bool {
         self.nodes.iter().all(|log| log.complete)
     }
 
-    /// Streams the requested output. If its last batch is missing, the stream ends with the text `unfinished`.
+    /// Streams the requested output from the uploaded logs. If the end of the output was never uploaded, appends the text
+    /// `unfinished`.
     pub async fn open(
         &self,
         storage: &Storage,

@@ -105,7 +105,8 @@ impl Term {
         });
     }
 
-    /// Records something that the leader has learned about the voters or the workers' run leases.
+    /// Updates the leader's fast failover data: which machine each voter runs on, and the status of the workers' run leases
+    /// (permissions to run attempts).
     pub fn observe(&self, record: impl FnOnce(&mut Observations)) {
         self.change_leases(|leases| record(&mut leases.failover));
     }

@@ -8,7 +8,7 @@ use crate::controller::history_file::HistoryFile;
 use crate::model::{Timestamp, UtilizationPoint};
 use crate::raft::Clock;
 
-/// Takes one sample. It comes from the leader, because only the leader receives the GPU drivers' readings.
+/// Samples the cluster's current load. The data comes from the leader, because only the leader receives the GPU drivers' readings.
 pub async fn sample(api: &dyn Api, clock: &Clock) -> Result<UtilizationPoint, ApiError> {
     let status = api.status(Consistency::Linearizable).await?;
     let gpus = api.gpus(Consistency::Linearizable).await?;
@@ -39,7 +39,8 @@ pub async fn report(
     Ok(UtilizationReport { points, ..report })
 }
 
-/// Adds one controller's points to `report`. Each interval comes from the controller that has the most samples of it.
+/// Merges one controller's utilization history into `report`. For each time interval, keeps the data point that is based on the
+/// most samples.
 pub fn merge(report: &mut UtilizationReport, points: Vec<UtilizationPoint>) {
     let mut best = BTreeMap::new();
     for point in report.points.drain(..).chain(points) {

@@ -1,4 +1,4 @@
-//! Reads and writes chunks as objects: files on this controller's disk, or keys in an S3 bucket.
+//! Reads and writes chunks (pieces of job data, named by their hash) as files on this controller's disk or objects in an S3 bucket.
 
 use std::{
     fmt::Display,
@@ -23,7 +23,7 @@ use crate::controller::replica::unavailable;
 use crate::model::BlobHash;
 use crate::store::backup_blobs::Namespace;
 
-/// Identifies a chunk.
+/// Identifies a chunk by its owner's namespace and the hash of its content.
 pub type Key = (Namespace, BlobHash);
 
 /// One stored copy of a chunk.
@@ -61,7 +61,7 @@ impl Backend {
         .await
     }
 
-    /// Returns the part of a bucket that belongs to one cluster.
+    /// Returns a backend that stores one cluster's chunks in an S3 bucket, under `PREFIX/CLUSTER_ID`.
     pub fn bucket(store: Arc<dyn ObjectStore>, prefix: &Path, cluster_id: &str) -> Backend {
         Backend { store, prefix: format!("{prefix}/{cluster_id}"), directory: None }
     }
@@ -100,7 +100,7 @@ impl Backend {
         Ok(object)
     }
 
-    /// Deletes objects. Even after an error, it returns only when no deletion is still running on the disk.
+    /// Deletes stored copies of chunks. Waits for every deletion on the disk to finish, even if one of them fails.
     pub async fn delete(&self, objects: &[Object]) -> Result<(), ApiError> {
         let paths: Vec<_> = objects.iter().map(|object| Ok(self.path(*object))).collect();
         let results: Vec<_> = self.store.delete_stream(stream::iter(paths).boxed()).collect().await;
@@ -128,7 +128,7 @@ impl Backend {
     }
 }
 
-/// Reads a chunk from a cluster's part of a bucket without an index, at the cost of a LIST request.
+/// Reads a chunk from S3 without the in-memory chunk index. Finding the chunk's object key costs an extra LIST request.
 pub async fn search(
     bucket: &Bucket,
     cluster_id: &str,
@@ -154,7 +154,8 @@ pub async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(unavailable)?.map_err(failed)
 }
 
-/// Converts an I/O error, and logs it, because the client never sees it if a majority of the controllers succeeds.
+/// Converts a storage I/O error to an API error. Also logs it, because the client never sees the error if the operation succeeds on
+/// a majority of the controllers.
 fn failed(cause: impl Display) -> ApiError {
     static WARNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
     let cause = cause.to_string().replace('\n', " ");

@@ -1,4 +1,4 @@
-//! Adds the chunks that a backed-up state refers to. This runs in the `drigs cluster backup` process.
+//! Writes a cluster backup together with the stored job data that it refers to. This runs in the `drigs cluster backup` process.
 
 use std::{collections::BTreeSet, fs::File, io, io::Write, path::Path, sync::Arc};
 
@@ -16,7 +16,8 @@ use crate::store::{
     backup_blobs::{DIRECTORY, Namespace, Writer},
 };
 
-/// Writes the backup `state` to `out`, followed by its chunks if it has any. Returns the number of trees that lack a chunk.
+/// Writes the state backup file `state` to `out`, followed by the chunks of job data that it refers to. Returns the number of
+/// stored directory trees that are incomplete because a chunk is lost.
 pub async fn write(state: &Path, source: ChunkSource, out: &mut dyn Write) -> anyhow::Result<u64> {
     let roots = backup::blob_roots(state)?;
     let mut state = File::open(state)?;
@@ -54,7 +55,7 @@ pub async fn write(state: &Path, source: ChunkSource, out: &mut dyn Write) -> an
     Ok(writer.finish(incomplete_trees)?.incomplete_trees)
 }
 
-/// Turns a lost chunk into `None`, because it must not prevent a backup of everything else.
+/// Turns a `NotFound` error into `None`, so that one lost chunk does not fail the whole backup.
 fn if_stored<T>(result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
     match result {
         Err(error) if error.kind == ErrorKind::NotFound => Ok(None),

@@ -44,7 +44,7 @@ pub struct StorageArgs {
 /// Validated settings of blob storage.
 #[derive(Clone, Debug)]
 pub struct StorageConfig {
-    /// `--storage` in normal form, which controllers compare.
+    /// The normalized value of `--storage`. Controllers compare it to check that they all use the same storage.
     pub(super) location: String,
     pub(super) bucket: Option<Bucket>,
     pub(super) max_size: Option<Bytes>,

@@ -1,4 +1,4 @@
-//! File system work for chunks on disk that `object_store` does not do. All functions block.
+//! File system operations on the chunk directory that the `object_store` crate does not provide. All functions block.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -13,7 +13,8 @@ use crate::model::Bytes;
 /// The directory that holds a controller's chunks.
 pub struct Directory {
     pub path: PathBuf,
-    /// Held while subdirectories are created, so that no writer uses one before it has been synced.
+    /// A lock that is held while subdirectories are created, so that no writer uses a subdirectory before it has been synced to
+    /// disk.
     creating: Mutex<()>,
 }
 
@@ -25,11 +26,11 @@ pub struct Space {
 }
 
 const MAX_DEFAULT_RESERVE: u64 = 2 << 30;
-/// Maximum number of inodes to leave free. It exceeds the number of chunks that can be in flight.
+/// Upper bound on the number of inodes that chunk storage leaves free. It exceeds the number of chunks that can be written at once.
 const MAX_RESERVED_INODES: u64 = 50_000;
 
 impl Directory {
-    /// Creates the directory, or cleans it up after a crash.
+    /// Creates the chunk directory, or cleans up what a crash left in it.
     pub fn open(path: PathBuf) -> io::Result<Directory> {
         create_synced(&path)?;
         clean_up(&path)?;
@@ -42,7 +43,8 @@ impl Directory {
         create_synced(&self.path.join(relative).with_file_name(""))
     }
 
-    /// Measures the disk. Besides `reserve`, space is left for two copies of the state database, which a snapshot needs.
+    /// Returns the disk's size and the free space that chunks may use. That excludes `reserve`, and room for the two copies of the
+    /// state database that a Raft snapshot needs.
     pub fn space(&self, reserve: Option<Bytes>) -> io::Result<Space> {
         let disk = rustix::fs::statvfs(&self.path)
             .or_else(|_| rustix::fs::statvfs(self.path.with_file_name("")))?;

@@ -1,4 +1,5 @@
-//! The in-memory list of a repository's chunks. It tracks usage and decides which chunks are garbage, and does no I/O.
+//! The in-memory index of the chunks on one disk or in one bucket. It tracks space usage and decides which chunks are garbage, and
+//! does no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,11 +11,11 @@ use super::backend::{Key, Object};
 use crate::api::blob::ChunkHold;
 use crate::store::backup_blobs::Namespace;
 
-/// The chunks that the cluster state refers to.
+/// The result of garbage collection's mark phase: the chunks that the cluster state refers to.
 #[derive(Debug, Default)]
 pub struct Marks {
     pub chunks: BTreeSet<Key>,
-    /// Users with a tree whose chunks could not be listed. None of their chunks may be deleted.
+    /// Users who own a stored directory tree whose chunks could not be listed. No chunk of these users may be deleted.
     pub uncertain: BTreeSet<Namespace>,
 }
 
@@ -23,7 +24,7 @@ pub struct Index {
     entries: BTreeMap<Key, Entry>,
     /// Bytes stored or being written, by user.
     usage: BTreeMap<Namespace, u64>,
-    /// For each user who ran out of space, when that first happened.
+    /// The time at which each user's upload was first refused for lack of space.
     refused: BTreeMap<Namespace, Instant>,
     /// The number of garbage collections that have begun.
     collection: u32,
@@ -34,25 +35,27 @@ struct Entry {
     size: u32,
     versions: Vec<u64>,
     condition: Condition,
-    /// The latest garbage collection during which the chunk was written or held. That collection must keep it.
+    /// The number of the latest garbage collection during which the chunk was written or protected from deletion. That collection
+    /// must not delete the chunk.
     held_in: u32,
     /// When an unfinished upload last used the chunk.
     uploaded_at: Option<Instant>,
-    /// Whether an unfinished upload reuses this already stored chunk. If so, the chunk keeps its grace period even while another
-    /// job refers to it.
+    /// Whether an unfinished upload reuses this already stored chunk. If so, the upload's grace period keeps protecting the chunk
+    /// from deletion, even while another job refers to it.
     is_reused: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     Intact,
-    /// Found in a bucket and not known to be referenced, so a former leader may still delete it.
+    /// The chunk was already in the S3 bucket when this leader opened it, and is not known to be referenced. A former leader may
+    /// still delete it.
     Inherited,
-    /// Corrupt or gone. The next write replaces it.
+    /// The chunk is corrupt or missing. The next write of it replaces it.
     Damaged,
 }
 
-/// Decides which unfinished uploads have been abandoned.
+/// The current time and the grace period, from which garbage collection decides whether an unfinished upload has been abandoned.
 #[derive(Clone, Copy, Debug)]
 pub struct Expiry {
     pub now: Instant,
@@ -62,10 +65,10 @@ pub struct Expiry {
 /// How long an upload is kept after it was refused for lack of space. It would otherwise block other uploads for hours.
 pub const REFUSED_GRACE: Duration = Duration::from_secs(30);
 const BLOCK_SIZE: u64 = 4096;
-/// Number of chunks handled per lock of the index during a scan.
+/// Number of chunks that a scan of the index handles before it releases the index lock.
 const PAGE_SIZE: usize = 512;
 
-/// Returns the space that a chunk of `size` bytes counts for: whole disk blocks.
+/// Returns the disk space that a chunk of `size` bytes is charged for: its size rounded up to whole blocks.
 pub fn footprint(size: u32) -> u64 {
     u64::from(size).next_multiple_of(BLOCK_SIZE)
 }
@@ -101,7 +104,8 @@ impl Index {
         versions.rev().map(|&version| Object { key, version }).collect()
     }
 
-    /// Records an object. `uploaded_at` starts the grace period for unfinished uploads.
+    /// Adds a stored copy of a chunk to the index. `uploaded_at` starts the grace period during which the chunk is kept for an
+    /// unfinished upload.
     pub fn insert(
         &mut self,
         object: Object,
@@ -125,7 +129,7 @@ impl Index {
         );
     }
 
-    /// Protects a chunk from garbage collection. Returns false if it has to be written first.
+    /// Protects a chunk from garbage collection. Returns false if there is no usable copy, so that the chunk must be written first.
     pub fn hold(&mut self, key: Key, hold: ChunkHold, now: Instant) -> bool {
         let Some(entry) = self.entries.get_mut(&key) else { return false };
         entry.held_in = self.collection;
@@ -161,17 +165,18 @@ impl Index {
         self.refused.entry(namespace).or_insert(now);
     }
 
-    /// Forgets old refusals after a garbage collection at `now`. Writes that were in flight at the refusal have expired by then.
+    /// Forgets that uploads were refused for lack of space, once the refusal is so old that the writes then in flight have expired
+    /// too. Call it after a garbage collection at `now`.
     pub fn forget_refusals(&mut self, now: Instant) {
         self.refused.retain(|_, at| now < *at + 2 * REFUSED_GRACE);
     }
 
-    /// Starts a garbage collection, which keeps every chunk that is written or held from now on.
+    /// Marks the start of a garbage collection. That collection keeps every chunk that is written or protected from now on.
     pub fn begin_collection(&mut self) {
         self.collection = self.collection.wrapping_add(1);
     }
 
-    /// Returns the next few chunks in key order.
+    /// Returns one page of chunk keys in sorted order, starting after the key `after`.
     pub fn page(&self, after: Option<Key>) -> Vec<Key> {
         let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         self.entries.range(range).map(|(key, _)| *key).take(PAGE_SIZE).collect()

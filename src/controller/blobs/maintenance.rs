@@ -29,13 +29,13 @@ use crate::controller::replica::unavailable;
 use crate::model::{BlobHash, Bytes, JobId, UserName};
 use crate::store::backup_blobs::Namespace;
 
-/// The handle through which requests control and observe the background work.
+/// A handle for triggering and pausing this controller's garbage collection and chunk repair, and for reading their status.
 pub struct Maintenance {
     node: Arc<Node>,
     requests: mpsc::Sender<CollectRequest>,
-    /// When each backup's pause of garbage collection ends.
+    /// Running backups pause garbage collection. This maps the id of each pause to the time at which it expires.
     pauses: Mutex<BTreeMap<u64, Instant>>,
-    /// The findings of the latest pass.
+    /// The storage status that the latest round of garbage collection and repair found.
     report: Mutex<StorageStatus>,
 }
 
@@ -44,18 +44,19 @@ struct CollectRequest {
     done: oneshot::Sender<Result<(), ApiError>>,
 }
 
-/// The one task that collects and repairs, so that two collections never overlap.
+/// The background task that collects garbage and repairs chunks. There is only one, so that two collections never overlap.
 struct Collector {
     shared: Arc<Maintenance>,
     node: Arc<Node>,
-    /// The chunks of small trees, such as logs, which would otherwise be read again in every pass.
+    /// Cached chunk hashes of small stored trees, such as job logs. Without the cache, every maintenance round would read these
+    /// trees again.
     small_trees: BTreeMap<Root, Vec<BlobHash>>,
 }
 
-/// What is known of a tree's chunks.
+/// The hashes of the chunks of one stored directory tree, as far as they could be listed.
 struct Listing {
     hashes: Vec<BlobHash>,
-    /// Why `hashes` is incomplete.
+    /// The error that interrupted the listing, if `hashes` is incomplete.
     error: Option<ApiError>,
 }
 
@@ -64,11 +65,12 @@ const MAX_QUEUED_REQUESTS: usize = 16;
 const MAX_REPORTED_JOBS: usize = 20;
 /// Delay before an unscheduled repair, so that the upload or election that triggered it can finish first.
 const REPAIR_DELAY: Duration = Duration::from_secs(1);
-/// The first scrub starts this soon, so that controllers that restart often are scrubbed too.
+/// Maximum delay from startup to the first scrub (checksum verification of all chunks), so that a controller that restarts often is
+/// still scrubbed.
 const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(3600);
 
 impl Maintenance {
-    /// Returns the handle, and the future that does the work.
+    /// Returns the maintenance handle, and the future that runs garbage collection, repair and scrubbing.
     pub fn new(node: Arc<Node>) -> (Arc<Maintenance>, impl Future<Output = ()> + Send) {
         let (requests, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let shared = Arc::new(Maintenance {
@@ -82,7 +84,8 @@ impl Maintenance {
         (shared, futures::future::join(collector.run(queue).boxed(), scrub(node).boxed()).map(drop))
     }
 
-    /// Collects garbage and repairs now.
+    /// Runs garbage collection and chunk repair at once, and waits for the result. `discard_uploads` also deletes unfinished
+    /// uploads.
     pub async fn collect(&self, discard_uploads: bool) -> Result<(), ApiError> {
         let grace = if discard_uploads { Duration::ZERO } else { self.node.config.upload_grace };
         let (done, result) = oneshot::channel();
@@ -174,7 +177,8 @@ impl Collector {
         }
     }
 
-    /// Repairs this controller's chunks. With `grace`, first collects garbage, which may make space for the repair.
+    /// Runs one maintenance round, which repairs this controller's chunks. If `grace` (how long unfinished uploads are kept) is
+    /// given, first collects garbage, which may free space for the repair.
     async fn pass(&mut self, grace: Option<Duration>) -> Result<(), ApiError> {
         let (node, now) = (self.node.clone(), Instant::now());
         if !node.peers.supports_blobs() {
@@ -262,7 +266,7 @@ impl Collector {
         }
     }
 
-    /// Fetches the referenced chunks that `repository` lacks.
+    /// Copies into `repository` the chunks that the cluster state refers to but that are missing or damaged there.
     async fn repair(&mut self, repository: &Arc<Repository>) -> Result<(), ApiError> {
         let mut failures = BTreeMap::new();
         for root in self.roots() {

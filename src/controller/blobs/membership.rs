@@ -1,4 +1,4 @@
-//! Delays a membership change until a majority of the new voters has every referenced chunk.
+//! Delays a Raft membership change until a majority of the new voters stores every chunk of job data that is still in use.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -23,7 +23,8 @@ use crate::api::{
 use crate::controller::replica::unavailable;
 use crate::raft::NodeId;
 
-/// The copy in progress. It continues between the client's retries of the membership change.
+/// Tracks the background copy of job data that precedes a Raft membership change. The copy continues between the client's retries
+/// of that change.
 #[derive(Default)]
 pub struct Handover(Mutex<Option<Transfer>>);
 
@@ -35,13 +36,14 @@ struct Transfer {
 
 /// How long a membership request waits for job data to be copied before it asks the client to retry.
 const WAIT: Duration = Duration::from_secs(1);
-/// A copy that nobody has asked about for this long starts again, because its result may be outdated.
+/// If the client does not retry its membership change for this long, the copy of job data restarts, because its result may be
+/// outdated.
 const MAX_IDLE: Duration = Duration::from_secs(60);
 const CONCURRENT_TREES: usize = 8;
 
 impl Handover {
-    /// Copies chunks to the controllers that will vote after a membership change. Returns a guard that blocks commits until the
-    /// change is made.
+    /// Copies chunks to the controllers that will vote after a membership change. Returns a lock guard that keeps new uploads from
+    /// being committed until the change is made.
     pub async fn prepare(
         &self,
         node: &Arc<Node>,
@@ -78,7 +80,7 @@ impl Handover {
 }
 
 impl Transfer {
-    /// Starts to copy the referenced trees that are not in `copied`.
+    /// Starts a background task that copies job data to a majority of `voters`. It skips the directory trees in `copied`.
     fn start(node: &Arc<Node>, voters: &BTreeSet<NodeId>, copied: BTreeSet<Root>) -> Transfer {
         let (node, targets) = (node.clone(), voters.clone());
         let task = tokio::spawn(async move {
@@ -96,7 +98,8 @@ impl Transfer {
     }
 }
 
-/// Waits briefly for the copy in `slot`, and returns the trees that it has copied.
+/// Waits briefly for the background copy of job data in `slot`, and returns the directory trees that it copied. Fails if it is
+/// still running.
 async fn finish(slot: &mut Option<Transfer>) -> Result<BTreeSet<Root>, ApiError> {
     let transfer = slot.as_mut().ok_or_else(still_copying)?;
     let result = timeout(WAIT, &mut transfer.task).await.map_err(|_| still_copying())?;
@@ -109,7 +112,8 @@ async fn finish(slot: &mut Option<Transfer>) -> Result<BTreeSet<Root>, ApiError>
     })
 }
 
-/// Copies a tree to a majority of `voters`. Chunks that are already lost must not block the replacement of a controller.
+/// Copies one stored directory tree to a majority of `voters`. Skips chunks that are already lost, so that they cannot block the
+/// replacement of a controller.
 async fn copy_tree(
     node: Arc<Node>,
     voters: BTreeSet<NodeId>,
@@ -142,7 +146,7 @@ fn voters_after(mut voters: BTreeSet<NodeId>, action: &MemberAction) -> BTreeSet
     voters
 }
 
-/// Refuses a change at once if too few of the new voters are reachable to receive the chunks.
+/// Rejects a membership change at once unless a majority of the new voters is reachable to receive the job data.
 async fn check_reachable(node: &Node, voters: &BTreeSet<NodeId>) -> Result<(), ApiError> {
     let members = node.peers.replica.raft.cluster_view().await.members;
     let reachable =

@@ -37,15 +37,16 @@ pub struct Node {
     bucket: LazyRepository,
 }
 
-/// A repository that opens on first use, and again after a failure or in another Raft term. Opening survives cancelled requests.
+/// A chunk repository that is opened on first use, and reopened after a failure or in a new Raft term. Cancelling a request does
+/// not abort the opening.
 #[derive(Default)]
 struct LazyRepository(Mutex<Option<(u64, Opening)>>);
 
 type Opening = Shared<Answer<Arc<Repository>>>;
 
-/// How long an upload that does not fit waits for garbage collection.
+/// How long an upload for which there is no space waits for garbage collection to free some.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A refusal for lack of space is final only if a garbage collection has succeeded this recently.
+/// An upload is permanently refused for lack of space only if a garbage collection has succeeded within this period.
 const RECENT_COLLECTION: Duration = Duration::from_secs(20);
 
 impl Node {
@@ -71,7 +72,8 @@ impl Node {
         opening.await
     }
 
-    /// Returns the repository that receives uploads. With S3, it fails unless this controller leads.
+    /// Returns the chunk repository that receives uploads: the local disk, or the S3 bucket if one is configured. With S3, it fails
+    /// unless this controller is the leader.
     pub async fn primary(&self) -> Result<Arc<Repository>, ApiError> {
         let Some(bucket) = &self.config.bucket else { return self.disk().await };
         let term = self.peers.own_term()?;
@@ -79,7 +81,7 @@ impl Node {
         self.bucket.get(term, open).await
     }
 
-    /// Frees the bucket's index after this controller has lost its leadership.
+    /// Drops the in-memory index of the S3 bucket if the leadership term in which it was built has ended.
     pub fn close_bucket(&self) {
         let term = self.peers.own_term().ok();
         self.bucket.lock().take_if(|(opened_in, _)| Some(*opened_in) != term);
@@ -193,7 +195,7 @@ impl LazyRepository {
     }
 }
 
-/// Takes over the bucket for one term of leadership.
+/// Opens the S3 bucket for writing and indexes its chunks. The leader does this once per Raft term.
 async fn open_bucket(
     peers: Arc<Peers>,
     bucket: Bucket,
@@ -207,7 +209,8 @@ async fn open_bucket(
     Repository::open(backend, options).await
 }
 
-/// Checks that a majority of the voters have this controller's `--storage`, so that the data stays readable without it.
+/// Checks that a majority of the voters have the same `--storage` setting as this controller, so that job data stays readable if
+/// this controller fails.
 async fn check_agreement(peers: &Peers) -> Result<(), ApiError> {
     let mut voters = peers.voters();
     let mut needed = voters.len() / 2;

@@ -1,4 +1,4 @@
-//! Blob requests to other controllers, and the Raft operations that order commits and garbage collections.
+//! Sends blob storage requests to other controllers, and uses Raft to order the commits of uploads relative to garbage collections.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -17,14 +17,15 @@ use crate::state::{Command, REMOTE_LEVEL};
 pub struct Peers {
     pub replica: Replica,
     pub client: PeerClient,
-    /// This controller's `--storage`.
+    /// The value of this controller's `--storage` flag.
     pub location: String,
-    /// On the leader, commits share this lock and a new garbage collection epoch waits for it, so that commits rarely have to be
-    /// repeated. The safety of garbage collection does not depend on it.
+    /// A lock on the leader that makes a garbage collection wait for the uploads that are being committed, so that they rarely have
+    /// to be verified again. Commits take it shared. The safety of garbage collection does not depend on it.
     pub commits: Arc<RwLock<()>>,
 }
 
-/// How long a garbage collection or membership change waits for the commits in progress. New commits wait meanwhile.
+/// How long a garbage collection or membership change waits for the uploads that are being committed. New commits are blocked
+/// meanwhile.
 pub const COMMITS_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -54,7 +55,7 @@ impl Peers {
         self.replica.raft.status().members.iter().filter(|it| it.voter).map(|it| it.id).collect()
     }
 
-    /// Returns all controllers, with those last whose connection has failed.
+    /// Returns the ids of all controllers. Those to which the connection has failed come last.
     pub fn members(&self) -> Vec<NodeId> {
         let mut members: Vec<_> =
             self.replica.raft.members().borrow().clone().into_iter().collect();
@@ -95,8 +96,9 @@ impl Peers {
         }
     }
 
-    /// Has the leader start a new garbage collection epoch, and waits until this controller has applied that. A tree that was
-    /// verified before the call is then either in this controller's state, or must be verified again.
+    /// Asks the leader to increment the garbage collection epoch (a replicated counter), and waits until this controller has
+    /// applied that. An upload that was verified before the call is then either in this controller's state, or must be verified
+    /// again.
     pub async fn fence(&self) -> Result<(), ApiError> {
         match self.leader()? {
             leader if leader == self.id() => self.advance_epoch_between_commits().await.map(drop),
@@ -111,14 +113,16 @@ impl Peers {
         self.advance_epoch().await
     }
 
-    /// Starts a new garbage collection epoch, and returns the command's log index. Fails unless this controller leads.
+    /// Increments the garbage collection epoch, which invalidates uploads that are verified but not yet committed. Returns the Raft
+    /// log index of the change. Fails unless this controller is the leader.
     pub async fn advance_epoch(&self) -> Result<u64, ApiError> {
         let from = self.replica.raft.read(|state| state.counters.gc_epoch);
         let command = Command::ChangeBlobs(BlobChange::AdvanceGcEpoch { from });
         Ok(self.replica.propose(command).await?.1.index)
     }
 
-    /// Asks the leader for a log index, and waits until this controller has applied it.
+    /// Sends `operation` to the leader, which replies with a Raft log index, and waits until this controller has applied that
+    /// index.
     async fn follow(&self, leader: NodeId, operation: Operation) -> Result<(), ApiError> {
         let Response::LogIndex(index) = self.send(leader, operation).await? else {
             return Err(unexpected_response());

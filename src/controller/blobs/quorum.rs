@@ -19,7 +19,7 @@ use crate::controller::replica::unavailable;
 use crate::model::{BlobHash, UserName};
 use crate::raft::NodeId;
 
-/// One user's chunks on a set of controllers. A chunk is durable when a majority of the set has it.
+/// Reads and writes one user's chunks on a set of controllers. A chunk is durable when a majority of the set stores it.
 #[derive(Clone)]
 pub struct Quorum {
     pub node: Arc<Node>,
@@ -27,9 +27,9 @@ pub struct Quorum {
     holders: BTreeSet<NodeId>,
 }
 
-/// A failure to read a chunk from any controller.
+/// The error returned when no controller could supply a chunk.
 pub struct ReadError {
-    /// `NotFound` only if every controller answered.
+    /// The cause of the failed read. Its kind is `NotFound` only if every controller replied that it lacks the chunk.
     pub error: ApiError,
     /// Whether at least half of the voters lack the chunk, which shows that it is not durable.
     pub is_absent: bool,
@@ -39,7 +39,8 @@ pub struct ReadError {
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Quorum {
-    /// Returns the quorum of the given voters. With S3, it is only the leader, which writes to the bucket.
+    /// Creates a quorum that stores the chunks of `owner` on `voters`. With S3, its only member is the leader, which writes to the
+    /// bucket.
     pub fn new(
         node: &Arc<Node>,
         owner: UserName,
@@ -52,14 +53,16 @@ impl Quorum {
         Ok(Quorum { node: node.clone(), owner, holders })
     }
 
-    /// Stores chunks on a majority. A controller that is much slower than the others gets them later, by repair.
+    /// Stores chunks on a majority of the controllers. A much slower controller is not awaited; background repair copies the chunks
+    /// to it later.
     pub async fn put(&self, chunks: Vec<Bytes>, is_repair: bool) -> Result<(), ApiError> {
         self.broadcast(Operation::Put { owner: self.owner.clone(), chunks, is_repair })
             .await
             .map(drop)
     }
 
-    /// Protects chunks from garbage collection, and returns those that no majority has confirmed.
+    /// Protects chunks from garbage collection, and returns the hashes of those that are not confirmed to be on a majority of the
+    /// controllers.
     pub async fn hold(
         &self,
         mut hashes: Vec<BlobHash>,
@@ -83,7 +86,8 @@ impl Quorum {
         self.holders.len() / 2 + 1
     }
 
-    /// Returns the responses of at least a majority. The rest get as much time again as the majority took.
+    /// Sends `operation` to all controllers of the quorum, and returns the responses of at least a majority. Once a majority has
+    /// responded, waits as long again for the rest.
     async fn broadcast(&self, operation: Operation) -> Result<Vec<Response>, ApiError> {
         let mut pending: FuturesUnordered<_> =
             self.holders.iter().map(|id| send(&self.node, *id, operation.clone())).collect();
@@ -102,7 +106,8 @@ impl Quorum {
         Ok(responses)
     }
 
-    /// Chooses the error for a request that no majority accepted. It is permanent only if the refusals alone rule out a majority.
+    /// Chooses which error to report when a request did not succeed on a majority of the controllers. The error is permanent only
+    /// if so many controllers refused permanently that no retry can reach a majority.
     fn explain(&self, mut errors: Vec<ApiError>) -> ApiError {
         errors.sort_by_key(|error| match error.kind {
             ErrorKind::Unavailable => 2,
@@ -142,7 +147,7 @@ pub async fn read(node: Arc<Node>, owner: UserName, hash: BlobHash) -> Result<By
     Err(ReadError { error, is_absent: 2 * voters.intersection(&lacking).count() >= voters.len() })
 }
 
-/// Runs a chunk operation on any controller. This controller needs no network for it.
+/// Runs a chunk operation on the controller `to`. If that is this controller, reads and writes of chunks bypass the network.
 fn send(node: &Arc<Node>, to: NodeId, operation: Operation) -> Answer<Response> {
     let (node, is_local) = (node.clone(), to == node.peers.id());
     async move {

@@ -1,4 +1,5 @@
-//! The chunks in one backend, with space limits, and deletion that is safe against concurrent writes.
+//! Stores chunks of job data on one disk or in one S3 bucket. Enforces space limits, and makes deletion safe against concurrent
+//! writes.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +35,8 @@ pub struct Repository {
     /// Writes share this lock and deletions take it exclusively, so that a deletion never removes a file that was just rewritten.
     deletion: RwLock<()>,
     batches: Arc<Semaphore>,
-    /// Total bytes of all writes that were admitted, and of those that have ended. Their difference is not on the disk yet.
+    /// Cumulative bytes of the writes for which space was reserved (`admitted`) and of those that have finished (`ended`). The
+    /// difference is the data still in flight.
     admitted: AtomicU64,
     ended: AtomicU64,
 }
@@ -48,7 +50,7 @@ pub struct Options {
     pub repair_needed: Arc<Notify>,
 }
 
-/// Why chunks are written.
+/// The reason for writing chunks: a user's upload, which is subject to a quota, or a repair.
 #[derive(Clone, Copy)]
 pub enum Purpose {
     Upload { quota: Option<Bytes> },
@@ -56,11 +58,12 @@ pub enum Purpose {
 }
 
 const CONCURRENT_BATCHES: usize = 4;
-/// Concurrent writes within a batch. They let the file system combine their syncs.
+/// Number of chunks of one batch that are written concurrently, which lets the file system combine their syncs.
 const CONCURRENT_WRITES: usize = 8;
 
 impl Repository {
-    /// Lists the backend's chunks. Each gets a new grace period, because it may belong to an interrupted upload.
+    /// Opens a repository by indexing the chunks in `backend`. Each chunk is kept for a full upload grace period from now, because
+    /// it may belong to an interrupted upload.
     pub async fn open(backend: Backend, options: Options) -> Result<Arc<Repository>, ApiError> {
         let condition =
             if backend.directory.is_some() { Condition::Intact } else { Condition::Inherited };
@@ -126,7 +129,7 @@ impl Repository {
         Ok(hashes)
     }
 
-    /// Notices chunks whose files were removed or truncated by another program.
+    /// Marks chunks as damaged if another program has removed or truncated their files.
     pub async fn check_files(
         &self,
         namespace: Namespace,
@@ -173,7 +176,7 @@ impl Repository {
         writing.await.map_err(unavailable)?
     }
 
-    /// Deletes those of `keys` that are still garbage.
+    /// Deletes the chunks in `keys`, after checking again under the deletion lock that each is garbage.
     pub async fn sweep(
         &self,
         mut keys: Vec<Key>,

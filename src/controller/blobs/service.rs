@@ -43,7 +43,7 @@ struct Service {
     maintenance: Arc<Maintenance>,
     handover: Handover,
     submissions: SubmissionVerifier,
-    /// The owner of uploads that are made with the cluster secret and name no user.
+    /// The user who owns an upload if the caller authenticated with the cluster secret and named no user.
     default_user: UserName,
 }
 
@@ -83,7 +83,7 @@ impl Storage {
         Storage(Some(Arc::new(service)))
     }
 
-    /// Returns blob storage with the rights of `principal`.
+    /// Returns a handle to blob storage that authorizes each request as the caller `principal`.
     pub fn for_principal(&self, principal: Principal) -> Blobs {
         let this = self.clone();
         Blobs::new(move |request| {
@@ -92,7 +92,7 @@ impl Storage {
         })
     }
 
-    /// Returns read access to a user's chunks, without authorization.
+    /// Returns a read-only store of the chunks of `owner`. It performs no permission checks.
     pub fn reader(&self, owner: UserName) -> Arc<dyn ChunkStore> {
         let this = self.clone();
         walk::reader(move |hash| {
@@ -101,7 +101,8 @@ impl Storage {
         })
     }
 
-    /// Checks on the leader that a submitted tree is durable and has the stated size.
+    /// Checks on the leader that the files uploaded for a job submission are stored durably and have the size that the client
+    /// stated.
     pub async fn verify(&self, owner: &UserName, tree: TreeRef) -> Result<Verified, ApiError> {
         let Service { submissions, node, .. } = self.service()?;
         let verified = submissions.verify(node, (owner.clone(), tree.root)).await?;
@@ -114,7 +115,8 @@ impl Storage {
         Ok(verified)
     }
 
-    /// Copies chunks to the controllers that will vote after a membership change. Keep the result until the membership has changed.
+    /// Copies chunks to the controllers that will vote after a membership change. Hold the returned lock guard until the membership
+    /// has changed.
     pub async fn prepare_member_change(
         &self,
         action: &MemberAction,
@@ -281,7 +283,8 @@ impl Service {
         Quorum::new(&self.node, owner, self.node.peers.voters())
     }
 
-    /// Returns the user whose chunks `scope` selects, if `principal` has access to them.
+    /// Returns the user whose stored data a request addresses, directly or through a job. Fails if the caller may not access that
+    /// data.
     async fn owner(&self, principal: &Principal, scope: Scope) -> Result<UserName, ApiError> {
         match scope {
             Scope::User(named) => {
@@ -310,7 +313,7 @@ impl Service {
         }
     }
 
-    /// Returns the worker's ID and epoch and the job's owner, if `attempt` is assigned to that worker.
+    /// Checks that `attempt` is assigned to `worker`. Returns the worker's ID, its epoch (incarnation number) and the job's owner.
     async fn assignment(
         &self,
         worker: Uuid,
@@ -328,7 +331,8 @@ impl Service {
         })
     }
 
-    /// Searches the cluster state. Returns `None` only after ruling out that this controller is behind the leader.
+    /// Runs `find` on the cluster state. If it finds nothing, catches up with the leader and tries again, so that `None` is never a
+    /// stale result.
     async fn look_up<T>(&self, find: impl Fn(&State) -> Option<T>) -> Result<Option<T>, ApiError> {
         let peers = &self.node.peers;
         if let Some(found) = peers.replica.raft.read(&find) {
@@ -356,7 +360,8 @@ fn check_limits(request: &Request) -> Result<(), ApiError> {
     })
 }
 
-/// Rejects a request that is meant for another controller, and a write from a controller with another `--storage`.
+/// Rejects a peer's request if it is addressed to another controller or cluster, or if it is a write and the peer's `--storage`
+/// setting differs from this controller's.
 fn check_sender(peers: &Peers, request: &PeerRequest) -> Result<(), ApiError> {
     let PeerRequest { cluster_id, to, location, operation } = request;
     if *to != peers.id() || *cluster_id != peers.replica.raft.cluster_id() {

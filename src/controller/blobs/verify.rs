@@ -1,4 +1,4 @@
-//! Checks that every chunk of a tree is durable before the cluster state refers to it.
+//! Checks that every chunk of an uploaded directory tree is stored durably before the cluster state refers to the tree.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,10 +22,12 @@ use crate::api::{
 use crate::blob::Tree;
 use crate::model::{BlobHash, Bytes, TreeRef, UserName};
 
-/// Proof that a tree is durable. Keep it until the command that refers to the tree has been proposed.
+/// Proof that an uploaded directory tree is stored durably. Keep it until the Raft command that records the upload has been
+/// proposed.
 #[derive(Clone)]
 pub struct Verified {
-    /// The garbage collection epoch in which that command must commit.
+    /// The garbage collection epoch (a replicated counter) at the time of verification. The command that records the upload is
+    /// rejected if the epoch has advanced since.
     pub epoch: u64,
     pub tree: TreeRef,
     /// A lock that delays garbage collection until the upload is committed. It is released early if the client does not return.
@@ -48,14 +50,15 @@ struct Verification {
 const MAX_VERIFICATIONS: usize = 1024;
 /// A verification that no client has asked for in this time is dropped.
 const MAX_IDLE: Duration = Duration::from_secs(60);
-/// How long a finished verification delays the next epoch while it waits for the client's next try.
+/// How long a finished verification holds off garbage collection while it waits for the client to retry the submission.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of a tree's batches, of at most 1,025 chunks each, that are checked in one request.
+/// Number of batches of chunk hashes that one request to the other controllers checks. A batch has at most 1,025 hashes.
 const BATCHES_PER_REQUEST: usize = 3;
 
 impl Verified {
-    /// Ends the grace period of the tree's chunks, so that deleting the tree frees their space at once. Call it after the
-    /// reference has committed. It runs in the background, and a failure only keeps the chunks for longer.
+    /// Marks the upload as finished, so that its chunks lose the grace period of unfinished uploads and can be freed as soon as the
+    /// upload is deleted. Call it after the upload is committed in Raft. It runs in the background, and a failure only keeps the
+    /// chunks for longer.
     pub fn finish_upload(self) {
         let Verified { quorum, hashes, .. } = self;
         tokio::spawn(tokio::time::timeout(MAX_IDLE, async move {
@@ -114,7 +117,8 @@ impl Verification {
     }
 }
 
-/// Verifies a tree on the leader. Chunks that too few controllers have are copied to the others.
+/// Checks on the leader that all chunks of an uploaded directory tree are stored durably. Chunks that too few controllers have are
+/// copied to the others.
 pub async fn verify(
     node: &Arc<Node>,
     owner: &UserName,
@@ -163,7 +167,8 @@ pub fn replicate(
     stream::iter(hashes).map(copy).buffer_unordered(CONCURRENT_READS).boxed()
 }
 
-/// Returns a reader that reports an absent chunk as an incomplete upload, even while a minority of the controllers is down.
+/// Returns a read-only chunk store for verifying uploads. If at least half of the voters lack a chunk, it reports an incomplete
+/// upload, even if the remaining controllers are down.
 pub fn reader(quorum: &Quorum) -> Arc<dyn ChunkStore> {
     let quorum = quorum.clone();
     walk::reader(move |hash| read(&quorum, hash))

@@ -1,4 +1,5 @@
-//! Lists the trees that the cluster state refers to, and the chunks of a tree.
+//! Lists the stored directory trees (job files, artifacts, checkpoints and logs) that the cluster state refers to, and the chunks
+//! that make up each tree.
 
 use std::{future::ready, sync::Arc};
 
@@ -13,7 +14,7 @@ use crate::blob::Tree;
 use crate::model::{BlobHash, UserName};
 use crate::state::State;
 
-/// A tree's owner and root chunk.
+/// Identifies a stored directory tree by its owner and the hash of its root chunk.
 pub type Root = (UserName, BlobHash);
 
 /// Number of chunks that are read at a time.
@@ -23,7 +24,8 @@ pub fn roots(state: &State) -> Vec<Root> {
     state.blob_roots().map(|(owner, tree)| (owner.clone(), tree.root)).collect()
 }
 
-/// Returns the hashes of all chunks of a tree, in batches. An unreadable part of the tree yields an error, and the rest follows.
+/// Streams the hashes of all chunks of a stored directory tree, in batches. An unreadable part of the tree yields an error, and the
+/// stream then continues.
 pub fn chunks(tree: &Tree) -> BoxStream<'static, Result<Vec<BlobHash>, ApiError>> {
     let hashes = |batch: Vec<(BlobHash, u32)>| batch.into_iter().map(|(hash, _)| hash).collect();
     tree.chunks().map_ok(hashes).map_err(ApiError::from).boxed()

@@ -79,7 +79,8 @@ async fn listen_on_default_port(http: SocketAddr, peers: &[String]) -> io::Resul
     TcpListener::bind(address).await
 }
 
-/// Returns `None` if the controllers' own ports are in the default range, where the gateway might take one of them.
+/// Returns the gateway's default port, which derives from the HTTP port. Returns `None` if a controller's own port is in or above
+/// the range of default ports, where the gateway might take it.
 fn default_port(http: u16, peers: &[String]) -> Option<u16> {
     let ports = peers.iter().filter_map(|address| address.rsplit_once(':')?.1.parse::<u16>().ok());
     let is_range_unused = ports.chain([http]).all(|port| port < FIRST_DEFAULT_PORT);

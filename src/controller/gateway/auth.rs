@@ -15,7 +15,7 @@ use crate::model::{Role, UserName};
 use crate::rest::{self, GatewaySignIn, Problem, ServiceSession};
 use crate::rpc::{admit::Credentials, auth::reword_for_http};
 
-/// The name of a service request in permission errors and audit records.
+/// The action name under which requests to services appear in permission errors and audit records.
 pub const ACTION: &str = "call services";
 const SIGN_IN_ACTION: &str = "open web pages of services";
 
@@ -34,7 +34,7 @@ pub struct Authenticator {
 /// The authenticated sender of a request to a service.
 pub struct Client {
     pub principal: Principal,
-    /// For a browser session, the only user whose services it may reach.
+    /// If the sender uses a browser session, the one user whose services that session may reach.
     scope: Option<UserName>,
 }
 
@@ -65,7 +65,8 @@ impl Authenticator {
         }
     }
 
-    /// Returns the gateway's URL on the host name under which a browser opened the dashboard, where its cookie is valid.
+    /// Returns the gateway URL to which a browser should be sent. It has the host name under which the browser opened the
+    /// dashboard, because the session cookie is valid only for that host.
     fn browser_url(&self, dashboard: &str) -> Result<String, ApiError> {
         let host = without_port(dashboard);
         let Some(url) = &self.configured_url else {

@@ -57,13 +57,13 @@ pub struct Endpoint {
     /// The reason why the task is not ready, or `None` if it is.
     problem: watch::Sender<Option<String>>,
     permits: Arc<Semaphore>,
-    /// Open connections, each with the time at which its last response ended.
+    /// The pool of idle connections to the task, each with the time at which its last response ended.
     idle: Mutex<Vec<(Connection, Instant)>>,
 }
 
 #[derive(Debug)]
 pub enum SendError {
-    /// No part of the request reached the task, so another task may get it.
+    /// No part of the request reached the task, so it is safe to send it to another task.
     Unsent(Box<Request>, ApiError),
     /// The task may have acted on the request, which must not be repeated.
     Failed(hyper::Error),
@@ -174,7 +174,8 @@ impl Endpoint {
         }
     }
 
-    /// Updates the task's readiness after a check or a failed connection. Reaching a connection limit does not change it.
+    /// Updates the task's readiness from the result of a readiness check or a failed connection. An `Overloaded` error, which means
+    /// that a connection limit was reached, leaves the readiness unchanged.
     pub fn record(&self, result: Result<(), ApiError>) {
         let Target { attempt, port, .. } = self.target;
         let problem = match result {
@@ -245,7 +246,8 @@ impl Endpoint {
 }
 
 impl Drop for Connection {
-    /// Closes an idle connection gracefully. One with a request in progress is reset, so that the task stops working on it.
+    /// Closes the connection: gracefully if it is idle, or with a reset if a request is in progress, so that the task stops working
+    /// on it.
     fn drop(&mut self) {
         if self.sender.is_ready() {
             self.stream.finish();

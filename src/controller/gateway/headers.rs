@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 
-/// The start of the name of every gateway's session cookie. Jobs can neither receive nor set such a cookie in a header.
+/// The name prefix of the gateway's session cookies. The gateway removes such cookies from requests to jobs and from their
+/// responses.
 pub const SESSION_COOKIE_PREFIX: &str = "drigs-gateway";
 
 /// Headers that apply to one connection only (RFC 9110, 7.6.1).
@@ -37,7 +38,7 @@ pub struct PublicUrl {
     pub scheme: &'static str,
     /// The request's `Host` header.
     pub host: String,
-    /// `/USER/NAME`.
+    /// The service's path prefix, `/USER/NAME`.
     pub prefix: String,
 }
 
@@ -81,7 +82,8 @@ pub fn rewrite_request(headers: &mut HeaderMap, url: &PublicUrl, client: Option<
     set(headers, "x-forwarded-prefix", &url.prefix);
 }
 
-/// Keeps a response's redirects and cookies within the service's path. `port` is the port on which the job listens.
+/// Rewrites a job's response headers so that its redirects and cookies stay under the service's path prefix. `port` is the port on
+/// which the job listens.
 pub fn rewrite_response(headers: &mut HeaderMap, url: &PublicUrl, port: u16) {
     remove_hop_by_hop(headers);
     for name in SITE_WIDE {
@@ -136,7 +138,7 @@ fn local_redirect<'a>(location: &'a str, host: &str, port: u16) -> Option<&'a st
     (is_job || authority.eq_ignore_ascii_case(host)).then_some(path)
 }
 
-/// Prepends `prefix` to `path`, unless the job already did so.
+/// Prepends the service's path prefix to `path`, unless `path` already starts with it.
 fn with_prefix(path: &str, prefix: &str) -> String {
     match path.strip_prefix(prefix) {
         Some(rest) if rest.is_empty() || rest.starts_with(['/', '?', '#']) => path.to_owned(),

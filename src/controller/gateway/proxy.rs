@@ -25,8 +25,8 @@ use crate::controller::principal::Principal;
 use crate::rest::Problem;
 use crate::rpc::peer::Peer;
 
-/// How long a request waits for a task to become ready. It exceeds the interval between readiness checks, so that a service that
-/// one controller lists as ready also responds through the others.
+/// How long a request waits for a task of the service to become ready. Each controller checks readiness separately, so this exceeds
+/// the check interval: a service that one controller lists as ready then also responds through the others.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of times that the gateway tries to connect to a task for one request.
@@ -43,13 +43,13 @@ pub struct Proxy {
 pub struct Tunnel {
     pub client: OnUpgrade,
     pub task: Upgraded,
-    /// Counts the WebSocket as a request in progress.
+    /// The task's response to the WebSocket handshake. Holding it makes the WebSocket count as a request in progress.
     pub handshake: ResponseBody,
 }
 
 #[derive(Default)]
 struct ConnectionState {
-    /// The sender of the latest request.
+    /// The authenticated caller of the latest request on this connection.
     principal: Option<Principal>,
     /// The caller and service of the latest audit line. Further requests with the same pair are not logged.
     audited: (String, String),
@@ -115,7 +115,7 @@ impl Proxy {
         Ok(Response::from_parts(parts, Body::empty()))
     }
 
-    /// Sends the request to a ready task. Tries again only if nothing was sent.
+    /// Sends the request to a ready task of the service. Retries only if no part of the request reached a task.
     async fn send(
         &self,
         mut request: Request,
@@ -171,7 +171,7 @@ impl Proxy {
         }
     }
 
-    /// Writes an audit line to the process log only. Requests are too frequent for the buffer behind `drigs events`.
+    /// Writes an audit line for a service request to the process log. Such requests are too frequent to be kept for `drigs events`.
     fn audit(&self, principal: &Principal, prefix: &str) {
         let pair = (principal.to_string(), prefix.to_owned());
         let mut state = self.state();

@@ -20,7 +20,7 @@ use crate::model::{AttemptId, Job, JobId, PartStatus, UserName};
 use crate::raft::Raft;
 use crate::state::State;
 
-/// Minimum time between two scans of the state.
+/// Minimum time between two scans of the cluster state for services.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a request for an unknown service waits, in case its submission has not been replicated here yet.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -126,7 +126,7 @@ impl Service {
         ready.into_iter().min_by_key(|endpoint| endpoint.active_requests()).cloned()
     }
 
-    /// Returns the reason why a task is not ready, or `None` if all running tasks are ready and there is at least one.
+    /// Returns why the service is not fully ready: no task is running, or one of them is not ready. Returns `None` otherwise.
     pub fn problem(&self) -> Option<String> {
         if self.endpoints.is_empty() {
             return Some(not_running(self.job));
@@ -171,7 +171,7 @@ fn discover(state: &State) -> Vec<(ServiceView, Vec<Target>)> {
     services
 }
 
-/// Returns a job's tasks whose first node is running and is not being stopped.
+/// Returns the tasks of a job that can receive requests: those that are running on their first node and are not being stopped.
 fn running_tasks(state: &State, id: JobId, job: &Job) -> impl Iterator<Item = Target> {
     let remote = job.spec.remote();
     state.tasks_of(id).filter_map(move |(task, row)| {

@@ -29,7 +29,8 @@ const MAX_CONNECTIONS: usize = 4096;
 const MAX_BUFFER_BYTES: usize = 64 * 1024;
 /// Time allowed for a request's headers to arrive, including the TLS handshake or the pause after the previous response.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a request or WebSocket may transfer nothing. A model can take minutes for a response that it does not stream.
+/// How long a request or WebSocket may be idle before its connection is closed. It is long because a language model can take
+/// minutes to produce a response that it does not stream.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -92,7 +93,8 @@ async fn serve_connection(
     Ok(())
 }
 
-/// Fails once the connection must be closed. It runs beside the connection's I/O, so a client that stops reading cannot block it.
+/// Returns an error once a client connection must be closed, because it is idle or its token is no longer valid. It runs
+/// concurrently with the connection's I/O, so a client that stops reading cannot block it.
 async fn watchdog(proxy: &Proxy, was_active: &AtomicBool) -> anyhow::Result<()> {
     let mut last_active = Instant::now();
     loop {

@@ -38,7 +38,8 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// The cookie's name includes `controller` and `port`, so that gateways on one host do not overwrite each other's cookies.
+    /// Creates an empty session store. The session cookie's name includes `controller` and `port`, so that gateways on one host do
+    /// not overwrite each other's cookies.
     pub fn new(controller: u64, port: u16) -> Sessions {
         let cookie_start = format!("{SESSION_COOKIE_PREFIX}-{controller}-{port}=");
         Sessions { cookie_start, by_hash: Mutex::default() }

@@ -13,7 +13,8 @@ use crate::rest::GatewaySignIn;
 
 /// A running gateway. Dropping it closes its port and all of its connections.
 pub struct Gateway {
-    /// `None` with `--gateway off`. Readiness checks still run then, for `drigs services`.
+    /// Creates browser sessions for the gateway. `None` with `--gateway off`; readiness checks still run then, for `drigs
+    /// services`.
     sign_in: Option<Arc<dyn GatewaySignIn>>,
     _tasks: JoinSet<()>,
 }

@@ -29,7 +29,8 @@ pub fn list(state: &State, filter: &BlobFilter) -> Result<BlobPage, ApiError> {
     Ok(BlobPage { blobs, next })
 }
 
-/// Deletes a job's uploads. A large array takes several commands, because each deletes a limited number.
+/// Deletes the data that a job has uploaded. A large job array takes several Raft commands, because each deletes a limited number
+/// of uploads.
 pub async fn delete(replica: &Replica, job: JobId, kind: Option<BlobKind>) -> Result<(), ApiError> {
     loop {
         replica.propose(Command::ChangeBlobs(BlobChange::Delete { job, kind })).await?;

@@ -82,7 +82,7 @@ impl Changes {
         Ok(Submitted { job_id, tasks, warnings, at: Some(at) })
     }
 
-    /// Commits a submission after verifying that all its files are durable in the owner's part of the blob store.
+    /// Commits a job submission that has uploaded files, after verifying that they are stored durably under the submitting user.
     async fn submit_with_files(
         &self,
         submission: Box<SubmitJob>,

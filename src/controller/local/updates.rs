@@ -39,7 +39,7 @@ pub(super) async fn delete_queue(replica: &Replica, name: String) -> Result<(), 
     replica.propose(Command::DeleteQueue { name: QueueName::new(name) }).await.map(drop)
 }
 
-/// Warns about excluded workers that do not exist, which are probably misspelled.
+/// Returns a warning if `--exclude` names workers that do not exist, which are probably misspelled.
 pub(super) fn exclude_warning(state: &State, spec: &JobSpec) -> Option<String> {
     let names = spec.constraints().exclude.iter().map(WorkerName::as_str);
     let unknown: Vec<&str> =
@@ -49,7 +49,7 @@ pub(super) fn exclude_warning(state: &State, spec: &JobSpec) -> Option<String> {
     })
 }
 
-/// Warns about a sweep's placeholder in a shell command, where it is not replaced.
+/// Returns a warning if a parameter sweep's `{NAME}` placeholder appears inside a shell command, where it is not substituted.
 pub(super) fn sweep_warning(spec: &JobSpec) -> Option<String> {
     let name = spec.sweep.as_ref()?.ignored_placeholder(&spec.command)?;
     // In a script, such text is more likely a format string.

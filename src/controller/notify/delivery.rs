@@ -1,5 +1,6 @@
-//! The leader's delivery of the outbox. Each destination has its own task, so a slow receiver delays only its own notifications.
-//! A notification leaves the outbox only after its delivery, so a new leader repeats those that were not yet acknowledged.
+//! Delivers the notifications in the outbox, a queue in the replicated state. Runs on the leader. Each destination (webhook or mail
+//! server) has its own task, so a slow receiver delays only its own notifications. A notification leaves the outbox only once its
+//! delivery is committed, so a new leader may send it again.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -19,9 +20,10 @@ use crate::state::Command;
 
 /// Interval at which the leader looks for new notifications and for jobs near their time limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of notifications, or of time limit warnings, in one proposal.
+/// Maximum number of notifications, or of warnings that a job is near its time limit, in one Raft proposal.
 const MAX_BATCH: usize = 100;
-/// Time after which the deliveries so far are acknowledged, which limits how many a new leader repeats.
+/// Maximum time spent sending notifications before the deliveries are recorded in Raft. This limits how many a new leader sends
+/// again.
 const MAX_BATCH_TIME: Duration = Duration::from_secs(1);
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
@@ -42,7 +44,8 @@ pub async fn run(replica: Replica, secrets: Secrets) {
     }
 }
 
-/// Keeps one task running for each destination, and proposes the time limit warnings that are due. Never returns.
+/// Keeps one delivery task running for each notification destination, and queues warnings for jobs that are near their time limit.
+/// Never returns.
 async fn lead(raft: &Raft, secrets: &Secrets, term: &Arc<Term>) {
     // A destination that is set again gets a new task, which uses the new URL without waiting for a retry delay.
     let mut senders: HashMap<(String, Timestamp), AbortOnDropHandle<()>> = HashMap::new();
@@ -66,7 +69,7 @@ async fn lead(raft: &Raft, secrets: &Secrets, term: &Arc<Term>) {
     }
 }
 
-/// Proposes changes to the outbox, and returns whether they were committed.
+/// Proposes changes to the replicated queue of notifications, and returns whether they were committed.
 async fn propose(term: &Term, changes: Vec<NotifyChange>) -> bool {
     let commands = changes.into_iter().map(Command::ChangeNotifications).collect();
     let result = term.propose(commands).await;
@@ -79,11 +82,11 @@ struct Sender {
     raft: Raft,
     secrets: Secrets,
     term: Arc<Term>,
-    /// Opened at the first delivery.
+    /// The client for the destination's webhook or mail server. It is created at the first delivery.
     transport: Option<Transport>,
-    /// The delay after a failure of the whole destination.
+    /// The retry delay after a failure that affects the whole destination, such as an unreachable server.
     backoff: Option<Backoff>,
-    /// The delays of mail addresses that the server has deferred. Mail to other addresses continues.
+    /// The retry delay of each recipient whose mail the server has temporarily rejected. Mail to other recipients continues.
     deferred: BTreeMap<Option<String>, Backoff>,
 }
 
@@ -145,7 +148,7 @@ impl Sender {
         (!batch.is_empty() && self.term.may_act()).then_some((destination, batch))
     }
 
-    /// Sends notifications until one fails or the batch's time is used up.
+    /// Sends the notifications in `batch` in order, until one fails or `MAX_BATCH_TIME` has passed.
     async fn deliver(
         &mut self,
         destination: &Destination,

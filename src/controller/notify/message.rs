@@ -54,7 +54,7 @@ pub fn one_line(text: &str) -> String {
     text.replace(|c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}'), " ")
 }
 
-/// Returns a notification's headline and its further lines. `literal` escapes each text that a user or a worker has chosen.
+/// Returns a notification's headline and its detail lines. `literal` escapes untrusted text that comes from a user or a worker.
 fn describe(notification: &Notification, literal: fn(&str) -> String) -> (String, Vec<String>) {
     let title = |JobSummary { id, name, user, .. }: &JobSummary| {
         format!("Job {id} ({}) of {}", literal(name), literal(user.as_str()))

@@ -10,9 +10,10 @@ use crate::api::{SecretValue, notify::MAX_URL_LEN};
 use crate::controller::secrets::Secrets;
 use crate::model::{Destination, DestinationSettings, Notification, SecretId};
 
-/// Time allowed for a webhook's response, and for each step of a mail server.
+/// Timeout for a webhook's response, and for each step of an SMTP session.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum number of characters of an error. A mail server chooses part of the text, which enters the replicated state.
+/// Maximum length of a delivery error message, in characters. The message can quote the mail server, and is stored in the
+/// replicated state.
 const MAX_ERROR_LEN: usize = 300;
 
 pub enum Transport {
@@ -26,17 +27,18 @@ pub struct Failure {
     pub retry: Retry,
 }
 
-/// What must wait after a failed delivery.
+/// Which notifications are held back for a later retry after a delivery fails.
 pub enum Retry {
-    /// All notifications for the destination.
+    /// All notifications for this webhook or mail server wait for the retry.
     Destination,
-    /// Only the notifications for the same mail address.
+    /// Only notifications to the same mail recipient wait for the retry; other mail continues.
     Recipient,
-    /// Nothing: the receiver has refused this notification for good.
+    /// There is no retry, because the receiver has permanently rejected this notification.
     Never,
 }
 
-/// Returns the id under which a destination's URL is encrypted. No user's secret has it, because user names are never empty.
+/// Returns the secret id under which a notification destination's URL is encrypted. Its user name is empty, so it cannot collide
+/// with a user's secret.
 pub fn secret_id(destination: &str) -> SecretId {
     SecretId { user: "".into(), name: destination.to_owned() }
 }
@@ -173,7 +175,8 @@ fn http_failure(error: reqwest::Error) -> Failure {
     Failure::of_destination(causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
 }
 
-/// Classifies an error by its reply code (RFC 5321, section 4.2.1). The codes x5z concern a mailbox or a message.
+/// Converts an SMTP error to a delivery failure, and chooses how to retry from the reply code (RFC 5321, section 4.2.1). Codes with
+/// 5 as the middle digit concern a single mailbox or message.
 fn mail_failure(error: lettre::transport::smtp::Error) -> Failure {
     if error.is_timeout() {
         return Failure::of_destination("the mail server did not answer in time");

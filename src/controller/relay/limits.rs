@@ -14,7 +14,7 @@ use crate::model::UserName;
 #[derive(Clone, Default)]
 pub struct Limits(Arc<Mutex<BTreeMap<Scope, usize>>>);
 
-/// Counts as one open stream until it is dropped.
+/// One slot in the limits on open streams. Dropping it frees the slot.
 pub struct Permit {
     limits: Limits,
     scopes: Vec<Scope>,
@@ -30,7 +30,7 @@ enum Scope {
 const MAX_PER_USER: usize = 128;
 const MAX_PER_WORKER: usize = 512;
 const MAX_PER_CONTROLLER: usize = 2048;
-/// Streams that `exec`, `shell` and `cp` may open beyond each limit, so that a busy service cannot lock users out.
+/// Number of extra streams that `exec`, `shell` and `cp` may open beyond each limit, so that a busy service cannot lock users out.
 const RESERVED: usize = 32;
 
 impl Limits {

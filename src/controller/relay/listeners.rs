@@ -17,11 +17,11 @@ use crate::api::{
 use crate::controller::principal::Principal;
 use crate::rpc::stream::Offer;
 
-/// The registry of listening workers. Clones share it.
+/// The workers that are connected to this controller and waiting for requests to open streams. Clones share the registry.
 #[derive(Clone, Default)]
 pub struct Listeners(Arc<Mutex<Registry>>);
 
-/// The client's end of a stream, and the worker that accepted it.
+/// A worker's answer to a stream request: the client's end of the stream and the worker's identity, or an error.
 type Accepted = Result<(Duplex, Principal), ApiError>;
 
 #[derive(Default)]
@@ -29,7 +29,8 @@ struct Registry {
     /// Each worker's connections, oldest first. A worker that knows this controller by several addresses has one for each.
     workers: BTreeMap<Uuid, VecDeque<mpsc::Sender<Offer>>>,
     pending: BTreeMap<u64, (Uuid, oneshot::Sender<Accepted>)>,
-    /// The ids of this process's offers. The range starts at a random number, so that it overlaps with no other controller's.
+    /// The ids that this process has given to its stream requests to workers. The range starts at a random number, so that it does
+    /// not overlap with another controller's.
     issued: std::ops::Range<u64>,
 }
 
@@ -40,7 +41,7 @@ struct Subscription {
     offers: ReceiverStream<Offer>,
 }
 
-/// Withdraws an offer when dropped.
+/// A stream request that a worker has not answered yet. Dropping it withdraws the request.
 struct PendingOffer<'a> {
     listeners: &'a Listeners,
     id: u64,
@@ -50,7 +51,7 @@ const MAX_CONNECTIONS_PER_WORKER: usize = 8;
 const QUEUED_OFFERS: usize = 16;
 
 impl Listeners {
-    /// Registers a connection of `worker`, and returns the offers to send on it.
+    /// Registers a connection of `worker`, and returns the offers (requests to open a stream) to send on it.
     pub fn subscribe(&self, worker: Uuid) -> BoxStream<'static, Offer> {
         let (sender, receiver) = mpsc::channel(QUEUED_OFFERS);
         let mut registry = self.lock();
@@ -83,7 +84,7 @@ impl Listeners {
         }
     }
 
-    /// Delivers a worker's answer to the offer `id`.
+    /// Passes a worker's answer to the client that is waiting on the offer (stream request) `id`.
     ///
     /// # Errors
     /// `Denied` if the offer was for another worker, `Conflict` if it was withdrawn, `NotFound` if this controller did not make it.

@@ -88,7 +88,8 @@ impl Keyring {
         )))
     }
 
-    /// Sends the key to the controllers that remain when `leaving` is removed, because a new one may not have fetched it yet.
+    /// Sends the encryption key to the controllers that remain after the controller `leaving` is removed, because a new controller
+    /// may not have fetched it yet.
     ///
     /// # Errors
     /// None of them stored the key. A key that is already missing does not prevent the removal.
