@@ -15,7 +15,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::model::{UserName, WorkerName};
 
-/// The account policy set by `--run-as`.
+/// Which Unix account jobs run as, according to the worker's `--run-as` flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunAs {
     /// Jobs run as the agent's own user.

@@ -1,5 +1,5 @@
-//! The agent is the worker's main process. It keeps a session with the leading controller, runs the attempts assigned to it and
-//! reports their results. It may crash at any time, because all state that must survive is on disk.
+//! The agent is the worker's main process. It keeps a session with the leading controller, runs the attempts (runs of a task)
+//! assigned to it and reports their results. It may crash at any time, because all state that must survive is on disk.
 
 mod attempts;
 mod cleanup;
@@ -65,10 +65,10 @@ const MAX_UNACKED: usize = 2;
 /// Minimum interval between status reports while tasks are still queued on this worker. The delay lets one report, and so one
 /// Raft write, carry many results. The worker does not go idle meanwhile, because it has queued work.
 const BATCH_DELAY: Duration = Duration::from_millis(40);
-/// Number of heartbeats that the worker sends per lease period: the time without contact after which it counts as unreachable.
-/// The leader announces that period at registration.
+/// Number of heartbeats that the worker sends per lease. The lease is the time without contact after which the worker counts as
+/// unreachable; the leader announces it at registration.
 const REPORTS_PER_LEASE: u32 = 8;
-/// How long the worker retries a registration that the controllers keep rejecting temporarily. It then exits.
+/// How long the worker retries its registration while the controllers reject it with temporary errors. The worker then exits.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(45);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 

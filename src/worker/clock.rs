@@ -14,7 +14,8 @@ use crate::{
     worker::sys,
 };
 
-/// Milliseconds since boot, including suspend (`CLOCK_BOOTTIME`). The agent and the shims share this clock, which cannot be set.
+/// Milliseconds since boot, including suspend (`CLOCK_BOOTTIME`). All of a worker's processes share this clock, which cannot be
+/// set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct BootTime(pub u64);

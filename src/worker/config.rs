@@ -251,8 +251,9 @@ impl WorkerArgs {
         })
     }
 
-    /// Returns the list of controllers, the token and the TLS configuration. A join string supplies all three. Its token overrides
-    /// `DRIGS_TOKEN`, which may be a user's, and `--tls-ca` overrides its fingerprint, so that the CA can be replaced.
+    /// Returns the controller addresses, token and TLS configuration with which to connect. A join string (a `--join` value from
+    /// `drigs token create`) supplies all three. Its token overrides `DRIGS_TOKEN`, which may be a user's token. `--tls-ca`
+    /// overrides its CA fingerprint, so that the CA can be replaced.
     fn connection(&self) -> anyhow::Result<(Option<String>, Option<String>, Option<Tls>)> {
         let tls = self.tls_ca.clone().map(Tls::for_client).transpose()?;
         let given = match self.join.as_deref() {
@@ -281,7 +282,7 @@ fn read_stdin() -> anyhow::Result<String> {
     crate::model::text::decode(&bytes).map_err(|error| anyhow!("it {error}"))
 }
 
-/// Returns the absolute path of a hook program, because hooks run in a different working directory.
+/// Returns the absolute path of a prolog or epilog program, because these run in a different working directory.
 fn hook_path(path: PathBuf) -> anyhow::Result<String> {
     let found = path.canonicalize().with_context(|| path.display().to_string())?;
     ensure!(found.is_file(), "{} is not a file", found.display());

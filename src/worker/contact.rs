@@ -1,5 +1,6 @@
-//! Two files hold the times of the worker's last contact with a leader, and of the last renewal of its run lease by any
-//! controller. Each shim reads them, and freezes or stops its attempt when they are too old, even if the agent is dead.
+//! Records in two files when the worker last reached the leader, and when any controller last renewed its run lease (its permission
+//! to run jobs). Each job's supervisor process reads these times, and freezes or stops the job when they are too old, even if the
+//! worker's main process is dead.
 
 use std::{
     fs::{File, OpenOptions},
@@ -24,13 +25,13 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// Opens the file that records the last contact with a leader. Keeps a time recorded during this boot, because an agent
-    /// restart does not count as contact.
+    /// Opens the file that records the worker's last contact with a leader. Keeps any time recorded since the machine booted,
+    /// because restarting the worker does not count as contact.
     pub fn open(dir: &DataDir, boot_id: &str) -> io::Result<Contact> {
         Contact::open_file(dir, CONTACT, boot_id)
     }
 
-    /// Like [`Contact::open`], for the file that records the last renewal of the run lease.
+    /// Like [`Contact::open`], for the file that records when a controller last renewed the worker's permission to run jobs.
     pub fn open_renewals(dir: &DataDir, boot_id: &str) -> io::Result<Contact> {
         Contact::open_file(dir, RENEWAL, boot_id)
     }
@@ -74,13 +75,13 @@ pub fn last_contact(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
     read(dir, CONTACT, boot_id)
 }
 
-/// Returns the time of the last renewal of the run lease, or `None` if there was none during this boot.
+/// Returns when a controller last renewed the worker's run lease (its permission to run jobs), or `None` if none has since boot.
 pub fn last_renewal(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
     read(dir, RENEWAL, boot_id)
 }
 
-/// Returns the time until which an attempt may execute unless the worker has new contact, or `None` if there is no limit.
-/// `started` stands in for the last contact if none is recorded.
+/// Returns when an attempt must be frozen or stopped if the worker has no further contact with the controllers, or `None` if it may
+/// run indefinitely. If no contact is recorded, counts from `started`.
 pub(super) fn deadline(
     dir: &DataDir,
     boot_id: &str,

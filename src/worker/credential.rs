@@ -1,4 +1,5 @@
-//! The worker's credential: either the cluster secret, or a per-worker token registered with a join token.
+//! How a worker authenticates to the controllers: with the cluster's shared secret, or with a token of its own. The worker
+//! registers its own token by presenting a join token, which admits new workers.
 
 use std::{
     fmt, fs,
@@ -20,7 +21,7 @@ use crate::rpc::{
 #[derive(Clone)]
 pub struct Credential {
     worker: Uuid,
-    /// The configured cluster secret or join token.
+    /// The token from the worker's configuration: the cluster's shared secret, or a join token (which admits new workers).
     configured: Option<String>,
     own: Option<String>,
     connector: Connector,
@@ -60,7 +61,8 @@ impl Credential {
         Ok(Credential { worker, configured, own, connector })
     }
 
-    /// Returns a dialer for the worker's other connections, such as streams and file transfers, to the given controllers.
+    /// Returns a dialer that opens authenticated connections to the controllers at `seeds`. It serves traffic outside the worker's
+    /// session with the leader, such as `drigs exec` streams and file transfers.
     pub fn dialer(&self, seeds: Vec<String>) -> Result<Dialer, ApiError> {
         Dialer::new(self.connector.clone(), seeds, self.token())
     }
@@ -74,8 +76,8 @@ impl Credential {
         &self.connector
     }
 
-    /// Opens a session with the controller at `address`. A new worker's own token is rejected at first. The worker then registers
-    /// it, authorized by the cluster's join token, and tries again.
+    /// Opens a worker session with the controller at `address`. If the controller does not know the worker's own token, as with a
+    /// new worker, registers that token using the join token (which admits new workers) and tries again.
     ///
     /// # Errors
     /// `Denied` if both tokens are rejected; `Unavailable` if the controller cannot be reached.

@@ -1,5 +1,5 @@
-//! Connects a stream of `drigs exec` or `drigs shell` to the job's supervising process (shim). The shim runs the command, so the
-//! agent only copies bytes and keeps no state.
+//! Connects a `drigs exec` or `drigs shell` client to the job's supervising process (shim). The shim runs the command, so the
+//! worker's main process only copies bytes and keeps no state.
 
 use std::{io, os::fd::AsRawFd as _, time::Duration};
 
@@ -21,7 +21,8 @@ use crate::worker::{
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_BYTES: usize = 128 << 10;
 
-/// Reads the client's request from `stream`, passes it to the attempt's shim, and relays until either side closes.
+/// Reads the command to execute from the client's `stream`, and passes it to the job's supervising process (shim). Then relays
+/// bytes between the two until either closes.
 ///
 /// # Errors
 /// The attempt has finished, was started by an older version, or already runs too many commands.

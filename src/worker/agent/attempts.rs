@@ -1,4 +1,4 @@
-//! The agent's in-memory table of assignments and local attempts.
+//! The worker's in-memory table of the attempts (runs of a task) that the leader has assigned to it, and of those it has locally.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::worker::{
 
 #[derive(Default)]
 pub struct Attempts {
-    /// The worker's state has changed since the last report, or a heartbeat is due.
+    /// Whether to send the leader a status report, because the worker's state has changed or a heartbeat is due.
     pub needs_report: bool,
     entries: BTreeMap<AttemptId, Entry>,
     assignments: Vec<Assignment>,
@@ -34,14 +34,16 @@ struct Entry {
     stopping: bool,
     stage: Stage,
     outcome: Option<Ending>,
-    /// The time limit in the attempt's directory. The outer `None` means that it is unknown, as after a restart of the agent.
+    /// The job's time limit as last written to the attempt's directory. `Some(None)` means no limit, and `None` means that the
+    /// written value is unknown, as after a restart of the worker.
     time_limit: Option<Option<Millis>>,
 }
 
-/// The progress of an attempt that has no outcome yet. It holds its resources in every stage.
+/// The stage of an unfinished attempt: downloading, executing or uploading. The attempt holds its resources in every stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Stage {
-    /// The job's data is being downloaded, or is ready and waits for a leader to confirm the assignment.
+    /// The job's input data is being downloaded, or is complete and the job waits for the leader to confirm that it should still
+    /// start.
     Downloading,
     #[default]
     Executing,
@@ -74,8 +76,8 @@ impl Attempts {
         attempts
     }
 
-    /// Marks the stored assignments as outdated when a new session with the leader begins. Drops them if the worker has joined a
-    /// different or restored cluster.
+    /// Marks the stored list of attempts assigned to this worker as outdated, because a new session with the leader begins. Clears
+    /// the list if the worker has joined a different or restored cluster.
     pub fn begin_session(&mut self, is_new_cluster: bool) {
         if is_new_cluster {
             self.assignments.clear();
@@ -101,7 +103,7 @@ impl Attempts {
         self.assignments.iter().find(|assignment| assignment.attempt == attempt)
     }
 
-    /// Returns the assignments that have not been started.
+    /// Returns the attempts that the leader has assigned to this worker and that the worker has not yet begun.
     pub fn waiting(&self) -> impl Iterator<Item = &Assignment> {
         self.assignments.iter().filter(|it| !self.entries.contains_key(&it.attempt))
     }
@@ -122,7 +124,8 @@ impl Attempts {
         self.entries.is_empty()
     }
 
-    /// Whether the leader has sent its assignments in this session, and they include every attempt that is running here.
+    /// Whether this worker agrees with the leader: it has received its list of assigned attempts in the current session, and every
+    /// unfinished local attempt is on that list.
     pub fn is_reconciled(&self) -> bool {
         self.is_current && self.live().all(|(id, _)| self.assignment(id).is_some())
     }
@@ -136,7 +139,7 @@ impl Attempts {
         reconcile(&self.assignments, &local, capacity)
     }
 
-    /// Returns the live, assigned attempts with the GPUs that they were granted.
+    /// Returns the attempts that are executing and still assigned to this worker, each with its allocated GPUs.
     pub fn tenants(&self) -> Vec<Tenant> {
         self.assignments.iter().filter_map(|assignment| self.tenant(assignment)).collect()
     }
@@ -163,7 +166,8 @@ impl Attempts {
         self.entries.insert(launch.attempt, entry);
     }
 
-    /// Returns the executing attempts whose assigned time limit may differ from the one in their directory, with the assigned limit.
+    /// Returns each executing attempt whose time limit may have changed since it was written to disk, with the leader's current
+    /// limit.
     pub fn changed_time_limits(&self) -> Vec<(AttemptId, Option<Millis>)> {
         let is_changed = |(attempt, limit): &(AttemptId, Option<Millis>)| {
             let entry = self
@@ -191,8 +195,8 @@ impl Attempts {
             .insert(*attempt, Entry { held, stage: Stage::Downloading, ..Entry::default() });
     }
 
-    /// Reports an attempt as running until its results are uploaded. Forgets any earlier stop request, so that the agent reacts
-    /// again if the attempt is unassigned.
+    /// Marks an exited attempt as uploading its results, during which the leader is told that it still runs. Forgets any earlier
+    /// stop request, so that the worker reacts again if the leader withdraws the attempt.
     pub fn set_uploading(&mut self, attempt: AttemptId) {
         if let Some(entry) = self.entries.get_mut(&attempt) {
             (entry.stage, entry.running, entry.stopping) = (Stage::Uploading, true, false);
@@ -203,7 +207,7 @@ impl Attempts {
         self.entries.get(&attempt).map(|entry| entry.stage).unwrap_or_default()
     }
 
-    /// Whether the leader has sent its assignments in this session.
+    /// Whether the worker has received its list of assigned attempts since it last connected to the leader.
     pub fn is_current(&self) -> bool {
         self.is_current
     }
@@ -212,7 +216,7 @@ impl Attempts {
         self.entries.entry(attempt).and_modify(|it| (it.running, it.shim) = (true, Some(shim)));
     }
 
-    /// Whether the attempt is known and has no stop in progress.
+    /// Whether the attempt is in this worker's table and is not already being stopped.
     pub fn can_stop(&self, attempt: AttemptId) -> bool {
         self.entries.get(&attempt).is_some_and(|entry| !entry.stopping)
     }

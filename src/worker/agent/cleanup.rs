@@ -16,7 +16,7 @@ pub struct Cleaner {
     leak_since: Option<BootTime>,
 }
 
-/// How long cleanup runs after every GPU poll once a finished job's process is seen holding VRAM. Must exceed ten seconds,
+/// For this long after a finished job's process is seen holding VRAM, cleanup runs after every GPU poll. Must exceed ten seconds,
 /// because cleanup does not kill a process until its attempt has been over for that long.
 const URGENT_PERIOD: Millis = Millis::from_secs(20);
 

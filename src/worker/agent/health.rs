@@ -1,4 +1,5 @@
-//! Pauses job starts after a failure that the worker caused, so that a broken worker does not fail one job after another.
+//! Pauses the starting of jobs after one fails to start because of a problem on this worker, so that a broken worker does not fail
+//! one job after another.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Converts an assignment from the leader into a launch record: the command, environment and limits with which a job starts.
+//! Converts an attempt that the leader assigned to this worker into the command, environment and limits with which its job starts.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -63,8 +63,9 @@ impl LaunchBuilder {
         backends
     }
 
-    /// Builds the command, environment and limits with which an assigned attempt starts. If it cannot start here, returns the
-    /// failure to report. For example, it may have been placed before the controllers learned that a GPU or Docker is gone.
+    /// Builds the command, environment and limits with which an assigned attempt starts. If the attempt cannot start here, returns
+    /// the failure to report. That happens, for example, if it was scheduled before the controllers learned that a GPU or Docker is
+    /// gone.
     pub async fn build(
         &mut self,
         assignment: &Assignment,
@@ -117,7 +118,7 @@ impl LaunchBuilder {
         Ok(self.groups.confine(Launch { hooks: self.config.hooks.clone(), ..launch }))
     }
 
-    /// Looks up the account that a job runs as. If that fails, returns the outcome to report.
+    /// Looks up the Unix account that a job runs as. If the lookup fails, returns the failure to report for the attempt.
     pub async fn account(
         &mut self,
         assignment: &Assignment,
@@ -132,7 +133,7 @@ impl LaunchBuilder {
         })
     }
 
-    /// Points a job to the directories into which its data was downloaded.
+    /// Updates a job's start settings to use the local directories into which its input data was downloaded.
     fn use_staged(&self, work: &mut Work, Staged { plan, directories, .. }: &Staged) {
         work.account.clone_from(&plan.account);
         if directories.is_private {

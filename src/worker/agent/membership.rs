@@ -1,4 +1,4 @@
-//! Tracks which cluster and leader the worker follows, and persists both in its identity file.
+//! Tracks the cluster that the worker has joined and the latest leader's Raft term, and saves both in the worker's identity file.
 
 use std::path::PathBuf;
 
@@ -49,7 +49,8 @@ impl Membership {
         Ok(true)
     }
 
-    /// Updates the controller addresses. If they cannot be saved, this process still uses them.
+    /// Saves the addresses of the cluster's controllers. If they cannot be written to disk, they are still used until the worker
+    /// restarts.
     pub fn set_controllers(&mut self, controllers: Vec<String>) {
         if controllers != self.identity.controllers {
             self.identity.controllers = controllers;
@@ -59,7 +60,8 @@ impl Membership {
         }
     }
 
-    /// Saves a new renewal grant, and returns whether it changed. If it cannot be saved, the worker keeps the old one.
+    /// Saves the list of controllers that may renew this worker's run lease (its permission to keep running jobs). Returns whether
+    /// the list or its version changed. If it cannot be saved, the worker keeps the old one.
     pub fn set_renewal(&mut self, renewal: RenewalGrant) -> bool {
         if renewal == self.identity.renewal {
             return false;
@@ -73,9 +75,9 @@ impl Membership {
         true
     }
 
-    /// Guards against outdated assignments, such as those of a former leader. `stamp` is the Raft term and index of an assignment
-    /// list. Returns `false` if a newer list was already accepted, and otherwise remembers `stamp`. Only a new term is saved to
-    /// disk.
+    /// Checks that a list of assigned attempts is not outdated, as one from a former leader would be. `stamp` is the list's Raft
+    /// term and index. Returns `false` if a newer list was already accepted, and otherwise remembers `stamp`. Writes to disk only
+    /// when the term changes.
     pub fn accept(&mut self, stamp: AssignmentStamp) -> anyhow::Result<bool> {
         if stamp < self.identity.stamp {
             return Ok(false);

@@ -1,4 +1,5 @@
-//! Renews the worker's run lease with any controller while the worker has no contact with a leader, so that its jobs do not freeze.
+//! Keeps jobs running while the worker cannot reach a leader. Jobs are frozen when the worker's run lease (its time-limited
+//! permission to run them) expires, so this module asks the other controllers to renew it.
 
 use std::{io, time::Duration};
 
@@ -16,13 +17,14 @@ use crate::worker::{
     identity::Identity,
 };
 
-/// Owns the task that renews the run lease.
+/// Owns the background task that renews the worker's run lease (its time-limited permission to run jobs).
 pub struct Renewal {
     identity: watch::Sender<Identity>,
     _task: AbortOnDropHandle<()>,
 }
 
-/// The run lease is renewed once the last contact with any controller is this old. The shortest run lease is 22.5 s.
+/// Time without contact with any controller after which the worker asks to renew its run lease (its permission to run jobs). The
+/// shortest run lease is 22.5 s.
 const RENEW_AFTER: Millis = Millis::from_secs(4);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -34,7 +36,7 @@ impl Renewal {
         Ok(Renewal { identity, _task: AbortOnDropHandle::new(task) })
     }
 
-    /// Applies the worker's current cluster and renewal grant.
+    /// Tells the background task the worker's current cluster, and which controllers may renew the worker's permission to run jobs.
     pub fn update(&self, identity: &Identity) {
         self.identity.send_replace(identity.clone());
     }
@@ -57,7 +59,7 @@ async fn run(dir: DataDir, dialer: Dialer, mut file: Contact, updates: watch::Re
     }
 }
 
-/// Asks all controllers in the worker's grant at once. Returns whether one of them renewed the lease.
+/// Asks, in parallel, every controller that may renew the worker's run lease (its permission to run jobs). Returns whether one did.
 async fn renew_with_any(dialer: &Dialer, identity: &Identity) -> bool {
     let Some(cluster_id) = &identity.cluster_id else { return false };
     let lease = RunLease { worker: identity.uuid, version: identity.renewal.version };

@@ -1,4 +1,5 @@
-//! Starts and stops the worker's attempts according to its assignments and local events. Does not talk to the controllers.
+//! Starts and stops attempts (runs of a task) on this worker, following the leader's assignments and local events such as job
+//! exits. Does not talk to the controllers.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -47,7 +48,7 @@ pub struct Runner {
     pub gpus: Gpus,
     pub termination: Termination,
     pub transfers: Transfers,
-    /// The attempts whose data is downloaded, and that have not started.
+    /// The attempts that have finished downloading their input data and are waiting to start.
     staged: BTreeMap<AttemptId, Box<Staged>>,
     boot_id: String,
     config: Arc<Config>,
@@ -59,11 +60,13 @@ pub struct Runner {
     idle_guard: IdleGuard,
 }
 
-/// Maximum grace period of a job that exceeds its VRAM share, because other jobs need that memory.
+/// Maximum time between the stop signal and SIGKILL for a job that uses more VRAM than it was allocated. It is short because other
+/// jobs need that memory.
 const EVICTION_GRACE: Millis = Millis::from_secs(5);
 
 impl Runner {
-    /// Detects the machine's GPUs, Docker and cgroups, and adopts the attempts that were `found` on disk.
+    /// Detects the machine's GPUs, Docker and cgroups, and takes over the attempts `found` on disk from before the worker
+    /// restarted.
     pub async fn open(
         config: &Arc<Config>,
         Identity { uuid, boot_id, epoch, .. }: &Identity,
@@ -103,7 +106,7 @@ impl Runner {
         Ok(runner)
     }
 
-    /// Continues the uploads of an attempt that an earlier agent started. `epoch` is the worker's current boot count.
+    /// Resumes uploading an attempt's results after the worker has restarted. `epoch` is the worker's current boot count.
     fn resume_uploads(&mut self, Found { attempt, launch, state }: &Found, epoch: Epoch) {
         match state {
             FoundState::NeverStarted => {}
@@ -120,7 +123,8 @@ impl Runner {
         }
     }
 
-    /// Begins a session with a leader. In another cluster, an attempt's id may name another job, so downloads begin again.
+    /// Prepares for a new session with a leader. If the worker has joined a different cluster, discards the downloads of attempts
+    /// that have not started, because the same attempt id may belong to another job there.
     pub fn begin_session(&mut self, is_new_cluster: bool) {
         self.attempts.begin_session(is_new_cluster);
         self.metrics.begin_session();
@@ -135,7 +139,7 @@ impl Runner {
         self.attempts.remove(&outdated);
     }
 
-    /// Shuts down without stopping any job. Removes the worker's cgroups if no job needs them.
+    /// Shuts the runner down and leaves all jobs running. Removes the worker's cgroups if no job needs them.
     pub async fn close(self) {
         if self.attempts.live().next().is_none() {
             cgroup::clear(self.dir().root());
@@ -188,7 +192,8 @@ impl Runner {
         self.gpus.offer(live.flat_map(|(id, held)| held.gpus.iter().map(move |gpu| (id, gpu))))
     }
 
-    /// Returns the reason, if any, why this worker currently starts no attempts.
+    /// Returns why this worker currently cannot start jobs (it is unhealthy, or its machine is about to terminate), or `None` if it
+    /// can.
     fn start_blocker(&self) -> Option<String> {
         let terminating =
             self.termination.is_announced().then_some("the machine is about to terminate");
@@ -205,8 +210,9 @@ impl Runner {
         }
     }
 
-    /// Requests the immediate kill of every attempt that may be frozen and is no longer assigned to this worker. Returns whether
-    /// all those requests are on disk, where a shim looks before it thaws its job.
+    /// Requests an immediate kill of each attempt that is no longer assigned to this worker and may have been frozen for lack of
+    /// contact with the controllers. Returns whether all requests are on disk, where a job's supervisor process checks before
+    /// thawing it.
     pub async fn kill_unassigned(&mut self) -> bool {
         let mut is_recorded = true;
         for attempt in self.attempts.unassigned() {
@@ -300,7 +306,7 @@ impl Runner {
         self.attempts.finish(attempt, outcome);
     }
 
-    /// Reports the outcome of an attempt that has exited, once its results are uploaded.
+    /// Handles an attempt that has exited: queues its outcome for the leader, or first starts uploading its results if it has any.
     fn finish(&mut self, attempt: AttemptId, mut outcome: Ending) {
         outcome.metrics = self.metrics.remove(attempt);
         let assignment = self.attempts.assignment(attempt);
@@ -313,8 +319,8 @@ impl Runner {
         }
     }
 
-    /// Records the final outcomes of failed GPU attempts, then starts waiting attempts. Such an outcome is held back until a poll
-    /// of the driver shows whether a GPU fault caused the failure.
+    /// Finishes the failed GPU attempts whose diagnosis is complete, then starts waiting attempts. Such a failure is not reported
+    /// until a poll of the GPU driver shows whether a GPU fault caused it.
     pub async fn collect_gpu_outcomes(&mut self) {
         let outcomes = self.gpus.take_outcomes();
         if !outcomes.is_empty() {
@@ -323,7 +329,7 @@ impl Runner {
         }
     }
 
-    /// Handles all queued events, then starts the waiting attempts that now fit.
+    /// Handles all queued local events, such as job exits, then starts the assigned attempts for which resources are now free.
     pub async fn start_waiting(&mut self) {
         while let Some(Some(event)) = unconstrained(self.events.next()).now_or_never() {
             self.on_event(event);
@@ -376,7 +382,8 @@ impl Runner {
         }
     }
 
-    /// Returns how to start an attempt now. If it needs data first, begins the download instead.
+    /// Returns the command, environment and limits with which to start an attempt. Returns `None` if it cannot start now; if it
+    /// needs input data, begins the download.
     async fn prepare(&mut self, attempt: AttemptId) -> Option<Launch> {
         let assignment = self.attempts.assignment(attempt).filter(|it| self.is_leased(it))?;
         if needs_staging(&assignment.spec) {
@@ -394,7 +401,8 @@ impl Runner {
         Some(launch)
     }
 
-    /// Returns how to start an attempt whose data is downloaded. If its assignment may be outdated, it keeps waiting.
+    /// Returns the start settings and secrets of an attempt whose input data has been downloaded. If the leader may have withdrawn
+    /// the attempt meanwhile, returns `None` and leaves it waiting.
     async fn prepare_staged(
         &mut self,
         attempt: AttemptId,
@@ -422,8 +430,8 @@ impl Runner {
         Some((launch, secrets))
     }
 
-    /// Whether the attempt is still within its limit for running without a leader. After a delayed message or a long wait, the
-    /// task may be running elsewhere.
+    /// Whether the worker's last contact with the controllers is recent enough for this attempt to start. After a delayed message
+    /// or a long wait, they may have restarted its task on another worker.
     fn is_leased(&self, assignment: &Assignment) -> bool {
         let silence = BootTime::now().since(self.contact.last());
         let is_renewed = |length: Millis| {
@@ -534,7 +542,8 @@ impl Runner {
         }
     }
 
-    /// Writes a guard's verdict to the job's output and, if the verdict says so, stops the attempt with the end reason `reason`.
+    /// Acts on the verdict of a VRAM or idle-GPU check: writes its message to the job's output and, unless it is only a warning,
+    /// stops the attempt with the end reason `reason`.
     async fn enforce(
         &mut self,
         attempt: AttemptId,
@@ -564,7 +573,7 @@ impl Runner {
     }
 }
 
-/// Whether the job's command may have run, and so may have results.
+/// Whether the job's command may have been executed before the attempt ended, in which case there may be results to upload.
 fn has_run(exit: &Exit) -> bool {
     match exit.ended {
         Ended::StartFailed { .. } | Ended::NeverStarted => false,

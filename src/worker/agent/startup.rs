@@ -1,4 +1,4 @@
-//! Checks and repairs that an agent makes before it connects to a controller.
+//! Checks and repairs that a starting worker makes before it connects to a controller.
 
 use std::{path::PathBuf, sync::Arc};
 

@@ -1,19 +1,20 @@
-//! Rate-limits log tails. An attempt's last lines of output enter the Raft log with its result, so most tails are dropped when
-//! thousands of tasks finish at once.
+//! Rate-limits log tails: the last lines of an attempt's output, which are stored in the Raft log with its result. To keep that log
+//! small, most tails are dropped when thousands of tasks finish at once.
 
 use crate::{
     model::{EndReason, Ending, Millis},
     worker::{clock::BootTime, token_bucket::TokenBucket},
 };
 
-/// Limits the log tails of failed and successful attempts separately, so that successes cannot crowd out failures.
+/// Rate limiter for the last lines of output that are sent with each attempt's result. Failed and successful attempts have separate
+/// limits, so that successes cannot crowd out failures.
 #[derive(Debug)]
 pub struct TailLimiter {
     failures: TokenBucket,
     successes: TokenBucket,
 }
 
-/// Allows 30 tails at once, and then one every 10 seconds.
+/// The rate limit for log tails (an attempt's last lines of output): a burst of 30, and then one every 10 seconds.
 const ALLOWANCE: TokenBucket = TokenBucket::new(Millis::from_secs(10), 30);
 
 impl Default for TailLimiter {

@@ -1,4 +1,4 @@
-//! Detects that the machine is about to terminate, and fits the stopping of jobs into the remaining time.
+//! Detects that the machine is about to terminate, as a spot instance does, and shortens jobs' grace periods to fit the time left.
 
 use std::{fs, io, ops::Range, path::PathBuf, time::Duration};
 
@@ -26,9 +26,10 @@ pub struct Termination {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time reserved for reporting the last result before the machine terminates.
+/// Time reserved before the machine terminates for sending the last job results to the leader.
 const FINAL_REPORT_MARGIN: Millis = Millis::from_secs(5);
-/// An idle worker keeps running for this long after a notice, to reject assignments that are already in flight.
+/// How long an idle worker keeps running after a termination notice, so that it can reject jobs that were already on their way to
+/// it.
 const LINGER: Millis = Millis::from_secs(10);
 
 impl Termination {
@@ -45,7 +46,7 @@ impl Termination {
         })
     }
 
-    /// Waits for a termination notice, and returns the time left. Cancel safe.
+    /// Waits for a notice that the machine will terminate, and returns the time left until it does. Cancel safe.
     pub async fn next_notice(&mut self) -> Millis {
         loop {
             tokio::select! {

@@ -1,4 +1,4 @@
-//! Passes changed time limits from the leader's assignments to the shims of running attempts.
+//! Passes a job's changed time limit from the leader to the job's supervisor process (shim), which enforces it.
 
 use std::io::ErrorKind;
 
@@ -7,8 +7,8 @@ use tracing::warn;
 use super::attempts::Attempts;
 use crate::worker::attempt_dir::DataDir;
 
-/// Writes each changed time limit to its attempt's directory, which the shim checks every second and before it enforces the
-/// limit. A failed write is repeated with the next assignments.
+/// Writes each changed time limit to its attempt's directory. The job's supervisor process (shim) reads it there every second, and
+/// again before enforcing the limit. A failed write is retried when the leader next sends assignments.
 pub(super) fn publish(attempts: &mut Attempts, dir: &DataDir) {
     for (attempt, limit) in attempts.changed_time_limits() {
         match dir.attempt(attempt).write_time_limit(limit) {

@@ -13,7 +13,7 @@ pub const FILES: &str = "files";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobFiles {
     pub files: Files,
-    /// The account that the job runs as; `None` for the agent's own user.
+    /// The account that the job runs as, which will own the unpacked files; `None` for the worker's own user.
     pub owner: Option<Account>,
 }
 

@@ -1,4 +1,4 @@
-//! Reads and writes the files in the data directory and in each attempt's directory.
+//! Reads and writes the files in the worker's data directory, which has a subdirectory for each attempt (run of a task).
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
@@ -31,7 +31,7 @@ pub struct DataDir {
     root: PathBuf,
 }
 
-/// The directory of one attempt.
+/// The directory that holds one attempt's start settings, output and exit status.
 #[derive(Clone, Debug)]
 pub struct AttemptDir {
     path: PathBuf,
@@ -56,24 +56,24 @@ pub struct SocketPath {
 pub enum Status {
     /// No shim (supervising process) has taken ownership of the attempt yet, but a start may be in progress.
     Unclaimed,
-    /// The agent cancelled the attempt before a shim took ownership of it, so it can never start.
+    /// The worker cancelled the attempt before a shim (supervising process) took ownership of it, so it can never start.
     Void,
     /// The attempt's shim (supervising process) is alive. `main` is the job's main process, once it has started.
     Running {
         shim: Process,
         main: Option<Process>,
     },
-    /// The shim died without recording a final result.
+    /// The attempt's shim (supervising process) died without recording a final result.
     SupervisorLost {
         main: Option<Process>,
     },
-    /// The attempt belongs to an earlier boot of the machine.
+    /// The machine has rebooted since the attempt was created.
     Rebooted,
     Ended(Exit),
 }
 
 impl DataDir {
-    /// Refers to an existing data directory without checking it.
+    /// Returns a handle to the worker's data directory at `root`, without checking that it exists.
     pub fn at(root: impl Into<PathBuf>) -> Self {
         DataDir { root: root.into() }
     }
@@ -131,7 +131,7 @@ impl DataDir {
         self.root.join("attempts")
     }
 
-    /// Returns the place where attempts' directories are built while their data is downloaded.
+    /// Returns the path of `staging/`, which holds each attempt's directory while the attempt's input data is downloaded.
     pub(crate) fn staging(&self) -> PathBuf {
         self.root.join("staging")
     }
@@ -144,14 +144,15 @@ impl DataDir {
         AttemptDir { path: self.attempts().join(attempt.to_string()) }
     }
 
-    /// Returns the directory of an active or archived attempt, or `None` if there is none.
+    /// Returns the attempt's directory in `attempts/` or `finished/`, or `None` if it is in neither.
     pub fn find(&self, attempt: AttemptId) -> Option<AttemptDir> {
         let parents = [self.attempts(), self.finished()];
         let mut paths = parents.iter().map(|parent| parent.join(attempt.to_string()));
         paths.find(|path| path.is_dir()).map(|path| AttemptDir { path })
     }
 
-    /// Archives an attempt whose result is committed, by moving it to `finished/`. The output stays until it is pruned.
+    /// Moves an attempt's directory to `finished/`, once the controllers have committed its result. The job's output stays there
+    /// until the retention policy removes it.
     ///
     /// # Errors
     /// The directory cannot be moved. A missing directory is not an error.
@@ -234,7 +235,7 @@ impl AttemptDir {
         entries.map(|entry| entry.path()).filter(is_output).collect()
     }
 
-    /// Appends a `drigs: ` notice to the job's output.
+    /// Appends a message for the user to the job's output, with the prefix `drigs: `.
     pub fn append_notice(&self, text: &str) -> io::Result<()> {
         let output = self.outputs().into_iter().min().ok_or(ErrorKind::NotFound)?;
         let mut file = OpenOptions::new().append(true).open(output)?;
@@ -265,7 +266,8 @@ impl AttemptDir {
         }
     }
 
-    /// Like [`create`](Self::create), but moves the directory `draft` into place. Fails if the attempt already has a record.
+    /// Like [`create`](Self::create), but renames `draft`, the directory into which the job's data was downloaded, to become the
+    /// attempt's directory. Fails if that directory exists and is not empty.
     pub(crate) fn create_from(
         &self,
         draft: &Path,
@@ -337,8 +339,8 @@ impl AttemptDir {
         read_complete(&self.path.join(name))
     }
 
-    /// Writes a request to stop the attempt to `intent.json`. On a full disk, appends it to `shim.json` instead, whose disk block
-    /// is already allocated.
+    /// Writes a request to stop the attempt to `intent.json`. On a full disk, appends the request to the existing file `shim.json`
+    /// instead, whose disk block is already allocated.
     pub fn write_intent(&self, intent: &Intent) -> io::Result<()> {
         match self.replace("intent.json", intent) {
             Err(error) if is_full(&error) => self.append_to_claim(intent).map(drop),
@@ -358,12 +360,12 @@ impl AttemptDir {
         self.intent().is_some_and(|intent| intent.timeout() == Millis(0))
     }
 
-    /// Writes the time limit that replaces the one in `launch.json`. `None` means no limit.
+    /// Writes a new time limit for the attempt, which overrides the one that it started with. `None` means no limit.
     pub(crate) fn write_time_limit(&self, limit: Option<Millis>) -> io::Result<()> {
         self.replace(TIME_LIMIT, &limit).map(drop)
     }
 
-    /// Reads the time limit that replaces the one in `launch.json`. The outer `None` means that the limit was never replaced.
+    /// Reads the attempt's updated time limit. Returns `None` if the limit was never updated, and `Some(None)` if it was removed.
     pub(crate) fn time_limit(&self) -> Option<Option<Millis>> {
         read_complete(&self.path.join(TIME_LIMIT))
     }
@@ -404,7 +406,7 @@ impl AttemptDir {
         claim.lines().rev().find_map(|line| serde_json::from_str(line).ok())
     }
 
-    /// Reads the exit record. A record truncated by a power failure counts as missing.
+    /// Reads how the attempt ended, if that has been recorded. A record truncated by a power failure counts as missing.
     pub fn exit(&self) -> Option<Exit> {
         let written: Option<Exit> = read_complete(&self.path.join("exit.json"));
         if written.as_ref().is_some_and(Exit::is_final) {
@@ -413,7 +415,8 @@ impl AttemptDir {
         self.read_from_claim().or(written)
     }
 
-    /// Returns the attempt's state. If its `shim.json` is corrupt, the attempt may have run, so it is never started again.
+    /// Returns the attempt's state. An attempt whose ownership file, `shim.json`, is corrupt may have run, so it is never started
+    /// again.
     ///
     /// # Errors
     /// `shim.json` exists but cannot be read.
@@ -477,7 +480,8 @@ impl AttemptDir {
         }
     }
 
-    /// Writes the attempt's final `exit.json` when no shim is alive to do so. Keeps any exit status that a shim already recorded.
+    /// Writes the attempt's final result to `exit.json` in place of its shim (supervising process), which is no longer alive. Keeps
+    /// any exit status that the shim already recorded.
     pub fn conclude(&self, ended: Ended, survivors: Vec<i32>) -> io::Result<Exit> {
         let mut exit = self.exit().unwrap_or_else(|| Exit::at_once(ended, wall_clock()));
         exit.tree = if survivors.is_empty() { Tree::Empty } else { Tree::Unkillable(survivors) };

@@ -1,5 +1,5 @@
-//! The on-disk state of attempts. The agent, the launcher and the shims can each crash at any time, so these files are the source
-//! of truth.
+//! The on-disk state of attempts (runs of a task). These files are the source of truth, because each of the worker's processes can
+//! crash at any time: the agent (main process), the shims (one supervisor per attempt) and the launcher, which forks the shims.
 //!
 //! ```text
 //! DIR/                      the worker's data directory (0700)

@@ -1,4 +1,4 @@
-//! The JSON records in an attempt's directory. They outlive upgrades, so fields may be added but never changed.
+//! The types of the JSON files in an attempt's directory. The files outlive upgrades, so fields may be added but never changed.
 
 use std::{
     collections::BTreeMap,
@@ -23,11 +23,11 @@ use crate::{
     },
 };
 
-/// The maximum number of other ranks listed in a failure message.
+/// Maximum number of ranks whose exit status a distributed job's failure message lists, besides the rank that failed.
 const MAX_RANKS_LISTED: usize = 16;
 const OOM_KILLED: &str = "the kernel's OOM killer killed a process of the job";
 
-/// Everything that a shim needs to run one attempt.
+/// The command, environment and limits of one attempt: everything that its shim (supervising process) needs to run it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launch {
     #[serde(with = "as_text")]
@@ -41,8 +41,8 @@ pub struct Launch {
     /// This worker's position in a multi-node job: its node index and its range of rank numbers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub portion: Option<Portion>,
-    /// The job's environment variables. At the start, the shim activates any venv or conda environment recorded in them, and adds
-    /// `PWD` and the checkpoint to restore.
+    /// The job's environment variables. When the job starts, its supervising process activates any venv or conda environment that
+    /// they name, and adds `PWD` and the path of the checkpoint to restore.
     pub env: BTreeMap<String, String>,
     pub working_dir: String,
     /// The directory from which the job was submitted. The job runs there if the directory exists on this worker, and otherwise
@@ -51,10 +51,10 @@ pub struct Launch {
     pub preferred_dir: Option<String>,
     pub umask: u32,
     pub time_limit: Option<Millis>,
-    /// Maximum run time without contact with a leader; `None` for no limit.
+    /// How long the job may keep running after the worker loses contact with the leader; `None` for no limit.
     pub lost_after: Option<Millis>,
-    /// If set, the job freezes after this long without contact with any controller. It also freezes, instead of being stopped,
-    /// after `lost_after`.
+    /// If set, the job is frozen once the worker has had no contact with any controller for this long. Setting it also makes the
+    /// job freeze, rather than stop, when the leader has been unreachable for `lost_after`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_lease: Option<Millis>,
     pub stop_signal: i32,
@@ -63,7 +63,7 @@ pub struct Launch {
     /// Time between the stop signal and SIGKILL when the job is stopped because the worker has lost contact with the leader. It
     /// is separate from the usual grace period because the attempt must be gone before its task restarts elsewhere.
     pub lost_grace: Millis,
-    /// Maximum size of the stored output, in bytes.
+    /// Maximum size of the job's stored stdout and stderr, in bytes.
     pub log_limit: u64,
     /// The job is stopped if it prints nothing for this long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,7 +76,7 @@ pub struct Launch {
     /// The cgroups that the job runs in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<Group>,
-    /// The account that the job runs as; `None` for the agent's own user.
+    /// The Unix account that the job runs as; `None` for the worker's own user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<Account>,
     #[serde(default, skip_serializing_if = "Hooks::is_empty")]
@@ -109,11 +109,11 @@ pub struct Portion {
 pub struct Hooks {
     pub prolog: Option<String>,
     pub epilog: Option<String>,
-    /// Timeout of each hook.
+    /// Timeout for the prolog and for the epilog, each.
     pub patience: Millis,
 }
 
-/// The resources allocated to an attempt, recorded so that a restarted agent can account for them.
+/// The resources allocated to an attempt, recorded so that the worker can account for them after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
     /// The worker's epoch (a counter that increases with each reboot) when the attempt was assigned.
@@ -124,7 +124,7 @@ pub struct Held {
     pub gpus: Vec<GpuUuid>,
 }
 
-/// The contents of `launch.json`.
+/// The contents of `launch.json`: how to start an attempt, and in which boot and at what time the file was written.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Prepared {
     pub boot_id: String,
@@ -132,8 +132,8 @@ pub struct Prepared {
     pub launch: Launch,
 }
 
-/// Records which shim has the right to start an attempt, so that the attempt starts at most once. Stored as the first line of
-/// `shim.json`; the second line is the job's main [`Process`].
+/// Records which shim (supervising process) has the right to start an attempt, so that the attempt starts at most once. Stored as
+/// the first line of `shim.json`; the second line is the job's main [`Process`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Claim {
     pub boot_id: String,
@@ -147,7 +147,7 @@ pub struct Intent {
     pub reason: EndReason,
     /// Who or what requested the stop, as text for users.
     pub by: String,
-    /// Time between the checkpoint signal and the stop signal. If zero, no checkpoint signal is sent.
+    /// Time between the signal that asks the job to save a checkpoint and the stop signal. If zero, no checkpoint signal is sent.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub notice: Millis,
     /// Time between the stop signal and SIGKILL.
@@ -171,13 +171,13 @@ pub struct Exit {
     /// The results of a distributed job's ranks, in order of exit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranks: Vec<RankEnd>,
-    /// The rendezvous port was in use by another process.
+    /// Whether the port on which a distributed job's ranks rendezvous was in use by another process.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub port_taken: bool,
     /// The kernel's OOM killer killed one of the job's processes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub oom_killed: bool,
-    /// The cause of failure recognized in the job's output.
+    /// The likely cause of the failure, if a known error message was found in the job's output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finding: Option<Finding>,
     /// The epilog's error message. An epilog failure does not fail the job.
@@ -210,7 +210,7 @@ pub enum Ended {
     NeverStarted,
     /// The main process survived repeated SIGKILLs, because it is blocked in the kernel.
     Stuck,
-    /// The shim died. The job's processes were killed, and their exit status is unknown.
+    /// The attempt's shim (supervising process) died. The job's processes were killed, and their exit status is unknown.
     SupervisorLost,
     /// The machine rebooted during the attempt.
     Rebooted,
@@ -231,9 +231,9 @@ pub enum StopCause {
     LostContact,
     /// The job printed nothing for longer than its stall timeout.
     Stall,
-    /// The shim got a termination signal without a stop request from the agent, as in a system shutdown.
+    /// The job's supervising process received a termination signal that the worker had not requested, as in a system shutdown.
     Shutdown,
-    /// The agent requested the stop.
+    /// The worker's main process requested the stop, for the given reason.
     Intent(EndReason),
 }
 
@@ -265,8 +265,7 @@ fn is_zero(length: &Millis) -> bool {
 }
 
 impl Portion {
-    /// Whether the requested part of a distributed job runs on this worker. The part is selected by process rank if one is given,
-    /// and otherwise by node index.
+    /// Whether this worker runs the given `rank` of a distributed job or, if `rank` is `None`, is the node with index `node`.
     pub fn has(&self, node: u32, rank: Option<u32>) -> bool {
         match rank {
             Some(rank) => (self.first_rank..self.first_rank + self.ranks).contains(&rank),
@@ -276,7 +275,7 @@ impl Portion {
 }
 
 impl Launch {
-    /// Whether the job runs in the directory into which the files submitted with it are unpacked.
+    /// Whether the job's working directory is the one that holds its unpacked `--files`.
     pub fn runs_in_its_files(&self) -> bool {
         Path::new(&self.working_dir).ends_with(format!("{}/{FILES}", self.attempt))
     }
@@ -289,7 +288,7 @@ impl Hooks {
 }
 
 impl Exit {
-    /// Returns an exit record with zero run time.
+    /// Returns the result of an attempt that started and ended at the same instant, `at`.
     pub fn at_once(ended: Ended, at: Timestamp) -> Exit {
         Exit {
             ended,
@@ -324,7 +323,7 @@ impl Exit {
         }
     }
 
-    /// Converts the exit record to the outcome that is reported to the controllers.
+    /// Converts this on-disk result of an attempt to the form that is reported to the controllers.
     pub fn to_ending(&self) -> Ending {
         let mut outcome = Ending::new(self.reason(), self.ended_at);
         outcome.ran_for = Some(self.ran_for).filter(|it| it.0 > 0);
@@ -370,7 +369,7 @@ impl Exit {
         (!parts.is_empty()).then(|| parts.join("; "))
     }
 
-    /// Describes which rank caused the failure, and how the other local ranks exited.
+    /// Describes which rank made a distributed job fail, and how the other ranks on this worker exited.
     fn describe_ranks(&self) -> Option<String> {
         let is_cause = |end: &&RankEnd| end.ended == self.ended;
         let failed = self.ranks.iter().find(is_cause).filter(|_| self.stopped.is_none())?;
@@ -425,7 +424,7 @@ impl Ended {
     }
 }
 
-/// Formats the status to follow "ended with", for example `exit code 3`.
+/// Formats how a process ended, such as `exit code 3`, for use after the words "ended with".
 impl fmt::Display for Ended {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -452,13 +451,13 @@ impl StopCause {
 }
 
 impl fmt::Debug for Launch {
-    /// Formats a launch record for debugging, without the environment variables, which may contain secrets.
+    /// Formats a job's start settings for debugging. Omits the environment variables, which may contain secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Launch").field("attempt", &self.attempt).finish_non_exhaustive()
     }
 }
 
-/// Serializes ids as strings (`12.0.1`) instead of structs.
+/// Serializes attempt ids as strings (`12.0.1`) instead of structs.
 mod as_text {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 

@@ -11,11 +11,11 @@ use rustix::fs::statvfs;
 
 use super::DataDir;
 
-/// Retention limits. The newest finished attempts are kept until a limit is reached.
+/// Limits on the number, size and age of the finished attempts whose output a worker keeps. The newest are kept.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
     pub count: usize,
-    /// Maximum total disk usage, counting allocated blocks.
+    /// Maximum total disk usage of finished attempts, counting allocated blocks.
     pub bytes: u64,
     pub age: Duration,
 }
@@ -26,13 +26,15 @@ impl Default for Retention {
     }
 }
 
-/// An empty file that marks an attempt whose results could not be uploaded. Only the age limit applies to such an attempt.
+/// Name of an empty file that marks an attempt whose results could not be uploaded. Such an attempt is deleted only when it reaches
+/// the maximum age.
 pub const KEEP: &str = "keep";
 /// Old output is removed to keep one twentieth of the disk free, or `MAX_RESERVED_BYTES` if that is less.
 const RESERVE_DIVISOR: u64 = 20;
 const MAX_RESERVED_BYTES: u64 = 1 << 30;
 
-/// Removes finished attempts that exceed `retention`, and more if disk space is low. Returns the number removed.
+/// Deletes the directories of finished attempts that exceed the `retention` limits, and more if disk space is low. Returns the
+/// number deleted.
 pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
     let mut archived = fs::read_dir(dir.finished())?
         .map(|entry| Archived::read(entry?.path()))

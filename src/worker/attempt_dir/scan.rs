@@ -5,7 +5,7 @@ use std::{fs, io};
 use super::{AttemptDir, DataDir, Ended, Exit, Launch, Status, layout::with_path};
 use crate::{model::AttemptId, worker::process::Process};
 
-/// An attempt that an agent finds when it starts.
+/// An attempt whose directory the worker finds on disk at startup.
 #[derive(Clone, Debug)]
 pub struct Found {
     pub attempt: AttemptId,
@@ -30,7 +30,8 @@ pub enum FoundState {
         shim: Process,
         main: Option<Process>,
     },
-    /// The shim died. The remaining processes are being killed, and an event will report the result.
+    /// The attempt's shim (supervisor process) died. The job's remaining processes are being killed, and a later event reports the
+    /// result.
     SupervisorLost {
         main: Option<Process>,
     },

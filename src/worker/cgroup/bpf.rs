@@ -15,7 +15,8 @@ const BPF_PROG_LOAD: c_int = 5;
 const BPF_PROG_ATTACH: c_int = 8;
 const BPF_PROG_TYPE_CGROUP_DEVICE: u32 = 15;
 const BPF_CGROUP_DEVICE: u32 = 6;
-/// Attach flag with which eBPF programs of child cgroups run in addition to ours, and cannot replace it.
+/// `BPF_PROG_ATTACH` flag that makes the eBPF programs of child cgroups run in addition to the attached one, instead of replacing
+/// it.
 const BPF_F_ALLOW_MULTI: u32 = 2;
 const BPF_DEVCG_DEV_CHAR: i32 = 2;
 
@@ -147,8 +148,8 @@ unsafe fn bpf<T>(command: c_int, attributes: &T) -> io::Result<c_int> {
     }
 }
 
-/// Stops child processes, and therefore jobs, from inheriting the capabilities that loading a filter needs. This process keeps
-/// them. Must be called before a second thread starts, because capabilities are per thread.
+/// Stops child processes, and therefore jobs, from inheriting the Linux capabilities needed to load an eBPF device filter. This
+/// process keeps them. Must be called before a second thread starts, because capabilities are per thread.
 pub fn drop_ambient_capabilities() {
     const UNUSED: c_ulong = 0;
     let lower = libc::PR_CAP_AMBIENT_LOWER as c_ulong;

@@ -39,7 +39,7 @@ impl PartialEq for DeviceFilter {
 impl Eq for DeviceFilter {}
 
 impl DeviceFilter {
-    /// Tests that device filters work below `parent`, by denying `/dev/full` to a child process.
+    /// Returns a device filter for cgroups below `parent`, after testing that it can deny `/dev/full` to a child process.
     pub fn probe(parent: ParentCgroup) -> io::Result<DeviceFilter> {
         let filter = DeviceFilter { parent, installed: Arc::default() };
         let group = filter.group(group::PROBE);

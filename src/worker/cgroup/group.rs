@@ -1,4 +1,4 @@
-//! The control group of one attempt.
+//! Creates, freezes, kills and removes the cgroup of one attempt (run of a task).
 
 use std::{
     collections::BTreeMap,
@@ -85,7 +85,8 @@ impl Group {
         self.apply_settings()
     }
 
-    /// Writes the settings in the order of their names, which puts the memory limit before the swap limit, as cgroup v1 requires.
+    /// Writes the cgroup's limits to its control files. They are written in order of file name, which puts the memory limit before
+    /// the swap limit, as cgroup v1 requires.
     ///
     /// # Errors
     /// The cgroup does not exist, or rejects a setting.

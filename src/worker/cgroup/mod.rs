@@ -47,7 +47,7 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Groups {
     parents: Vec<ParentCgroup>,
-    /// The hierarchies that cannot be used, each with the reason.
+    /// A message for each cgroup hierarchy that the worker cannot use, with the reason.
     problems: Vec<String>,
     device_filter: Option<DeviceFilter>,
     /// Why jobs cannot be restricted to their own GPUs. If several cgroup hierarchies were tried, this is the first one's error.
@@ -60,11 +60,11 @@ pub struct Support {
     pub confinement: Isolation,
     /// Whether jobs can be denied the GPUs of other jobs, or why not.
     pub device_filter: Result<(), String>,
-    /// The hierarchies that cannot be used, each with the reason.
+    /// A message for each cgroup hierarchy that a worker could not use, with the reason.
     pub problems: Vec<String>,
 }
 
-/// Tests the machine's cgroups, and removes those that it created. Blocks for some milliseconds.
+/// Tests which cgroup features work on this machine, and removes the test cgroups afterwards. Blocks for some milliseconds.
 pub fn probe() -> Support {
     let name = format!("probe-{}", uuid::Uuid::new_v4());
     let support = Groups::among(candidate_parents(), Path::new(&name)).support();
@@ -80,8 +80,8 @@ const MAGIC: [u64; 2] = [0x6367_7270, 0x0027_e0eb];
 const DELEGATED: [&str; 2] = ["user.delegate", "trusted.delegate"];
 
 impl Groups {
-    /// Detects the cgroups that the worker with this data directory can use. If `limits` is false, they only track and kill
-    /// processes, and do not limit CPU or memory. Blocks for some milliseconds.
+    /// Detects the cgroup hierarchies that this worker can use. `data` is its data directory. If `limits` is false, cgroups only
+    /// track and kill processes, and do not limit CPU or memory. Blocks for some milliseconds.
     pub fn find(data: &Path, limits: bool) -> Groups {
         let parents = candidate_parents()
             .into_iter()
@@ -153,7 +153,7 @@ impl Groups {
         self.device_filter.as_ref()?.group_of(attempt)
     }
 
-    /// Every hierarchy in which attempts may have a cgroup.
+    /// Returns the worker's parent cgroup in every hierarchy in which attempts may have a cgroup.
     fn all_parents(&self) -> impl Iterator<Item = &ParentCgroup> {
         let v1_devices = self.device_filter.iter().map(|it| &it.parent).filter(|it| it.devices);
         self.parents.iter().chain(v1_devices)
@@ -166,7 +166,7 @@ impl Groups {
             || (parent.cpus && !has(|it| it.cpus))
     }
 
-    /// Returns the isolation that these cgroups provide, for display to users.
+    /// Describes, for display to users, how this worker tracks jobs' processes and which resource limits it enforces.
     pub fn confinement(&self) -> Isolation {
         let tracker = self.parents.iter().find(|parent| parent.can_kill());
         let how = match tracker.map(|parent| parent.kind) {
@@ -182,7 +182,8 @@ impl Groups {
         Isolation { memory: has(|it| it.memory), cpus: has(|it| it.cpus), how }
     }
 
-    /// Adds cgroups with the attempt's resource limits to `launch`. Containers get their cgroups from Docker instead.
+    /// Adds to a job's start settings the cgroups that will enforce its resource limits. Leaves container jobs unchanged, because
+    /// Docker creates their cgroups.
     pub fn confine(&self, launch: Launch) -> Launch {
         if launch.container.is_some() {
             return launch;
@@ -213,7 +214,8 @@ impl Groups {
         }
     }
 
-    /// Kills the processes in cgroups of finished or unknown attempts, and removes the cgroups of unknown attempts.
+    /// Cleans up leftover cgroups. Kills the processes in those whose attempt has finished or is unknown to this worker, and also
+    /// removes the cgroups of unknown attempts.
     pub fn sweep(&self, data: &DataDir) {
         // While the data directory is unavailable, every attempt would wrongly appear unknown.
         if !data.attempts().is_dir() {
@@ -246,7 +248,7 @@ impl Groups {
     }
 }
 
-/// Removes all empty cgroups that were created by the worker with this data directory.
+/// Removes all empty cgroups of the worker whose data directory is `data`.
 pub fn clear(data: &Path) {
     for parent in candidate_parents() {
         let _ = group::remove(&parent.dir.join(cgroup_name(data)));

@@ -21,7 +21,7 @@ pub struct ParentCgroup {
     pub cpus: bool,
     /// Whether this cgroup is in the `devices` hierarchy of cgroup v1.
     pub devices: bool,
-    /// Whether the cgroup is delegated to the worker, so that no other manager creates cgroups in it.
+    /// Whether the cgroup is delegated to the worker, so that systemd or a similar manager creates no cgroups in it.
     pub is_ours: bool,
 }
 

@@ -20,7 +20,8 @@ pub struct Checkpoints {
 
 /// The environment variables that are set only if a checkpoint exists.
 pub const RESTORE: [&str; 2] = ["DRIGS_RESTORE_CHECKPOINT", "DRIGS_RESTORE_STEP"];
-/// A symbolic link or text file that names the checkpoint to restore, as DeepSpeed writes it.
+/// Name of the symbolic link or text file in a checkpoint directory that points to the checkpoint to restore (DeepSpeed's
+/// convention).
 pub(crate) const LATEST: &str = "latest";
 pub(crate) const MAX_NAME_BYTES: u64 = 4096;
 
@@ -40,7 +41,7 @@ impl Checkpoints {
         })
     }
 
-    /// Maps the checkpoint directory to a host path through a container's `volumes`.
+    /// Sets the host path of a container job's checkpoint directory, by finding the mount in `volumes` that contains it.
     pub fn within(self, volumes: &BTreeMap<String, String>) -> Checkpoints {
         let dir = Path::new(self.dir.as_deref().unwrap_or_default());
         let covering = volumes

@@ -1,5 +1,6 @@
-//! Runs a job in a container. The shim supervises `docker run` as the job's main process, which forwards output, signals and the
-//! exit code, and survives agent restarts. The container can outlive that process, so it is removed before the attempt finishes.
+//! Runs a job in a Docker container. The job's supervisor (shim) treats `docker run` as the job's main process. That process
+//! forwards output, signals and the exit code, and survives restarts of the worker. The container can outlive it, so the container
+//! is removed before the attempt finishes.
 
 mod container;
 mod exec;

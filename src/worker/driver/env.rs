@@ -1,9 +1,10 @@
-//! Defines which environment variables a job inherits from the agent, and which of a job's variables must not reach the Docker
+//! Defines which environment variables a job inherits from the worker, and which of a job's variables must not reach the Docker
 //! client.
 
-/// The variable that marks a job of `drigs shell`, whose command runs on a terminal once the client has connected.
+/// The environment variable that marks a job started by `drigs shell`. Such a job's command runs on a terminal once the user
+/// connects.
 pub const INTERACTIVE: &str = "DRIGS_INTERACTIVE";
-/// The variable that tells a service's job on which port to listen.
+/// The environment variable that tells a job that runs a network service which port to listen on.
 pub const SERVICE_PORT: &str = "DRIGS_SERVICE_PORT";
 /// The search path of a job that has no `PATH`.
 pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
@@ -16,10 +17,10 @@ const INHERITED: [&str; 11] =
 pub const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 /// Proxy variables, which jobs inherit from the agent in lower or upper case.
 const PROXIES: [&str; 5] = ["http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy"];
-/// The variable that locates an NVIDIA Multi-Process Service started by the administrator.
+/// The environment variable through which jobs find an NVIDIA Multi-Process Service (MPS) daemon that the administrator started.
 const MPS: &str = "CUDA_MPS_PIPE_DIRECTORY";
-/// Prefixes of environment variables that affect the Docker client or its dynamic loader. The client has the agent's privileges,
-/// so a job must not set these variables for it.
+/// Prefixes of environment variables that affect the Docker client or its dynamic loader. The client runs with the worker's
+/// privileges, so a job must not be able to set these variables for it.
 const CLIENT_VARIABLES: [&str; 28] = [
     "BUILDKIT_",
     "BUILDX_",

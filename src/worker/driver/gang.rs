@@ -22,7 +22,7 @@ use crate::{
 pub struct Gang {
     pub attempt: AttemptId,
     pub start: Start,
-    /// This worker's node index in the gang.
+    /// This worker's index among the nodes of the distributed job.
     pub node: u32,
     pub nodes: u32,
     pub first_rank: u32,
@@ -37,7 +37,7 @@ pub struct Gang {
     pub interface: Option<String>,
 }
 
-/// The way in which a node's processes are started.
+/// How a distributed job's processes are started on each node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
     /// Run the job's command once per rank.
@@ -75,7 +75,8 @@ impl Gang {
         })
     }
 
-    /// Returns default environment variables, which the user can override.
+    /// Returns the default environment variables of a distributed job, such as NCCL's network interface. The user can override
+    /// them.
     pub fn defaults(&self) -> impl Iterator<Item = (String, String)> + '_ {
         // Without `=`, NCCL treats the name as a prefix: `eth1` would also match `eth10`.
         let interfaces = self.interface.iter().flat_map(|name| {

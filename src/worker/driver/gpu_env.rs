@@ -50,7 +50,8 @@ impl GpuIds {
     }
 }
 
-/// Returns the GPU variables of a job. A job without GPUs gets them too, because CUDA uses all GPUs if they are unset.
+/// Returns the environment variables that select a job's GPUs, such as `CUDA_VISIBLE_DEVICES`. A job without GPUs gets them too,
+/// because CUDA uses all GPUs if they are unset.
 pub fn variables(work: &Work) -> Vec<(String, String)> {
     let uuids = work.gpus.join(",");
     let for_cuda = work.gpu_indices.as_ref().map_or_else(|| uuids.clone(), comma_separated);

@@ -25,7 +25,7 @@ pub struct Work {
     pub worker: String,
     /// The job's submitter, if known.
     pub user: Option<String>,
-    /// The account that the job runs as; `None` for the agent's own user.
+    /// The Unix account that the job runs as; `None` for the worker's own user.
     pub account: Option<Account>,
     pub argv: Vec<String>,
     /// The user's environment variables. Variables set by DRIGS override them.
@@ -36,7 +36,7 @@ pub struct Work {
     pub gpus: Vec<String>,
     /// The GPU indices to put in the job's `CUDA_VISIBLE_DEVICES`. If `None`, that variable lists the GPUs' UUIDs instead.
     pub gpu_indices: Option<Vec<u32>>,
-    /// The job's VRAM share on each GPU, if the GPUs are shared.
+    /// The VRAM allocated to the job on each of its GPUs, if it shares them with other jobs.
     pub vram: Option<Bytes>,
     pub cpus: MilliCpus,
     pub memory: Bytes,
@@ -51,14 +51,14 @@ pub struct Work {
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub time: Option<Millis>,
-    /// Maximum run time without contact with a leader; `None` for no limit.
+    /// How long the job may keep running after the worker loses contact with the leader; `None` for no limit.
     pub lost_after: Option<Millis>,
     pub stop_signal: i32,
     /// Time between the stop signal and SIGKILL.
     pub grace: Millis,
-    /// Grace period of a stop caused by lost contact with the leader.
+    /// Time between the stop signal and SIGKILL when the job is stopped because the worker lost contact with the leader.
     pub lost_grace: Millis,
-    /// Maximum size of the stored output.
+    /// Maximum size of the job's stored stdout and stderr.
     pub log: Bytes,
     /// The job is stopped if it prints nothing for this long.
     pub stall: Option<Millis>,

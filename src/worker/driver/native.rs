@@ -1,4 +1,4 @@
-//! Runs a job as plain processes of this machine.
+//! Runs a job as ordinary processes on the worker's machine, without a container.
 
 mod container;
 
@@ -139,8 +139,8 @@ fn identity(work: &Work, nonce: &str) -> [(String, String); 7] {
     .map(env_var)
 }
 
-/// Returns the `SLURM_*` variables that depend on the attempt; `spec::script::slurm` sets the rest at submission. As in Slurm,
-/// each array task has its own job id, such as `12_3`.
+/// Returns the Slurm-compatible `SLURM_*` environment variables that are known only when a job starts; `spec::script::slurm` sets
+/// the rest at submission. As in Slurm, each array task has its own job id, such as `12_3`.
 fn slurm(work: &Work) -> Vec<(String, String)> {
     if !work.env.contains_key("SLURM_JOB_NAME") {
         return Vec::new();

@@ -14,15 +14,17 @@ use super::env::affects_client;
 use crate::model::submit_context::Variables;
 use crate::worker::attempt_dir::Launch;
 
-/// Prefixes of the variables that identify a job and select its GPUs. A secret must not replace them.
+/// Prefixes of the environment variables that identify a job and select its GPUs. A secret may not have such a name.
 const RESERVED: [&str; 3] = ["DRIGS_", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];
 
-/// Secret environment variables, as `NAME=VALUE\0` entries in an in-memory file. The process that starts all jobs passes on only
-/// the file's descriptor, so no job's supervisor inherits another job's secrets in its memory.
+/// A job's secret environment variables, as `NAME=VALUE\0` entries in an in-memory file. The process that forks every job's
+/// supervisor handles only the file descriptor, so that no supervisor inherits another job's secrets in its memory.
 #[derive(Clone, Debug)]
 pub struct SecretEnv(Arc<File>);
 
 impl SecretEnv {
+    /// Writes a job's secret environment variables to a new in-memory file.
+    ///
     /// # Errors
     /// [`io::ErrorKind::InvalidInput`] if a name is reserved, or a value is not text.
     pub fn new<'a>(variables: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> io::Result<Self> {
@@ -43,7 +45,7 @@ impl SecretEnv {
         Ok(SecretEnv(Arc::new(file)))
     }
 
-    /// Reads the variables from a descriptor that another process has sent.
+    /// Reads a job's secret environment variables from the in-memory file whose descriptor another process has sent.
     pub fn read(descriptor: OwnedFd) -> io::Result<Variables> {
         let file = File::from(descriptor);
         let mut bytes = vec![0; file.metadata()?.len() as usize];

@@ -1,5 +1,5 @@
-//! Delays reporting a failed GPU attempt until the next driver poll, which shows whether the GPU or another process caused the
-//! failure.
+//! Delays reporting a GPU job's failure until the next poll of the GPU driver, which shows whether a faulty GPU or another process
+//! caused it.
 
 use super::{
     GpuSnapshot,
@@ -23,7 +23,7 @@ struct Failure {
     since: BootTime,
 }
 
-/// Maximum time that a failed attempt's outcome waits for the next driver poll.
+/// Maximum time for which reporting a failed attempt is delayed to wait for the next poll of the GPU driver.
 const POLL_TIMEOUT: Millis = Millis::from_secs(3);
 /// Maximum delay in reporting a failed attempt whose GPU is suspected of leaking VRAM. If the leak is confirmed in that time, the
 /// failure can be blamed on the GPU instead of the job.

@@ -1,5 +1,5 @@
-//! Records the GPU faults and VRAM pressure during each attempt, because a program may fail long after the cause has passed.
-//! Pure: the caller supplies each snapshot.
+//! Records the GPU faults and VRAM shortages during each attempt, because a program may fail long after the cause has passed. Does
+//! no I/O: the caller supplies the result of each GPU poll.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -44,7 +44,7 @@ struct AttemptHistory {
     fault: Option<Fault>,
 }
 
-/// Maximum time between VRAM pressure and a failure that is attributed to it.
+/// A job's failure is blamed on a VRAM shortage only if the shortage was seen at most this long before.
 const OOM_ATTRIBUTION_WINDOW: Millis = Millis::from_secs(60);
 const MIN_FREE_VRAM: Bytes = Bytes::from_gib(1);
 const REMOVED: &str = "the GPU was removed while the job was using it";

@@ -1,4 +1,5 @@
-//! Enforces the VRAM shares of jobs, and detects jobs whose VRAM was taken by others. Pure: the caller supplies each reading.
+//! Keeps each job within the VRAM allocated to it, and detects jobs whose VRAM was taken by other processes. Does no I/O: the
+//! caller supplies the GPU driver's measurements.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,7 +51,7 @@ struct Violations {
     is_warned: bool,
     /// Number of consecutive polls in which the attempt exceeded its VRAM limit.
     polls_over: u32,
-    /// GPUs outside the attempt's allocation about which it has been warned.
+    /// The GPUs that the attempt has already been warned for using, because they are not allocated to it.
     warned_gpus: BTreeSet<GpuUuid>,
 }
 
@@ -67,7 +68,7 @@ pub fn limit(share: Bytes) -> Bytes {
     share + tolerance(share)
 }
 
-/// Returns the allowed excess over a VRAM share: 5%, or the size of a CUDA context if that is more.
+/// Returns how far a job may exceed its allocated VRAM, `share`: by 5%, or by the size of a CUDA context if that is more.
 fn tolerance(share: Bytes) -> Bytes {
     Bytes(share.0 / 20).max(CUDA_CONTEXT)
 }
@@ -77,7 +78,7 @@ impl Guard {
         Guard { mode, violations: BTreeMap::new() }
     }
 
-    /// Returns why VRAM shares are not enforced on this GPU, or `None` if they are.
+    /// Returns why jobs' VRAM limits are not enforced on this GPU, or `None` if they are.
     pub fn unenforced_reason(&self, reading: &Reading) -> Option<&'static str> {
         match self.mode {
             Mode::Enforce => reading.blind,
@@ -86,7 +87,8 @@ impl Guard {
         }
     }
 
-    /// Returns the attempts to warn or stop after a driver poll. A stop is repeated on each poll until the attempt has ended.
+    /// Checks each attempt's VRAM use after a GPU poll, and returns the attempts to warn or stop. An attempt that must stop is
+    /// returned on every poll until it has ended.
     pub fn check(&mut self, tenants: &[Tenant], readings: &[Reading]) -> Vec<(AttemptId, Verdict)> {
         let mut before = mem::take(&mut self.violations);
         let mut verdicts = Vec::new();
@@ -187,8 +189,8 @@ impl Tenant {
         self.grant(reading).is_some_and(|grant| grant.share.is_some())
     }
 
-    /// Returns the VRAM that the attempt uses on its fullest GPU. If the driver's process list is unreliable, all used VRAM of an
-    /// exclusive GPU counts, and the use of a shared GPU is unknown.
+    /// Returns the most VRAM that the attempt uses on any one of its GPUs. If the driver's per-process figures are unreliable, the
+    /// attempt is charged all used VRAM of a GPU that it has to itself, and its use of a shared GPU is unknown.
     pub(crate) fn peak_vram(&self, readings: &[Reading]) -> Option<Bytes> {
         let used = |reading: &Reading| match reading.blind {
             None => Some(self.uses(reading)),
@@ -252,8 +254,8 @@ pub(super) mod testing {
         text.split_whitespace().map(tenant).collect()
     }
 
-    /// Parses a reading: `1:7G` is a process of job 1 using 7G, `x:1G` a foreign process, `1:?` a process with unknown usage, and
-    /// `?:5G` VRAM attributed to no process.
+    /// Parses a test description of one GPU's VRAM use: `1:7G` is a process of job 1 using 7G, `x:1G` a process that belongs to no
+    /// job, `1:?` a process with unknown usage, and `?:5G` VRAM attributed to no process.
     pub fn reading(gpu: &str, text: &str) -> Reading {
         let user = |word: &str| {
             let (job, memory) = word.split_once(':').unwrap();

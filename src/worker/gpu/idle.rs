@@ -1,4 +1,5 @@
-//! Enforces a queue's rule for jobs whose GPUs stay idle. Pure: the caller supplies each poll and its time.
+//! Warns or stops jobs whose GPUs stay idle for longer than their queue allows. Does no I/O: the caller supplies the GPU
+//! utilization and the time.
 
 use std::{collections::BTreeMap, mem};
 
@@ -15,12 +16,12 @@ pub struct IdleGuard {
     checked_at: BootTime,
 }
 
-/// A running attempt at one poll.
+/// A running attempt's GPU utilization at one poll, with the policy that says how long its GPUs may stay idle.
 #[derive(Debug)]
 pub struct Observation {
     pub attempt: AttemptId,
     pub rule: IdleGpuRule,
-    /// The utilization of the attempt's busiest GPU in percent, or `None` if that of any GPU is unknown.
+    /// The utilization of the attempt's busiest GPU in percent, or `None` if any of its GPUs has unknown utilization.
     pub utilization: Option<u32>,
 }
 
@@ -33,11 +34,13 @@ struct IdlePeriod {
 
 /// The highest utilization, in percent, at which a GPU counts as idle.
 const MAX_IDLE_PERCENT: u32 = 1;
-/// The longest time between two checks that does not restart the idle periods. After a longer gap, the GPUs may have been busy.
+/// Maximum time between two utilization checks. After a longer gap, idle time is counted from zero again, because the GPUs may have
+/// been busy meanwhile.
 const MAX_GAP: Millis = Millis::from_secs(10);
 
 impl IdleGuard {
-    /// Returns the attempts to warn or stop. A stop is repeated at each check until the attempt has ended.
+    /// Returns the attempts to warn or stop because their GPUs have been idle too long. An attempt that must stop is returned at
+    /// every check until it has ended.
     pub fn check(
         &mut self,
         attempts: Vec<Observation>,

@@ -1,5 +1,5 @@
-//! Handles cards whose MIG layout changed while an attempt used them. The new slices may cover the same VRAM under other UUIDs,
-//! so they are quarantined until that attempt ends.
+//! Handles physical GPUs whose MIG layout changed while an attempt used them. The new MIG instances have new UUIDs but may cover
+//! the VRAM that the attempt uses, so they get no jobs until it ends.
 
 use super::GpuSnapshot;
 use crate::model::{AttemptId, GpuHealth, GpuUuid};

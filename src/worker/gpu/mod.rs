@@ -56,7 +56,7 @@ impl Inventory {
     }
 }
 
-/// The agent's interface to the GPUs. Queries use the latest poll, and never wait for the driver.
+/// The worker's view of its GPUs. Queries return the result of the latest background poll, and never wait for the GPU driver.
 #[derive(Debug)]
 pub struct Gpus {
     snapshot: watch::Receiver<GpuSnapshot>,
@@ -143,7 +143,7 @@ impl Gpus {
         }
     }
 
-    /// Returns each GPU's usage, and whether VRAM shares are enforced on it.
+    /// Returns each GPU's usage, and whether jobs' VRAM limits are enforced on it.
     pub fn usage(&self) -> Vec<GpuUsage> {
         let snapshot = self.now();
         let guarded = |(usage, reading): (GpuUsage, &Reading)| {

@@ -3,7 +3,7 @@
 use super::GpuSnapshot;
 use crate::model::{Gpu, GpuHealth};
 
-/// The GPUs reported in the current session with the leader.
+/// Tracks which GPUs this worker has reported in its current session with the leader.
 #[derive(Debug)]
 pub struct ReportedGpus {
     first: GpuSnapshot,
@@ -22,13 +22,15 @@ impl ReportedGpus {
         &self.first
     }
 
-    /// Returns the GPUs to include in the next report, or `None` if they have not changed since registration.
+    /// Returns the GPU list for the worker's next status report, or `None` if the GPUs have not changed since the worker
+    /// registered.
     pub fn update(&mut self, gpus: &[Gpu]) -> Option<Vec<Gpu>> {
         self.has_changed |= self.first.gpus != gpus;
         self.has_changed.then(|| gpus.to_vec())
     }
 
-    /// Whether the inventory or topology has changed, not only GPU health. The worker must then register again.
+    /// Whether the set of GPUs or their topology has changed since the worker registered, in which case it must register again. A
+    /// change in health alone does not count.
     pub fn is_outdated(&self, snapshot: &GpuSnapshot) -> bool {
         let card = |gpu: &Gpu| Gpu { health: GpuHealth::Healthy, ..gpu.clone() };
         self.first.topology != snapshot.topology

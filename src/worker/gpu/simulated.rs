@@ -24,7 +24,8 @@ struct Model {
     compute_capability: Option<ComputeCapability>,
 }
 
-/// Name, VRAM in MiB as `nvidia-smi` reports it, and compute capability.
+/// The GPU models that can be simulated by name. Each entry has the name, the VRAM in MiB as `nvidia-smi` reports it, and the
+/// compute capability.
 const KNOWN: &[(&str, u64, (u32, u32))] = &[
     ("P100", 16_384, (6, 0)),
     ("V100", 16_384, (7, 0)),

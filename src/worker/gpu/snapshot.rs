@@ -20,11 +20,11 @@ pub struct GpuSnapshot {
     /// Whether [`Gpu::index`] is known to match CUDA's device numbering. This requires that every card could be read, and that
     /// none is in MIG mode.
     pub order_is_certain: bool,
-    /// GPUs with leaked memory or a hung process, which are quarantined if the next readings confirm it.
+    /// GPUs that appear to have leaked VRAM or a hung process. They are taken out of service if the next polls confirm it.
     pub suspected: Vec<GpuUuid>,
     /// Usage of each GPU that responded to the last poll.
     pub usage: Vec<GpuUsage>,
-    /// The processes that use each GPU listed in `usage`.
+    /// The VRAM use and the processes of each GPU that responded to the last poll.
     pub readings: Vec<Reading>,
     /// A driver or card error that may have left GPUs out of this snapshot.
     pub trouble: Option<String>,
@@ -41,7 +41,7 @@ impl GpuSnapshot {
         gpus.iter().map(|gpu| self.minors.get(&GpuUuid::from(gpu.as_str())).copied()).collect()
     }
 
-    /// Returns the utilization in percent of each GPU in `grants`, or `None` if that of any is unknown.
+    /// Returns the utilization in percent of each of a job's GPUs (`grants`), or `None` if any of them has unknown utilization.
     pub(crate) fn utilization_of(&self, grants: &[GpuGrant]) -> Option<Vec<u32>> {
         let percent = |grant: &GpuGrant| {
             Some(self.usage.iter().find(|usage| usage.gpu == grant.gpu)?.utilization?.min(100))
@@ -91,7 +91,7 @@ pub enum Owner {
     Unknown,
     /// The process no longer exists.
     Nobody,
-    /// A foreign process: one that DRIGS did not start.
+    /// The process was not started by DRIGS.
     Stranger,
     Job(Trace),
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::failure::{Cause, RunFailure};
 use crate::worker::tool;
 
-/// A handle with which the shim or the agent can inspect and remove an attempt's container.
+/// A handle for inspecting, pausing and removing an attempt's Docker container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contained {
     pub(super) client: Vec<String>,
@@ -16,7 +16,7 @@ pub struct Contained {
 
 /// The exit code of `docker run` when Docker itself fails.
 pub const REFUSED: i32 = 125;
-/// The exit code of Docker 29 when it cannot connect to the daemon.
+/// The exit code of the Docker client, in version 29, when it cannot connect to the daemon.
 const CLIENT_ERROR: i32 = 1;
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,13 +27,14 @@ impl Contained {
         run(&self.client, &["rm", "--force", "--volumes", &self.name], timeout).map(drop)
     }
 
-    /// Pauses or resumes all processes in the container. Gives up well within the time that the controllers allow for freezing.
+    /// Pauses or resumes all processes in the container. The timeout is well below the time that the controllers allow a
+    /// disconnected worker for freezing its jobs.
     pub(crate) fn set_paused(&self, paused: bool) -> io::Result<()> {
         let command = if paused { "pause" } else { "unpause" };
         run(&self.client, &[command, &self.name], PAUSE_TIMEOUT).map(drop)
     }
 
-    /// Returns the container's properties that the Go template `format` selects. Blocks for up to five seconds.
+    /// Returns the output of `docker inspect` for the container, using the Go template `format`. Blocks for up to five seconds.
     pub(crate) fn inspect(&self, format: &str) -> io::Result<String> {
         let args = ["inspect", &format!("--format={format}"), &self.name];
         Ok(run(&self.client, &args, COMMAND_TIMEOUT)?.trim().to_owned())

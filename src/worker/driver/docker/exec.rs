@@ -1,4 +1,4 @@
-//! Runs a further command in a job's container with `docker exec`.
+//! Runs an additional command in a running job's container with `docker exec`.
 
 use rustix::process::Signal;
 
@@ -6,19 +6,21 @@ use super::container::Contained;
 use crate::api::exec::ExecRequest;
 use crate::worker::process::{Process, Stat, descendants};
 
-/// Docker cannot turn its detach keys off, and by default holds back Ctrl-P, which shells use. Nobody types this sequence.
+/// Sets Docker's detach key sequence to one that nobody types. Detaching cannot be turned off, and with the default sequence Docker
+/// holds back Ctrl-P, which shells use.
 const DETACH_KEYS: &str = "--detach-keys=ctrl-^,ctrl-],ctrl-^,ctrl-],ctrl-_,ctrl-^,ctrl-_,ctrl-]";
 
-/// The processes of one `docker exec`. Docker neither forwards signals to them nor ends them when its client exits
+/// Tracks the processes that one `docker exec` started. Docker neither forwards signals to them nor ends them when its client exits
 /// (moby/moby#9098), so they are found on the host by a random variable in their environment.
 #[derive(Debug)]
 pub struct ExecProcesses {
     marker: String,
-    /// The processes found so far. One that has cleared its environment can only be found while its parent lives.
+    /// The command's processes found so far. They are remembered because a process that has cleared its environment can be found
+    /// only while its parent lives.
     known: Vec<Process>,
 }
 
-/// Returns the flags of `docker run` or `docker exec` that give a command the requested input and terminal.
+/// Returns the `docker run` or `docker exec` flags that attach stdin and allocate a terminal, as far as `request` asks for them.
 pub fn stdio_flags(request: &ExecRequest) -> Vec<String> {
     let mut flags = vec![format!("--interactive={}", request.stdin)];
     if let Some(terminal) = &request.terminal {
@@ -45,7 +47,8 @@ impl ExecProcesses {
         argv
     }
 
-    /// Signals the process group of the command's first process. Returns `false` if no process was found.
+    /// Sends `signal` to the process group of the oldest process that `docker exec` started. Returns `false` if no process was
+    /// found.
     pub fn signal_group(&mut self, signal: Signal) -> bool {
         let found = self.find();
         let first = found.iter().min_by_key(|stat| (stat.process.start, stat.process.pid));
@@ -56,7 +59,7 @@ impl ExecProcesses {
         true
     }
 
-    /// Signals all of the command's processes. One that cannot be signalled ends with the container.
+    /// Sends `signal` to every process that this `docker exec` started. A process that cannot be signalled ends with the container.
     pub fn signal_all(&mut self, signal: Signal) {
         for stat in self.find() {
             let _ = stat.process.signal(signal);

@@ -1,4 +1,4 @@
-//! Recognizes the errors of `docker run` itself at the end of a job's output.
+//! Recognizes error messages at the end of a job's output that come from `docker run` rather than from the job.
 
 /// A failure of Docker, as opposed to a failure of the job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub enum Cause {
     DaemonLost,
 }
 
-/// Prefixes of the connection errors of Docker clients 20 to 29.
+/// How Docker clients of versions 20 to 29 begin the error message for a failed connection to the daemon.
 const CANNOT_CONNECT: [&str; 4] = [
     "Cannot connect to the Docker daemon",
     "failed to connect to the docker API",
@@ -26,7 +26,7 @@ const CANNOT_CONNECT: [&str; 4] = [
     "Got permission denied while trying to connect to the",
 ];
 const DAEMON_RESPONSE: &str = "Error response from daemon: ";
-/// The daemon's answer to `--gpus` without the NVIDIA Container Toolkit.
+/// The Docker daemon's error message when `--gpus` is used and the NVIDIA Container Toolkit is not installed.
 const NO_TOOLKIT: &str = "could not select device driver";
 
 impl RunFailure {

@@ -21,9 +21,9 @@ pub struct Docker {
     /// The path of the Docker client, followed by its global options.
     client: Vec<String>,
     gpus: GpuAccess,
-    /// The name of the agent's own user.
+    /// The name of the Unix user that the worker runs as.
     agent_user: String,
-    /// Whether the Docker daemon is rootless, and so cannot raise a container's limits above its own.
+    /// Whether the Docker daemon is rootless, and so cannot give a container higher ulimits than it has itself.
     is_rootless: bool,
 }
 
@@ -32,20 +32,21 @@ pub struct Docker {
 enum GpuAccess {
     /// The worker has no real GPUs to pass.
     None,
-    /// `--gpus`, which uses the NVIDIA Container Toolkit's hook.
+    /// GPUs are passed with `docker run --gpus`, which uses the NVIDIA Container Toolkit's runtime hook.
     Hook,
-    /// `--device` with CDI specs (<https://github.com/cncf-tags/container-device-interface>).
+    /// GPUs are passed with `docker run --device`, using Container Device Interface (CDI) specs
+    /// (<https://github.com/cncf-tags/container-device-interface>).
     Cdi,
 }
 
 /// `HOME` in a container. The image has no account, and so no home directory, for the job's uid.
 const HOME: &str = "/home/drigs-job";
-/// The cache directory in a container. `HOME` is in memory, so downloaded models go to the container's disk instead.
+/// The cache directory in a container. It is outside `HOME`, which is in memory, so that downloaded models go to disk.
 const CACHE: &str = "/tmp/.cache";
 const INFINIBAND_DEVICES: &str = "/dev/infiniband";
 const CPU_SHARES_PER_CORE: u64 = 1024;
 const LABEL: &str = "drigs.attempt";
-/// Timeout of a Docker probe. Probes run in the background, so they can wait for a daemon on a busy machine.
+/// Timeout for checking whether the Docker daemon works. Checks run in the background, so they can wait long on a busy machine.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default size of `/dev/shm`. Docker's 64 MiB is too small for PyTorch data loaders, and only used pages take memory.
 const SHARED_MEMORY: Bytes = Bytes::from_gib(8);
@@ -219,7 +220,8 @@ impl Docker {
         flags
     }
 
-    /// Flags that pass the RDMA devices in `dir`. Without the devices, NCCL silently falls back to TCP.
+    /// Returns the `docker run` flags that give a container the RDMA devices in `dir`. Without them, NCCL silently falls back to
+    /// TCP.
     fn infiniband_flags(&self, dir: &Path, container: &Container) -> Vec<String> {
         let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let devices = paths.filter(|path| !path.is_dir());

@@ -1,4 +1,4 @@
-//! Tracks whether Docker is usable, so that the worker offers containers only while they can start.
+//! Tracks whether Docker is usable, so that the worker advertises support for container jobs only while it can start them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,7 +20,8 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Starts monitoring Docker, and waits briefly for the first probe. A later result is reported by [`Monitor::changed`].
+    /// Starts monitoring Docker, and waits briefly for the first check. If that takes longer, [`Monitor::changed`] reports its
+    /// result.
     pub async fn start(has_gpus: bool) -> Monitor {
         let (sender, mut current) = watch::channel(None);
         let (first_done, first_probe) = oneshot::channel();

@@ -16,7 +16,7 @@ use crate::model::{Bytes, Gpu, GpuHealth, GpuUuid, Millis, Timestamp, topology::
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthTracker {
     known: Vec<TrackedGpu>,
-    /// GPUs removed by a MIG layout change, each with the UUID of its card.
+    /// Maps each GPU or MIG instance that a MIG layout change removed to the UUID of its physical card.
     #[serde(default)]
     removed: BTreeMap<GpuUuid, String>,
 }
@@ -39,7 +39,7 @@ struct TrackedGpu {
     cooldown: Option<Cooldown>,
 }
 
-/// A timed quarantine after a GPU error that may be transient. Each repeat doubles the duration.
+/// A period during which a GPU gets no jobs, after an error that may be transient. The period doubles each time the error repeats.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Cooldown {
     reason: String,
@@ -51,7 +51,7 @@ struct Cooldown {
     needs_reset: bool,
 }
 
-/// Collects the results of one poll of all cards.
+/// Collects which physical GPUs responded and which failed during one poll of the driver.
 #[derive(Clone, Debug, Default)]
 pub struct Poll {
     responded: Vec<String>,
@@ -80,7 +80,7 @@ impl HealthTracker {
         self.removed.clone().into_iter().chain(known).collect()
     }
 
-    /// The minor device number of each GPU that has a device node. MIG slices have that of their card.
+    /// Returns the minor device number of each GPU that has a device node. A MIG instance has the number of its physical card.
     pub fn minors(&self) -> BTreeMap<GpuUuid, u8> {
         self.known.iter().filter_map(|known| Some((known.gpu.uuid.clone(), known.minor?))).collect()
     }
@@ -145,8 +145,8 @@ impl HealthTracker {
         }
     }
 
-    /// Quarantines the card with this index because it could not be read. Returns `false`, and does nothing, if no card was ever
-    /// read at that index.
+    /// Marks the physical GPU with this NVML index as unschedulable, because it could not be read. Returns `false`, and does
+    /// nothing, if no GPU was ever read at that index.
     pub fn mark_unreadable(&mut self, index: u32, reason: &str) -> bool {
         let mut parts = self.known.iter_mut().filter(|known| known.index == index).peekable();
         let is_known = parts.peek().is_some();
@@ -160,7 +160,7 @@ impl HealthTracker {
 }
 
 impl Poll {
-    /// Records the reading or error of the card with this index.
+    /// Records the result of querying the physical GPU with this NVML index: its status, or the error.
     pub fn record(
         &mut self,
         tracker: &mut HealthTracker,

@@ -36,7 +36,7 @@ const MAX_STUCK: usize = 2;
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Request {
     Count,
-    /// Reads the card with this index.
+    /// Reads the status of the physical GPU with this NVML index.
     Card(u32),
     Links(u32),
 }
@@ -123,8 +123,8 @@ pub struct Driver {
     helper: Option<Helper>,
     /// Helper processes that were killed but have not exited.
     stuck: Vec<Child>,
-    /// Number of GPUs on which NVML calls are known to hang. Each can leave behind a helper process that cannot be killed, so
-    /// this many more such processes are tolerated.
+    /// Number of GPUs on which NVML calls are known to hang. Each can leave behind an unkillable helper process, so each raises the
+    /// limit on such processes by one.
     hung_cards: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Retries unresponsive cards through a separate helper process, so that they do not delay the regular polls.
+//! Retries GPUs on which NVML calls hang, using a separate helper process so that they do not delay the polling of the other GPUs.
 
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
@@ -51,8 +51,8 @@ impl HungCards {
         });
     }
 
-    /// Decides after a poll whether individual cards or the whole driver hung. The cards that timed out are blamed only if
-    /// another card responded (`has_others`).
+    /// Decides after a poll whether individual GPUs or the whole driver hung. The GPUs that timed out are blamed only if
+    /// `has_others` is true, meaning that another GPU responded.
     pub fn finish_poll(&mut self, has_others: bool) {
         self.alone = if has_others { self.cards.borrow().clone() } else { BTreeSet::new() };
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs};
 use super::{Owner, owner::Owners, reader::Card};
 use crate::model::{Bytes, Gpu, GpuUuid};
 
-/// Leak detection state, by card UUID.
+/// Tracks suspected VRAM leaks for each physical GPU, by UUID.
 #[derive(Debug, Default)]
 pub struct Leaks(BTreeMap<String, CardState>);
 
@@ -25,13 +25,15 @@ pub const HUNG: &str = "a killed process is hung on the GPU and does not exit";
 const KILL: u64 = 1 << 8;
 
 impl Leaks {
-    /// Returns the cards whose leak or hung process has been seen, but not yet often enough for a quarantine.
+    /// Returns the GPUs that show a VRAM leak or a hung process, but not yet in enough consecutive polls to be taken out of
+    /// service.
     pub fn unconfirmed(&self) -> Vec<GpuUuid> {
         let cards = self.0.iter().filter(|(_, state)| (1..MIN_POLLS).contains(&state.polls));
         cards.map(|(uuid, _)| GpuUuid::from(uuid.as_str())).collect()
     }
 
-    /// Records a reading, and returns a quarantine reason if the card has a confirmed leak or hung process.
+    /// Checks a GPU's latest status for leaked VRAM or a hung process. Once enough polls confirm either, returns the reason for
+    /// taking the GPU out of service.
     pub fn check(&mut self, card: &Card, owners: Owners) -> Option<String> {
         // Skip cards with several MIG slices, whose memory is freed with the slice.
         let [part] = &card.parts[..] else { return None };

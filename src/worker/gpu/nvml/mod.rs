@@ -52,7 +52,7 @@ use crate::{
     },
 };
 
-/// Polls the NVIDIA driver and publishes GPU snapshots.
+/// Polls the NVIDIA driver, and publishes the GPUs' inventory, health and usage after each poll.
 #[derive(Debug)]
 pub struct Watcher {
     driver: Driver,
@@ -74,8 +74,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const NOT_POLLED: &str = "the NVIDIA driver has not responded since the worker started";
 
-/// Whether a GPU was quarantined because the device failed. Returns `false` for a driver timeout, leaked VRAM or a hung process,
-/// which may leave running jobs unaffected.
+/// Whether `reason`, for which a GPU was taken out of service, is a failure of the device. Returns `false` for a driver timeout,
+/// leaked VRAM or a hung process, which may leave running jobs unaffected.
 pub fn has_failed(reason: &str) -> bool {
     ![DRIVER_TIMEOUT, leaks::LEAK, leaks::HUNG].contains(&reason)
 }
@@ -113,7 +113,8 @@ impl Watcher {
         (watcher, receiver)
     }
 
-    /// Polls until all receivers are dropped, or the machine turns out to have no driver. Notifying `poll_now` skips the wait.
+    /// Polls the GPUs until nothing receives the results any more, or the machine turns out to have no NVIDIA driver. Notifying
+    /// `poll_now` starts the next poll at once.
     pub async fn run(mut self, poll_now: Arc<Notify>) {
         loop {
             let pause = match self.poll().await {
@@ -193,7 +194,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// Reads one card. The inner error concerns only that card; the outer error may concern the whole driver.
+    /// Reads the status of one physical GPU. The inner `Result` holds an error that affects only that GPU; the outer one holds an
+    /// error that may affect the whole driver.
     async fn card(
         &mut self,
         index: u32,
@@ -322,8 +324,8 @@ impl Watcher {
     }
 }
 
-/// Returns the most VRAM that graphics programs outside DRIGS can use and still count as a desktop session. More suggests a game
-/// or a renderer. The limit is a quarter of the card or 2 GiB, whichever is more, but at most half of the card.
+/// Returns the most VRAM that graphics programs outside DRIGS can use and still count as a desktop session, rather than a game or a
+/// renderer. The limit is a quarter of the GPU's `total` VRAM or 2 GiB, whichever is more, but at most half of `total`.
 fn max_desktop_vram(total: Bytes) -> Bytes {
     Bytes::from_gib(2).clamp(Bytes(total.0 / 4), Bytes(total.0 / 2))
 }
@@ -351,7 +353,8 @@ pub struct ForeignProcess {
     pub holder: Holder,
 }
 
-/// Returns the foreign processes on the GPUs of the worker in `data_dir`. Cards that cannot be read are skipped.
+/// Returns the processes that use this machine's GPUs and were not started by DRIGS. `data_dir` is the worker's data directory.
+/// GPUs that cannot be read are skipped.
 pub async fn foreign_processes(data_dir: &Path) -> Vec<ForeignProcess> {
     let library = Some(fake::library_path(data_dir)).filter(|library| library.exists());
     let owners = Owners::new(library.is_some());
@@ -379,7 +382,7 @@ struct HealthFile {
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    /// The boot during which the record was written. A record from an earlier boot is ignored.
+    /// The kernel's boot id when `gpus.json` was written. A file from an earlier boot is ignored.
     boot_id: String,
     #[serde(rename = "ward")]
     tracker: HealthTracker,

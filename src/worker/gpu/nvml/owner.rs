@@ -1,4 +1,4 @@
-//! Attributes processes that use VRAM to attempts.
+//! Finds which attempt, if any, a process that uses VRAM belongs to.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use crate::worker::{
     shim,
 };
 
-/// Looks up the owners of GPU processes in `/proc`.
+/// Uses `/proc` to find which job a GPU process belongs to.
 #[derive(Clone, Copy, Debug)]
 pub struct Owners {
     /// Whether the pids that the GPU driver reports can be looked up in `/proc`. They are host pids, so this fails in a container

@@ -31,7 +31,7 @@ use crate::{
 /// The queries that a GPU vendor's driver must answer; only NVIDIA's is implemented. Polling and health tracking do not depend on
 /// the vendor. Errors are messages for users.
 pub trait Cards {
-    /// Returns the number of cards that the driver lists, possibly including lost ones.
+    /// Returns the number of physical GPUs that the driver lists, which may include GPUs that have fallen off the bus.
     fn count(&self) -> Result<u32, String>;
 
     /// Reads the inventory, usage and health of one card.
@@ -46,7 +46,8 @@ pub struct Reader {
     nvml: &'static Nvml,
     /// The directory of the device nodes: `/dev`, or the directory of a mock library.
     device_dir: PathBuf,
-    /// One XID event set per card UUID, because a lost card breaks any set that contains it.
+    /// NVML's subscriptions to XID (driver error) events, by GPU UUID. Each GPU has its own event set, because a GPU that falls off
+    /// the bus breaks any set that contains it.
     events: BTreeMap<String, EventSet<'static>>,
 }
 
@@ -67,7 +68,7 @@ pub struct Card {
     /// The minor device number: the N of `/dev/nvidiaN`, if that device node exists.
     pub minor: Option<u8>,
     pub capability: Option<ComputeCapability>,
-    /// The schedulable devices: the whole card, or its slices in MIG mode.
+    /// The devices that can be allocated to jobs: the whole GPU, or its MIG instances if MIG is enabled.
     pub parts: Vec<Part>,
     /// GPU utilization in percent.
     pub utilization: Option<u32>,
@@ -77,11 +78,11 @@ pub struct Card {
     pub power: Option<u32>,
     /// Number of uncorrected ECC errors since the driver was loaded.
     pub ecc_errors: Option<u64>,
-    /// XID errors since the previous poll.
+    /// The XID codes (NVIDIA driver errors) reported for this GPU since the previous poll.
     pub xids: Vec<u64>,
     /// Whether the driver says when this card needs a reset. Older drivers do not.
     pub reports_recovery_action: bool,
-    /// The reason to quarantine the card, if any.
+    /// The fault for which this GPU must be taken out of service, if any.
     pub fault: Option<String>,
 }
 
@@ -110,7 +111,7 @@ pub struct Links {
     pub nvlinks: Vec<String>,
 }
 
-/// VRAM in bytes.
+/// A GPU's total, used and free VRAM, in bytes.
 struct Memory {
     total: u64,
     used: u64,
@@ -312,7 +313,8 @@ fn recovery_action(device: &Device<'_>) -> Option<u64> {
     }
 }
 
-/// Converts an unsupported reading to `None`. Fails only if the GPU is lost or needs a reset.
+/// Converts the error of an NVML query to `None`, as for a value that the GPU does not support. Fails only if the GPU has fallen
+/// off the bus or needs a reset.
 fn optional<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -321,7 +323,7 @@ fn optional<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
     }
 }
 
-/// Whether an error means that the driver is too old for the function.
+/// Whether an NVML error means that the driver is too old to provide the function that was called.
 fn is_missing(error: &NvmlError) -> bool {
     const WRONG_VERSION: u32 = 25;
     matches!(

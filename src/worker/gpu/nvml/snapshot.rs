@@ -1,9 +1,9 @@
-//! One reading of all GPUs without a worker, for `drigs doctor` and `drigs status`.
+//! Reads the status of all GPUs once, without needing a running worker. Used by `drigs doctor` and `drigs status`.
 
 use super::helper::{Driver, DriverError, Request};
 pub use super::reader::{Card, Part, Unavailable};
 
-/// Returns each card, or why that card cannot be read, in NVML's order. Every call to the driver has a timeout.
+/// Returns the status of each physical GPU, or why it cannot be read, in NVML's order. Every call to the driver has a timeout.
 pub async fn read_cards() -> Result<Vec<Result<Card, String>>, Unavailable> {
     let mut driver = Driver::new(None);
     let describe = |error: DriverError| error.message().to_owned();

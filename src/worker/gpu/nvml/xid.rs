@@ -4,7 +4,7 @@
 /// The recovery action that NVIDIA's catalogue prescribes for an XID error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
-    /// A GPU reset or a reboot.
+    /// The GPU must be reset, or the machine rebooted.
     Reset,
     /// DRIGS cannot tell how to recover the GPU, because that depends on details that NVML events do not include.
     Unknown,
@@ -40,7 +40,8 @@ pub fn classify(xid: u64, reports_recovery_action: bool) -> Option<(&'static str
     })
 }
 
-/// Returns the quarantine reason for a value of `nvmlDeviceGpuRecoveryAction_t`, or `None` if no action is needed.
+/// Converts the driver's recovery advice for a GPU (`nvmlDeviceGpuRecoveryAction_t`) to the reason for taking that GPU out of
+/// service. Returns `None` if no action is needed.
 pub fn recovery_reason(action: u64) -> Option<&'static str> {
     match action {
         0 => None,
