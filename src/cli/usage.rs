@@ -124,7 +124,9 @@ fn notes(report: &UsageReport, session: &mut Session<'_>) {
     if !report.unheard.is_empty() {
         let ids: Vec<String> = report.unheard.iter().map(u64::to_string).collect();
         let ids = ids.join(", ");
-        screen.note(format!("(the USED column has no measurements from unreachable controller {ids})"));
+        screen.note(format!(
+            "(the USED column has no measurements from unreachable controller {ids})"
+        ));
     }
 }
 
