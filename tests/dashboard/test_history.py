@@ -180,10 +180,13 @@ class LargeCluster(unittest.TestCase):
         """Checks each period of the chart against the history that was written."""
         self.show("", "Each step is the average")
         for button, minutes, step in [(2, 1440, "2 min"), (4, WEEK, "1 h"), (1, 60, "1 min"), (3, WEEK, "15 min")]:
+            step_width = 1000 * (60 if step == "1 h" else int(step.split()[0])) / minutes
             self.page.click(f".periods button:nth-child({button})")
             self.page.sees(f"Each step is the average over {step}.")
             outline = self.page.run("document.querySelector('usage-chart path.held').getAttribute('d')")
-            self.assertTrue(outline.startswith("M0.0 ") and "H1000.0" in outline, outline[:100])
+            self.assertTrue(outline.startswith("M0.0 "), outline[:100])
+            # The current step has no sample during its first seconds.
+            self.assertGreaterEqual(max(map(float, re.findall(r"H([\d.]+)", outline))), 1000 - step_width)
             self.assertEqual(outline.count("Z"), 2 if minutes == WEEK else 1, "only the outage leaves a blank interval")
             # The newest minutes hold real samples, which weigh too much in one hour.
             if minutes > 60:
