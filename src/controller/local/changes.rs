@@ -234,7 +234,7 @@ fn check_overlap(state: &State, name: &str, new: &Reservation) -> Result<(), Api
     let both = both.filter_map(|id| state.workers.get(id)).map(|row| row.name.as_str());
     let both = both.collect::<Vec<_>>().join(", ");
     let message = format!(
-        "{both}: reservation `{other}` overlaps that period and excludes {user}; choose another time or run `drigs reserve {other} --cancel`"
+        "reservation `{other}` already reserves {both} during the requested time and does not include user {user}; choose another time or run `drigs reserve {other} --cancel`"
     );
     Err(ApiError::new(ErrorKind::Conflict, message))
 }

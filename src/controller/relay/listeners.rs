@@ -84,10 +84,10 @@ impl Listeners {
         }
     }
 
-    /// Passes a worker's answer to the client that is waiting on the offer (stream request) `id`.
+    /// Gives the stream that a worker opened, or the worker's error, to the client that waits for stream request `id`.
     ///
     /// # Errors
-    /// `Denied` if the offer was for another worker, `Conflict` if it was withdrawn, `NotFound` if this controller did not make it.
+    /// `Denied` if the request was sent to another worker, `Conflict` if it was cancelled, `NotFound` if this controller did not send it.
     pub fn answer(
         &self,
         caller: Principal,
