@@ -15,6 +15,10 @@ pub use crate::state::RegisterWorker;
 
 /// A message from a worker to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly every message is a report, so a box would save no memory"
+)]
 pub enum WorkerMessage {
     /// The first message of a session.
     Hello(Box<Hello>),
