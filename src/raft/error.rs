@@ -24,6 +24,9 @@ pub enum ProposeError {
     /// The proposal queue is full. No command entered the log.
     #[error("the controller has too many pending writes; try again shortly")]
     Overloaded,
+    /// A command has a value that the log format does not allow. No command entered the log.
+    #[error("the request has an invalid value ({0}); correct the value and try again")]
+    Invalid(String),
     /// The outcome is unknown: either all commands commit, possibly later, or none do.
     #[error(
         "the request may or may not have been committed; it is safe to retry with the same idempotency key"
@@ -108,6 +111,7 @@ impl From<ProposeError> for ApiError {
                 ErrorKind::Unavailable
             }
             ProposeError::Overloaded => ErrorKind::Overloaded,
+            ProposeError::Invalid(_) => ErrorKind::Invalid,
         };
         ApiError::new(kind, error.to_string())
     }

@@ -75,6 +75,8 @@ impl Proposer {
     pub async fn propose(&self, fence: Option<Fence>, commands: &[Command]) -> ProposeResult {
         let (answer, answered) = oneshot::channel();
         let encoded = convert::encode_commands(commands);
+        // A committed entry that cannot be decoded would stop every controller, also after a restart.
+        convert::decode_batch(&encoded).map_err(|why| ProposeError::Invalid(why.to_string()))?;
         let proposal = Proposal { fence, encoded, commands: commands.len(), answer };
         self.queue.try_send(proposal).map_err(|refused| match refused {
             mpsc::error::TrySendError::Full(_) => ProposeError::Overloaded,

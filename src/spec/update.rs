@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::model::{Dependencies, JobUpdate, Millis, QueueName, ResourceUpdate};
+use crate::model::{Dependencies, JobUpdate, Layout, Millis, QueueName, ResourceUpdate};
 use crate::spec::{
     InputError, Span, SubmitContext, constraints,
     value::{self, Parsed},
@@ -139,7 +139,7 @@ impl UpdateDraft {
                 "min_compute_capability",
                 value::compute_capability,
             )?,
-            layout: syntax.parse(&self.nodes, "--nodes", "nodes", value::nodes)?.map(Into::into),
+            layout: syntax.parse(&self.nodes, "--nodes", "nodes", layout)?,
         })
     }
 }
@@ -172,6 +172,13 @@ pub fn time_limit(text: &str) -> Parsed<Millis> {
     match value::time_limit(text)? {
         Millis(0) => Err(String::from("must be longer than 0, or `none` for no limit")),
         limit => Ok(limit),
+    }
+}
+
+fn layout(text: &str) -> Parsed<Layout> {
+    match value::nodes(text)?.into() {
+        Layout::Nodes(0) => Err(String::from("must be at least 1")),
+        layout => Ok(layout),
     }
 }
 

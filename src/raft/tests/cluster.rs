@@ -5,13 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::model::Millis;
+use crate::model::{Layout, Millis};
 use crate::raft::{
     Clock, NodeId, ProposeError,
     failure_detector::FailureDetector,
     tests::harness::{Cluster, DEADLINE, eventually, submission, submit},
 };
 use crate::rpc::connector::Connector;
+use crate::state::Command;
 
 #[tokio::test]
 async fn one_controller_is_a_cluster() {
@@ -22,6 +23,17 @@ async fn one_controller_is_a_cluster() {
     let leader = cluster.leader().await;
     cluster.raft(leader).read(|state| assert_eq!(state.jobs.len(), 3));
     assert_eq!(cluster.raft(1).quorum_age(), Some(Duration::ZERO));
+}
+
+#[tokio::test]
+async fn a_command_that_cannot_be_decoded_never_enters_the_log() {
+    let cluster = Cluster::started(1).await;
+    let Command::SubmitJob(mut job) = submission() else { panic!("not a submission") };
+    job.spec.layout = Layout::Nodes(0);
+    let result = cluster.raft(cluster.leader().await).propose(vec![Command::SubmitJob(job)]).await;
+    assert_eq!(result, Err(ProposeError::Invalid(String::from("field `nodes` is zero"))));
+    cluster.submit(1).await;
+    cluster.raft(1).read(|state| assert_eq!(state.jobs.len(), 1));
 }
 
 #[tokio::test]
