@@ -97,7 +97,7 @@ impl StoredLog {
             return Ok(records.map(to_chunk).boxed());
         }
         Err(blob::Error::NotFound(format!(
-            "no output of that rank is stored for attempt {attempt}"
+            "no output of the requested rank is stored for attempt {attempt}"
         )))
     }
 }

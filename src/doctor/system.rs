@@ -41,7 +41,7 @@ fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: boo
         Ok(()) => Check::ok("devices", "the kernel can deny jobs access to other jobs' GPUs"),
         Err(error) => {
             let message =
-                format!("jobs can open other jobs' GPUs until the worker notices: {error}");
+                format!("jobs can open other jobs' GPUs until the worker notices and stops the offending job: {error}");
             Check::warning("devices", message, USE_THE_UNIT)
         }
     }));
@@ -152,7 +152,7 @@ fn hard_limits(subject: &str, table: &str, has_infiniband: bool) -> Check {
         return Check::ok("limits", message);
     }
     let fix = format!(
-        "set {} in the worker's unit, or the same in /etc/security/limits.conf",
+        "set {} in the worker's systemd unit, or the equivalent limits in /etc/security/limits.conf",
         settings.join(" and ")
     );
     Check::warning("limits", message, fix)

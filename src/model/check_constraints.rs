@@ -89,7 +89,7 @@ impl QueueLimits {
             && default > max
         {
             let message = format!(
-                "{default} exceeds the queue's maximum time limit of {max}; change one of them"
+                "{default} exceeds the queue's maximum time limit of {max}; lower the default time limit or raise the maximum"
             );
             return invalid("default_time", message);
         }

@@ -143,7 +143,7 @@ impl ResourceUpdate {
         let nodes = spec.nodes().max(1);
         let message = match (self.gpus_per_node, self.gpus) {
             (Some(_), _) if spec.layout == Layout::Anywhere => String::from(
-                "with `--nodes any`, set the total number of GPUs instead of those per node",
+                "with `--nodes any`, set the total number of GPUs instead of the number of GPUs per node",
             ),
             (Some(each), Some(total)) if each.checked_mul(nodes) != Some(total) => {
                 format!(

@@ -88,7 +88,7 @@ fn warn_unreachable(peers: &Peers, configured: &str, steps_down: bool) {
     };
     warn!(
         "the other controllers cannot reach this leader at its registered address {known}; {action}. \
-         If it has moved, run `drigs -H {own} cluster move {id} {own}`"
+         If this controller's address has changed, run `drigs -H {own} cluster move {id} {own}`"
     );
 }
 

@@ -74,7 +74,7 @@ impl Members {
             membership.nodes().find(|(it, node)| **it != id && node.addr == address)
         {
             return refuse(format!(
-                "controller {other} is already at {}: choose another address",
+                "controller {other} already uses the address {}: choose another address",
                 node.addr
             ));
         }
@@ -268,7 +268,7 @@ impl Members {
         let same_cluster = found.cluster_id == cluster_id;
         anyhow::ensure!(
             found.cluster_id.is_empty() || same_cluster,
-            "the controller belongs to cluster {}. Start it with an empty data directory, and list this cluster's controllers and itself in --peers",
+            "the controller belongs to cluster {}. Start it with an empty data directory, and list both this cluster's controllers and the new controller in --peers",
             found.cluster_id
         );
         // A controller stores the cluster ID before it becomes a member, so a member without the ID has lost data.
