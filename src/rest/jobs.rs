@@ -421,7 +421,7 @@ pub(super) async fn requeue(
         (None, _) => JobAction::Requeue,
         (Some(_), states) if states.is_empty() => {
             return Err(Problem::invalid(
-                "status: is empty; name a state, or omit it to requeue all tasks",
+                "the query parameter `status` is empty; name a task state, or omit the parameter to requeue all tasks",
             ));
         }
         (Some(_), states) => JobAction::RequeueInStates(states.into()),

@@ -72,7 +72,7 @@ impl PeerService {
             }
             Relation::Rival => {
                 return Err(Status::failed_precondition(format!(
-                    "the cluster was recovered twice with `drigs cluster recover`, which split it into {own} and {peer_cluster}: keep one cluster, and restart the controllers of the other with empty directories"
+                    "the cluster was recovered twice with `drigs cluster recover`, which split it into clusters {own} and {peer_cluster}: keep one cluster, and restart the controllers of the other with empty data directories"
                 )));
             }
             Relation::Stranger => {

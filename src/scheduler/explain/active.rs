@@ -91,7 +91,7 @@ impl Active<'_> {
                 let Some(run_lease) = run_lease else { break 'expiry expiry };
                 let ids = worker.renewers.all().map(|id| id.to_string()).collect::<Vec<_>>();
                 format!(
-                    "{expiry}. It fails over sooner, after {run_lease} without worker contact, if another worker can run it and \
+                    "{expiry}. The task fails over sooner, after {run_lease} without worker contact, if another worker can run it and \
                      these controllers are reachable: {}",
                     ids.join(", ")
                 )
