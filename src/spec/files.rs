@@ -57,7 +57,7 @@ pub fn select(
 pub fn pack(paths: &[PathBuf], directory: &Path) -> Result<Files, String> {
     pack_if_small(paths, directory, &[])?.ok_or_else(|| {
         format!(
-            "the upload exceeds {MAX_INPUT_SIZE}, or {} compressed; leave out data files",
+            "the upload exceeds the limit of {MAX_INPUT_SIZE} uncompressed or {} compressed; leave out data files",
             Files::MAX_SIZE
         )
     })

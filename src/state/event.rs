@@ -184,11 +184,11 @@ pub enum Rejection {
     #[error("{user} has no secret `{name}`; create it with `drigs secret set {name}`")]
     SecretNotSet { user: UserName, name: String },
     #[error(
-        "a cluster can have at most {0} destinations; remove one with `drigs notify delete NAME`"
+        "a cluster can have at most {0} notification destinations; remove one with `drigs notify delete NAME`"
     )]
     TooManyDestinations(usize),
     #[error(
-        "a destination cannot change between webhook and mail; run `drigs notify delete {0}` first"
+        "the type of a notification destination (webhook or mail) cannot be changed; run `drigs notify delete {0}` first"
     )]
     DestinationKindChanged(String),
     #[error("the encryption key for secrets has just changed; retry")]

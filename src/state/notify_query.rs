@@ -51,7 +51,7 @@ impl State {
             return Some(format!("{user} cannot notify `{target}`; choose from: {choices}"));
         }
         self.routes(notify, user).is_empty().then(|| {
-            format!("{user} has no mail address; give one with --notify-to, for: {choices}")
+            format!("{user} has no mail address; give one with --notify-to. Available notification destinations: {choices}")
         })
     }
 

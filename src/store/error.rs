@@ -18,7 +18,7 @@ pub enum Error {
     #[error("{why} (recorded in {path}/node.json)")]
     Dismissed { path: PathBuf, why: String },
     #[error(
-        "{path} was copied from another data directory, and two controllers must not vote under one ID: start this controller with an empty directory and a new ID. \
+        "{path} was copied from another data directory, and two controllers must not vote in Raft elections with the same ID: start this controller with an empty directory and a new ID. \
          If the directory was moved here and the original will never be used again, set `home` in {path}/node.json to null"
     )]
     Copied { path: PathBuf },
