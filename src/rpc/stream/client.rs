@@ -76,7 +76,7 @@ impl Opener {
                 }
                 Ok(_) => {
                     let message =
-                        format!("controller {address} closed the stream before confirming that it was open");
+                        format!("controller {address} closed the stream without accepting it");
                     answered = Some(ApiError::new(ErrorKind::Unavailable, message));
                 }
                 Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
