@@ -75,7 +75,7 @@ const OPTIONS: &[(&str, char, Rule)] = &[
     ("account", 'A', Ignored("usage is recorded per user, not per account")),
     ("qos", 'q', Ignored("use queues and priorities instead")),
     ("constraint", ' ', Ignored("use `#DRIGS --label KEY=VALUE`")),
-    ("exclusive", ' ', Ignored("GPUs are exclusive by default, but nodes are shared; request the CPUs and memory that the job needs")),
+    ("exclusive", ' ', Ignored("only GPUs are exclusive by default; request CPUs and memory too")),
     ("mem-per-cpu", ' ', Ignored("use `#DRIGS --mem` for the whole node")),
     ("mem-per-gpu", ' ', Ignored("use `#DRIGS --mem` for the whole node")),
     ("cpus-per-gpu", ' ', Ignored("use `#DRIGS --cpus-per-task`")),

@@ -476,7 +476,7 @@ impl Runner {
                 (EndReason::Preempted, "the worker, because its machine is about to terminate")
             }
             StopCause::Ordered(reason) => (end_reason(reason), "the controllers"),
-            StopCause::NotOurs => (EndReason::NodeLost, "the worker, because the attempt is no longer assigned to this worker"),
+            StopCause::NotOurs => (EndReason::NodeLost, "the worker, as the task was unassigned"),
         };
         match self.attempts.stage(attempt) {
             Stage::Executing => {}
@@ -487,7 +487,7 @@ impl Runner {
             Stage::Downloading | Stage::Uploading => {
                 self.staged.remove(&attempt);
                 let unstarted =
-                    || outcome_now(reason, "the attempt was stopped while its input data was being downloaded");
+                    || outcome_now(reason, "the attempt was stopped while downloading its data");
                 let outcome = self.transfers.cancel(attempt).unwrap_or_else(unstarted);
                 return self.attempts.finish(attempt, outcome);
             }
