@@ -121,7 +121,7 @@ fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T,
 fn weight(text: &str) -> Result<(String, u32), String> {
     match text.split_once('=').map(|(name, weight)| (name, weight.parse())) {
         Some((name, Ok(weight @ 1..=1_000_000))) => Ok((name.to_owned(), weight)),
-        _ => Err(format!("`{text}` is not a name with a weight from 1 to 1000000, such as ann=2")),
+        _ => Err(format!("`{text}` is not NAME=WEIGHT with a weight from 1 to 1000000, such as ann=2")),
     }
 }
 
@@ -330,7 +330,7 @@ fn mean_wait(report: &Report, at_most: Option<u64>) -> String {
 fn notes(simulated: &[PolicyResult], unit: &str) -> Vec<String> {
     let Some(first) = simulated.first() else { return Vec::new() };
     let mut notes = vec![format!(
-        "(JCT: job completion time. WAIT: time to first start; SMALL is up to 1 {unit}, MEDIUM up to 8. USED: {unit} allocation. \
+        "(JCT: job completion time. WAIT: time to first start. SMALL, MEDIUM, LARGE: WAIT for up to 1 {unit}, up to 8, and over 8. USED: {unit} allocation. \
          FAIR: 1 means equal slowdown for all users)"
     )];
     if first.report.left > 0 {

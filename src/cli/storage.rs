@@ -123,7 +123,7 @@ fn show_status(controllers: &[StorageStatus], session: &mut Session<'_>) -> Resu
     if locations.next().is_some_and(|first| locations.any(|other| other != first)) {
         session
             .screen
-            .note("warning: the controllers disagree about --storage; give all the same value");
+            .note("warning: the controllers disagree about --storage; use the same value on every controller");
     }
     Ok(())
 }

@@ -258,7 +258,7 @@ fn read(
         }
         Some(file) => read_source(file, &args.words, environment).map_err(|mut error| {
             if !flags.files.is_empty() && !args.words.is_empty() {
-                error.message += &format!(". To upload it, repeat the flag: --files {file}");
+                error.message += &format!(". To upload that path, repeat the flag: --files {file}");
             }
             error
         })?,

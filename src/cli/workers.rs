@@ -128,7 +128,7 @@ pub async fn act(args: WorkerArgs, session: &mut Session<'_>) -> Result<(), Fail
 fn confirm(name: &str, session: &mut Session<'_>) -> Result<(), Failure> {
     session.screen.note(format!(
         "Continue only if {name} is off or its jobs have been stopped.\n\
-         Otherwise its jobs will run twice until it reconnects. Forget it? [y/N]"
+         Otherwise its jobs will run twice until the worker reconnects. Forget the worker? [y/N]"
     ));
     let mut answer = String::new();
     let _ = io::stdin().lock().read_line(&mut answer);

@@ -63,7 +63,7 @@ impl Fencer {
                 let result = self.fence(term, member.id, &member.address, &workers).await;
                 let error = result.err().filter(|_| !workers.is_empty());
                 if let Some(error) = error.as_ref().filter(|_| last.is_none_or(|it| !it.has_failed)) {
-                    warn!(controller = member.id, %error, "failover of an unreachable worker's jobs is delayed: a controller has not confirmed that it stopped renewing the lease that lets them run. The jobs are requeued when it confirms, or after their lost_after timeout");
+                    warn!(controller = member.id, %error, "failover of an unreachable worker's jobs is delayed: a controller has not confirmed that it stopped renewing the worker's lease. The jobs are requeued when that controller confirms, or after their lost_after timeout");
                 }
                 (member.id, Asked { at: Instant::now(), has_failed: error.is_some() })
             })

@@ -93,7 +93,7 @@ impl Upload {
         let mut files = BTreeMap::clone(&self.files);
         files.retain(|name, _| !omitted.iter().any(|venv| name.starts_with(venv)));
         let warnings = omitted.iter().map(|venv| {
-            format!("left out the virtual environment `{}`; install its packages on the worker, and add it to .drigsignore", venv.display())
+            format!("left out the virtual environment `{}`; install its packages on the worker, and list the directory in .drigsignore", venv.display())
         });
         let (warnings, size) = (warnings.collect(), total_size(&files));
         Some(Upload { omitted, files: Arc::new(files), size, warnings, ..self.clone() })
@@ -222,7 +222,7 @@ impl Upload {
             return Err(problem);
         }
         session.screen.note(format!(
-            "drigs: warning: {}. The upload is accepted only because it is under {} compressed",
+            "drigs: warning: {}. The files are embedded in the job spec instead, which works only up to {} compressed",
             problem.message,
             Files::MAX_SIZE
         ));

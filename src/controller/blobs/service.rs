@@ -366,7 +366,7 @@ fn check_sender(peers: &Peers, request: &PeerRequest) -> Result<(), ApiError> {
     let PeerRequest { cluster_id, to, location, operation } = request;
     if *to != peers.id() || *cluster_id != peers.replica.raft.cluster_id() {
         return Err(unavailable(format!(
-            "the process at the address of controller {to} is not that member of this cluster"
+            "the process at the address of controller {to} has a different controller ID or belongs to another cluster"
         )));
     }
     let must_agree = matches!(
@@ -375,7 +375,7 @@ fn check_sender(peers: &Peers, request: &PeerRequest) -> Result<(), ApiError> {
     );
     if must_agree && *location != peers.location {
         return Err(unavailable(format!(
-            "the controllers disagree: controller {to} has --storage {}, and another has {location}; give all the same value",
+            "the controllers disagree: controller {to} has --storage {}, and another has {location}; use the same value on every controller",
             peers.location
         )));
     }

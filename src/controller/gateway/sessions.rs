@@ -58,7 +58,7 @@ impl Sessions {
         let start = format!("{}{}:", self.cookie_start, percent_encode(owner.as_str()));
         if self.cookies(headers).any(|pair| !pair.starts_with(start.as_bytes())) {
             let message = format!(
-                "this browser has opened another user's service, whose pages could access the services of {owner} if you signed in to those too; use a private window, or restart the browser"
+                "this browser has opened another user's service, whose pages could access the services of {owner} if you signed in to {owner}'s services in the same browser; use a private window, or restart the browser"
             );
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }

@@ -232,9 +232,9 @@ fn check_overlap(state: &State, name: &str, new: &Reservation) -> Result<(), Api
     };
     let both = existing.workers.intersection(&new.workers);
     let both = both.filter_map(|id| state.workers.get(id)).map(|row| row.name.as_str());
-    let both = both.collect::<Vec<_>>().join(", ");
+    let shared_workers = both.collect::<Vec<_>>().join(", ");
     let message = format!(
-        "reservation `{other}` already reserves {both} during the requested time and does not include user {user}; choose another time or run `drigs reserve {other} --cancel`"
+        "reservation `{other}` already reserves {shared_workers} during the requested time and does not include user {user}; choose another time or run `drigs reserve {other} --cancel`"
     );
     Err(ApiError::new(ErrorKind::Conflict, message))
 }
