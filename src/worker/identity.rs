@@ -52,7 +52,7 @@ pub enum IdentityConflict {
     /// Jobs are running from the data directory, but its `worker.json` is missing. Generating a new identity would make this
     /// worker take over another worker's jobs.
     #[error(
-        "the data directory {0} has no identity file ({FILE}), but jobs run from it ({1}). If it is a copy of another worker's directory, start with an empty directory instead; \
+        "the data directory {0} has no identity file ({FILE}), but jobs run from it (running jobs: {1}). If it is a copy of another worker's directory, start with an empty directory instead; \
          if its {FILE} was lost, stop the jobs first: `drigs worker stop-all --data-dir {0}`"
     )]
     Orphans(String, usize),

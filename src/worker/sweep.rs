@@ -56,7 +56,7 @@ pub async fn run(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
         print(format_args!("attempt {} finished but has left {}", it.attempt, left.join(", ")));
     }
     if leftovers.is_empty() && foreign.is_empty() {
-        print(format_args!("no leftover job processes or foreign GPU processes found"));
+        print(format_args!("no leftover job processes, and no GPU use outside this worker's jobs"));
     }
     if dry_run || leftovers.is_empty() {
         return Ok(());

@@ -31,7 +31,7 @@ pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     let left = left.await?.len();
     anyhow::ensure!(
         left == 0,
-        "cannot kill all processes of the previous worker in this data directory ({left} left)"
+        "cannot kill all processes of the previous worker in this data directory (processes still running: {left})"
     );
     Ok(())
 }

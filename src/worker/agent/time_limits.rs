@@ -16,7 +16,7 @@ pub(super) fn publish(attempts: &mut Attempts, dir: &DataDir) {
             // The attempt's directory is still being created.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => {
-                warn!(%attempt, %error, "cannot record the attempt's time limit; its previous limit applies until this succeeds")
+                warn!(%attempt, %error, "cannot record the attempt's time limit; its previous limit applies until the new one is recorded")
             }
         }
     }

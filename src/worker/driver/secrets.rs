@@ -84,7 +84,7 @@ pub fn add_to(launch: &mut Launch, secrets: Variables) -> io::Result<Option<File
         } else if value.contains(['\n', '\r']) {
             return Err(invalid(
                 &name,
-                "has several lines, which Docker cannot pass under that name; choose another name",
+                "has several lines, which Docker cannot pass in an environment variable of that name; choose another name",
             ));
         } else {
             writeln!(file, "{name}={value}")?;

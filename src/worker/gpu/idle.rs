@@ -74,7 +74,7 @@ impl IdlePeriod {
             }
             self.warned_at = Some(now);
             let consequence =
-                timeout.map_or(String::from("cancel it if it no longer needs them"), |it| {
+                timeout.map_or(String::from("cancel the job if it no longer needs them"), |it| {
                     format!("its queue stops it if they stay idle for another {}", it - warn_after)
                 });
             return Some(Verdict::Warn(format!(

@@ -69,7 +69,7 @@ impl Freezer {
             running.iter().try_for_each(|process| process.signal(Signal::STOP))?;
             self.suspended.extend(running);
         }
-        Err(io::Error::other("the job keeps creating processes"))
+        Err(io::Error::other("the job keeps creating processes faster than they can be suspended"))
     }
 }
 

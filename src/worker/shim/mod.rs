@@ -468,7 +468,7 @@ impl Shim {
             && exit.stopped.is_none()
             && matches!(exit.ended, Ended::Exit(code) if code > SIGNAL_BASE)
         {
-            let message = String::from("docker: the daemon was stopped, and the container with it");
+            let message = String::from("docker: the daemon was stopped, which ended the container");
             exit.ended = Ended::WorkerFailed { message };
         }
     }
@@ -553,7 +553,7 @@ impl Shim {
 
     fn stop_without_contact(&mut self, grace: Millis) {
         self.lost_contact = true;
-        self.stop(StopCause::LostContact, "the worker's loss of contact", Millis(0), grace);
+        self.stop(StopCause::LostContact, "the worker losing controller contact", Millis(0), grace);
     }
 
     /// Stops the job if it reaches its time limit or prints nothing for too long. Each limit triggers at most once, and time for

@@ -147,7 +147,7 @@ impl Download {
             }
         })?;
         let variables = values.iter().map(|(name, value)| (name.as_str(), value.0.as_slice()));
-        let context = String::from("cannot keep them in memory");
+        let context = String::from("cannot keep the secrets in memory");
         SecretEnv::new(variables).map(Some).map_err(|source| blob::Error::Io { context, source })
     }
 
@@ -282,7 +282,7 @@ fn explain_denial(error: blob::Error, plan: &Plan) -> blob::Error {
     }
     let user = plan.account.as_ref().map_or("the worker's own user", |it| it.name.as_str());
     blob::Error::Refused(format!(
-        "{error}; the job runs as {user}: use --files to run in a directory of its own, or --chdir to choose a writable one"
+        "{error}; the job runs as {user}: use --files to give the job its own working directory, or --chdir to choose a writable directory"
     ))
 }
 
@@ -315,7 +315,7 @@ fn ensure_space(dir: &Dir, size: Bytes) -> blob::Result<()> {
     let disk = fstatvfs(dir).ok().filter(|disk| disk.f_blocks > 0);
     match disk.map(|disk| Bytes(disk.f_bavail * disk.f_frsize)) {
         Some(free) if free < size => Err(blob::Error::Io {
-            context: format!("they take {size}, and the worker's disk has {free} free"),
+            context: format!("the download needs {size}, and the worker's disk has {free} free"),
             source: io::ErrorKind::StorageFull.into(),
         }),
         Some(_) | None => Ok(()),

@@ -31,7 +31,7 @@ pub fn expand(dir: &Dir, pattern: &Path) -> blob::Result<Vec<PathBuf>> {
             }
             if found.len() + unreadable.len() > MAX_MATCHES {
                 return Err(blob::Error::Refused(format!(
-                    "`{}` matches more than {MAX_MATCHES} paths; name their directory instead",
+                    "`{}` matches more than {MAX_MATCHES} paths; specify the directory that contains them instead",
                     pattern.display()
                 )));
             }

@@ -171,7 +171,7 @@ fn describe_omissions(walked: Walked, expects_all: bool) -> Option<String> {
     let mut problems: Vec<String> = missing.chain(walked.refused).collect();
     if problems.len() > MAX_PATHS_LISTED {
         problems.truncate(MAX_PATHS_LISTED);
-        problems.push(String::from("more paths were left out"));
+        problems.push(String::from("more paths, not listed here, were not uploaded"));
     }
     if !problems.is_empty() && walked.entries > 0 {
         problems.push(String::from("the other artifacts were uploaded"));

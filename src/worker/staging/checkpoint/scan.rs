@@ -120,7 +120,7 @@ impl Entry {
             }
             if pending.len() >= *budget {
                 return Err(io::Error::other(format!(
-                    "it has more than {MAX_FILES} files; delete old checkpoints"
+                    "the checkpoint directory has more than {MAX_FILES} files; delete old checkpoints"
                 )));
             }
         }
