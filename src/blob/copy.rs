@@ -180,7 +180,7 @@ impl Sink for Merger<'_> {
         if !self.seen.insert(self.seen.hasher().hash_one(below)) {
             if entry.kind != Kind::Directory {
                 let message = format!(
-                    "several nodes have `{}`; copied the first node's file. Select another with --node",
+                    "several nodes have `{}`; copied the first node's file. Select another node with --node",
                     entry.path.display()
                 );
                 note(&mut self.report.skipped, message);

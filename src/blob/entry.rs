@@ -126,7 +126,7 @@ impl Validator {
             && let Some(link) = path.ancestors().skip(1).find(is_link)
         {
             return Err(Error::Refused(format!(
-                "`{}` is below the symbolic link `{}`; leave out one of them",
+                "`{}` is below the symbolic link `{}`; exclude either that path or the link",
                 path.display(),
                 link.display()
             )));
@@ -145,7 +145,7 @@ impl Validator {
         self.size = self.size.saturating_add(entry.size());
         if self.size > self.limits.size {
             return Err(Error::Refused(format!(
-                "the files exceed the limit of {} at `{}` ({}); leave out large files",
+                "the files exceed the limit of {} at `{}` (file size {}); leave out large files",
                 Bytes(self.limits.size),
                 path.display(),
                 Bytes(entry.size())

@@ -94,7 +94,7 @@ impl Root {
     pub fn decode(bytes: &[u8]) -> Result<Root> {
         let Some((&version, mut bytes)) = bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first)
         else {
-            return Err(Error::Refused("the hash does not name an uploaded directory".into()));
+            return Err(Error::Refused("no uploaded directory has the given hash".into()));
         };
         if version != VERSION {
             return Err(Error::Refused(format!(

@@ -280,7 +280,7 @@ fn limits(spec: &JobSpec) -> String {
     parts.extend(spec.time_limit.map(|limit| format!("time limit {limit}")));
     if spec.retry.max > 0 {
         let more = spec.retry.vram_percent.map(|percent| {
-            format!(", with {} times the VRAM after running out of it", f64::from(percent) / 100.0)
+            format!(", with {} times the VRAM after a GPU OOM error", f64::from(percent) / 100.0)
         });
         let tries = match spec.retry.max {
             1 => String::from("1 retry"),

@@ -52,7 +52,7 @@ pub async fn usage_by_job(
             0 => String::new(),
             more => format!("; {more} more not shown, use -n to show more"),
         };
-        screen.note(format!("(attempts that ran between {since} and {until}, each in full{more})"));
+        screen.note(format!("(attempts that ran between {since} and {until}; usage covers each attempt's entire run{more})"));
     }
     Ok(())
 }
@@ -90,7 +90,7 @@ fn attempts_table(report: &MetricsReport, screen: &Screen<'_>) -> String {
         });
     let more = match report.more {
         0 => String::new(),
-        more => format!("and {more} more, which (all) includes\n"),
+        more => format!("and {more} more, not shown but included in the (all) row\n"),
     };
     format!("\n{}{more}", summary_columns(table, |row| row.1).draw(screen))
 }

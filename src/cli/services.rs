@@ -23,7 +23,7 @@ struct Row<'a> {
 }
 
 const NO_GATEWAY: &str =
-    "services have no URL, because no reachable controller runs a gateway; check their --gateway";
+    "services have no URL: no reachable controller runs a gateway; check controller flag --gateway";
 
 pub async fn run(args: ServicesArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     args.watch

@@ -16,10 +16,10 @@ async fn show(session: &mut Session<'_>) -> Result<(), Failure> {
     screen.show(&standings, |screen| table(&standings, screen))?;
     if screen.is_table() {
         screen
-            .note(format!("(rank 1 goes first; usage counts half after {})", standings.half_life));
+            .note(format!("(rank 1 runs first; usage has a half-life of {})", standings.half_life));
         if !standings.active {
             screen
-                .note("(the current order ignores these ranks; see `drigs policy set fair-share`)");
+                .note("(the active policy ignores these ranks; see `drigs policy set fair-share`)");
         }
     }
     Ok(())

@@ -329,7 +329,7 @@ fn restored_text(restored: &RestoredView, adopts: bool, screen: &Screen<'_>) -> 
     let RestoredView { cluster_id, controller, address, data_dir, backup } = restored;
     let workers = match adopts {
         true => {
-            format!("Workers of cluster {} will be adopted when they connect", backup.cluster_id)
+            format!("Workers of cluster {} can join the restored cluster", backup.cluster_id)
         }
         false => format!(
             "Workers of cluster {} are rejected, because it may still be running. If it is permanently gone, restore with --adopt-workers",

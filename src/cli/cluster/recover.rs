@@ -116,7 +116,7 @@ fn check_log_is_newest<'a>(
     let location = location.map_or_else(String::new, |member| format!(" at {}", member.address));
     Err(Failure::failed(format!(
         "recovery aborted: controller {id}{location} has a newer log, up to entry {index} of term {term}, and those entries would be lost. \
-             Stop that controller and run `drigs cluster recover` on its data directory instead. To recover from this one anyway, pass --abandon-majority"
+             Stop that controller and run `drigs cluster recover` on its data directory instead. To use this data directory anyway, pass --abandon-majority"
     )))
 }
 

@@ -102,7 +102,7 @@ pub async fn run(
     let tasks = demo.check_witnesses(array, &acknowledged)?;
     demo.wait_for_member(leader).await?;
     step(&format!(
-        "Checked: {} acknowledged submissions, {tasks} tasks: none lost, none run twice; gap {} ms.",
+        "Checked: {} acknowledged submissions, {tasks} tasks: none lost, none run twice; longest acknowledgement gap {} ms.",
         jobs.len(),
         gap.as_millis()
     ));
