@@ -121,7 +121,9 @@ fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T,
 fn weight(text: &str) -> Result<(String, u32), String> {
     match text.split_once('=').map(|(name, weight)| (name, weight.parse())) {
         Some((name, Ok(weight @ 1..=1_000_000))) => Ok((name.to_owned(), weight)),
-        _ => Err(format!("`{text}` is not NAME=WEIGHT with a weight from 1 to 1000000, such as ann=2")),
+        _ => Err(format!(
+            "`{text}` is not NAME=WEIGHT with a weight from 1 to 1000000, such as ann=2"
+        )),
     }
 }
 

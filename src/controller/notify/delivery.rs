@@ -73,7 +73,9 @@ async fn lead(raft: &Raft, secrets: &Secrets, term: &Arc<Term>) {
 async fn propose(term: &Term, changes: Vec<NotifyChange>) -> bool {
     let commands = changes.into_iter().map(Command::ChangeNotifications).collect();
     let result = term.propose(commands).await;
-    result.inspect_err(|error| warn!(%error, "cannot update the notification queue; retrying")).is_ok()
+    result
+        .inspect_err(|error| warn!(%error, "cannot update the notification queue; retrying"))
+        .is_ok()
 }
 
 /// Delivers the notifications of one destination, oldest first.
