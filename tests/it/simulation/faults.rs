@@ -147,6 +147,8 @@ impl World {
         self.note(|| String::from("fault injection stops"));
         for number in 0..self.controllers.len() {
             let term = self.controllers[number].lead.as_ref().map(|lead| lead.term);
+            // A leader's partition ends when it steps down, which a leader that has crashed never does.
+            self.controllers[number].isolated &= term.is_some();
             match term {
                 Some(term) if term != self.log.term => self.step_down(number, term),
                 _ => self.after(0, SimEvent::ControllerBack(number)),
