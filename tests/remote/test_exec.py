@@ -228,7 +228,7 @@ class Limits(ClusterTest):
         for _ in range(64):
             client = self.cluster.spawn(DRIGS, "exec", job, "sh", "-c", "echo; exec sleep 3600", stdout=PIPE)
             self.assertEqual(client.stdout.readline(), "\n")
-        self.assertIn("maximum of 64 commands", self.cluster.error("exec", job, "true"))
+        self.assertIn("maximum of 64 `drigs exec` commands", self.cluster.error("exec", job, "true"))
         client.kill()
         wait_for("a free slot", lambda: self.cluster.drigs("exec", job, "true", check=False).returncode == 0)
 
