@@ -42,9 +42,9 @@ pub fn text(explanation: &Explanation, screen: &Screen<'_>) -> String {
         let _ = writeln!(text, "  {line}");
     }
     match explanation.ahead {
-        Some(0) => text.push_str("  No job is ahead of it in the queue.\n"),
-        Some(1) => text.push_str("  1 job is ahead of it in the queue.\n"),
-        Some(ahead) => drop(writeln!(text, "  {ahead} jobs are ahead of it in the queue.")),
+        Some(0) => text.push_str("  No job is ahead of this job in the queue.\n"),
+        Some(1) => text.push_str("  1 job is ahead of this job in the queue.\n"),
+        Some(ahead) => drop(writeln!(text, "  {ahead} jobs are ahead of this job in the queue.")),
         None => {}
     }
     if let Some(start) = explanation.earliest_start {

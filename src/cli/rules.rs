@@ -108,7 +108,7 @@ fn ageing(text: &str) -> Result<Ageing, String> {
 pub(super) fn half_life(text: &str) -> Result<Millis, String> {
     match Millis::parse(text, Millis::from_secs(60)) {
         Ok(length) if !HalfLife::RANGE.contains(&length) => {
-            Err(String::from("a half-life must be from 1s to 365d, such as 7d"))
+            Err(String::from("the fair-share half-life must be from 1s to 365d, such as 7d"))
         }
         parsed => parsed.map_err(|error| error.to_string()),
     }

@@ -15,8 +15,10 @@ async fn show(session: &mut Session<'_>) -> Result<(), Failure> {
     }
     screen.show(&standings, |screen| table(&standings, screen))?;
     if screen.is_table() {
-        screen
-            .note(format!("(rank 1 runs first; usage has a half-life of {})", standings.half_life));
+        screen.note(format!(
+            "(jobs of rank 1 start first; past usage decays with a half-life of {})",
+            standings.half_life
+        ));
         if !standings.active {
             screen
                 .note("(the active policy ignores these ranks; see `drigs policy set fair-share`)");

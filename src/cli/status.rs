@@ -41,7 +41,7 @@ async fn has_controller(api: &dyn Api) -> bool {
 
 fn text(status: &StatusView) -> String {
     let leader = status.leader.map_or_else(
-        || String::from("no leader: nothing starts until one is elected"),
+        || String::from("no leader: no jobs start until one is elected"),
         |leader| format!("leader is {leader}"),
     );
     let TaskCountsView { scheduled, recovering, completed, failed, cancelled, .. } = status.tasks;

@@ -116,7 +116,7 @@ impl JobClass {
     /// Returns the reason why the job's queue or its `--exclude` rules out the worker, if one does.
     pub fn exclusion(&self, worker: &Worker) -> Option<&'static str> {
         if !self.queue_workers.is_empty() && !self.queue_workers.contains(&worker.name) {
-            return Some("not among the workers of the job's queue");
+            return Some("outside the set of workers that the job's queue may use");
         }
         self.excluded.contains(&worker.name).then_some("excluded by the job (--exclude)")
     }

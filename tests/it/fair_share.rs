@@ -37,7 +37,9 @@ fn a_user_who_just_had_all_gpus_waits_for_one_who_had_none() {
 
     assert_eq!(ranks(&lab), ["1 bob", "2 ann"]);
     let explanation = lab.run_ok(&["explain", &anns[1].to_string()]);
-    for part in ["`ann` has rank 2 of 2 users", "ahead with waiting jobs: bob", "half after 3d"] {
+    for part in
+        ["`ann` has rank 2 of 2 users", "higher and with waiting jobs: bob", "half-life of 3d"]
+    {
         assert!(explanation.contains(part), "{explanation}");
     }
     fs::write(go, "").unwrap();
@@ -66,7 +68,7 @@ fn standings_survive_a_failover_and_a_restart_of_all_controllers() {
     assert_eq!(ranks(&lab), ["1 bob", "2 ann"]);
 
     let rejected = lab.drigs(&["policy", "set", "fifo", "--half-life", "0"]);
-    assert!(text(&rejected).contains("a half-life must be from 1s to 365d"), "{rejected:?}");
+    assert!(text(&rejected).contains("half-life must be from 1s to 365d"), "{rejected:?}");
     assert!(lab.run_ok(&["policy"]).contains("fair-share"));
 }
 

@@ -506,7 +506,7 @@ fn unattributed_vram_is_not_free_and_explain_shows_it() {
     assert_eq!(state(&lab, pair), TaskState::Queued);
     let explanation = lab.run_ok(&["explain", &pair.to_string()]);
     assert!(
-        explanation.contains("foreign processes use 14G of gpu-1 on worker-1"),
+        explanation.contains("processes outside DRIGS use 14G of VRAM on gpu-1 on worker-1"),
         "{explanation}"
     );
     leak(Bytes(0));

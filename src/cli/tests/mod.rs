@@ -375,7 +375,7 @@ fn inspect_and_explain() {
             job 15 is QUEUED (RESOURCES)
               It needs 8 GPUs on each of 2 workers.
               3 of 3 workers have too few free GPUs: job 14 holds 4 of gpu-box-1.
-              2 jobs are ahead of it in the queue.
+              2 jobs are ahead of this job in the queue.
               Estimated start, based on time limits: 12:10:00 (in 10m).
         "#]],
     );

@@ -89,7 +89,7 @@ fn enter_opens_job_details() {
             "job 15 is QUEUED (RESOURCES)                                                                        "
             "  It needs 8 GPUs on each of 2 workers.                                                             "
             "  3 of 3 workers have too few free GPUs: job 14 holds 4 of gpu-box-1.                               "
-            "  2 jobs are ahead of it in the queue.                                                              "
+            "  2 jobs are ahead of this job in the queue.                                                        "
             "  Estimated start, based on time limits: 12:10:00 (in 10m).                                         "
             "                                                                                                    "
             "epoch 1                                                                                             "
@@ -233,7 +233,7 @@ fn filtered_and_sorted() {
             "                                                                                                    "
             "                                                                                                    "
             "                                                                                                    "
-            "only `held`, esc for all  s sorted most GPUs first  q quit                                          "
+            "filter: `held`  esc clear  s sorted most GPUs first  q quit                                         "
         "#]],
     );
 }
@@ -309,7 +309,7 @@ fn gpus_use_the_rows_that_jobs_leave_and_hidden_ones_are_counted() {
     let fits = screen_of_height(&Fake::default(), "", 10);
     assert!(fits.contains("gpu-box-2") && !fits.contains("to scroll"), "{fits}");
     let short = screen_of_height(&Fake::default(), "", 9);
-    assert!(short.contains("2 more of 3 rows (0 above)"), "{short}");
+    assert!(short.contains("2 of 3 rows hidden (0 above)"), "{short}");
     let scrolled = screen_of_height(&Fake::default(), "\t↓↓", 9);
     assert!(scrolled.contains("gpu-box-2"), "{scrolled}");
 }

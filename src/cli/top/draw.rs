@@ -56,7 +56,7 @@ fn summary(snapshot: &Snapshot, error: Option<&str>, screen: &Screen<'_>) -> Tex
     let status = &snapshot.status;
     let leader = match (error, status.leader) {
         (Some(error), _) => format!("not up to date: {error}").red().bold(),
-        (None, None) => String::from("no leader: nothing starts until one is elected").red().bold(),
+        (None, None) => String::from("no leader: no jobs start until one is elected").red().bold(),
         (None, Some(leader)) => Span::from(format!("leader: controller {leader}")),
     };
     let counts = (status.controllers_reachable, status.controllers);
@@ -180,8 +180,11 @@ fn draw_workers(frame: &mut Frame<'_>, app: &mut App, workers: Vec<Row<'static>>
         Constraint::Fill(1),
     ];
     let keys = if app.focus == Focus::Workers { "↑↓" } else { "tab, then ↑↓" };
-    let hint =
-        format!("{hidden} more of {} rows ({} above); {keys} to scroll", workers.len(), app.scroll);
+    let hint = format!(
+        "{hidden} of {} rows hidden ({} above); {keys} to scroll",
+        workers.len(),
+        app.scroll
+    );
     frame.render_widget(Line::from(hint.yellow()), footer);
     let names = ["WORKER", "STATE", "GPU", "VRAM", "BUSY", "HEALTH", "HELD BY"];
     let rows = workers.into_iter().skip(app.scroll);
@@ -275,7 +278,7 @@ fn keys(app: &App) -> Line<'static> {
         Mode::Details(..) => String::from("esc back  c cancel  q quit"),
         Mode::List if app.message.is_some() => app.message.clone().unwrap_or_default(),
         Mode::List if !app.filter.is_empty() => {
-            format!("only `{}`, esc for all  {sorted}  q quit", app.filter)
+            format!("filter: `{}`  esc clear  {sorted}  q quit", app.filter)
         }
         Mode::List => {
             let more = app.snapshot().is_some_and(|snapshot| snapshot.truncated);

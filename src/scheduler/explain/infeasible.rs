@@ -165,7 +165,9 @@ fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
     if let Some(taint) =
         workers.iter().find_map(|it| class.taint(it).filter(|_| class.missing_label(it).is_none()))
     {
-        return format!("all matching workers are tainted; add a job label such as taint={taint}");
+        return format!(
+            "all matching workers are tainted (reserved for jobs with a matching label); add a job label such as taint={taint}"
+        );
     }
     let labels: Vec<String> =
         class.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();

@@ -21,8 +21,10 @@ pub(super) fn describe(state: &State, job: &Job, now: Timestamp) -> Vec<String> 
     let among_queues = own_queue.map(|own| line(own, &queues, counted(queues.len(), "queue")));
     let group = format!("{} in queue `{queue}`", counted(users.len(), "user"));
     let among_users = own_user.map(|own| line(own, &users, group));
-    let hint =
-        format!("usage counts half after {}; `drigs share` shows all standings", all.half_life);
+    let hint = format!(
+        "past usage decays with a half-life of {}; `drigs share` shows all fair-share ranks",
+        all.half_life
+    );
     among_queues.into_iter().chain(among_users).chain([hint]).collect()
 }
 
@@ -45,7 +47,7 @@ fn line(own: &Standing, competitors: &[&Standing], group: String) -> String {
         names.push(format!("and {more} more"));
     }
     if !names.is_empty() {
-        text += &format!("; ahead with waiting jobs: {}", names.join(", "));
+        text += &format!("; ranked higher and with waiting jobs: {}", names.join(", "));
     }
     text
 }

@@ -68,12 +68,15 @@ fn describe_excess(vram: &GpuCapacity, gpu: &str) -> String {
     let by_jobs = vram.as_allocated().free - vram.free - vram.others;
     let free = Bytes::from_gib(vram.free.0 >> 30);
     if vram.others > Bytes(0) && !vram.is_allocated() && free > Bytes(0) {
-        format!("foreign processes use {} of {gpu}; --gpu-mem {free} would fit", vram.others)
+        format!(
+            "processes outside DRIGS use {} of VRAM on {gpu}; --gpu-mem {free} would fit",
+            vram.others
+        )
     } else if vram.others > Bytes(0) {
-        format!("foreign processes use {} of {gpu}", vram.others)
+        format!("processes outside DRIGS use {} of VRAM on {gpu}", vram.others)
     } else if vram.is_allocated() {
         format!("the jobs that share {gpu} exceed their VRAM requests by {by_jobs}")
     } else {
-        format!("{by_jobs} of {gpu} is still in use, although the GPU is not allocated")
+        format!("{by_jobs} of VRAM on {gpu} is still in use, although the GPU is not allocated")
     }
 }

@@ -41,11 +41,11 @@ impl Waiting<'_> {
             WaitReason::Dependency => self.dependencies(),
             WaitReason::BeginTime => {
                 let begin = self.job.spec.begin.unwrap_or(now);
-                vec![format!("waiting for the begin time, {}", relative_time(begin, now))]
+                vec![format!("waiting for the begin time (--begin), {}", relative_time(begin, now))]
             }
             WaitReason::Quota => self.quota(),
             WaitReason::MaxRunning => vec![format!(
-                "the array is at its limit of {}",
+                "the job array is at its concurrency limit of {}",
                 counted(state.active_of(id), "running task")
             )],
             WaitReason::Backoff => self.backoff(),
@@ -148,7 +148,7 @@ impl Waiting<'_> {
             Condition::Started { .. } => format!("waiting for {awaited} to start (after)"),
             Condition::Task { kind, .. } => format!("waiting for {awaited} to finish ({kind})"),
             Condition::Corresponding(_) => format!(
-                "waiting for {} of {awaited} to succeed (aftercorr); each releases the task with the same index",
+                "waiting for {} of {awaited} to succeed (aftercorr); each task of this job can start when the task with the same index has succeeded",
                 counted(tasks.len(), "task")
             ),
             Condition::Singleton => format!(

@@ -26,9 +26,9 @@ fn holds_dependencies_and_begin_times() {
             2: PENDING DEPENDENCY
               waiting for job 1 (afterany), which is PENDING
             3: PENDING BEGIN_TIME, not before 14:30:00
-              waiting for the begin time, in 2h25m
+              waiting for the begin time (--begin), in 2h25m
             3.0: PENDING BEGIN_TIME, not before 14:30:00
-              waiting for the begin time, in 2h25m
+              waiting for the begin time (--begin), in 2h25m
             NO, job 3 has no task 1
             job 3 held
             3: PENDING HELD
@@ -284,7 +284,7 @@ fn limits_of_queues_and_arrays() {
               queue `night` is using 2 of its quota of 3 GPUs; this job needs 2 more
             3: SCHEDULED MAX_RUNNING
               10 tasks: 2 starting, 8 queued
-              the array is at its limit of 2 running tasks
+              the job array is at its concurrency limit of 2 running tasks
               3.0.1 is starting on a, scheduled 0s ago
               3.1.1 is starting on a, scheduled 0s ago
         "#]],

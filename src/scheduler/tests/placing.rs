@@ -226,7 +226,7 @@ fn a_tainted_worker_accepts_only_jobs_with_the_label() {
          job other
          infeasible 1",
         expect![[r#"
-            no worker can run this job: all matching workers are tainted; add a job label such as taint=interactive
+            no worker can run this job: all matching workers are tainted (reserved for jobs with a matching label); add a job label such as taint=interactive
         "#]],
     );
 }

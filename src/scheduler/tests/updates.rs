@@ -63,10 +63,10 @@ fn jobs_run_only_on_their_queues_workers_that_they_do_not_exclude() {
             1.1: QUEUED RESOURCES
               1 worker (b): insufficient CPUs (1 requested, 0 free)
               1 worker (a): excluded by the job (--exclude)
-              1 worker (c): not among the workers of the job's queue
+              1 worker (c): outside the set of workers that the job's queue may use
               1.0.1 is using 1 CPU on b; no time limit
             2: QUEUED INFEASIBLE
-              no worker can run this job: every worker is excluded by the job (--exclude) or not among the workers of the job's queue
+              no worker can run this job: every worker is excluded by the job (--exclude) or outside the set of workers that the job's queue may use
             3: QUEUED INFEASIBLE
               no worker can run this job: 2 CPUs requested, but the largest worker has 1 (the job's queue and --exclude allow 2 of 3 workers)
             1.1 -> c
@@ -105,20 +105,20 @@ fn explain_names_each_condition() {
               waiting for job 1, which has the same name and user, to finish (singleton)
             3: PENDING DEPENDENCY
               3 tasks: 3 pending
-              waiting for 3 tasks of job 1 to succeed (aftercorr); each releases the task with the same index
+              waiting for 3 tasks of job 1 to succeed (aftercorr); each task of this job can start when the task with the same index has succeeded
             1.0 -> a
             2 wait: DEPENDENCY
             1 wait: PRIORITY
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
             3.1: PENDING DEPENDENCY
-              waiting for 2 tasks of job 1 to succeed (aftercorr); each releases the task with the same index
+              waiting for 2 tasks of job 1 to succeed (aftercorr); each task of this job can start when the task with the same index has succeeded
             3.0 -> a
             1 wait: DEPENDENCY
             1 wait: PRIORITY
             3: SCHEDULED DEPENDENCY
               3 tasks: 1 starting, 2 pending
-              waiting for 2 tasks of job 1 to succeed (aftercorr); each releases the task with the same index
+              waiting for 2 tasks of job 1 to succeed (aftercorr); each task of this job can start when the task with the same index has succeeded
               3.0.1 is starting on a, scheduled 0s ago
         "#]],
     );

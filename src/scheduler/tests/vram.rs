@@ -96,27 +96,27 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
               1 worker (b): insufficient GPUs (2 requested, 0 free, 2 quarantined)
               1 worker (a): insufficient GPUs (2 requested, 1 free)
               1 worker (c): resources available
-              foreign processes use 15G of gpu-1 on a; --gpu-mem 1G would fit
+              processes outside DRIGS use 15G of VRAM on gpu-1 on a; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
             3: QUEUED NO_WORKERS, 2 ahead
               1 worker (b): 0 GPUs free, 2 quarantined
               1 worker (a): 1 GPU free
               1 worker (c): 2 GPUs free
-              foreign processes use 15G of gpu-1 on a; --gpu-mem 1G would fit
+              processes outside DRIGS use 15G of VRAM on gpu-1 on a; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
             1.0.1 placed
             4: QUEUED RESOURCES, 2 ahead
               1 worker (c): insufficient GPUs (2 requested, 0 free)
               1 worker (b): insufficient GPUs (2 requested, 0 free, 2 quarantined)
               1 worker (a): insufficient GPUs (2 requested, 1 free)
-              foreign processes use 15G of gpu-1 on a; --gpu-mem 1G would fit
+              processes outside DRIGS use 15G of VRAM on gpu-1 on a; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
               1.0.1 is using 2 GPUs, 1 CPU on c; no time limit
             5: QUEUED RESOURCES, 3 ahead
               1 worker (c): insufficient GPUs (2 requested, 0 free)
               1 worker (b): insufficient GPUs (2 requested, 0 free, 2 quarantined)
               1 worker (a): insufficient GPUs (2 requested, 1 free)
-              foreign processes use 15G of gpu-1 on a; --gpu-mem 1G would fit
+              processes outside DRIGS use 15G of VRAM on gpu-1 on a; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
               1.0.1 is using 2 GPUs, 1 CPU on c; no time limit
         "#]],
@@ -129,7 +129,7 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
         expect![[r#"
             1: QUEUED RESOURCES
               1 worker (a): insufficient GPUs (1 requested, 0 free)
-              12G of gpu-0 on a is still in use, although the GPU is not allocated
+              12G of VRAM on gpu-0 on a is still in use, although the GPU is not allocated
         "#]],
     );
     check(
