@@ -64,7 +64,7 @@ def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> Non
     name = Path(member.name)
     path = root / name
     if name.is_absolute() or ".." in name.parts or any((root / parent).is_symlink() for parent in name.parents):
-        raise DrigsError(f"refusing to extract {member.name!r}, which leaves the directory")
+        raise DrigsError(f"refusing to extract {member.name!r}, which points outside the directory being extracted")
     path.parent.mkdir(parents=True, exist_ok=True)
     if member.isdir():
         path.mkdir(exist_ok=True)
@@ -75,7 +75,7 @@ def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> Non
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             shutil.copyfileobj(contents, file)
     else:
-        raise DrigsError(f"refusing to extract {member.name!r}, which is a special file or a link that leaves the directory")
+        raise DrigsError(f"refusing to extract {member.name!r}, which is a special file or a link that points outside the directory being extracted")
 
 
 def _stays_inside(link: Path, target: Path) -> bool:

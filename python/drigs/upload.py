@@ -67,7 +67,7 @@ def _list(root: Path, here: Path) -> Iterator[Path]:
     ignore = Ignore(here if root.is_relative_to(here) else root)
     from_git = _git_files(root) if stat.S_ISDIR(root.stat().st_mode) else []
     if not from_git and not ignore.exists and (root / ".gitignore").is_file():
-        message = f"{root}/.gitignore is not applied, because Git lists no files there; copy its patterns to .drigsignore"
+        message = f"{root}/.gitignore is not applied, because Git lists no files in that directory; copy its patterns to .drigsignore"
         warnings.warn(message, stacklevel=4)
 
     @functools.cache

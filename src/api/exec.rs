@@ -117,7 +117,9 @@ impl Frame {
         while let Some(mut header) = buffer.get(..HEADER_LEN) {
             let (kind, length) = (header.get_u8(), header.get_u32() as usize);
             if length > MAX_PAYLOAD {
-                return Err(io::Error::other("an exec message is larger than the limit of 1 MiB"));
+                return Err(io::Error::other(
+                    "a message on a `drigs exec` stream is larger than the limit of 1 MiB",
+                ));
             }
             if buffer.len() < HEADER_LEN + length {
                 break;

@@ -88,7 +88,7 @@ impl Entry {
             return Ok(Some(destination));
         }
         Err(Error::Refused(format!(
-            "the symbolic link `{}` -> `{}` leaves the directory; replace it with a copy (`cp -rL`), or with a relative link that stays inside",
+            "the symbolic link `{}` -> `{}` points outside the directory being copied; replace the link with a copy (`cp -rL`), or with a relative link that stays inside",
             self.path.display(),
             target.display()
         )))
@@ -145,7 +145,7 @@ impl Validator {
         self.size = self.size.saturating_add(entry.size());
         if self.size > self.limits.size {
             return Err(Error::Refused(format!(
-                "the files exceed the limit of {} at `{}` (file size {}); leave out large files",
+                "the files exceed the limit of {} in total after adding `{}` (file size {}); leave out large files",
                 Bytes(self.limits.size),
                 path.display(),
                 Bytes(entry.size())
@@ -186,7 +186,9 @@ pub fn relative_path(path: &Path) -> Result<PathBuf> {
             Component::CurDir => {}
             Component::Normal(name) => normalized.push(name),
             Component::ParentDir | Component::RootDir | Component::Prefix(_) => {
-                return refuse("leaves the directory; use a relative path without `..`");
+                return refuse(
+                    "points outside the directory being copied; use a relative path without `..`",
+                );
             }
         }
     }

@@ -115,7 +115,7 @@ impl StoredFiles {
             false => ("artifacts", "with --artifacts PATH uploads the files at PATH when it ends"),
         };
         Err(Error::NotFound(format!(
-            "job {job}{task} has no {what}{origin}; a job submitted {when}, and uploaded files expire after the retention period"
+            "job {job}{task} has no {what}{origin}; a job submitted {when}. Uploaded files also expire after the retention period"
         )))
     }
 

@@ -213,7 +213,10 @@ impl Listing {
             if let Some(entry) = format::decode_entry(&mut self.buffer)? {
                 self.validator.check(&entry)?;
                 let fits = self.validator.size <= size && self.validator.entries <= entries;
-                ensure(fits, "the files exceed their declared size or number")?;
+                ensure(
+                    fits,
+                    "the files exceed the total size or file count that their upload declares",
+                )?;
                 return Ok(Some((Listed { entry, offset }, self)));
             }
             let Some(piece) = self.source.try_next().await? else { break };

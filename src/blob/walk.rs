@@ -250,7 +250,7 @@ fn resolve(dir: &Dir, requested: &Path) -> Result<(PathBuf, PathBuf)> {
         // cap-std reports an escape as a denial that does not come from the kernel.
         io::ErrorKind::PermissionDenied if error.raw_os_error().is_none() => {
             Error::Refused(format!(
-                "`{}` leaves the directory through a symbolic link; copy the files into the directory",
+                "`{}` points outside the directory being copied, through a symbolic link; replace the link with a copy of its target",
                 path.display()
             ))
         }

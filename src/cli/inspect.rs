@@ -289,7 +289,7 @@ fn limits(spec: &JobSpec) -> String {
         parts.push(tries + &more.unwrap_or_default());
     }
     parts.extend(spec.lost_after.map(|lost| match lost {
-        LostAfter::After(length) => format!("lost after {length} without worker contact"),
+        LostAfter::After(length) => format!("marked lost after {length} without worker contact"),
         LostAfter::Keep => String::from("keeps running without worker contact"),
     }));
     parts.join(", ")

@@ -130,7 +130,7 @@ fn weight(text: &str) -> Result<(String, u32), String> {
 fn load(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(load) if (0.001..=1000.0).contains(&load) => Ok(load),
-        _ => Err(format!("`{text}` is not a factor from 0.001 to 1000")),
+        _ => Err(format!("`{text}` is not a load factor from 0.001 to 1000")),
     }
 }
 
@@ -337,7 +337,9 @@ fn notes(simulated: &[PolicyResult], unit: &str) -> Vec<String> {
     )];
     if first.report.left > 0 {
         let left = counted(first.report.left, "task");
-        notes.push(format!("{left} never ran, because no machine meets the requirements"));
+        notes.push(format!(
+            "{left} never ran, because no simulated machine has the requested resources"
+        ));
     }
     let mean = |it: &&PolicyResult| it.report.jct_ms.mean;
     let Some(best) = simulated.iter().min_by_key(mean).filter(|best| mean(best) < mean(&first))

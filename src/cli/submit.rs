@@ -289,7 +289,7 @@ fn read_source(
     }
     if let Some(extra) = args.first() {
         return Err(Span::new(file).error(format!(
-            "a job file takes no arguments, but got `{extra}`; add it to the command in the file"
+            "a job file takes no arguments, but got `{extra}`; add that argument to the command in the job file"
         )));
     }
     Ok((spec::read_file(name, &text)?, Vec::new()))

@@ -129,7 +129,7 @@ async fn create(args: CreateArgs, session: &mut Session<'_>) -> Result<(), Failu
     let change = TokenChange::Create { name: name.clone(), hash, grant, lifetime };
     session.api.change_tokens(change).await?;
     let until = lifetime.map_or(String::from("until revoked"), |it| format!("for {it}"));
-    session.screen.note(format!("created {name}, valid {until}; it will not be shown again:"));
+    session.screen.note(format!("created token {name}, valid {until}; copy the token now, because it will not be shown again:"));
     let result = json!({ "name": name, "token": token });
     session.screen.show(&result, |_| format!("{token}\n"))?;
     print_join_line(args, token, session)

@@ -45,7 +45,7 @@ impl OutputReader {
         if let Some(wanted) = request.attempt.filter(|wanted| !is_known(wanted)) {
             let latest = row.attempts;
             return Err(not_found(format!(
-                "task {task} has no attempt {wanted}: its latest is {latest}"
+                "task {task} has no attempt {wanted}: its latest attempt is {latest}"
             )));
         }
         let is_wanted = |it: &&Attempt| request.attempt.is_none_or(|wanted| wanted == it.number);
@@ -362,11 +362,11 @@ fn part_with_output<'a>(
         let has = |part: &&Part| (part.slice.first_rank..after(part)).contains(&rank);
         let world = latest.parts.iter().map(after).max().unwrap_or(1);
         return latest.parts.iter().find(has).ok_or_else(|| {
-            not_found(format!("task {task} has no rank {rank}: its last is {}", world - 1))
+            not_found(format!("task {task} has no rank {rank}: its highest rank is {}", world - 1))
         });
     }
     latest.parts.get(request.node as usize).ok_or_else(|| {
         let last = latest.parts.len() - 1;
-        not_found(format!("task {task} has no node {}: its last is {last}", request.node))
+        not_found(format!("task {task} has no node {}: its last node is {last}", request.node))
     })
 }

@@ -101,7 +101,7 @@ async fn record_events(feed: EventFeed, metrics: Arc<Metrics>, stopping: Cancell
             Err(error) => {
                 metrics.history_write_errors.inc();
                 if !std::mem::replace(&mut is_failing, true) {
-                    warn!(%error, "cannot store history; recent events stay in memory until a retry succeeds");
+                    warn!(%error, "cannot store history in history.db; recent events stay in memory until a retry succeeds");
                 }
                 (RETRY_INTERVAL, false)
             }

@@ -205,8 +205,11 @@ async fn hold_and_release_reject_single_tasks() {
     node.submit("one").await;
     let task = TargetRef::Task(TaskId { job: JobId(1), index: 0 });
     for (action, expected) in [
-        (JobAction::Hold, "only whole jobs can be held: `drigs hold 1`"),
-        (JobAction::Release, "only whole jobs can be released: `drigs release 1`"),
+        (JobAction::Hold, "only whole jobs can be held, not individual tasks: run `drigs hold 1`"),
+        (
+            JobAction::Release,
+            "only whole jobs can be released, not individual tasks: run `drigs release 1`",
+        ),
     ] {
         let refused = node.local.act(task, action, UserName::from("ada")).await.unwrap_err();
         assert_eq!((refused.kind, refused.message.as_str()), (ErrorKind::Invalid, expected));
@@ -230,8 +233,12 @@ async fn missing_output_gives_a_specific_error() {
     };
     for (request, kind, expected) in [
         (log(1, 77, None, 0), ErrorKind::NotFound, "job 1 has no task 77"),
-        (log(1, 0, None, 3), ErrorKind::NotFound, "task 1.0 has no node 3: its last is 0"),
-        (log(1, 0, Some(9), 0), ErrorKind::NotFound, "task 1.0 has no attempt 9: its latest is 1"),
+        (log(1, 0, None, 3), ErrorKind::NotFound, "task 1.0 has no node 3: its last node is 0"),
+        (
+            log(1, 0, Some(9), 0),
+            ErrorKind::NotFound,
+            "task 1.0 has no attempt 9: its latest attempt is 1",
+        ),
         (log(2, 0, None, 0), ErrorKind::Conflict, "task 2.0 never started, so it has no output"),
     ] {
         let refused = node.local.logs(request).await.map(drop).unwrap_err();

@@ -94,7 +94,9 @@ fn card(index: usize, card: &Result<Card, String>) -> Check {
         Ok(card) if card.parts.is_empty() => Check::warning(
             GPU,
             format!("GPU {index}: MIG is enabled, but there are no instances"),
-            format!("create instances, or stop the worker and run `nvidia-smi -i {index} -mig 0`"),
+            format!(
+                "create MIG instances, or stop the worker and run `nvidia-smi -i {index} -mig 0`"
+            ),
         ),
         Ok(card) => {
             let parts = card.parts.iter().map(|part| {

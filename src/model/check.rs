@@ -76,7 +76,10 @@ impl JobSpec {
             self.container.iter().flat_map(|it| it.volumes.keys().chain(it.volumes.values()));
         let size: usize = texts.chain(labels).chain(volumes).map(String::len).sum();
         match size > Self::MAX_SIZE {
-            true => invalid("spec", format!("size {} exceeds the limit of 1M", Bytes(size as u64))),
+            true => invalid(
+                "spec",
+                format!("the job spec's size {} exceeds the limit of 1M", Bytes(size as u64)),
+            ),
             false => Ok(()),
         }
     }
@@ -224,7 +227,10 @@ impl JobSpec {
             ),
             Backend::Distributed if size / self.nodes().max(1) > Self::MAX_RANKS => invalid(
                 "world_size",
-                format!("{size} exceeds the limit of {} ranks per node", Self::MAX_RANKS),
+                format!(
+                    "a world size of {size} exceeds the limit of {} ranks per node",
+                    Self::MAX_RANKS
+                ),
             ),
             Backend::Native | Backend::Docker if distribution.launcher != Launcher::Drigs => {
                 invalid("launcher", "requires the `distributed` backend")
@@ -268,12 +274,13 @@ impl JobSpec {
             _ if before == Millis(0) => error(String::from(
                 "the time between the checkpoint signal and the stop signal must be longer than 0",
             )),
-            _ if before > Self::MAX_GRACE => {
-                error(format!("lead time {before} exceeds the limit of {}", Self::MAX_GRACE))
-            }
-            Some(limit) if before >= limit => {
-                error(format!("lead time {before} must be shorter than the time limit of {limit}"))
-            }
+            _ if before > Self::MAX_GRACE => error(format!(
+                "the time between the checkpoint signal and the stop signal ({before}) exceeds the limit of {}",
+                Self::MAX_GRACE
+            )),
+            Some(limit) if before >= limit => error(format!(
+                "the time between the checkpoint signal and the stop signal ({before}) must be shorter than the time limit of {limit}"
+            )),
             Some(_) | None => Ok(()),
         }
     }
@@ -295,7 +302,9 @@ impl JobSpec {
             Some(percent) if !(101..=10_000).contains(&percent) => {
                 return invalid(
                     "retry_gpu_memory",
-                    format!("must be 101-10000% of the previous VRAM, not {percent}%"),
+                    format!(
+                        "must be 101-10000% of the previous attempt's VRAM request, not {percent}%"
+                    ),
                 );
             }
             Some(_) | None => {}
@@ -329,7 +338,10 @@ impl JobSpec {
             );
         }
         match array.max_running {
-            Some(0) => invalid("array", "the concurrency limit after `%` must be at least 1"),
+            Some(0) => invalid(
+                "array",
+                "the concurrency limit after `%` must be at least 1, as in 0-99%4 (4 tasks at a time)",
+            ),
             Some(_) | None => Ok(()),
         }
     }
@@ -362,7 +374,10 @@ fn check_gpus(gpus: &GpuRequest) -> Check {
         }
     }
     if gpus.sharing && gpus.memory.is_none() {
-        return invalid("gpu_sharing", "requires `gpu_memory` (--gpu-mem), the size of the share");
+        return invalid(
+            "gpu_sharing",
+            "requires `gpu_memory` (--gpu-mem), the amount of VRAM to allocate on each shared GPU",
+        );
     }
     match &gpus.model {
         Some(model) => check_name("gpu", "the GPU's model", model),
@@ -610,7 +625,7 @@ mod tests {
         );
         check(
             |spec| spec.command.extend((0..20).map(|_| "x".repeat(100 << 10))),
-            expect!["spec: size 1.9M exceeds the limit of 1M"],
+            expect!["spec: the job spec's size 1.9M exceeds the limit of 1M"],
         );
     }
 
@@ -654,7 +669,9 @@ mod tests {
                 spec.request.gpus.count = 1;
                 spec.request.gpus.sharing = true;
             },
-            expect!["gpu_sharing: requires `gpu_memory` (--gpu-mem), the size of the share"],
+            expect![
+                "gpu_sharing: requires `gpu_memory` (--gpu-mem), the amount of VRAM to allocate on each shared GPU"
+            ],
         );
         check(|spec| spec.layout = Layout::Nodes(0), expect!["nodes: must be at least 1"]);
         check(
@@ -709,7 +726,9 @@ mod tests {
             Some(60),
             (10, 60),
             "/saved",
-            expect!["checkpoint_signal: lead time 1m must be shorter than the time limit of 1m"],
+            expect![
+                "checkpoint_signal: the time between the checkpoint signal and the stop signal (1m) must be shorter than the time limit of 1m"
+            ],
         );
     }
 
@@ -735,7 +754,9 @@ mod tests {
         );
         check(
             |spec| array(spec, IndexSet::from_range(0, 9), Some(0)),
-            expect!["array: the concurrency limit after `%` must be at least 1"],
+            expect![
+                "array: the concurrency limit after `%` must be at least 1, as in 0-99%4 (4 tasks at a time)"
+            ],
         );
         let after = |kind, job| Dependency { kind, job: JobId(job) };
         check(

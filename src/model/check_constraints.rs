@@ -63,13 +63,13 @@ impl JobSpec {
         at_most("sweep", Bytes(size as u64), Bytes(MAX_SWEEP_SIZE as u64))?;
         let (count, max) = (sweep.combinations(), Self::MAX_TASKS);
         match self.indices().last() {
-            _ if count > max => {
-                error(format!("{count} combinations exceed the limit of {max} tasks"))
-            }
+            _ if count > max => error(format!(
+                "the sweep's {count} combinations of parameter values exceed the limit of {max} tasks (one task per combination)"
+            )),
             Some(last) if u64::from(last) >= count => invalid(
                 "array",
                 format!(
-                    "the sweep has the tasks 0-{}, but no task {last}; leave out the indices",
+                    "the sweep has the tasks 0-{}, but no task {last}; leave out the indices of --array",
                     count - 1
                 ),
             ),
@@ -89,7 +89,7 @@ impl QueueLimits {
             && default > max
         {
             let message = format!(
-                "{default} exceeds the queue's maximum time limit of {max}; lower the default time limit or raise the maximum"
+                "the default time limit {default} exceeds the queue's maximum time limit of {max}; lower the default time limit or raise the maximum"
             );
             return invalid("default_time", message);
         }
@@ -102,7 +102,7 @@ fn check_workers(field: &'static str, names: &BTreeSet<WorkerName>) -> Check {
     if names.len() > MAX_LISTED_WORKERS {
         return invalid(
             field,
-            format!("{} workers exceed the limit of {MAX_LISTED_WORKERS}", names.len()),
+            format!("{} listed workers exceed the limit of {MAX_LISTED_WORKERS}", names.len()),
         );
     }
     names.iter().try_for_each(|name| check_name(field, "a worker's name", name.as_str()))

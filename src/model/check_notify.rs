@@ -13,7 +13,10 @@ const MAX_MAIL_ENTRIES: usize = 16;
 impl Notify {
     pub(super) fn check(&self) -> Check {
         if self.on.is_empty() {
-            return invalid("notify_to", "requires events; add `--notify end`, for example");
+            return invalid(
+                "notify_to",
+                "recipients are given, but no job events to notify them of; add `--notify end`, for example",
+            );
         }
         check_count("notify_to", self.to.len(), Notify::MAX_TARGETS)?;
         // The message does not quote the target, because a user may have passed a webhook's URL.
@@ -88,7 +91,7 @@ pub fn check_address(field: &'static str, address: &str) -> Check {
 
 fn check_count(field: &'static str, count: usize, max: usize) -> Check {
     match count > max {
-        true => invalid(field, format!("{count} entries exceed the limit of {max}")),
+        true => invalid(field, format!("the list has {count} entries; the limit is {max}")),
         false => Ok(()),
     }
 }

@@ -69,7 +69,7 @@ pub fn check_secret_name(name: &str) -> Check {
 /// Rejects a list that is too long or has duplicates.
 fn check_list<T: PartialEq + Display>(field: &'static str, items: &[T], max: usize) -> Check {
     if items.len() > max {
-        return invalid(field, format!("{} entries exceed the limit of {max}", items.len()));
+        return invalid(field, format!("the list has {} entries; the limit is {max}", items.len()));
     }
     match items.iter().enumerate().find(|(index, item)| items[..*index].contains(item)) {
         Some((_, item)) => invalid(field, format!("{:?} is listed twice", item.to_string())),

@@ -23,7 +23,9 @@ impl IdleGpuRule {
     pub(super) fn problem(self) -> Option<String> {
         let mut times = self.warning.into_iter().chain(self.timeout);
         match times.any(|time| time < Millis::from_secs(1)) {
-            true => Some(String::from("the warning time and the timeout must be at least 1s")),
+            true => Some(String::from(
+                "the warning time and the timeout for idle GPUs must be at least 1s",
+            )),
             false => self.conflict(),
         }
     }
@@ -32,7 +34,7 @@ impl IdleGpuRule {
     pub(crate) fn conflict(self) -> Option<String> {
         let (warning, timeout) = self.warning.zip(self.timeout).filter(|it| it.0 >= it.1)?;
         Some(format!(
-            "the warning after {warning} must come before the timeout of {timeout}; lower the warning time or raise the timeout"
+            "the idle GPU warning after {warning} must come before the timeout of {timeout}; lower the warning time or raise the timeout"
         ))
     }
 }

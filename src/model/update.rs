@@ -147,11 +147,13 @@ impl ResourceUpdate {
             ),
             (Some(each), Some(total)) if each.checked_mul(nodes) != Some(total) => {
                 format!(
-                    "{each} per node times a node count of {nodes} does not match the total of {total} GPUs"
+                    "the GPUs per node ({each}) times the number of nodes ({nodes}) must equal the total number of GPUs ({total})"
                 )
             }
             (None, Some(total)) if total % nodes != 0 => {
-                format!("{total} GPUs do not divide over {nodes} nodes; set the GPUs per node")
+                format!(
+                    "{total} GPUs cannot be split evenly over {nodes} nodes; set the GPUs per node"
+                )
             }
             (each, total) => return Ok(each.or(total.map(|total| total / nodes))),
         };

@@ -77,7 +77,10 @@ impl FailureDetector {
         if !is_refused(&self.connector, &address).await {
             return Ok(());
         }
-        info!(leader, "the leader refuses connections; starting an election");
+        info!(
+            leader,
+            "the leader refuses connections, so its process has probably exited; starting an election"
+        );
         self.campaign_after(leader).await
     }
 

@@ -356,7 +356,7 @@ fn standard_workload_format() {
     check_read(
         &format!("{header}{job}3 60 5"),
         expect![[r#"
-            line 4: found 3 fields; expected 18, with -1 for unknown values
+            line 4: found 3 fields; expected 18 on each SWF line, with -1 for unknown values
         "#]],
     );
     check_read(

@@ -126,7 +126,7 @@ pub(super) async fn change(
     }
     let TargetRef::Job(job) = target else {
         return Err(Problem::invalid(format!(
-            "only whole jobs can be updated, not single tasks; send the request to /v1/jobs/{}",
+            "only whole jobs can be updated, not individual tasks; send the request to /v1/jobs/{}",
             target.job()
         )));
     };

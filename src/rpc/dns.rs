@@ -33,9 +33,9 @@ static NAMES: Mutex<BTreeMap<String, watch::Sender<NameState>>> = Mutex::new(BTr
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
-    #[error("the name cannot be resolved")]
+    #[error("the host name cannot be resolved")]
     Unknown,
-    #[error("the name was not resolved in time")]
+    #[error("the host name was not resolved in time")]
     Pending,
 }
 

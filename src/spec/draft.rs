@@ -110,7 +110,7 @@ impl Draft {
             }
             (Some(each), Some(total)) if each.checked_mul(nodes) != Some(total) => Err(self.error(
                 "gpus_per_node",
-                format!("{each} per node (also set by `#SBATCH --gres`) times a node count of {nodes} does not match the total of {total} GPUs"),
+                format!("the GPUs per node ({each}, from this setting or `#SBATCH --gres`) times the number of nodes ({nodes}) must equal the total number of GPUs ({total})"),
             )),
             (Some(each), _) => Ok(each),
             (None, Some(total)) if total % nodes.max(1) != 0 => Err(self.error(

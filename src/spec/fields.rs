@@ -485,7 +485,7 @@ fn set_gpus_per_node(draft: &mut Draft, text: &str, _: Environment<'_>) -> Parse
 
 /// Sets a variable from `NAME=VALUE`, or copies `NAME` from the submitter's environment.
 fn set_variable(draft: &mut Draft, text: &str, environment: Environment<'_>) -> Parsed<()> {
-    let unset = || format!("`{text}` is not set here; give it a value ({text}=…)");
+    let unset = || format!("`{text}` is not set in your environment; give it a value ({text}=…)");
     let (name, value) = match text.contains('=') {
         true => value::pair(text)?,
         false => (text.to_owned(), environment(text).ok_or_else(unset)?),
@@ -502,7 +502,9 @@ fn set_export(draft: &mut Draft, list: &str, environment: Environment<'_>) -> Pa
             _ => return set_variable(draft, word, environment),
         };
         match draft.export.replace(mode).is_some_and(|earlier| earlier != mode) {
-            true => Err(String::from("ALL and NONE conflict; use only one")),
+            true => Err(String::from(
+                "ALL (export all environment variables) and NONE conflict; use only one",
+            )),
             false => Ok(()),
         }
     })

@@ -154,9 +154,9 @@ impl Node {
     /// Reads a YAML mapping with arbitrary keys and string values, such as `env` or `labels`.
     pub fn pairs(&self) -> Result<BTreeMap<String, String>, InputError> {
         let pair = |(name, _, node): &(String, Span, Node)| match node.value {
-            Value::Null => {
-                Err(node.span.error(format!("`{name}` has no value; write \"\" for an empty one")))
-            }
+            Value::Null => Err(node
+                .span
+                .error(format!("`{name}` has no value; write \"\" for an empty string"))),
             _ => Ok((name.clone(), node.text()?)),
         };
         self.entries()?.iter().map(pair).collect()

@@ -124,7 +124,7 @@ pub enum Rejection {
     #[error("the reservation must end in the future and after its start; choose a later end")]
     BookingInThePast,
     #[error(
-        "upload storage is full: unfinished jobs hold {kept} of files; wait for jobs to finish, or upload less"
+        "upload storage is full: the uploaded files of unfinished jobs take up {kept}; wait for jobs to finish, or upload less"
     )]
     NoRoomForFiles { kept: Bytes },
     #[error("the uploaded files of job {0} were deleted when it finished; submit the job again")]

@@ -110,7 +110,9 @@ impl State {
         for (id, task) in self.tasks.iter() {
             let attempt = match &task.status {
                 TaskStatus::Queued { .. } => continue,
-                TaskStatus::Ended { .. } => panic!("finished task {id} is still in memory"),
+                TaskStatus::Ended { .. } => panic!(
+                    "task {id} has finished, but was not removed from the in-memory task table"
+                ),
                 TaskStatus::Active(attempt) => attempt,
             };
             assert_eq!(attempt.number, task.attempts, "{id} runs an old attempt");

@@ -16,13 +16,13 @@ pub enum InvalidValue {
     )]
     PriorityAboveMax { queue: QueueName, max: u32 },
     #[error(
-        "queue `{queue}` gives jobs a time limit of {limit}, which is not longer than the checkpoint signal's lead time; set --time, or a shorter lead time"
+        "queue `{queue}` gives jobs a time limit of {limit}, so the checkpoint signal would be due before the job starts; set a longer --time, or a shorter time after `@` in --checkpoint-signal"
     )]
     LeadTimeAboveDefault { queue: QueueName, limit: Millis },
     #[error("cannot depend on {condition}: job {} has no task {}", task.job, task.index)]
     NoSuchTask { condition: Condition, task: TaskId },
     #[error(
-        "cannot depend on {0}: that job is archived, and the outcomes of its single tasks are no longer kept; submit the job without this dependency"
+        "cannot depend on {0}: that job is archived, and the outcomes of its individual tasks are no longer kept; submit the job without this dependency"
     )]
     OutcomeArchived(Condition),
     #[error(
@@ -51,15 +51,15 @@ pub enum Conflict {
     )]
     FixedTimeLimit { task: TaskId, worker: WorkerName },
     #[error(
-        "task {task} would run into a reservation of {worker} for other users; choose a time limit of at most {max}"
+        "with that time limit, task {task} could still be running when worker {worker} is reserved for other users; choose a time limit of at most {max}"
     )]
     ReservationAhead { task: TaskId, worker: WorkerName, max: Millis },
     #[error(
-        "job {job} depends on {condition}, which can no longer be satisfied; requeue the awaited tasks first, or submit the job again without the dependency"
+        "job {job} depends on {condition}, which can no longer be satisfied; first requeue the tasks that the dependency names, or submit the job again without the dependency"
     )]
     ConditionFailed { job: JobId, condition: Condition },
     #[error(
-        "the dependency {0} can no longer be satisfied; requeue the awaited tasks first, or leave the dependency out"
+        "the dependency {0} can no longer be satisfied; first requeue the tasks that the dependency names, or leave the dependency out"
     )]
     DependencyFailed(String),
     #[error("job {0} was updated after this placement was planned")]

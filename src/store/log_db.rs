@@ -434,7 +434,7 @@ fn read_record(row: &rusqlite::Row<'_>, path: &Path) -> Result<Record, Error> {
     };
     let (record, checksum) = read().map_err(Error::sqlite("read", path))?;
     if record.checksum() != checksum {
-        let entry = format!("entry {} does not match its checksum", record.index);
+        let entry = format!("Raft log entry {} does not match its checksum", record.index);
         return Err(Error::corrupt(path, entry));
     }
     Ok(record)

@@ -58,7 +58,7 @@ fn the_error_names_each_controller_with_its_cause() {
     let Some(machine) = machine_with_dns() else { return };
     let command = "timeout 100 drigs -H gone.test:7070,127.0.0.1:1 --deadline 1s jobs";
     let error = crate::lab::text(&machine.run("root", command));
-    assert!(error.contains("gone.test:7070 (the name was not resolved in time)"), "{error}");
+    assert!(error.contains("gone.test:7070 (the host name was not resolved in time)"), "{error}");
     assert!(error.contains("127.0.0.1:1 ("), "{error}");
 }
 

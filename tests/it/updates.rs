@@ -88,7 +88,7 @@ fn the_checkpoint_signal_moves_with_the_time_limit() {
     let limit = Millis::from_hours(1) + run_time(&lab, job) + Millis::from_secs(10);
     run(&lab, &format!("update 1 --time {}ms", limit.0));
     wait_until("the job got the signal again", || lines(&file).len() == 3);
-    refuse(&lab, "update 1 --time 30m", "lead time 1h must be shorter than the time limit");
+    refuse(&lab, "update 1 --time 30m", "stop signal (1h) must be shorter than the time limit");
     run(&lab, "cancel 1");
     lab.wait_for_state(job, TaskState::Cancelled);
 }

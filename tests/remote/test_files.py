@@ -67,9 +67,9 @@ class Files(ClusterTest):
         submit = ["submit", "--files", ".", "--", "true"]
         self.assertIn("does not exist", self.error("submit", "--files", "none", "--", "true"))
         (self.dir / "outside").symlink_to("../client")
-        self.assertRegex(self.drigs(*submit).stderr, "warning: .*`outside` -> `../client` leaves the directory")
+        self.assertRegex(self.drigs(*submit).stderr, "warning: .*`outside` -> `../client` points outside the directory")
         (self.dir / "data").write_bytes(os.urandom(5 << 20))
-        self.assertIn("leaves the directory", self.error(*submit))
+        self.assertIn("points outside the directory", self.error(*submit))
         os.truncate(self.dir / "data", 3 << 30)
         self.assertRegex(self.error(*submit), r"the limit is 2G.*Largest files: data \(3G\)")
 
@@ -89,7 +89,7 @@ class Files(ClusterTest):
         (self.dir / ".gitignore").write_text(".env\nlogs/\n")
         warnings = self.drigs("submit", "--dry-run", "--files", ".", "--", "true").stderr
         self.assertRegex(warnings, "(?s)gitignore` is not applied.*left out the virtual environment `.venv`")
-        self.assertIn("leaves the directory", self.error("submit", "--files", ".venv", "--", "true"))
+        self.assertIn("points outside the directory", self.error("submit", "--files", ".venv", "--", "true"))
         (self.dir / ".gitignore").rename(self.dir / ".drigsignore")
         self.assertEqual(self.drigs("run", "--files", ".", "--", "ls", "-A").stdout.split(), [".drigsignore", "main.py"])
         self.assertEqual(self.drigs("run", "--files", "logs", "--", "ls", "logs").stdout, "a\n")
@@ -126,7 +126,7 @@ class Files(ClusterTest):
                 self.assertEqual(archive.getnames()[:4], ["out", "out/empty", "out/latest", "out/model"])
             self.assertEqual(self.drigs("cp", f"{job}:out/none", "model", check=False).returncode, 3)
             self.assertIn("is not a directory", self.error("cp", f"{job}:out", "model"))
-            self.assertIn("leaves the directory", self.error("cp", f"{job}:../launch.json", "model"))
+            self.assertIn("points outside the directory", self.error("cp", f"{job}:../launch.json", "model"))
             stranger = self.cluster.token(f"stranger{job}")
             self.assertEqual(self.drigs("cp", f"{job}:out/model", "-", token=stranger, check=False).returncode, 5)
             self.assertEqual((self.dir / "model").read_text(), "model\n")
@@ -135,7 +135,7 @@ class Files(ClusterTest):
 
     def test_links_that_leave_and_special_files_are_not_copied(self):
         job = self.start("mkdir out; touch top out/kept; ln -s .. up; ln -s ../top out/link; mkfifo out/pipe")
-        self.assertIn("leaves the directory", self.error("cp", f"{job}:up/launch.json", "."))
+        self.assertIn("points outside the directory", self.error("cp", f"{job}:up/launch.json", "."))
         self.assertIn("FIFO", self.error("cp", f"{job}:out/pipe", "."))
         self.assertRegex(self.error("cp", f"{job}:out", "."), "(?s)FIFO.*some files were not copied.*`link`")
         self.assertEqual(sorted(path.name for path in self.dir.rglob("*")), ["kept", "out"])

@@ -116,9 +116,9 @@ class Python(ClusterTest):
 
     def test_bad_archives_are_refused(self):
         for data, expected in [
-            (archive("../a"), "leaves the directory"),
-            (archive(os.path.abspath("a")), "leaves the directory"),
-            (archive("a", type=tarfile.SYMTYPE, linkname="../b"), "leaves the directory"),
+            (archive("../a"), "points outside the directory"),
+            (archive(os.path.abspath("a")), "points outside the directory"),
+            (archive("a", type=tarfile.SYMTYPE, linkname="../b"), "points outside the directory"),
             (archive("a", type=tarfile.LNKTYPE, linkname="b"), "hard link"),
             (archive("a", type=tarfile.CHRTYPE), "not a file"),
             (archive("a", size=1 << 40), "limit of 2G"),

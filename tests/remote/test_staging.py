@@ -37,7 +37,7 @@ class Artifacts(StagingTest):
 
     def test_a_bad_path_fails_the_job_and_loses_nothing(self):
         worker, jobs = self.cluster.workers[0], []
-        for script, message in [("true", "`bad` does not exist"), ("ln -s .. bad", "leaves the directory")]:
+        for script, message in [("true", "`bad` does not exist"), ("ln -s .. bad", "points outside the directory")]:
             job = self.finish("FAILED", f"echo ok >good; head -c 2M /dev/zero >big; {script}", "--artifacts", "bad", "--artifacts", "good")
             self.assertIn(message, self.explain(job))
             self.assertIn(f"remain on worker-1 in {worker.data}/finished/{job}.0.1/files", self.explain(job))

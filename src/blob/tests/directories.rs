@@ -65,11 +65,11 @@ fn a_refused_extraction_changes_nothing() {
     let (before, _) = read(root.path(), &["."]);
     let absolute = root.path().join("escaped");
     for (items, expected) in [
-        (vec![file("../escaped", "")], "leaves the directory"),
-        (vec![file(&absolute, "")], "leaves the directory"),
-        (vec![link("a", absolute.to_str().unwrap())], "leaves the directory"),
-        (vec![link("a/b", "../../escaped")], "leaves the directory"),
-        (vec![link("a", "."), link("b", "a/..")], "leaves the directory"),
+        (vec![file("../escaped", "")], "points outside the directory"),
+        (vec![file(&absolute, "")], "points outside the directory"),
+        (vec![link("a", absolute.to_str().unwrap())], "points outside the directory"),
+        (vec![link("a/b", "../../escaped")], "points outside the directory"),
+        (vec![link("a", "."), link("b", "a/..")], "points outside the directory"),
         (vec![link("a", "."), link("a/b", "..")], "below the symbolic link"),
         (vec![file("up/escaped", "")], "is not a directory"),
         (vec![file("sub", "")], "is not a regular file"),
@@ -107,7 +107,10 @@ fn a_walk_reports_what_it_leaves_out() {
     assert_eq!(items, [directory("out"), file("out/a", "a")]);
     assert_eq!(walked.missing, [Path::new("out/none")]);
     assert_eq!((walked.refused.len(), walked.skipped.len()), (3, 1));
-    assert!(walked.refused.iter().all(|it| it.contains("leaves the directory")), "{walked:?}");
+    assert!(
+        walked.refused.iter().all(|it| it.contains("points outside the directory")),
+        "{walked:?}"
+    );
 }
 
 #[test]
@@ -150,5 +153,5 @@ fn a_live_copy_is_complete_or_fails() {
         assert_fails(receive(&bytes[..len]), "the worker stopped sending");
     }
     assert_eq!(send("x"), b"\x01\0\0\0\x22{\"not_found\":\"`x` does not exist\"}");
-    assert_fails(receive(&send("../x")), "leaves the directory");
+    assert_fails(receive(&send("../x")), "points outside the directory");
 }

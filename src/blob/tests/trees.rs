@@ -87,7 +87,7 @@ async fn paths_select_files_directories_and_link_targets() {
     assert_eq!(get(&tree, "./out/").await.unwrap(), [&sample()[1..4], &extra[2..]].concat());
     assert_eq!(get(&tree, "alias/latest").await.unwrap(), sample()[3..4]);
     assert_fails(get(&tree, "ou").await, "does not exist");
-    assert_fails(get(&tree, "out/../run").await, "leaves the directory");
+    assert_fails(get(&tree, "out/../run").await, "points outside the directory");
     assert_fails(get(&tree, "loop").await, "more than 8 symbolic links");
     assert!(get(&put(&store, Vec::new()).await.0, "").await.unwrap().is_empty());
 }
@@ -162,9 +162,9 @@ async fn forged_trees_are_refused() {
     let (_, store) = new_store();
     let bomb = [vec![1], zstd::bulk::compress(&vec![0; 8 << 20], 1).unwrap()].concat();
     for (entry, data, expected) in [
-        (file("../a", "x"), vec![0, 7], "leaves the directory"),
-        (link("a", "/outside"), vec![0, 7], "leaves the directory"),
-        (file("a", "longer"), vec![0, 7], "exceed their declared size"),
+        (file("../a", "x"), vec![0, 7], "points outside the directory"),
+        (link("a", "/outside"), vec![0, 7], "points outside the directory"),
+        (file("a", "longer"), vec![0, 7], "exceed the total size or file count"),
         (file("a", ""), vec![0, 7], "truncated"),
         (file("a", "x"), bomb, "does not expand to its declared size"),
     ] {

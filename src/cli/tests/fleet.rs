@@ -413,7 +413,7 @@ fn backup_restore_and_recover() {
             Taken        11:00:00 (1h ago) by controller 2, version 0.2.0
             State        entry 100 of term 7, hash 5f3759df00, feature level 1
             Jobs         16 submitted; 3 tasks running; 2 workers registered
-            Missing      5 log entries that this controller had not applied; start it and repeat the backup
+            Missing      5 log entries that this controller had not applied; start the controller and repeat the backup
         "#]],
     );
     check(
@@ -640,7 +640,9 @@ fn token_create_sends_only_the_hash() {
     let token = text.lines().next().unwrap();
     let name = token.strip_prefix("drigs_").unwrap().rsplit_once('_').unwrap().0;
     assert!(name.starts_with("AnnB-"), "{text}");
-    let note = format!("! created {name}, valid for 30d; it will not be shown again:");
+    let note = format!(
+        "! created token {name}, valid for 30d; copy the token now, because it will not be shown again:"
+    );
     assert_eq!(text.lines().skip(1).collect::<Vec<_>>(), [note]);
     let calls = fake.calls.lock().unwrap().join("\n");
     assert!(!calls.contains(token) && calls.contains("Create"), "{calls}");

@@ -206,9 +206,9 @@ fn port_warning(spec: &JobSpec) -> Option<String> {
 fn command_for(target: TargetRef, action: JobAction, by: UserName) -> Result<Command, ApiError> {
     let whole_job = |done: &str, verb: &str| match target {
         TargetRef::Job(job) => Ok(job),
-        TargetRef::Task(TaskId { job, .. }) => {
-            Err(invalid(format!("only whole jobs can be {done}: `drigs {verb} {job}`")))
-        }
+        TargetRef::Task(TaskId { job, .. }) => Err(invalid(format!(
+            "only whole jobs can be {done}, not individual tasks: run `drigs {verb} {job}`"
+        ))),
     };
     let target = target.into();
     Ok(match action {

@@ -49,7 +49,10 @@ impl JobQueries {
 
     pub async fn list(&self, filter: JobFilter) -> Result<JobPage, ApiError> {
         if !(1..=MAX_PAGE_SIZE).contains(&filter.limit) {
-            return Err(invalid(format!("limit {} is out of range: 1 to 10000", filter.limit)));
+            return Err(invalid(format!(
+                "the job list's limit {} is out of range: 1 to 10000",
+                filter.limit
+            )));
         }
         let limit = filter.limit as usize;
         let now = self.replica.clock.now();

@@ -100,7 +100,12 @@ impl Listeners {
         }
         let kind =
             if registry.issued.contains(&id) { ErrorKind::Conflict } else { ErrorKind::NotFound };
-        let not_awaited = || ApiError::new(kind, "no client is waiting for this stream");
+        let not_awaited = || {
+            ApiError::new(
+                kind,
+                "no client is waiting for this stream from the worker; the client may have disconnected",
+            )
+        };
         let (_, client) = registry.pending.remove(&id).ok_or_else(not_awaited)?;
         client.send(answer.map(|stream| (stream, caller))).map_err(|_| not_awaited())
     }

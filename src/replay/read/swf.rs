@@ -54,8 +54,10 @@ fn header_value(comment: &str, name: &str) -> Option<u64> {
 fn job(line: u64, text: &str, start: u64) -> Result<Option<Job>, ReadError> {
     let words: Vec<&str> = text.split_whitespace().collect();
     if words.len() != FIELDS {
-        let message =
-            format!("found {} fields; expected {FIELDS}, with -1 for unknown values", words.len());
+        let message = format!(
+            "found {} fields; expected {FIELDS} on each SWF line, with -1 for unknown values",
+            words.len()
+        );
         return Err(ReadError::new(line, message));
     }
     // Some archives write whole numbers with a fraction.

@@ -22,7 +22,7 @@ pub enum Malformed {
     UnknownValue { field: &'static str, value: i32 },
     #[error("field `{field}` is {problem}")]
     Invalid { field: &'static str, problem: &'static str },
-    #[error("unknown command: it was written by a newer DRIGS")]
+    #[error("unknown command in the Raft log: it was written by a newer DRIGS")]
     UnknownCommand,
     #[error("invalid protobuf: {0}")]
     Bytes(#[from] prost::DecodeError),

@@ -56,7 +56,7 @@ fn job_file_errors_have_locations() {
     );
     file(
         "execution: {entrypoint: ls, env: {A: }}",
-        expect![[r#"job.yaml:1:36: `A` has no value; write "" for an empty one"#]],
+        expect![[r#"job.yaml:1:36: `A` has no value; write "" for an empty string"#]],
     );
     file(
         "execution: {entrypoint: ls, env: {A: \"1\\n2\"}}",

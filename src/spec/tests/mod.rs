@@ -261,7 +261,7 @@ fn flags_for_resources() {
     flags(
         "-N 2 -G 6 --gpus-per-node 2",
         expect![
-            "--gpus-per-node: 2 per node (also set by `#SBATCH --gres`) times a node count of 2 does not match the total of 6 GPUs"
+            "--gpus-per-node: the GPUs per node (2, from this setting or `#SBATCH --gres`) times the number of nodes (2) must equal the total number of GPUs (6)"
         ],
     );
     flags(
@@ -272,7 +272,9 @@ fn flags_for_resources() {
     );
     flags(
         "-G 1 --gpu-sharing",
-        expect!["--gpu-sharing: requires `gpu_memory` (--gpu-mem), the size of the share"],
+        expect![
+            "--gpu-sharing: requires `gpu_memory` (--gpu-mem), the amount of VRAM to allocate on each shared GPU"
+        ],
     );
     flags("-G 0 --gpu-mem 1G", expect!["--gpu-mem: GPU memory is requested, but `gpus` is 0"]);
     flags(
@@ -365,7 +367,12 @@ fn flags_for_the_job() {
         ],
     );
     flags("-d afterok:12,afterok:12", expect!["--dependency: job 12 is listed twice"]);
-    flags("-a 1-3%0", expect!["--array: the concurrency limit after `%` must be at least 1"]);
+    flags(
+        "-a 1-3%0",
+        expect![
+            "--array: the concurrency limit after `%` must be at least 1, as in 0-99%4 (4 tasks at a time)"
+        ],
+    );
     flags(
         "-a 0-9%x",
         expect!["line: --array: `0-9%x` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4)"],
@@ -462,10 +469,18 @@ fn flags_for_running_and_ending() {
         "--container cuda --volume data:/data",
         expect!["--volume: `data` is not an absolute path"],
     );
-    flags("-e NOT_SET", expect!["--env: `NOT_SET` is not set here; give it a value (NOT_SET=…)"]);
+    flags(
+        "-e NOT_SET",
+        expect!["--env: `NOT_SET` is not set in your environment; give it a value (NOT_SET=…)"],
+    );
     flags("-e =1", expect!["line: --env: `=1` has no name before its `=`"]);
     flags("-e 'A B=1'", expect![[r#"--env: variable name "A B" cannot contain ' '"#]]);
-    flags("--export ALL,NONE", expect!["line: --export: ALL and NONE conflict; use only one"]);
+    flags(
+        "--export ALL,NONE",
+        expect![
+            "line: --export: ALL (export all environment variables) and NONE conflict; use only one"
+        ],
+    );
     flags("--retry 1000", expect!["--retry: 1000 exceeds the limit of 100"]);
     flags(
         "--retry-on exit:0",

@@ -45,7 +45,9 @@ fn invalid_events_and_targets() {
     );
     flags(
         "--notify-to chat",
-        expect!["--notify-to: requires events; add `--notify end`, for example"],
+        expect![
+            "--notify-to: recipients are given, but no job events to notify them of; add `--notify end`, for example"
+        ],
     );
     flags(
         "--notify end --notify-to https://hooks.example.org/T0KEN",
@@ -61,7 +63,7 @@ fn invalid_events_and_targets() {
     );
     file(
         "execution: {entrypoint: [ls]}\nnotify: end\nnotify_to: [a, b, c, d, e, f, g, h, i]",
-        expect!["job.yaml:3:12: 9 entries exceed the limit of 8"],
+        expect!["job.yaml:3:12: the list has 9 entries; the limit is 8"],
     );
 }
 

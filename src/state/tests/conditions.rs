@@ -105,7 +105,7 @@ fn aftercorr_releases_and_fails_single_tasks() {
             task 1.1 finished: EXIT 1
             place 2.2 on a: NO, task 2.2 is not waiting for a placement
             2.0.1 placed
-            requeue-in 2 failed: NO, job 2 depends on aftercorr:1, which can no longer be satisfied; requeue the awaited tasks first, or submit the job again without the dependency
+            requeue-in 2 failed: NO, job 2 depends on aftercorr:1, which can no longer be satisfied; first requeue the tasks that the dependency names, or submit the job again without the dependency
             tasks 1.1 are queued again
             tasks 2.1 are queued again
             cancel-in 2 queued: nothing
@@ -175,7 +175,7 @@ fn the_tasks_of_an_archived_job_count_only_if_all_succeeded() {
             job 2 finished: CANCELLED
             job 1 retired
             job 2 retired
-            job b when afterok:2.0: NO, cannot depend on afterok:2.0: that job is archived, and the outcomes of its single tasks are no longer kept; submit the job without this dependency
+            job b when afterok:2.0: NO, cannot depend on afterok:2.0: that job is archived, and the outcomes of its individual tasks are no longer kept; submit the job without this dependency
             job 3 a: QUEUED, queued 0
             worker a w1 e1: 8/8 CPUs, 16G/16G memory
         "#]],

@@ -118,8 +118,8 @@ fn an_extension_cannot_run_into_a_reservation() {
             feature level 10
             1.0.1 placed
             1.0.1 started
-            update 1 limit 3h: NO, task 1.0 would run into a reservation of a for other users; choose a time limit of at most 2h
-            update 1 limit 0: NO, task 1.0 would run into a reservation of a for other users; choose a time limit of at most 2h
+            update 1 limit 3h: NO, with that time limit, task 1.0 could still be running when worker a is reserved for other users; choose a time limit of at most 2h
+            update 1 limit 0: NO, with that time limit, task 1.0 could still be running when worker a is reserved for other users; choose a time limit of at most 2h
             job 1 updated
         "#]],
     );
@@ -182,8 +182,8 @@ fn updates_cannot_create_dependency_cycles() {
             job 2 finished: FAILED
             job 3 unblocked
             job 4 unblocked
-            update 4 after ok 5: NO, the dependency afterok:5 can no longer be satisfied; requeue the awaited tasks first, or leave the dependency out
-            update 3 after ok 5: NO, the dependency afterok:5 can no longer be satisfied; requeue the awaited tasks first, or leave the dependency out
+            update 4 after ok 5: NO, the dependency afterok:5 can no longer be satisfied; first requeue the tasks that the dependency names, or leave the dependency out
+            update 3 after ok 5: NO, the dependency afterok:5 can no longer be satisfied; first requeue the tasks that the dependency names, or leave the dependency out
         "#]],
     );
 }
@@ -341,5 +341,5 @@ fn ranks_and_slurm_variables_follow_new_resources() {
         ["SLURM_GPUS", "SLURM_JOB_NUM_NODES", "SLURM_NNODES"].map(|name| &new.env[name]);
     assert_eq!(variables, ["8", "2", "mine"]);
     let error = update(3).apply_to(&spec).unwrap_err();
-    assert_eq!(error.message, "3 GPUs do not divide over 2 nodes; set the GPUs per node");
+    assert_eq!(error.message, "3 GPUs cannot be split evenly over 2 nodes; set the GPUs per node");
 }

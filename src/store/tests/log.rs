@@ -88,8 +88,14 @@ fn writes_complete_in_order() {
 #[test]
 fn corruption_is_detected() {
     let damage = [
-        ("UPDATE entries SET body = 'other' WHERE idx = 7", "entry 7 does not match its checksum"),
-        ("UPDATE entries SET term = 9 WHERE idx = 3", "entry 3 does not match its checksum"),
+        (
+            "UPDATE entries SET body = 'other' WHERE idx = 7",
+            "Raft log entry 7 does not match its checksum",
+        ),
+        (
+            "UPDATE entries SET term = 9 WHERE idx = 3",
+            "Raft log entry 3 does not match its checksum",
+        ),
         ("DELETE FROM entries WHERE idx = 5", "entry 5 is missing"),
         ("DELETE FROM entries WHERE idx = 0", "entry 0 is missing"),
         ("UPDATE head SET vote_node = 3", "the vote does not match its checksum"),

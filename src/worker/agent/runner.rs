@@ -476,7 +476,9 @@ impl Runner {
                 (EndReason::Preempted, "the worker, because its machine is about to terminate")
             }
             StopCause::Ordered(reason) => (end_reason(reason), "the controllers"),
-            StopCause::NotOurs => (EndReason::NodeLost, "the worker, as the task was unassigned"),
+            StopCause::NotOurs => {
+                (EndReason::NodeLost, "the worker, because the task is no longer assigned to it")
+            }
         };
         match self.attempts.stage(attempt) {
             Stage::Executing => {}

@@ -154,11 +154,11 @@ impl Violations {
             return None;
         }
         let consequence = match mode {
-            Mode::Enforce => format!("the job will be stopped above {limit}"),
+            Mode::Enforce => format!("the job will be stopped if it uses more than {limit}"),
             Mode::Warn | Mode::Off => String::from("using more may leave other jobs without VRAM"),
         };
         Some(Verdict::Warn(format!(
-            "this job uses {used} of VRAM on {gpu}, and its share is {share}; {consequence}"
+            "this job uses {used} of VRAM on {gpu}, and its share (--gpu-mem) is {share}; {consequence}"
         )))
     }
 }
@@ -308,14 +308,14 @@ mod tests {
             "1:8G",
             "1:7G\n1:7.9G\n1:8.4G\n1:8.4G\n1:8.4G\n1:8.4G",
             expect![[r#"
-                2. 1.0.1 Warn("this job uses 7.9G of VRAM on a, and its share is 8G; the job will be stopped above 8.5G")
+                2. 1.0.1 Warn("this job uses 7.9G of VRAM on a, and its share (--gpu-mem) is 8G; the job will be stopped if it uses more than 8.5G")
             "#]],
         );
         check(
             "1:8G",
             "1:9G\n1:9G\n1:9G\n1:8G\n1:9G\n1:9G\n1:9G\n1:9G",
             expect![[r#"
-                1. 1.0.1 Warn("this job uses 9G of VRAM on a, and its share is 8G; the job will be stopped above 8.5G")
+                1. 1.0.1 Warn("this job uses 9G of VRAM on a, and its share (--gpu-mem) is 8G; the job will be stopped if it uses more than 8.5G")
                 8. 1.0.1 End("the job used 9G of VRAM on a, exceeding its share of 8G")
             "#]],
         );
@@ -327,8 +327,8 @@ mod tests {
             "1:8G 2:30G",
             "1:9G 2:29G\n1:9G 2:30G\n1:12G 2:20G",
             expect![[r#"
-                1. 1.0.1 Warn("this job uses 9G of VRAM on a, and its share is 8G; the job will be stopped above 8.5G")
-                1. 2.0.1 Warn("this job uses 29G of VRAM on a, and its share is 30G; the job will be stopped above 31.5G")
+                1. 1.0.1 Warn("this job uses 9G of VRAM on a, and its share (--gpu-mem) is 8G; the job will be stopped if it uses more than 8.5G")
+                1. 2.0.1 Warn("this job uses 29G of VRAM on a, and its share (--gpu-mem) is 30G; the job will be stopped if it uses more than 31.5G")
                 3. 1.0.1 End("the job used 12G of VRAM on a, exceeding its share of 8G")
             "#]],
         );
@@ -340,7 +340,7 @@ mod tests {
             "1:8G 2:8G",
             "1:5G 1:5G 2:5G\n1:5G 1:5G\n1:5G 1:5G\n1:5G 1:5G",
             expect![[r#"
-                1. 1.0.1 Warn("this job uses 10G of VRAM on a, and its share is 8G; the job will be stopped above 8.5G")
+                1. 1.0.1 Warn("this job uses 10G of VRAM on a, and its share (--gpu-mem) is 8G; the job will be stopped if it uses more than 8.5G")
                 4. 1.0.1 End("the job used 10G of VRAM on a, exceeding its share of 8G")
             "#]],
         );
@@ -364,7 +364,7 @@ mod tests {
             "1:8G",
             polls,
             expect![[r#"
-                1. 1.0.1 Warn("this job uses 12G of VRAM on a, and its share is 8G; using more may leave other jobs without VRAM")
+                1. 1.0.1 Warn("this job uses 12G of VRAM on a, and its share (--gpu-mem) is 8G; using more may leave other jobs without VRAM")
             "#]],
         );
         check_as(Mode::Off, "1:8G", polls, expect![[""]]);

@@ -73,17 +73,22 @@ impl IdlePeriod {
                 return None;
             }
             self.warned_at = Some(now);
-            let consequence =
-                timeout.map_or(String::from("cancel the job if it no longer needs them"), |it| {
-                    format!("its queue stops it if they stay idle for another {}", it - warn_after)
-                });
+            let consequence = timeout.map_or(
+                String::from("cancel the job if it no longer needs the GPUs"),
+                |it| {
+                    format!(
+                        "the job will be stopped if the GPUs stay idle for another {}",
+                        it - warn_after
+                    )
+                },
+            );
             return Some(Verdict::Warn(format!(
                 "this job's GPUs have been idle for {warn_after}; {consequence}"
             )));
         };
         let timeout = timeout.filter(|timeout| now.since(warned_at) >= *timeout - warn_after)?;
         Some(Verdict::End(format!(
-            "the job's GPUs were idle for {timeout}, the limit of its queue"
+            "the job's GPUs were idle for {timeout}, which is the idle GPU timeout of the job's queue"
         )))
     }
 }

@@ -100,7 +100,8 @@ fn run(
     };
     let mut options = OpenOptions::new();
     let output = options.append(true).create(true).mode(0o600).open(&log);
-    let output = output.map_err(|error| failed(&format!("cannot open its log file: {error}")))?;
+    let output =
+        output.map_err(|error| failed(&format!("cannot open the hook's log file: {error}")))?;
     let hook = as_launch(launch, program, extra_env);
     let main = start::start(proof, &hook, &output, || ())
         .map_err(|error: StartError| failed(&format!("failed to start: {}", error.message())))?;

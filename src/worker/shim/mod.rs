@@ -553,7 +553,12 @@ impl Shim {
 
     fn stop_without_contact(&mut self, grace: Millis) {
         self.lost_contact = true;
-        self.stop(StopCause::LostContact, "the worker losing controller contact", Millis(0), grace);
+        self.stop(
+            StopCause::LostContact,
+            "the worker, because it lost contact with the controllers",
+            Millis(0),
+            grace,
+        );
     }
 
     /// Stops the job if it reaches its time limit or prints nothing for too long. Each limit triggers at most once, and time for

@@ -108,7 +108,7 @@ fn report_47_ranks_get_their_numbers_and_rendezvous() {
     assert_eq!(lab.run_ok(&["logs", &id]), every);
     assert_eq!(lab.run_ok(&["logs", &id, "--rank", "2"]), printed(2));
     let refused = lab.drigs(&["logs", &id, "--rank", "4"]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("no rank 4: its last is 3"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("no rank 4: its highest rank is 3"));
 }
 
 #[test]

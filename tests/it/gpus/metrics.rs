@@ -179,15 +179,19 @@ fn a_job_with_idle_gpus_is_warned_and_stopped_and_others_keep_running() {
             warning,
         ])
     };
-    assert!(text(&rule("5s")).contains("the warning after 5s must come before the timeout of 4s"));
+    assert!(
+        text(&rule("5s"))
+            .contains("the idle GPU warning after 5s must come before the timeout of 4s")
+    );
     assert_eq!(json_of(&lab, &["queues"])[0]["idle_gpus"], Value::Null);
     assert!(rule("1s").status.success());
     lab.wait_for_state(idle, TaskState::Failed);
 
-    let reason = "the job's GPUs were idle for 4s, the limit of its queue";
+    let reason =
+        "the job's GPUs were idle for 4s, which is the idle GPU timeout of the job's queue";
     let ended = lab.task(idle, 0).ended.unwrap();
     assert_eq!((ended.reason.as_str(), ended.message.as_deref()), ("TIMEOUT", Some(reason)));
-    let warning = "this job's GPUs have been idle for 1s; its queue stops it if they stay idle for another 3s";
+    let warning = "this job's GPUs have been idle for 1s; the job will be stopped if the GPUs stay idle for another 3s";
     assert_eq!(
         lab.run_ok(&["logs", "1"]),
         format!("drigs: {warning}\ndrigs: stopping this job: {reason}\n")

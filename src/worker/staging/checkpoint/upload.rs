@@ -92,7 +92,7 @@ impl Uploader {
                     continue;
                 }
                 Ok(false) | Err(blob::Error::Changed(_)) => Some(String::from(
-                    "its files are incomplete or keep changing; save less often, under a new name each time",
+                    "the checkpoint's files are incomplete or keep changing; save checkpoints less often, under a new name each time",
                 )),
                 Err(error) => Some(error.to_string()),
             };
