@@ -16,11 +16,11 @@ pub(super) struct BlobIndex {
     pub retained: BTreeSet<(Timestamp, JobId)>,
 }
 
-/// The distinct directory snapshots that one user has stored.
+/// Indexes one user's uploads in the blob store. Uploads with identical content are counted once towards the user's total size.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct UserTrees {
     pub reference_counts: BTreeMap<TreeRef, u32>,
-    /// Total size of the user's distinct snapshots, in bytes. It is 128 bits wide, so that the sum cannot overflow.
+    /// Total size of the user's uploads in bytes, counting identical content once. It is 128 bits wide, so the sum cannot overflow.
     total: u128,
     /// Stored logs, least recently updated first.
     logs: BTreeSet<(Timestamp, BlobKey)>,

@@ -27,8 +27,8 @@ impl State {
         self.blobs.range(key_range(task.job, Some(kind), Some(task.index)))
     }
 
-    /// Returns the latest uploads of one kind for `task`, or for every task of the job. For each task, those are the uploads of its
-    /// newest attempt that made any.
+    /// Returns the latest uploads of one kind (such as logs or artifacts) for one task of a job, or for all its tasks. If a task
+    /// ran several times, only its most recent run that made such an upload counts.
     pub fn latest_blobs(
         &self,
         job: JobId,
@@ -48,7 +48,8 @@ impl State {
         latest
     }
 
-    /// Returns every distinct directory snapshot that garbage collection must keep, with its owner.
+    /// Returns the uploaded directories that the blob store's garbage collection must keep, each with its owner. A user's identical
+    /// uploads are listed once.
     pub fn blob_roots(&self) -> impl Iterator<Item = (&UserName, TreeRef)> {
         let users = self.blob_index.users.iter();
         users.flat_map(|(user, trees)| trees.reference_counts.keys().map(move |tree| (user, *tree)))
@@ -122,7 +123,8 @@ impl State {
     }
 }
 
-/// Returns the key range of a job's uploads, optionally narrowed to one `kind` and `task`. `task` requires `kind`.
+/// Returns the range of keys under which a job's uploads are stored. The range can be narrowed to one kind of upload, and within
+/// that kind to one task.
 fn key_range(job: JobId, kind: Option<BlobKind>, task: Option<u32>) -> RangeInclusive<BlobKey> {
     let [first, .., last] = BlobKind::ALL;
     let key = |any_kind, any| BlobKey {

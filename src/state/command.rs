@@ -75,8 +75,8 @@ pub enum Command {
 
     // Reports from workers.
     RegisterWorker(RegisterWorker),
-    /// Records which optional features a worker supports, if it registered before the cluster's feature level (the version of the
-    /// state machine's rules) allowed storing them.
+    /// Records which optional features a worker supports. Needed if the worker registered before the cluster was upgraded to a
+    /// feature level (version of the state machine's rules) that stores this information.
     SetCapabilities {
         worker: WorkerId,
         epoch: Epoch,
@@ -109,15 +109,15 @@ pub enum Command {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// Sets the controllers that can renew a worker's run lease (its time-limited permission to keep executing attempts).
-    /// `confirmed` is the version of that list which the worker has saved.
+    /// Sets which controllers may renew a worker's run lease (its time-limited permission to run jobs). The list has a version
+    /// number; `confirmed` is the version that the worker is known to have saved.
     SetRenewers {
         worker: WorkerId,
         controllers: BTreeSet<u64>,
         confirmed: u64,
     },
-    /// Marks an attempt as lost on an unreachable worker. Proposed only once the worker must have stopped or paused the attempt by
-    /// itself, because the attempt's time limit for running without a controller (`lost_after` or its run lease) has expired.
+    /// Marks an attempt as lost because its worker is unreachable. A worker that cannot reach the controllers stops or pauses its
+    /// attempts after a timeout (`lost_after` or its run lease). This command is proposed only after that timeout has passed.
     GiveUpAttempt {
         attempt: AttemptId,
         worker: WorkerId,
@@ -168,8 +168,8 @@ pub enum Command {
     /// Marks the point at which the cluster was recovered or restored from a backup. Log entries may have been lost, so existing
     /// jobs are not placed until all workers have confirmed what they run.
     BeginGeneration {
-        /// The id of the cluster that the backup came from. Set only if the restored cluster accepts that cluster's workers
-        /// automatically.
+        /// When restoring a backup, the id of the original cluster, whose workers may then join the restored cluster automatically.
+        /// `None` if they may not.
         adopted: Option<String>,
     },
     /// Records that a worker has confirmed, after a recovery or restore, that it runs only attempts that the cluster knows about.
@@ -338,8 +338,8 @@ pub(super) const LOG_TAILS: u32 = 7;
 pub(super) const CONTAINER_OPTIONS: u32 = 7;
 /// First feature level at which idempotency keys are scoped to a user.
 pub(super) const PER_USER_KEYS: u32 = 7;
-/// First feature level at which new jobs number their attempts from 1 after a restore or recovery. At earlier levels, even new
-/// jobs skip the numbers that lost log entries may have used.
+/// First feature level at which a job submitted after a restore or disaster recovery numbers its attempts from 1. At earlier
+/// levels, all jobs then skip a range of attempt numbers, in case Raft log entries that were lost had used them.
 pub(super) const ATTEMPTS_FROM_ONE: u32 = 7;
 /// First feature level at which a task's count of cluster-caused failures is reset once an attempt has run for ten minutes.
 /// Otherwise a long job that outlives many machines would run out of retries.

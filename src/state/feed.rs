@@ -55,7 +55,8 @@ impl Feed {
     }
 }
 
-/// A cloned state diverges from the original, so it gets a new, empty feed.
+/// Cloning returns a new, empty change feed. The cloned cluster state will change independently of the original, so read positions
+/// in the original's feed must not be valid for it.
 impl Clone for Feed {
     fn clone(&self) -> Self {
         Feed::default()

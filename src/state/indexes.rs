@@ -59,7 +59,8 @@ pub(super) struct Indexes {
     pub dependents: BTreeMap<JobId, BTreeSet<JobId>>,
     /// Unsatisfied dependency conditions, as tuples of awaited job, awaited task index (if any) and waiting job.
     pub waiters: BTreeSet<(JobId, Option<u32>, JobId)>,
-    /// Jobs whose dependency conditions must be re-evaluated before the current command ends. Empty between commands.
+    /// Jobs whose dependencies must be checked again before the state machine finishes applying the current command. The set is
+    /// empty between commands.
     pub marked: BTreeSet<JobId>,
     /// Unfinished preemptible jobs.
     pub preemptible: BTreeSet<JobId>,
@@ -162,8 +163,8 @@ impl Indexes {
         }
     }
 
-    /// Adds a job to the indexes, except the index of jobs with waiting tasks. The caller must update that one, because it needs
-    /// the task records too.
+    /// Adds a job to the in-memory indexes. Does not update the index of jobs that have waiting tasks: that needs the job's task
+    /// records too, so the caller must do it.
     pub fn add_job(&mut self, id: JobId, job: &Job) {
         self.files += upload_size(job);
         self.update_kept_files(id, job, true);

@@ -156,8 +156,9 @@ impl State {
         added
     }
 
-    /// Checks the prefetched attempts: those sent to a busy worker early, to start as soon as resources are free. On each worker
-    /// they must belong to one job, and the first must not fit yet.
+    /// Checks the invariants of prefetched attempts, which are queued on a busy worker to start once it has free resources. All
+    /// attempts in a worker's queue must belong to one job. The worker must lack the resources for the first, or it would have
+    /// started.
     fn check_prefetch_queues(&self) {
         for (id, worker) in self.workers.iter() {
             let mut jobs = BTreeSet::new();

@@ -82,11 +82,12 @@ pub struct Counters {
     pub skipped_jobs: IndexSet,
     #[serde(default, skip_serializing_if = "is_default")]
     pub rules: Rules,
-    /// The blob store's garbage collection counter, which increases whenever a collection starts. An upload is rejected if it
-    /// changes between the upload's verification and its commit.
+    /// Counts the garbage collections that have started in the blob store. An upload is rejected if this count changes between
+    /// checking that its data is stored and committing it, because the collection may have deleted that data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gc_epoch: u64,
-    /// The latest version number given to any worker's list of lease-renewing controllers, for fast failover.
+    /// The highest version number issued so far for a worker's list of renewers. Renewers are the controllers that can extend the
+    /// worker's time-limited permission to run jobs (its run lease).
     #[serde(default, skip_serializing_if = "is_default")]
     pub renewal_version: u64,
     /// The time of the last recovery or restore, at which the retention periods of all uploads restart. Otherwise the data in an

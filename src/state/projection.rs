@@ -7,8 +7,8 @@ use crate::model::{
 };
 use crate::state::{Command, Event, Outcome, State, Target};
 
-/// The job count and the affected worker's record from before a command was applied. Comparing them with the new state shows
-/// which events to report.
+/// A copy of parts of the state, taken before a command is applied: the number of submitted jobs, and the record of the worker that
+/// the command affects. It is compared with the state afterwards to find which events to report.
 struct Before {
     jobs_submitted: u64,
     worker: Option<Worker>,

@@ -28,7 +28,8 @@ pub struct TaskCounts {
 }
 
 impl State {
-    /// The jobs with tasks that wait to be started, in the order of submission. Some may be held or blocked.
+    /// Returns the jobs that have tasks waiting to start, in order of submission. Includes jobs that are held or wait for a
+    /// dependency.
     pub fn pending(&self) -> impl Iterator<Item = JobId> + '_ {
         self.indexes.pending.iter().copied()
     }
@@ -214,7 +215,8 @@ impl State {
         job.hold.is_none() && !job.is_blocked() && job.spec.begin.is_none_or(|begin| begin <= now)
     }
 
-    /// Returns the state of a job's [ready tasks](Job::ready_tasks): QUEUED if the job can be scheduled, and PENDING otherwise.
+    /// Returns the state shown for a job's tasks that are waiting to start: QUEUED if the job can be scheduled, and PENDING
+    /// otherwise.
     pub fn unstarted_state(&self, job: &Job, now: Timestamp) -> TaskState {
         if self.is_eligible(job, now) { TaskState::Queued } else { TaskState::Pending }
     }

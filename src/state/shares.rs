@@ -19,7 +19,7 @@ impl State {
         usage
     }
 
-    /// Returns the fair-share usage per millisecond of `slice`, an attempt's resources on one worker.
+    /// Returns how much fair-share usage (GPU, CPU and memory time) an attempt's allocation on one worker adds per millisecond.
     pub fn usage_rate(&self, slice: &Slice) -> ResourceTime {
         ResourceTime {
             milli_gpus: self.milli_gpus(slice).into(),

@@ -22,7 +22,7 @@ impl State {
         self.add_usage(account(job), parts);
     }
 
-    /// Records how long a newly placed task waited in the queue, weighted by the GPUs that it received.
+    /// Adds the time that a newly placed task waited in the queue, multiplied by its number of GPUs, to the usage totals.
     pub(super) fn charge_wait(&mut self, job: &Job, task: &Task, slices: &[Slice]) {
         let gpus: u64 = slices.iter().map(|slice| self.milli_gpus(slice)).sum();
         if gpus == 0 {
@@ -44,8 +44,9 @@ impl State {
         }
     }
 
-    /// Returns the usage of unfinished jobs: the resources that running tasks held between `since` and `until`, and the time that
-    /// queued tasks have waited. `key` returns the name to total a job under, such as its user, or `None` to skip the job.
+    /// Returns the usage of unfinished jobs between `since` and `until`: the resources that their running tasks held, and the time
+    /// that their queued tasks waited. Totals are grouped by the name that `key` returns for each job, such as its user. Jobs for
+    /// which it returns `None` are skipped.
     pub fn usage_of_unfinished(
         &self,
         since: Timestamp,

@@ -42,8 +42,8 @@ pub struct Header {
     pub members: BTreeMap<u64, String>,
 }
 
-/// The part of a backup's header that describes the database inside. Verification recomputes it from that database and compares
-/// the two.
+/// The part of a backup's header that summarizes the backed-up database, such as its cluster ID and Raft log position. To verify a
+/// backup, the summary is recomputed from the database and compared with the header.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
     pub cluster_id: String,
@@ -132,8 +132,8 @@ pub fn unpack(file: &Path, database: &Path) -> Result<Header, Error> {
     unpack_with_blobs(file, database, None)
 }
 
-/// Lists the stored job directories (such as uploaded files and artifacts) that the backup in `file` refers to. Returns each one's
-/// owner and root hash.
+/// Lists the directories of job files (such as uploads and artifacts) that the cluster state in a backup file refers to. Returns
+/// the owner and content hash of each directory.
 pub(crate) fn blob_roots(file: &Path) -> Result<Vec<(UserName, BlobHash)>, Error> {
     let scratch = TempFile(with_suffix(file, "database"));
     unpack(file, &scratch.0)?;

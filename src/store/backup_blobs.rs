@@ -70,7 +70,8 @@ impl fmt::Display for Namespace {
 }
 
 impl<'a> Writer<'a> {
-    /// Starts writing a backup to `out`: first the format's magic line, then `state`, a complete backup of the cluster state alone.
+    /// Starts writing a backup that will include job files. Writes the line that identifies the format, then copies `state`, which
+    /// is an existing backup of the cluster state without job files.
     pub fn new(state: &mut dyn Read, out: &'a mut dyn Write) -> io::Result<Self> {
         out.write_all(MAGIC)?;
         io::copy(state, out)?;
@@ -136,8 +137,8 @@ pub fn read(source: &mut dyn Read, data_dir: Option<&Path>) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the statistics of the job file data from the end of an already verified backup, or `None` if the backup holds only the
-/// cluster state.
+/// Reads how much job file data a backup contains, from the totals at the end of the file. The backup must have been verified.
+/// Returns `None` if it holds only the cluster state.
 pub fn totals(backup: &Path) -> io::Result<Option<Totals>> {
     if !backup.is_file() {
         return Ok(None);

@@ -27,8 +27,8 @@ pub(super) trait Body: Serialize + DeserializeOwned {
         serde_json::from_str(body)
     }
 
-    /// Deduplicates strings while loading. Where a string such as the user name equals that of the previous record, this record
-    /// reuses its allocation. This saves memory with millions of records.
+    /// Saves memory when millions of records are loaded. If a string in this record, such as the user name, equals that in the
+    /// previously loaded record, makes both share one allocation.
     fn share(&mut self, _before: &Self) {}
 }
 

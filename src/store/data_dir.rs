@@ -41,8 +41,9 @@ struct Identity {
     node_id: u64,
     /// The cluster's ID, or `None` until the controller joins a cluster. Until then, the controller is treated as having no data.
     cluster_id: Option<String>,
-    /// Inode of the directory, used to detect copies. A copy must not act as the original, because it lacks later votes and log
-    /// entries. `None` if written by an older version, or cleared by an operator after moving the directory.
+    /// Inode number of the data directory, used to detect that the directory was copied. A controller must not start from a copy,
+    /// which may lack Raft votes and log entries that the original has. `None` if an older DRIGS version wrote the file, or if an
+    /// operator cleared the field after moving the directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     home: Option<String>,
     /// If set, the reason why no controller may start from this directory.
@@ -213,8 +214,8 @@ impl DataDir {
         self.clean
     }
 
-    /// Records that the state database still needs its corruption check, which startup skips for a large database. Until the
-    /// check passes, no shutdown is marked as clean, so the next start checks again.
+    /// Records that the corruption check of the state database was postponed, as startup does for a large database. Until the check
+    /// passes, a shutdown is not recorded as clean, so that the next start also runs the check.
     pub(super) fn defer_check(&self) {
         self.check_pending.store(true, Ordering::SeqCst);
     }
@@ -339,8 +340,8 @@ fn is_restore_file(name: &str) -> bool {
         .any(|own| name.starts_with(own))
 }
 
-/// Removes the files that restoring a backup created. `node.json` goes last, because it marks the others as leftovers if this
-/// cleanup is interrupted.
+/// Removes the files that restoring a backup created. Removes `node.json` last: it identifies the directory as an unfinished
+/// restore, so an interrupted cleanup can be repeated.
 fn clear(path: &Path) -> Result<(), Error> {
     let mut own: Vec<String> =
         names(path)?.into_iter().filter(|name| is_restore_file(name)).collect();

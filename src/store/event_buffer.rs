@@ -47,7 +47,7 @@ pub struct EventBatch {
     pub happenings: Vec<(EventCursor, ClusterEvent)>,
     /// Cursor from which to read the next page.
     pub next: EventCursor,
-    /// The position after which the buffer has every event. `known_since` is the corresponding time.
+    /// The buffer holds every event after this position in the Raft log. Earlier events may be missing.
     pub complete_after: EventCursor,
     pub known_since: Timestamp,
     /// Whether events after the requested cursor may be missing from the buffer.

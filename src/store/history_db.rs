@@ -22,8 +22,8 @@ pub struct HistoryDb {
     max_size: Bytes,
 }
 
-/// The category under which an event is stored. All categories share the database's size limit; when it is reached, the oldest
-/// events of the largest category are deleted.
+/// The category under which an event is stored: job events, cluster events, audit records or gap markers. When the database reaches
+/// its size limit, the oldest events of the largest category are deleted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EventStream {
     #[default]
@@ -31,7 +31,8 @@ pub enum EventStream {
     /// Events from the Raft log that are not about a job.
     Cluster = 1,
     Audit = 2,
-    /// Markers for gaps in the history. Each has the position and time of the last event that is missing.
+    /// Markers that show where events are missing from the history. A marker has the Raft log position and time of the last missing
+    /// event.
     Gaps = 3,
 }
 
@@ -85,10 +86,11 @@ const MAX_TEXT_BYTES: usize = 2000;
 const PRUNE_EVENTS: u32 = 256;
 
 impl HistoryDb {
-    /// Opens or creates the database in the data directory `dir`. `applied` is a cursor up to which the Raft log of the cluster
-    /// `cluster_id` has been applied.
+    /// Opens or creates the history database in the data directory `dir`. `applied` is the position up to which this controller has
+    /// applied the Raft log.
     ///
-    /// The history of a cluster continues after `drigs cluster recover`. That of any other cluster is refused.
+    /// Fails if the database belongs to another cluster. It is accepted if the cluster's ID has only changed because of
+    /// `drigs cluster recover`.
     pub fn open(
         dir: &Path,
         cluster_id: &str,
@@ -134,7 +136,8 @@ impl HistoryDb {
         Ok(target)
     }
 
-    /// Returns how far the history has got in the Raft log: every event up to this position is stored or marked as missing.
+    /// Returns the Raft log position up to which the history is recorded. Every event up to that position is either stored or
+    /// marked as missing.
     pub fn position(&self) -> Result<EventCursor, Error> {
         self.read(|db| db.query_row("SELECT entry, number FROM position", [], cursor))
     }

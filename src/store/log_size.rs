@@ -14,8 +14,8 @@ struct Bucket {
     bytes: u64,
 }
 
-/// The Raft log's size is tracked per group of consecutive entries, which takes less memory than per entry. A new group (bucket)
-/// starts once the current one has this many bytes.
+/// Size in bytes at which a bucket is full and the next one starts. A bucket is a run of consecutive Raft log entries whose total
+/// size is tracked as one number, to save memory.
 const BUCKET_BYTES: u64 = 64 << 10;
 
 impl LogSize {

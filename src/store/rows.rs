@@ -423,8 +423,8 @@ fn job_columns(job: &Job) -> JobColumns {
     }
 }
 
-/// Returns the value of a job's `state` column. An unfinished job that has ever started counts as running, even if all its tasks
-/// are waiting now. An exact answer would scan the tasks on every change, which is too slow.
+/// Returns the value for a job's `state` column in the database. An unfinished job counts as running once any task has started,
+/// even if no task runs now, because checking all its tasks on every change would be too slow.
 fn job_state(job: &Job) -> TaskState {
     match job.is_finished() {
         true if !job.failed.is_empty() => TaskState::Failed,

@@ -65,10 +65,10 @@ impl StateDb {
         StateDb::open_file(files, &path, check, executor)
     }
 
-    /// Like [`StateDb::open`], but does not delay startup to check a database larger than `max_bytes` for corruption.
+    /// Opens the state database like [`StateDb::open`], but skips the corruption check if the file is larger than `max_bytes`.
     ///
-    /// After a crash, such a database still needs the check, so it is returned for the caller to run later. Every start returns
-    /// it again until it has passed.
+    /// If the last shutdown was unclean, also returns the skipped check for the caller to run after startup. This repeats at every
+    /// start until the check has passed.
     pub fn open_and_check_later(
         dir: &Arc<DataDir>,
         executor: &BlockingExecutor,

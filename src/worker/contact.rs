@@ -47,11 +47,11 @@ impl Contact {
         Ok(contact)
     }
 
-    /// Records contact with a leader, which has acknowledged a status report. The time stored is when that report was *sent*, and
-    /// it never decreases.
+    /// Records that the worker has reached a leader, which acknowledged a status report. Stores the time at which the worker sent
+    /// that report, unless a later time is already stored.
     ///
     /// # Errors
-    /// The file cannot be written. Attempts may then stop earlier than necessary, but never later.
+    /// The file cannot be written. Jobs may then be stopped for lack of contact earlier than necessary, but never later.
     pub fn record(&mut self, sent: BootTime) -> io::Result<()> {
         if sent <= self.last {
             return Ok(());
@@ -80,8 +80,8 @@ pub fn last_renewal(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
     read(dir, RENEWAL, boot_id)
 }
 
-/// Returns when an attempt must be frozen or stopped if the worker has no further contact with the controllers, or `None` if it may
-/// run indefinitely. If no contact is recorded, counts from `started`.
+/// Returns the time at which an attempt must be paused or stopped unless the worker reaches a controller again, or `None` if it has
+/// no such limit. The limit counts from the last contact or, if none is recorded, from the attempt's start.
 pub(super) fn deadline(
     dir: &DataDir,
     boot_id: &str,

@@ -61,8 +61,8 @@ impl Credential {
         Ok(Credential { worker, configured, own, connector })
     }
 
-    /// Returns a dialer that opens authenticated connections to the controllers at `seeds`. It serves traffic outside the worker's
-    /// session with the leader, such as `drigs exec` streams and file transfers.
+    /// Returns a client that opens authenticated connections to the controllers at the addresses in `seeds`. It is for traffic that
+    /// does not use the worker's main connection to the leader, such as `drigs exec` streams and file transfers.
     pub fn dialer(&self, seeds: Vec<String>) -> Result<Dialer, ApiError> {
         Dialer::new(self.connector.clone(), seeds, self.token())
     }

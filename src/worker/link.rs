@@ -63,8 +63,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// background, so that a later connection can use it.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
-/// Maximum delay between reconnection attempts. Much shorter than the time for which a new leader waits for its workers to
-/// reconnect.
+/// Maximum delay between tries to reconnect to the controllers. A newly elected leader waits much longer than this for workers to
+/// reconnect, so a healthy worker is not declared unreachable.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 impl Link<'_> {

@@ -28,8 +28,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 const KILL_AGAIN_AFTER: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What is needed to tell an attempt's processes from unrelated ones, which must not be killed. Holds the attempt's launch
-/// settings and the processes already known to belong to it.
+/// The evidence used to recognize an attempt's processes, so that unrelated ones are never killed: the attempt's launch settings,
+/// and the processes already known to belong to it.
 #[derive(Clone, Copy, Debug)]
 pub struct Proof<'a> {
     /// The attempt's `launch.json`, which has the random marker that its processes carry in their environment. `None` if the file

@@ -20,9 +20,9 @@ pub enum Action {
     Stop(AttemptId, StopCause),
     /// Report an attempt as finished without starting it, because its stop was already requested.
     Decline(AttemptId, StopReason),
-    /// Report the saved result of an attempt that the controllers believe is running here, but is not. With no saved result,
-    /// report it as lost. This can happen after the cluster is restored from a backup, and the attempt must not run a second
-    /// time.
+    /// Report that an attempt has ended, although the controllers believe that it is running on this worker. Use its saved result
+    /// if there is one, and otherwise report it as lost. This can happen after a restore from backup; the attempt must not run
+    /// again.
     Account(AttemptId),
     /// Move an attempt's directory to `finished/`. The controllers have recorded its result, so only its output is still needed.
     Forget(AttemptId),
@@ -88,12 +88,14 @@ fn action_for(
 struct FreeCapacity {
     cpus: MilliCpus,
     memory: Bytes,
-    /// Set once a queued attempt must wait for CPUs or memory. Attempts start in queue order, so those behind it wait too.
+    /// Whether an attempt in this worker's queue has to wait for CPUs or memory. If so, all attempts behind it wait too, because
+    /// they start in queue order.
     blocked: bool,
     /// Whether an attempt that is no longer assigned to this worker is still running. The controllers consider its resources
     /// free, but its GPUs are still in use.
     leftovers: bool,
-    /// Whether a queued attempt has started here before the controllers allocated its CPUs and memory.
+    /// Whether this worker has started an attempt from its local queue that the controllers still consider waiting. They count that
+    /// attempt's CPUs and memory as free.
     started_ahead: bool,
 }
 
@@ -118,10 +120,12 @@ impl FreeCapacity {
 
     /// Returns whether an assigned attempt can start now, and reserves CPUs and memory for it.
     ///
-    /// - A prefetched attempt was queued here before resources were free. It starts, in queue order, once it fits.
-    /// - Any other attempt starts at once, because the controllers have checked that it fits. However, they do not count attempts
-    ///   that are still running here after being unassigned. While there are any, it waits if it needs GPUs or does not fit.
-    ///   Nor do they count a prefetched attempt that has just started, so it must also fit beside such attempts.
+    /// A prefetched attempt (one that was queued here while the worker was busy) starts in queue order, once it fits. Any other
+    /// attempt starts at once, because the controllers have checked that it fits. There are two exceptions, in which the
+    /// controllers overestimate the free resources:
+    ///
+    /// - An attempt that is no longer assigned here is still running. The new attempt waits if it needs GPUs or does not fit.
+    /// - A prefetched attempt has just started, and the controllers do not know yet. The new attempt waits if it does not fit.
     fn reserve(&mut self, assignment: &Assignment) -> bool {
         let slice = &assignment.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;

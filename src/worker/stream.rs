@@ -43,11 +43,11 @@ struct Server {
 }
 
 const MAX_STREAMS: u64 = 1024;
-/// Number of extra connections that `drigs exec`, `shell` and `cp` may open beyond the worker's limit, so that a busy service
-/// cannot lock users out.
+/// Number of extra client connections reserved for `drigs exec`, `shell` and `cp`. Connections to a job's TCP ports cannot use
+/// them, so heavy traffic to a job's service cannot lock users out.
 const RESERVED_STREAMS: usize = 32;
-/// Open files budgeted per client connection; the open-file limit divided by this caps the connections. Each needs two descriptors,
-/// so half of the limit is left for other uses.
+/// The worker's open-file limit is divided by this number to cap the number of client connections. A connection needs only two file
+/// descriptors, so half of the limit remains for other uses.
 const FILES_PER_STREAM: u64 = 4;
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
@@ -76,7 +76,8 @@ impl Listener {
         listener
     }
 
-    /// Takes the current cluster id and controller addresses from `identity`, and retries failed connections at once.
+    /// Gives the listener the worker's current cluster id and controller addresses. Failed connections to controllers are retried
+    /// at once.
     pub fn update(&self, identity: &Identity) {
         self.dialer.set_members(identity.controllers.clone());
         self.cluster_id.send_replace(identity.cluster_id.clone());

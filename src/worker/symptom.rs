@@ -12,7 +12,8 @@ pub enum Symptom {
     ContainerGpu,
     /// `/dev/shm` is full or too small.
     SharedMemory,
-    /// A process of the job got SIGKILL. This counts as an OOM kill only if the kernel's counter confirms it.
+    /// The output says that a process of the job got SIGKILL. This is reported as an OOM kill only if the kernel's count of OOM
+    /// kills confirms it.
     Killed,
     /// A host memory allocation failed, without an OOM kill.
     Memory,

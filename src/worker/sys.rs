@@ -130,7 +130,8 @@ pub fn exec(program: &CStr, argv: &[CString], env: &[CString]) -> io::Error {
     io::Error::last_os_error()
 }
 
-/// Closes all descriptors from `first` upwards. Call it only in a new process, when no value in use owns any of them.
+/// Closes all file descriptors numbered `first` or higher. Call it only in a newly forked or started process, where no Rust value
+/// that is still in use owns one of them.
 pub fn close_from(first: RawFd) {
     // SAFETY: closing descriptors touches no memory, and the caller guarantees that nothing owns them.
     let closed = unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) };

@@ -46,8 +46,8 @@ impl State {
         Ok(Vec::new())
     }
 
-    /// Gives a new version number to the list of controllers that renew a reconnecting worker's lease, because they may have
-    /// permanently stopped renewing the old version.
+    /// Gives a new version number to the list of controllers that renew a worker's run lease (its time-limited permission to run
+    /// jobs). Used when the worker reconnects, because controllers may have permanently stopped renewing under the old version.
     pub(super) fn reissue(&mut self, renewers: Renewers) -> Renewers {
         match renewers.version {
             0 => renewers,
@@ -60,8 +60,8 @@ impl State {
         self.counters.renewal_version
     }
 
-    /// Records that a downgraded worker might not freeze (pause) its attempts when it loses contact. They are then declared lost
-    /// only when their `lost_after` timeout expires.
+    /// Records that a worker, now running an older DRIGS version, may no longer pause its attempts when it loses contact with the
+    /// controllers. Those attempts then count as lost only after their job's own timeout for unreachable workers (`lost_after`).
     pub(super) fn drop_run_leases(&mut self, worker: WorkerId) {
         for id in self.attempts_on(worker).collect::<Vec<_>>() {
             let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();

@@ -3,10 +3,10 @@
 
 use crate::model::{Attempt, GpuFaults, GpuUuid, Timestamp};
 
-/// Adds the GPU fault that ended `attempt` to the job's earlier faults (`before`). The result says whether the job must now fail.
+/// Adds the GPU fault that ended `attempt` to the job's record of earlier faults. The result says whether the job must now fail.
 ///
-/// A job fails at its second GPU fault, unless bad hardware explains both faults. That is so if both attempts used the same
-/// single GPU, or if the second was already placed when the first failed (one failing machine ends many tasks at once).
+/// A job fails at its second GPU fault, because it probably causes them. Two faults count as one if both attempts used the same
+/// single GPU, or if the second attempt was placed before the first fault (one failing machine ends many tasks at once).
 pub(super) fn record(before: Option<&GpuFaults>, attempt: &Attempt, now: Timestamp) -> GpuFaults {
     let grants = attempt.parts.iter().flat_map(|part| &part.slice.gpus);
     let gpus: Vec<&GpuUuid> = grants.map(|grant| &grant.gpu).collect();

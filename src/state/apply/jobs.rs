@@ -225,7 +225,8 @@ impl State {
         Ok(events)
     }
 
-    /// Returns a copy of `job` in which the `finished` tasks are queued again and its unsatisfied dependencies block it again.
+    /// Prepares a job for requeueing: returns a copy in which the given finished tasks are queued again. The copy also waits again
+    /// for any dependencies that are not satisfied.
     fn restored_dependencies(
         &self,
         id: JobId,

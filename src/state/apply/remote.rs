@@ -27,8 +27,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks that the job whose artifacts are requested as an input belongs to `user`, and has or will have artifacts. Returns the
-    /// expected number of artifact uploads: one per selected task and node.
+    /// Checks a request to use another job's artifacts (output files) as input. That job must belong to `user`, and must have or be
+    /// going to produce artifacts. Returns how many uploads the input will consist of: one per node of each requested task.
     fn check_input(&self, input: &Input, user: &UserName) -> Result<u64, Rejection> {
         let source = self.jobs.get(&input.job);
         let stored_owner = || self.blobs_of(input.job, None).next().map(|(_, blob)| &blob.owner);

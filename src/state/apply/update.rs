@@ -50,8 +50,8 @@ impl State {
         Ok(spec)
     }
 
-    /// Makes `job` wait for the dependencies in its spec. A dependency that has already failed is rejected, because it would fail
-    /// the job that the user is trying to correct.
+    /// Replaces the dependencies that a job waits for with those in its updated spec. Rejects a dependency that can no longer be
+    /// met, because accepting it would fail the job at once.
     fn replace_dependencies(&self, id: JobId, job: &mut Job) -> Result<(), Rejection> {
         job.spec.dependencies.iter().try_for_each(|it| self.check_dependency(it.job))?;
         self.check_conditions(&job.spec)?;

@@ -41,14 +41,14 @@ impl State {
         if wanted > granted { Demand::More(wanted) } else { Demand::Unsatisfiable }
     }
 
-    /// Returns the VRAM that an attempt had on one GPU: its share, or all VRAM if it had the whole GPU. Returns `None` if that
-    /// GPU's size is needed but no longer known.
+    /// Returns how much VRAM an attempt was allocated on one GPU: its share of a shared GPU, or else the GPU's total VRAM. Returns
+    /// `None` if the attempt had the whole GPU and that GPU is no longer registered.
     fn vram_of(&self, worker: WorkerId, grant: &GpuGrant) -> Option<Bytes> {
         let gpu = || self.workers.get(&worker)?.gpu(&grant.gpu);
         grant.share.or_else(|| gpu().map(|gpu| gpu.memory))
     }
 
-    /// Raises the VRAM request of the whole job, assuming that its other tasks need as much as the failed task.
+    /// Raises the VRAM request of all of a job's tasks after one of them ran out of VRAM, because the others probably need as much.
     pub(super) fn raise_vram(&mut self, id: JobId, memory: Bytes) {
         let job = self.jobs.get(&id).expect("a task's job is in memory");
         let request = &job.spec.request;

@@ -95,7 +95,8 @@ impl State {
         }
     }
 
-    /// Whether the worker is unreachable and cannot be running anything, so another worker can claim its name and GPUs.
+    /// Whether a worker is unreachable and cannot be running any job. If so, another worker may register with the same name or
+    /// GPUs.
     pub(in crate::state) fn is_abandoned(&self, id: WorkerId) -> bool {
         self.workers.get(&id).is_none_or(|worker| !worker.is_connected() && !worker.estranged)
             && self.attempts_on(id).next().is_none()

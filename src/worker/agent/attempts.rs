@@ -1,4 +1,5 @@
-//! The worker's in-memory table of the attempts (runs of a task) that the leader has assigned to it, and of those it has locally.
+//! The worker's in-memory table of attempts (runs of a task): those that the leader has assigned to this worker, and those that the
+//! worker has begun to run.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ pub struct Attempts {
     pub needs_report: bool,
     entries: BTreeMap<AttemptId, Entry>,
     assignments: Vec<Assignment>,
-    /// Whether the stored assignments came from the current session with the leader, rather than an earlier one.
+    /// Whether the list of attempts assigned to this worker was received since the worker last connected to the leader.
     is_current: bool,
     tails: TailLimiter,
 }
@@ -42,8 +43,8 @@ struct Entry {
 /// The stage of an unfinished attempt: downloading, executing or uploading. The attempt holds its resources in every stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Stage {
-    /// The job's input data is being downloaded, or is complete and the job waits for the leader to confirm that it should still
-    /// start.
+    /// The job's input data is being downloaded. An attempt also stays in this stage after the download, until the leader confirms
+    /// that the attempt is still assigned to this worker.
     Downloading,
     #[default]
     Executing,
@@ -52,10 +53,10 @@ pub enum Stage {
 }
 
 impl Attempts {
-    /// Rebuilds the table of attempts from those `found` on disk after an agent restart.
+    /// Rebuilds the table of attempts from those found on disk after the worker process has restarted.
     ///
-    /// `epoch` is the worker's current boot count. An attempt whose own boot count was not saved gets this one, because the
-    /// controllers ignore results from earlier boots.
+    /// `epoch` counts the machine's reboots. Each result is reported with such a count, and the controllers ignore results from
+    /// earlier boots. So an attempt whose saved count is missing gets the current one.
     pub fn adopt(found: &[Found], epoch: Epoch) -> Attempts {
         let mut attempts = Attempts::default();
         for Found { attempt, launch, state } in found {
@@ -195,8 +196,8 @@ impl Attempts {
             .insert(*attempt, Entry { held, stage: Stage::Downloading, ..Entry::default() });
     }
 
-    /// Marks an exited attempt as uploading its results, during which the leader is told that it still runs. Forgets any earlier
-    /// stop request, so that the worker reacts again if the leader withdraws the attempt.
+    /// Marks an attempt whose job has exited as uploading its results. The worker reports it as running until the upload ends.
+    /// Clears any earlier stop request, so that a new one can take effect during the upload.
     pub fn set_uploading(&mut self, attempt: AttemptId) {
         if let Some(entry) = self.entries.get_mut(&attempt) {
             (entry.stage, entry.running, entry.stopping) = (Stage::Uploading, true, false);

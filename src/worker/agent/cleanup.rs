@@ -16,8 +16,8 @@ pub struct Cleaner {
     leak_since: Option<BootTime>,
 }
 
-/// For this long after a finished job's process is seen holding VRAM, cleanup runs after every GPU poll. Must exceed ten seconds,
-/// because cleanup does not kill a process until its attempt has been over for that long.
+/// How long the worker tries after every GPU poll to kill a finished job's process that still holds VRAM. Must exceed ten seconds,
+/// because such a process is not killed until its job has been finished for that long.
 const URGENT_PERIOD: Millis = Millis::from_secs(20);
 
 impl Cleaner {
@@ -31,10 +31,10 @@ impl Cleaner {
         self.sweep(dir, groups);
     }
 
-    /// Frees VRAM by killing processes that finished jobs left behind. `has_leak` says whether the latest GPU poll found such a
-    /// process.
+    /// Kills the processes that finished jobs left behind, if the latest GPU poll found one that holds VRAM (`has_leak`).
     ///
-    /// After `URGENT_PERIOD`, leaves the process to the periodic cleanup, because it is unkillable or belongs to another worker.
+    /// Stops trying once this has lasted for `URGENT_PERIOD`, because the process is then unkillable or belongs to another worker.
+    /// The periodic cleanup still runs.
     pub fn on_gpu_reading(&mut self, dir: &DataDir, groups: &Arc<Groups>, has_leak: bool) {
         let now = BootTime::now();
         self.leak_since = has_leak.then(|| self.leak_since.unwrap_or(now));

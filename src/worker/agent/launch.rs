@@ -48,10 +48,11 @@ impl LaunchBuilder {
         }
     }
 
-    /// Stores the worker's address, and sets how long a job may take to stop after the worker loses contact with the leader.
+    /// Saves the settings of a new session with the leader: this worker's address, and the maximum time that a job gets to exit if
+    /// the worker loses contact.
     ///
-    /// That limit is half of `lease`, the worker's heartbeat timeout. The controllers' own timeout is twice `lease`, so the job
-    /// is stopped before they give up on the worker.
+    /// That time is half of the worker's heartbeat timeout, `lease`. The controllers wait for twice that timeout, so the job has
+    /// stopped before they give up on the worker.
     pub fn begin_session(&mut self, own_address: IpAddr, lease: Millis) {
         self.own_address = Some(own_address);
         self.max_lost_grace = Millis(lease.0 / 2);

@@ -75,9 +75,9 @@ impl Membership {
         true
     }
 
-    /// Checks that a list of assigned attempts is not outdated, as one from a former leader would be. `stamp` is the list's Raft
-    /// term and index. Returns `false` if a newer list was already accepted, and otherwise remembers `stamp`. Writes to disk only
-    /// when the term changes.
+    /// Returns whether to accept a list of assigned attempts, given the Raft term and log index (`stamp`) at which the leader sent
+    /// it. Rejects a list that is older than the last accepted one, such as a list from a former leader. Saves each new term to
+    /// disk.
     pub fn accept(&mut self, stamp: AssignmentStamp) -> anyhow::Result<bool> {
         if stamp < self.identity.stamp {
             return Ok(false);

@@ -106,7 +106,8 @@ impl Runner {
         Ok(runner)
     }
 
-    /// Resumes uploading an attempt's results after the worker has restarted. `epoch` is the worker's current boot count.
+    /// Resumes the uploads of an attempt that was found on disk after a worker restart. Skips an attempt that ended before the
+    /// machine's current boot (numbered `epoch`), because the controllers would reject its uploads.
     fn resume_uploads(&mut self, Found { attempt, launch, state }: &Found, epoch: Epoch) {
         match state {
             FoundState::NeverStarted => {}
@@ -210,9 +211,10 @@ impl Runner {
         }
     }
 
-    /// Requests an immediate kill of each attempt that is no longer assigned to this worker and may have been frozen for lack of
-    /// contact with the controllers. Returns whether all requests are on disk, where a job's supervisor process checks before
-    /// thawing it.
+    /// Requests an immediate kill of attempts that are no longer assigned to this worker and may be paused.
+    ///
+    /// Jobs are paused while the worker has no contact with the controllers, and resume when contact returns unless a kill request
+    /// is on disk. Returns whether all the requests were written.
     pub async fn kill_unassigned(&mut self) -> bool {
         let mut is_recorded = true;
         for attempt in self.attempts.unassigned() {
@@ -319,8 +321,8 @@ impl Runner {
         }
     }
 
-    /// Finishes the failed GPU attempts whose diagnosis is complete, then starts waiting attempts. Such a failure is not reported
-    /// until a poll of the GPU driver shows whether a GPU fault caused it.
+    /// Records the results of failed GPU attempts that were held back until a poll of the GPU driver showed whether a GPU fault
+    /// caused them. Then starts the attempts that were waiting for resources.
     pub async fn collect_gpu_outcomes(&mut self) {
         let outcomes = self.gpus.take_outcomes();
         if !outcomes.is_empty() {
@@ -430,8 +432,8 @@ impl Runner {
         Some((launch, secrets))
     }
 
-    /// Whether the worker's last contact with the controllers is recent enough for this attempt to start. After a delayed message
-    /// or a long wait, they may have restarted its task on another worker.
+    /// Whether the worker has heard from the controllers recently enough to start this attempt. If not, they may already have
+    /// declared the attempt lost and restarted its task on another worker.
     fn is_leased(&self, assignment: &Assignment) -> bool {
         let silence = BootTime::now().since(self.contact.last());
         let is_renewed = |length: Millis| {
@@ -544,8 +546,8 @@ impl Runner {
         }
     }
 
-    /// Acts on the verdict of a VRAM or idle-GPU check: writes its message to the job's output and, unless it is only a warning,
-    /// stops the attempt with the end reason `reason`.
+    /// Warns or stops a job that uses too much VRAM or leaves its GPUs idle, as `verdict` says. In both cases, writes an
+    /// explanation to the job's output.
     async fn enforce(
         &mut self,
         attempt: AttemptId,

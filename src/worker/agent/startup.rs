@@ -11,10 +11,10 @@ use crate::worker::{
     orphans::{self, Proof},
 };
 
-/// Ensures that a previous worker's jobs no longer run from the data directory `root`, before a new worker uses it.
+/// Ensures that no jobs of a previous worker still run from the data directory `root`, before a new worker uses it.
 ///
-/// Fails if an attempt `found` in the directory still runs, because its worker may be alive. If the directory was deleted and
-/// recreated, the previous worker cannot return, so its jobs are killed.
+/// Fails if the directory records a job that is still running, because its worker may be alive. Kills any jobs that were started
+/// from a since-deleted directory at the same path, because their worker cannot return.
 pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     let live = found.iter().filter(|found| found.is_live()).count();
     if live > 0 {
@@ -42,8 +42,8 @@ pub async fn find_cgroups(dir: &DataDir, limits: bool) -> Arc<Groups> {
     Arc::new(found.unwrap_or_default())
 }
 
-/// Reapplies the CPU and memory limits of running attempts, which an agent restart can erase. With recent systemd versions, a
-/// restart requires disabling the service's cgroup controllers, and the kernel then discards the limits.
+/// Reapplies the CPU and memory limits of running attempts after a worker restart. With recent systemd versions, the service's
+/// cgroup controllers must be disabled for the restart, which makes the kernel discard those limits.
 pub fn restore_limits(found: &[Found]) {
     let running = found.iter().filter(|found| matches!(found.state, FoundState::Running { .. }));
     for launch in running.filter_map(|found| found.launch.as_ref()) {

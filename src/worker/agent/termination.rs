@@ -20,8 +20,8 @@ pub struct Termination {
     default_notice: Millis,
     /// The time at which the machine terminates according to `--lifetime`.
     end: Option<BootTime>,
-    /// When the worker learned that the machine will shut down (`start`), and when it will (`end`). `None` before any notice.
-    /// With several notices, the earliest shutdown time wins.
+    /// The period from the notice that the machine will shut down to the shutdown itself. `None` if there was no notice. If there
+    /// were several, this is the one with the earliest shutdown.
     period: Option<Range<BootTime>>,
 }
 
@@ -91,8 +91,9 @@ impl Termination {
         now >= period.end || (is_idle && now.since(period.start) >= LINGER)
     }
 
-    /// Returns the time that a job gets to checkpoint and the time that it gets to exit. Both are shortened if the machine would
-    /// terminate first. If the job `has_results` to upload afterwards, it gets only half of the remaining time.
+    /// Shortens a job's time to save a checkpoint (`notice`) and its time to exit (`grace`), if the machine would terminate before
+    /// they end, and returns both. A job with results to upload gets only half of the machine's remaining time, leaving the rest
+    /// for the upload.
     pub fn fit(&self, notice: Millis, grace: Millis, has_results: bool) -> (Millis, Millis) {
         let Some(period) = &self.period else { return (notice, grace) };
         let left = period.end.since(BootTime::now());

@@ -22,8 +22,8 @@ use crate::worker::{orphans, process::Process};
 const OUTPUT: &str = "output";
 const TIME_LIMIT: &str = "time_limit.json";
 const PROBE_BYTES: usize = 1 << 18;
-/// How long a new attempt may lack `shim.json` before the worker suspects that the file was deleted, and searches `/proc` for the
-/// job. The job's supervising process normally creates the file within milliseconds.
+/// How long after an attempt's creation its `shim.json` may be missing. The job's supervising process (shim) normally creates that
+/// file within milliseconds. After this time, the worker suspects that the file was deleted, and searches `/proc` for the job.
 const CLAIM_DELAY: Millis = Millis::from_secs(5);
 
 #[derive(Clone, Debug)]
@@ -266,8 +266,8 @@ impl AttemptDir {
         }
     }
 
-    /// Like [`create`](Self::create), but renames `draft`, the directory into which the job's data was downloaded, to become the
-    /// attempt's directory. Fails if that directory exists and is not empty.
+    /// Creates the attempt's directory from `draft`, a temporary directory that holds the job's downloaded data: writes
+    /// `launch.json` into it and renames it. Fails if the attempt's directory already exists and is not empty.
     pub(crate) fn create_from(
         &self,
         draft: &Path,
@@ -348,8 +348,9 @@ impl AttemptDir {
         }
     }
 
-    /// Reads the request to stop the attempt from `intent.json`, or from `shim.json`, where it goes when the disk is full. If
-    /// both hold a request, the one with the shorter timeout is newer, and wins.
+    /// Reads the request to stop the attempt. It is normally in `intent.json`, but is appended to `shim.json` if the disk is full.
+    /// If both files hold a request, returns the one that gives the job less time to exit, because a later request can only shorten
+    /// that time.
     pub fn intent(&self) -> Option<Intent> {
         let file: Option<Intent> = read_complete(&self.path.join("intent.json"));
         [file, self.read_from_claim()].into_iter().flatten().min_by_key(Intent::timeout)
@@ -398,9 +399,9 @@ impl AttemptDir {
         Ok(claim)
     }
 
-    /// Reads a job's stop request or exit status from its fallback location. Each normally has its own file, but on a full disk
-    /// it is appended as a JSON line to the existing file `shim.json`. Returns the newest line of the requested type; the two
-    /// types have different fields, so neither parses as the other.
+    /// Reads a stop request or an exit status from `shim.json`, to which these records are appended as JSON lines when the disk is
+    /// too full for a new file. Returns the last line that parses as `T`. The two record types have different fields, so they
+    /// cannot be confused.
     fn read_from_claim<T: DeserializeOwned>(&self) -> Option<T> {
         let claim = fs::read_to_string(self.path.join("shim.json")).ok()?;
         claim.lines().rev().find_map(|line| serde_json::from_str(line).ok())

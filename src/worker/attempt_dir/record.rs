@@ -53,8 +53,8 @@ pub struct Launch {
     pub time_limit: Option<Millis>,
     /// How long the job may keep running after the worker loses contact with the leader; `None` for no limit.
     pub lost_after: Option<Millis>,
-    /// If set, the job is frozen once the worker has had no contact with any controller for this long. Setting it also makes the
-    /// job freeze, rather than stop, when the leader has been unreachable for `lost_after`.
+    /// The job is paused once the worker has had no contact with any controller for this long. If this is set, the job is also
+    /// paused, instead of stopped, when its timeout for an unreachable leader (`lost_after`) expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_lease: Option<Millis>,
     pub stop_signal: i32,
@@ -124,7 +124,8 @@ pub struct Held {
     pub gpus: Vec<GpuUuid>,
 }
 
-/// The contents of `launch.json`: how to start an attempt, and in which boot and at what time the file was written.
+/// The contents of `launch.json`: the settings for starting an attempt, plus the kernel's boot id and the time when they were
+/// saved.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Prepared {
     pub boot_id: String,
@@ -265,7 +266,8 @@ fn is_zero(length: &Millis) -> bool {
 }
 
 impl Portion {
-    /// Whether this worker runs the given `rank` of a distributed job or, if `rank` is `None`, is the node with index `node`.
+    /// Whether this worker runs the requested part of a distributed job. The part is the process with the given rank or, if no rank
+    /// is given, the node with the given index.
     pub fn has(&self, node: u32, rank: Option<u32>) -> bool {
         match rank {
             Some(rank) => (self.first_rank..self.first_rank + self.ranks).contains(&rank),
@@ -288,7 +290,7 @@ impl Hooks {
 }
 
 impl Exit {
-    /// Returns the result of an attempt that started and ended at the same instant, `at`.
+    /// Builds the result of an attempt with no run time or resource usage. `at` is both its start time and its end time.
     pub fn at_once(ended: Ended, at: Timestamp) -> Exit {
         Exit {
             ended,

@@ -29,7 +29,7 @@ impl Default for Retention {
 /// Name of an empty file that marks an attempt whose results could not be uploaded. Such an attempt is deleted only when it reaches
 /// the maximum age.
 pub const KEEP: &str = "keep";
-/// Old output is removed to keep one twentieth of the disk free, or `MAX_RESERVED_BYTES` if that is less.
+/// The worker deletes old job output to keep 1/N of the disk free, where N is this value. `MAX_RESERVED_BYTES` caps that amount.
 const RESERVE_DIVISOR: u64 = 20;
 const MAX_RESERVED_BYTES: u64 = 1 << 30;
 

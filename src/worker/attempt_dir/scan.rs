@@ -38,8 +38,8 @@ pub enum FoundState {
     Ended(Exit),
 }
 
-/// Returns all attempts in the worker's `attempts/` directory. If an attempt's shim (supervisor process) has not yet registered
-/// there, cancels the attempt, so that it cannot start unnoticed after the scan.
+/// Returns all attempts in the worker's `attempts/` directory. Cancels any attempt that no shim (supervisor process) has taken
+/// ownership of yet, so that it cannot start unnoticed after the scan.
 pub fn scan(dir: &DataDir, boot_id: &str) -> io::Result<Vec<Found>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir.attempts())? {
@@ -72,8 +72,8 @@ fn find_state(attempt: &AttemptDir, boot_id: &str) -> io::Result<FoundState> {
     }
 }
 
-/// Marks a job as ended by a system shutdown if an unexplained signal killed it and the machine has rebooted since. The job's
-/// supervising process normally records this, but the shutdown may have killed that process first.
+/// Marks a job as ended by a system shutdown if it died of a signal that DRIGS did not send, and the machine has rebooted since.
+/// The job's supervising process normally records a shutdown itself, but may have been killed before it could.
 fn attribute_to_reboot(attempt: &AttemptDir, mut exit: Exit, boot_id: &str) -> Exit {
     let was_killed = exit.ended == Ended::Signal(libc::SIGKILL) && !exit.oom_killed;
     if exit.stopped.is_none()

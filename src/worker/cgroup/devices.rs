@@ -25,8 +25,8 @@ const DEV_FULL: (u8, u8) = (1, 7);
 #[derive(Clone, Debug)]
 pub struct DeviceFilter {
     pub parent: ParentCgroup,
-    /// The attempts whose GPU access has been restricted. The periodic cleanup skips their cgroups, which would otherwise look
-    /// abandoned until the attempt's directory is created.
+    /// The attempts that have a cgroup with a GPU device filter. The periodic cleanup skips these cgroups. Each is created before
+    /// its attempt's directory, so it could otherwise be mistaken for a leftover.
     installed: Arc<Mutex<BTreeSet<AttemptId>>>,
 }
 

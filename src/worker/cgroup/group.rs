@@ -47,8 +47,8 @@ pub enum Kind {
 /// permission to open them itself.
 #[derive(Debug)]
 pub enum CgroupHandle {
-    /// A v2 cgroup. A new process can start inside it through `directory`; a running one joins through `processes`
-    /// (`cgroup.procs`).
+    /// The open files of a v2 cgroup: its directory, used to start a new process inside it, and its `cgroup.procs`, used to move a
+    /// running process into it.
     Unified {
         directory: File,
         processes: File,

@@ -50,11 +50,12 @@ pub struct Groups {
     /// A message for each cgroup hierarchy that the worker cannot use, with the reason.
     problems: Vec<String>,
     device_filter: Option<DeviceFilter>,
-    /// Why jobs cannot be restricted to their own GPUs. If several cgroup hierarchies were tried, this is the first one's error.
+    /// The error that kept the worker from setting up a cgroup device filter, which restricts jobs to their own GPUs. If several
+    /// cgroup hierarchies were tried, this is the error from the first.
     device_filter_error: Option<String>,
 }
 
-/// The cgroup features that a worker would have if it ran with the same user and cgroup as the current process.
+/// The result of testing which cgroup features a worker could use if it ran with the current process's user and cgroup.
 #[derive(Clone, Debug)]
 pub struct Support {
     pub confinement: Isolation,
@@ -268,8 +269,9 @@ pub fn candidate_parents() -> Vec<ParentCgroup> {
     parent::find(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), &is_delegated)
 }
 
-/// Whether systemd has delegated a cgroup to this process. Older systemd versions mark delegation with an attribute that only
-/// root can read. For a non-root user, the topmost cgroup that the user owns therefore also counts as delegated.
+/// Whether systemd has delegated a cgroup to this process, allowing it to manage the cgroups below. systemd marks this with an
+/// extended attribute, which only root can read in older versions. So for a non-root user, a cgroup also counts as delegated if the
+/// user owns it but not its parent.
 fn is_delegated(group: &Path) -> bool {
     let own = geteuid();
     let is_own = |group: &Path| fs::metadata(group).is_ok_and(|it| it.uid() == own.as_raw());

@@ -18,7 +18,8 @@ pub struct Checkpoints {
     pub notice: Option<Notice>,
 }
 
-/// The environment variables that are set only if a checkpoint exists.
+/// Names of the environment variables that tell a job which checkpoint and training step to resume from. They are set only if a
+/// checkpoint exists.
 pub const RESTORE: [&str; 2] = ["DRIGS_RESTORE_CHECKPOINT", "DRIGS_RESTORE_STEP"];
 /// Name of the symbolic link or text file in a checkpoint directory that points to the checkpoint to restore (DeepSpeed's
 /// convention).

@@ -25,8 +25,8 @@ pub enum Visibility {
 }
 
 impl GpuIds {
-    /// Converts the `granted` GPU UUIDs to the CUDA indices that the job sees. Returns `None` if the worker is set to use UUIDs,
-    /// a GPU is unknown or a MIG instance, or CUDA's device order is uncertain. The job then gets the UUIDs.
+    /// Converts the UUIDs of a job's GPUs to the indices for its `CUDA_VISIBLE_DEVICES`. Returns `None` if the job must get UUIDs
+    /// instead: the worker is configured to use UUIDs, a GPU is unknown or is a MIG instance, or CUDA's device order is uncertain.
     pub fn indices(
         self,
         granted: &[String],

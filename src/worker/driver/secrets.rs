@@ -17,8 +17,8 @@ use crate::worker::attempt_dir::Launch;
 /// Prefixes of the environment variables that identify a job and select its GPUs. A secret may not have such a name.
 const RESERVED: [&str; 3] = ["DRIGS_", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];
 
-/// A job's secret environment variables, as `NAME=VALUE\0` entries in an in-memory file. The process that forks every job's
-/// supervisor handles only the file descriptor, so that no supervisor inherits another job's secrets in its memory.
+/// A job's secret environment variables, as `NAME=VALUE\0` entries in an in-memory file. All job supervisors are forked from one
+/// process, and inherit its memory. That process only passes on the file descriptor, so no supervisor gets another job's secrets.
 #[derive(Clone, Debug)]
 pub struct SecretEnv(Arc<File>);
 

@@ -51,7 +51,7 @@ struct Violations {
     is_warned: bool,
     /// Number of consecutive polls in which the attempt exceeded its VRAM limit.
     polls_over: u32,
-    /// The GPUs that the attempt has already been warned for using, because they are not allocated to it.
+    /// The GPUs outside the attempt's allocation that it has used and has already been warned about.
     warned_gpus: BTreeSet<GpuUuid>,
 }
 
@@ -163,7 +163,7 @@ impl Violations {
     }
 }
 
-/// Returns the VRAM on this GPU that is allocated to other attempts but not yet used by them.
+/// Returns how much of this GPU's VRAM is allocated to attempts other than `except`, but is not currently used by them.
 fn unused_shares(except: &Tenant, all: &[Tenant], reading: &Reading) -> Bytes {
     let others = all.iter().filter(|tenant| tenant.attempt != except.attempt);
     let unused = others.filter_map(|it| Some(it.share_of(reading)? - it.uses(reading)));
@@ -213,7 +213,8 @@ impl Tenant {
     }
 
     /// Whether other processes use so much of this GPU's VRAM that the attempt cannot get its allocated share. If the driver does
-    /// not report usage per process, the answer is valid only after the attempt has ended, when all used VRAM belongs to others.
+    /// not report usage per process, all used VRAM is attributed to other processes, which is correct only after the attempt has
+    /// ended.
     pub fn is_starved(&self, reading: &Reading) -> bool {
         let Some(share) = self.share_of(reading) else { return false };
         let others = match reading.blind {

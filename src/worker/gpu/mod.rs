@@ -157,10 +157,10 @@ impl Gpus {
         snapshot.usage.into_iter().zip(&snapshot.readings).map(guarded).collect()
     }
 
-    /// Checks the VRAM use of the running attempts, `tenants`, and returns those to warn or stop. Call it after each driver poll.
+    /// Checks the VRAM use of the running attempts, and returns those to warn or stop. Call it after each poll of the GPU driver.
     ///
-    /// `is_complete` says that no running attempt is missing from `tenants`. Only then is the estimate of VRAM without an owner
-    /// updated, because a missing attempt's VRAM would be counted in it.
+    /// If `is_complete` says that `tenants` lists every running attempt, also updates the estimate of used VRAM that has no known
+    /// owner. With an incomplete list, the VRAM of the missing attempts would inflate that estimate.
     pub fn guard(&mut self, tenants: &[Tenant], is_complete: bool) -> Vec<(AttemptId, Verdict)> {
         if is_complete {
             self.unclaimed.record(tenants, &self.snapshot.borrow().readings);
@@ -170,8 +170,8 @@ impl Gpus {
         self.guard.check(tenants, &snapshot.readings)
     }
 
-    /// Whether a process of a finished job, or of another worker's job, holds VRAM. `tenants` lists the attempts running on this
-    /// worker.
+    /// Whether VRAM is held by a process of a DRIGS job that is not among this worker's running attempts (`tenants`). Such a
+    /// process was left behind by a finished job, or belongs to another worker.
     pub fn has_leftovers(&self, tenants: &[Tenant]) -> bool {
         let snapshot = self.snapshot.borrow();
         let mut users = snapshot.readings.iter().flat_map(|reading| &reading.users);
@@ -190,8 +190,8 @@ impl Gpus {
         self.failures.defer(tenant, exit)
     }
 
-    /// Returns the outcomes of failed attempts that are now ready to report. [`release`](Self::release) holds them back so that a
-    /// driver poll can show whether a GPU caused the failure.
+    /// Returns the outcomes of failed attempts that are now ready to report. A failure is held back until a poll of the GPU driver
+    /// can show whether a GPU fault caused it.
     pub fn take_outcomes(&mut self) -> Vec<(AttemptId, Ending)> {
         self.failures.diagnose(&self.now(), &self.history)
     }

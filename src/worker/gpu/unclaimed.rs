@@ -23,13 +23,13 @@ struct Estimate {
 /// Number of consecutive polls that must show VRAM without an owner before it is reported. One poll can mislead, because exiting
 /// processes free VRAM late and the driver lists new processes late.
 const MIN_POLLS: usize = 3;
-/// VRAM that the driver is assumed to use for itself: this much per GPU, plus this much per process. VRAM without a known owner
-/// is reported only if it exceeds that sum.
+/// Assumed VRAM overhead of the GPU driver, counted once per GPU and once more per process. Used VRAM that has no known owner is
+/// reported only if it exceeds the total overhead.
 const DRIVER_OVERHEAD: Bytes = Bytes::from_mib(256);
 
 impl Unclaimed {
-    /// Updates the estimate of ownerless VRAM from one driver poll. The caller must pass every attempt that has a GPU on this
-    /// worker.
+    /// Updates each GPU's estimate of used VRAM that has no known owner, from one poll of the driver. `tenants` must list every
+    /// attempt that has a GPU on this worker.
     pub fn record(&mut self, tenants: &[Tenant], readings: &[Reading]) {
         self.0.retain(|gpu, _| readings.iter().any(|reading| reading.gpu == *gpu));
         for reading in readings {

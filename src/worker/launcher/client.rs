@@ -26,7 +26,8 @@ use crate::{
     worker::{attempt_dir::DataDir, driver::secrets::SecretEnv},
 };
 
-/// Timeout of the handshake with the launcher process, which first finishes any requests from before an agent restart.
+/// Timeout of the handshake with the launcher, the helper process that starts jobs. After a worker restart, the launcher answers
+/// only once it has handled all requests from before the restart.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG: &str = "launcher.log";

@@ -47,7 +47,8 @@ struct Entry {
 
 /// Maximum interval at which a running attempt's metrics are sent to the leader and saved to disk.
 const UPDATE_INTERVAL: Millis = Millis::from_secs(15);
-/// After each round of sampling, the sampler sleeps at least this many times the CPU time it used. This limits it to 2% of a CPU.
+/// Ratio of the resource sampler's minimum sleep time to the CPU time that its last round of sampling took. It limits sampling to
+/// 2% of a CPU.
 const PAUSE_FACTOR: u32 = 50;
 /// Name of the file in an attempt's directory that holds its metrics so far, so that they survive a worker restart.
 const FILE: &str = "metrics.json";
@@ -190,8 +191,8 @@ impl Entries {
         }
     }
 
-    /// Returns what `select` yields for each running attempt, so that the caller can then do blocking work without holding the
-    /// lock.
+    /// Applies `select` to the metrics entry of each running attempt, and collects the results that are not `None`. The caller can
+    /// then use them in blocking work without holding the lock on the entries.
     fn running<T>(&self, select: impl Fn(&Entry) -> Option<T>) -> Vec<(AttemptId, T)> {
         let entries = self.lock();
         let running = entries.iter().filter(|(_, entry)| entry.is_running);

@@ -20,8 +20,8 @@ pub struct ProcessUsage {
     pub largest_peak: Bytes,
 }
 
-/// Sums the CPU and memory usage of the descendants of `root`, and of `root` itself if `includes_root`. `all` is the machine's
-/// process table. Returns `None` if none of these processes is left.
+/// Sums the CPU and memory usage of a job's processes: the descendants of the process `root` and, optionally, `root` itself. `all`
+/// is the machine's process table. Returns `None` if none of the job's processes is left.
 pub fn measure(all: &[Stat], root: Process, includes_root: bool) -> Option<ProcessUsage> {
     let mut processes = descendants(all, &[root], Process::is_there);
     let (own_ticks, mut ticks) = cpu_ticks(root).filter(|_| root.is_there())?;

@@ -13,8 +13,8 @@ pub struct Masker {
     patterns: Arc<Vec<Vec<Vec<u8>>>>,
     /// The latest output bytes, which are held back because they may be the start of a secret.
     pending: Vec<u8>,
-    /// Number of bytes at the start of `pending` that must be masked, because they are the rest of a secret that has already
-    /// matched.
+    /// Number of bytes at the start of the held-back output that belong to an already recognized secret, and so must become
+    /// asterisks.
     covered: usize,
 }
 

@@ -193,7 +193,8 @@ impl Members {
         self.all.iter_mut().for_each(|member| member.output.copy_from_pipe());
     }
 
-    /// Copies the job's output to its files as it arrives, until one of `wakers` is readable or the timeout passes.
+    /// Copies the job's output to its log files as it arrives. Returns when the timeout passes, or when any of the file descriptors
+    /// in `wakers` becomes readable.
     pub fn copy_output_until(&mut self, wakers: &[BorrowedFd<'_>], timeout: Duration) {
         let began = Instant::now();
         while let Some(left) = timeout.checked_sub(began.elapsed()) {

@@ -88,7 +88,7 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
 const REMOVE_RETRY_PERIOD: Millis = Millis::from_secs(60);
 /// A shell exits with 128 + N when its command is killed by signal N.
 const SIGNAL_BASE: i32 = 128;
-/// Peak RSS, in bytes, below which a job is unlikely to have been OOM-killed, because the kernel picks the largest process.
+/// Peak resident memory, in bytes, below which a job is assumed not to be a victim of the OOM killer, which picks large processes.
 const MIN_OOM_VICTIM: u64 = 64 << 20;
 const KILL: i32 = Signal::KILL.as_raw();
 /// The exit code with which a shell reports SIGKILL.
@@ -127,8 +127,8 @@ struct Shim {
     escalation: Option<Escalation>,
     /// A signalfd that is readable while a signal is pending.
     signals: OwnedFd,
-    /// Whether the job was ever seen to handle SIGTERM. Such a job may exit with any code, even 0, when a system shutdown
-    /// interrupts it. So the shim checks for a shutdown before it trusts the exit code.
+    /// Whether the job was ever seen to have a SIGTERM handler. If a system shutdown interrupts such a job, it may exit with any
+    /// code, even 0. Its supervisor (the shim) therefore checks for a shutdown before it trusts the exit code.
     handles_sigterm: bool,
 }
 
@@ -318,8 +318,9 @@ impl Shim {
         }
     }
 
-    /// Returns the time until which the shim waits for a SIGTERM after the job has exited. A system shutdown may signal the job
-    /// before the shim, so a late SIGTERM shows that the shutdown ended the job. Returns `None` if nothing suggests a shutdown.
+    /// Returns how long to wait, as a deadline, before recording the result of a job that a system shutdown may have ended. A
+    /// shutdown can signal the job before its supervisor (this process), so a SIGTERM that arrives by the deadline confirms the
+    /// shutdown. Returns `None` if there is no sign of a shutdown.
     fn shutdown_deadline(&self) -> Option<BootTime> {
         let exit = self.exit.as_ref().filter(|exit| exit.stopped.is_none())?;
         let agent =
@@ -461,8 +462,8 @@ impl Shim {
         Tree::Empty
     }
 
-    /// Blames the worker instead of the job for a container that was killed by a signal. Called when the Docker daemon appears to
-    /// be stopping, because it rejected a request. A stopping daemon kills all its containers.
+    /// If the job's container was killed by a signal, records that as a failure of the worker instead of the job. Called when the
+    /// Docker daemon has rejected a request and so appears to be shutting down, which kills all its containers.
     fn blame_docker(&mut self) {
         if let Some(exit) = &mut self.exit
             && exit.stopped.is_none()
@@ -616,8 +617,8 @@ impl Shim {
         Some(self.members.last_output_at().max(self.freezer.thawed_at) + length)
     }
 
-    /// Stops the job if the agent has requested that in the attempt's `intent.json`. `otherwise` is a fallback cause, such as a
-    /// system shutdown: if it is given, the job is stopped even without a request.
+    /// Stops the job if the worker daemon has written a stop request to the attempt's `intent.json`. If there is no request but
+    /// `otherwise` gives a cause, such as a system shutdown, stops the job with that cause.
     fn apply_intent(&mut self, otherwise: Option<StopCause>) {
         match (self.dir.intent(), otherwise) {
             (Some(intent), _) => {

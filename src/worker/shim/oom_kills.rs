@@ -11,7 +11,7 @@ use crate::{model::Millis, worker::clock::BootTime};
 #[derive(Clone, Debug)]
 pub struct OomKills {
     source: Option<Source>,
-    /// An earlier reading of the kernel's OOM kill counter. The job can have been OOM-killed only if the counter is now higher.
+    /// The baseline value of the kernel's OOM kill counter. The job can have been OOM-killed only if the counter now exceeds it.
     before: u64,
     recent: u64,
     next_poll: BootTime,
@@ -24,8 +24,8 @@ struct Source {
     is_own: bool,
 }
 
-/// Minimum time for which an OOM kill anywhere on the machine may explain this job's failure. The maximum is twice as long. Older
-/// kills are ignored, because a job fails soon after one of its processes is killed.
+/// How long an OOM kill anywhere on the machine is remembered as a possible cause of this job's failure: at least this long, and at
+/// most twice as long. Older kills are ignored, because a job fails soon after one of its processes is killed.
 const FORGET_AFTER: Millis = Millis::from_secs(60);
 
 impl OomKills {
@@ -48,8 +48,9 @@ impl OomKills {
         }
     }
 
-    /// Whether the OOM killer killed a process of this job. Without a counter for the job's cgroup, the victim could be any
-    /// process on the machine. A kill then counts only if the way the job ended also points to one (`suggests_oom`).
+    /// Whether the OOM killer killed a process of this job. If only the machine-wide kill counter is available, the victim could be
+    /// any process. The answer is then `true` only if the caller also sets `suggests_oom`, meaning that the job's exit looks like
+    /// an OOM kill.
     pub fn any(&self, suggests_oom: bool) -> bool {
         let Some(source) = &self.source else { return false };
         (source.is_own || suggests_oom) && source.count().is_some_and(|now| now > self.before)

@@ -34,8 +34,8 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DROPPED: &str = "dropped";
 /// Extension of the file with the beginning of an output that exceeded its limit.
 const HEAD: &str = "head";
-/// Maximum size of each piece of output that is copied to preserve it when a job's log outgrows `--log-limit`. The pieces are the
-/// log's beginning and, if the file must be truncated, its end.
+/// Maximum number of bytes copied from one end of a job's log when the log exceeds `--log-limit` and old output is dropped. The
+/// beginning is copied to a separate file. If the log file must be truncated, its end is also copied, and then written back.
 const MAX_SAVED_BYTES: u64 = 8 << 20;
 /// Maximum number of bytes read from the job's output pipe before checking for signals again. Equals the largest pipe buffer that
 /// a user can request.
@@ -49,7 +49,8 @@ const READ_TRIES: usize = 3;
 /// A byte range read from an attempt's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
-    /// The position of `bytes` in the job's output. Greater than the requested offset if the size limit removed the requested part.
+    /// The offset within the job's whole output at which this chunk starts. It is greater than the requested offset if the
+    /// requested part was deleted to enforce the log size limit.
     pub offset: u64,
     pub bytes: Vec<u8>,
     /// The current end offset of the output.
@@ -142,7 +143,8 @@ impl Output {
         self.keep_to_limit(now);
     }
 
-    /// Writes the end of the output, if it was held back because it looked like the start of a secret.
+    /// Writes any remaining output to the file after the job has ended. This includes final bytes that the secret-masking filter
+    /// held back because they might have been the start of a secret.
     pub(super) fn finish(&mut self) {
         self.unwritten.extend(self.masker.iter_mut().flat_map(Masker::finish));
         self.flush();
@@ -232,8 +234,9 @@ impl Output {
         Ok(())
     }
 
-    /// Shrinks the output file: empties it, records how many bytes were dropped, and writes the newest bytes back. With this
-    /// order, a reader that still has the old count sees an empty file and waits.
+    /// Shrinks the output file to its newest bytes. Empties the file, records the number of dropped bytes, and only then writes the
+    /// newest bytes back. This order keeps a concurrent reader from seeing them at the wrong offset: it finds an empty file and
+    /// waits.
     fn truncate(&mut self, size: u64) -> io::Result<()> {
         let kept = (self.limit / 2).min(MAX_SAVED_BYTES);
         let mut tail = vec![0; kept as usize];
@@ -280,9 +283,9 @@ pub fn read_of(
     Ok(chunk)
 }
 
-/// Reads a chunk of a job's output. If the output outgrew `--log-limit`, successive calls return its saved beginning, an "output
-/// omitted here" line, and then its newest part. That line's offset is chosen so that it ends where the newest part begins, which
-/// lets readers resume by offset as usual.
+/// Reads a chunk of a job's output. If the middle of the output was dropped to enforce `--log-limit`, successive calls return the
+/// saved beginning, a line saying that output was omitted, and then the newest output. That line is given the offsets just before
+/// the newest output, so a reader can always continue from the end of its last chunk.
 pub fn read_with_head(
     attempt: &AttemptDir,
     rank: Option<u32>,

@@ -12,8 +12,8 @@ use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 /// Creates the pipe that a job prints to, and returns its non-blocking read end.
 ///
-/// The pipe is a FIFO that is named after the job's log file, `output`, and deleted at once. `/proc/PID/fd` still shows that
-/// name, which tells to which attempt a process prints.
+/// The pipe is a FIFO whose path is derived from that of the job's log file, `output`. The path is deleted at once, but
+/// `/proc/PID/fd` still shows it. The worker uses that to find out which job a process belongs to.
 pub fn create(output: &Path) -> io::Result<File> {
     let path = output.with_extension("pipe");
     mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;

@@ -242,9 +242,9 @@ pub fn original_path(
     Some(Path::new(files).join(inside.or(path.file_name().map(Path::new))?))
 }
 
-/// Returns bash commands that make a script see `path` as its own location, in `$0` and `BASH_SOURCE`. They are put at the start
-/// of the script's first line, so line numbers do not change. The two values stay equal even in a bash before 5.0, which cannot
-/// set `$0`.
+/// Returns bash commands that set `$0` and `BASH_SOURCE` to `path`, so that a script believes that it runs from there. They are put
+/// at the start of the script's first line, so line numbers do not change. Bash before 5.0 cannot set `$0`; there, `BASH_SOURCE` is
+/// set to the actual `$0`, so that the two still match.
 fn bash_prelude(path: &str) -> io::Result<String> {
     let path = shlex::try_quote(path).map_err(io::Error::other)?;
     Ok(format!(

@@ -17,13 +17,13 @@ use crate::worker::{attempt_dir::Exit, sys};
 
 const SHORT_WINDOW: Millis = Millis(500);
 const LONG_WINDOW: Millis = Millis::from_secs(2);
-/// When a job that ran at least this long exits, the shim always waits half a second in case a system shutdown ended it. For such
-/// a job, the delay is at most 1% of its run time.
+/// Run time from which a job counts as long. After a long job exits, its supervisor (shim) always waits at least half a second to
+/// see whether a system shutdown ended it. Half a second is at most 1% of such a job's run time.
 const LONG_JOB: Millis = Millis::from_secs(50);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns how long to wait for a SIGTERM after the job has exited. If the shim gets one in that time, the exit is blamed on a
-/// system shutdown.
+/// Returns how long the job's supervisor (shim) waits after the job has exited, to detect a system shutdown. If the supervisor
+/// receives SIGTERM in that time, the shutdown is recorded as the cause of the job's exit.
 pub fn attribution_window(exit: &Exit, handles_sigterm: bool, agent_is_down: bool) -> Millis {
     if exit.ended.is_termination() || (handles_sigterm && agent_is_down) {
         LONG_WINDOW

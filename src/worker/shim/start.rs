@@ -132,8 +132,8 @@ pub fn start_with(
     }
 }
 
-/// Forks a process that runs `main` with the shim's privileges, and exits with the code that it returns. Like a job, the process
-/// has its own process group and dies with the shim.
+/// Forks a helper process that runs the closure `main` and exits with the code that it returns. The helper keeps the privileges of
+/// the job's supervisor (shim). It has its own process group, and is killed if the supervisor dies.
 pub fn fork_helper(
     proof: &SingleThreaded,
     main: impl FnOnce() -> io::Result<u8>,
@@ -257,7 +257,8 @@ impl From<io::Error> for StartError {
     }
 }
 
-/// Uses a shell's exit codes: 127 for a missing program, and 126 for one that cannot be run.
+/// Converts a failure to start a command to an exit status. As in a shell, 127 means that the program was not found, and 126 that
+/// it cannot be run.
 impl From<StartError> for ExitStatus {
     fn from(error: StartError) -> Self {
         let code = match error.errno {

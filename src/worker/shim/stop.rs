@@ -9,9 +9,9 @@ const GIVE_UP_AFTER: Millis = Millis::from_secs(60);
 
 #[derive(Debug)]
 pub struct Escalation {
-    /// Time to signal the main process group; `None` if that step is done or skipped.
+    /// When to send the stop signal to the job's main process group; `None` if it was already sent or is no longer needed.
     signal_main_at: Option<BootTime>,
-    /// Time to signal the whole process tree; `None` if that step is done or skipped.
+    /// When to send the stop signal to all of the job's processes; `None` if it was already sent or is no longer needed.
     signal_tree_at: Option<BootTime>,
     kill_at: BootTime,
     next_kill: BootTime,

@@ -3,11 +3,12 @@
 use crate::model::Millis;
 use crate::worker::attempt_dir::{AttemptDir, Launch};
 
-/// Applies a time limit that `drigs update` has changed, by copying it from the attempt's `time_limit.json` to `launch`. `elapsed`
-/// is the attempt's run time.
+/// Reloads the attempt's time limit from `time_limit.json` into `launch`, in case `drigs update` has changed it. `elapsed` is the
+/// attempt's run time.
 ///
-/// Returns `true` if the limit has changed, and the checkpoint signal that precedes the new limit is not due yet. A signal that was
-/// sent for the old limit must then be sent again.
+/// A job can ask for a signal shortly before its time limit, to save a checkpoint. Returns `true` if the limit has changed and that
+/// signal is not yet due under the new limit. The signal must then be sent when it is due, even if it was already sent for the old
+/// limit.
 pub(super) fn reload(dir: &AttemptDir, launch: &mut Launch, elapsed: Millis) -> bool {
     let Some(limit) = dir.time_limit().filter(|limit| *limit != launch.time_limit) else {
         return false;

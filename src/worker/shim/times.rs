@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// Records that the output had reached offset `end` at time `at`.
+/// One timestamp in a job's output: the job had printed `end` bytes by the time `at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mark {
     end: u64,
@@ -30,8 +30,8 @@ pub struct Times {
     /// How many bytes the job had printed when the last timestamp was saved.
     marked: u64,
     count: usize,
-    /// Earliest time at which the next timestamp may be written. The first is delayed by one second, so that very short jobs need
-    /// no `.times` file. Their output is shown with the job's exit time.
+    /// Earliest time at which the next output timestamp may be saved. The first is saved no sooner than one second after the job
+    /// starts, so very short jobs need no `.times` file. Their output gets the job's exit time as its timestamp.
     next: BootTime,
     interval: Millis,
 }

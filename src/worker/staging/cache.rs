@@ -22,7 +22,8 @@ use crate::api::{
 use crate::model::BlobHash;
 use crate::worker::attempt_dir::create_private;
 
-/// The cache may use at most 1/N of the disk space that is free or already in the cache.
+/// The cache may use at most 1/N of the available disk space, where N is this value. Space that the cache already uses counts as
+/// available.
 const DISK_DIVISOR: u64 = 4;
 const BLOCK_SIZE: u64 = 4096;
 
@@ -44,7 +45,7 @@ impl Cache {
         Arc::new(Cache { root: data_dir.join("cache"), limit, used: Mutex::new(None) })
     }
 
-    /// Wraps the chunk store `source` so that reads try the cached chunks of the user `owner` first.
+    /// Returns a chunk store that reads from the given user's disk cache first, and from `source` if a chunk is not cached.
     pub fn wrap(self: &Arc<Self>, owner: &str, source: Arc<dyn ChunkStore>) -> Arc<dyn ChunkStore> {
         let dir = self.root.join(BlobHash::of(owner.as_bytes()).to_string());
         Arc::new(CachedStore { cache: self.clone(), dir, source })

@@ -34,8 +34,8 @@ pub struct Client {
     pub attempt: AttemptId,
     /// The current connection to the controllers; `None` while the worker has no session with a leader.
     pub connection: watch::Receiver<Option<Arc<Connection>>>,
-    /// How long a failing call is retried while the worker stays connected to one leader. Without a leader, calls wait until their
-    /// task is cancelled, because the worker could not report a failure either.
+    /// How long a failing call to the controllers is retried while the worker stays connected to the same leader. While there is no
+    /// leader, calls wait without a time limit, because a failure could not be reported anyway.
     pub retry_for: watch::Receiver<Duration>,
 }
 
@@ -65,8 +65,8 @@ impl Client {
         })
     }
 
-    /// Records in the cluster's state that the attempt has uploaded a log, checkpoint or artifacts with the hash `root`. `complete`
-    /// says that the attempt will not replace this upload.
+    /// Records in the cluster's state that the attempt has uploaded a log, checkpoint or artifacts. `root` is the content hash of
+    /// the upload. `complete` marks it as the attempt's final upload of that kind.
     pub fn commit(&self, kind: BlobKind, root: BlobHash, complete: bool) -> Answer<()> {
         // The time since boot orders an attempt's commits, also across agent restarts.
         let sequence = BootTime::now().0;

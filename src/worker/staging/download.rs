@@ -59,7 +59,8 @@ pub struct Draft {
 /// against its retry limit.
 pub enum Failure {
     Job(String),
-    /// The cluster's file store has failed, or this job's data does not fit on the disk. Other jobs can still start on this worker.
+    /// The download failed through no fault of the job: the cluster's file store has failed, or the job's data does not fit on this
+    /// worker's disk. Other jobs can still start on this worker.
     Cluster(String),
     Worker(String),
 }
@@ -223,7 +224,9 @@ impl Draft {
         Ok(())
     }
 
-    /// Switches the calling thread to the job's user, and opens the directory that will be at `path` when the job runs.
+    /// Switches the calling thread to the job's Unix user, and opens a directory to download into. `path` is its location once the
+    /// job runs. If that is inside the attempt's directory, which does not exist yet, opens the matching place in the temporary
+    /// download directory.
     fn enter(&self, path: &Path) -> blob::Result<Dir> {
         let own = user::open_dir(&self.path)?;
         user::switch_thread(self.account.as_ref())?;
@@ -234,8 +237,8 @@ impl Draft {
     }
 }
 
-/// Downloads the artifacts of an earlier task into this job's working directory. `nodes` has one upload for each node of that task.
-/// The requested path needs to exist in only one of them.
+/// Downloads one input of a job, the artifacts of an earlier task, into the job's working directory. The earlier task made one
+/// upload per node; these are listed in `nodes`. If the input names a path within the artifacts, only one upload needs to have it.
 async fn fetch_input(
     nodes: &[InputTree],
     plan: &Plan,
@@ -286,8 +289,8 @@ fn explain_denial(error: blob::Error, plan: &Plan) -> blob::Error {
     ))
 }
 
-/// Downloads the path `part` of the stored directory `tree`, or all of it if `part` is empty, into `base/below`. `rules` decides
-/// which existing files may be replaced. Returns `rules` with the downloaded paths recorded, for the next node's download.
+/// Downloads files from one upload, `tree`, into the directory `base/below`. `part` is the path to download within the upload, or
+/// empty for everything. `rules` says which existing files may be overwritten; it is returned with the downloaded paths added.
 async fn extract(
     store: &Arc<dyn ChunkStore>,
     tree: TreeRef,

@@ -76,8 +76,9 @@ impl Budget {
         })
     }
 
-    /// Whether the rate limits allow a finished job to upload its remaining output, which delays its result. `is_short` says that
-    /// the job ended before its first periodic upload.
+    /// Whether a finished job may upload its remaining output. The upload delays the report of the job's result, so it is skipped
+    /// for a while after an upload has timed out. It is also rate-limited for jobs that ended before their first periodic upload
+    /// (`is_short`).
     pub fn admits_last_batch(&self, is_short: bool) -> bool {
         let now = BootTime::now();
         now.0 >= self.paused_until.load(Ordering::Relaxed)
@@ -194,7 +195,8 @@ async fn within<T>(
     }
 }
 
-/// Returns the header for an attempt's uploaded log, the current size of each rank's output, and the size limit on their sum.
+/// Returns what is needed to upload an attempt's log: the log's header, which says which ranks it covers; the number of bytes that
+/// each rank has printed; and the size limit of the whole log.
 fn describe(dir: &AttemptDir) -> io::Result<(Header, Offsets, u64)> {
     let launch = dir.prepared()?.launch;
     let per_rank = !dir.output().exists() && !launch.ranks.is_empty();
@@ -208,8 +210,9 @@ fn describe(dir: &AttemptDir) -> io::Result<(Header, Offsets, u64)> {
     Ok((Header { first_rank, ranks, per_rank }, ends, launch.log_limit))
 }
 
-/// Encodes each rank's output from `offsets` to `ends` as log records, and appends them to `data` until it reaches `APPEND_BYTES`.
-/// Returns `data` and the offsets reached.
+/// Reads a job's output and appends it to the upload buffer `data` as log records. For each rank, reads from its position in
+/// `offsets` up to its position in `ends`. Stops once the buffer holds `APPEND_BYTES`. Returns the buffer and the positions
+/// reached.
 fn encode(
     dir: &AttemptDir,
     mut data: Vec<u8>,

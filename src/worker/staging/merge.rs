@@ -15,12 +15,13 @@ use crate::blob::{self, Dir, Entry, Kind, Sink};
 pub struct MergeRules {
     /// Whether files that already exist in the target directory belong to the user, and so must not be overwritten.
     pub protects_existing: bool,
-    /// The paths downloaded so far from the artifacts of a multi-node job. A later node's file with the same path is skipped.
-    /// `None` if the artifacts come from a single node.
+    /// The paths already downloaded from a multi-node job's artifacts, which consist of one upload per node. If another node's
+    /// upload has a file with one of these paths, that file is skipped. `None` if the artifacts come from a single node.
     pub supplied: Option<BTreeSet<PathBuf>>,
 }
 
-/// A filter on downloaded files, which passes to `sink` only those that `rules` allows to be written into `dir`.
+/// A filter that drops the downloaded files that must not overwrite files in the target directory, and passes on the rest for
+/// writing.
 pub struct Merge<'a> {
     pub rules: &'a mut MergeRules,
     pub dir: &'a Dir,

@@ -42,7 +42,8 @@ pub struct Directories {
     pub volumes: BTreeMap<String, String>,
 }
 
-/// Whether anything must be downloaded or recorded before the job starts.
+/// Whether a job needs the staging step before it starts. Staging downloads the job's files, inputs and secrets, and saves where
+/// its files are, for later uploads and `drigs cp`.
 pub fn needs_staging(spec: &JobSpec) -> bool {
     // `drigs cp` reads a container's directory with the rights of an account that only the plan records.
     let has_container_dir = spec.uses_container() && spec.working_dir.is_some();
@@ -115,8 +116,8 @@ impl Plan {
         Ok((plan, directories))
     }
 
-    /// Reads the saved plan from an attempt's `staging.json`. Returns `None` if the attempt needed no downloads or uploads of
-    /// files.
+    /// Reads an attempt's `staging.json`, which says where its files are and what to upload. Returns `None` if there is no such
+    /// file, as for a job that transfers no files.
     pub fn read(dir: &AttemptDir) -> io::Result<Option<Plan>> {
         match fs::read(dir.path().join(PLAN_FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),

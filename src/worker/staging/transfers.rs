@@ -142,8 +142,8 @@ impl Transfers {
         self.watch(attempt, plan.map_or(true, |plan| plan.is_some_and(|it| it.has_results())));
     }
 
-    /// Returns the outcome to report for an attempt that can upload nothing more, as after a reboot. A job whose artifacts are
-    /// not stored does not count as completed, and its files are kept.
+    /// Returns the outcome to report for an attempt whose uploads cannot continue, as after a reboot. If the job succeeded but its
+    /// artifacts were not uploaded, the outcome becomes a failure, and its files are kept on this worker.
     pub fn without_upload(&self, attempt: AttemptId, mut outcome: Ending) -> Ending {
         if outcome.reason == EndReason::Success
             && let Some(dir) = self.dir.find(attempt)
@@ -230,7 +230,8 @@ impl Transfers {
     }
 }
 
-/// Whether the log tail that is reported with `outcome` preserves all of the attempt's output, so that no log upload is needed.
+/// Whether uploading an attempt's log can be skipped. That is so if the last lines of output, which are reported with the attempt's
+/// outcome, are its whole output, and no retry will replace them.
 fn tail_suffices(outcome: &Ending, assignment: Option<&Assignment>) -> bool {
     if outcome.reason == EndReason::SupervisorLost
         || assignment.is_some_and(|it| it.slice.ranks > 1)

@@ -35,8 +35,9 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// Runs an attempt's uploads until the job has exited and its final uploads are done. `exit` delivers the job's outcome, and
-    /// whether to upload its remaining output. Returns the outcome to report, or `None` if the sender of `exit` was dropped.
+    /// Runs an attempt's uploads until the job has exited and its final uploads are done. When the job exits, the `exit` channel
+    /// delivers its outcome and whether to upload its remaining output. Returns the outcome to report, or `None` if that channel
+    /// was closed.
     pub async fn run(self, exit: oneshot::Receiver<(Ending, bool)>) -> Option<Ending> {
         let dir = self.data_dir.attempt(self.client.attempt);
         let (plan, started) = match self.has_results {
@@ -152,8 +153,8 @@ impl Upload {
     }
 }
 
-/// Adds `problem`, which says why the job's artifacts are incomplete, to its `outcome`. A successful outcome becomes a failure; any
-/// other keeps its reason.
+/// Records in a job's outcome that its artifacts are incomplete, with `problem` as the explanation. A successful job becomes a
+/// failed one. A job that had not succeeded keeps its original end reason.
 pub fn fail(outcome: &mut Ending, is_clusters_fault: bool, problem: &str) {
     if outcome.reason != EndReason::Success {
         return outcome.append_message(problem);

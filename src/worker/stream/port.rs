@@ -29,11 +29,14 @@ use crate::worker::{
 
 /// Decides which sockets belong to an attempt.
 enum Owner {
-    /// The sockets of the descendants of the attempt's supervisor process (shim), which also adopts processes that daemonize.
+    /// The attempt owns the sockets of all descendants of its supervisor process (shim). That includes processes that have
+    /// daemonized.
     ProcessTree { shim: Process, account: Option<Account> },
-    /// The sockets of the processes in the container with this id, which uses the host's network.
+    /// The attempt runs in a container that shares the host's network, and owns the sockets of that container's processes. The
+    /// value is the container's id.
     Container(String),
-    /// All sockets in a container's private network namespace. Holds the container's init process.
+    /// The attempt runs in a container with a private network namespace, and owns all sockets in it. The value is the container's
+    /// init process.
     Network(Process),
 }
 
@@ -121,8 +124,9 @@ impl Container {
 }
 
 impl Owner {
-    /// Connects to a socket on which the attempt listens at `port`. If this thread is outside the job's network namespace, `only`
-    /// gives the one address at which the job is reachable.
+    /// Connects to a TCP port on which the attempt listens. Normally tries the loopback addresses and the other local addresses
+    /// that the job has bound. If `only` is set, tries just that address, as is needed from outside a container's network
+    /// namespace.
     fn connect(&self, port: u16, only: Option<IpAddr>) -> io::Result<TcpStream> {
         let table = self.table(port)?;
         let processes = table.listeners().next().map(|_| self.processes()).unwrap_or_default();
@@ -234,7 +238,8 @@ impl Owner {
     }
 }
 
-/// Whether `address` belongs to this machine and is not 127.0.0.1 or ::1. With `IP_FREEBIND`, a job can listen on any address.
+/// Whether `address` is one of this machine's own addresses, other than 127.0.0.1 and ::1. A job's listening address needs this
+/// check, because `IP_FREEBIND` lets a job bind another machine's address.
 fn is_other_local(address: &IpAddr) -> bool {
     !address.is_unspecified()
         && !LOOPBACK.contains(address)

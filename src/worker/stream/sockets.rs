@@ -49,7 +49,8 @@ impl PortTable {
 }
 
 impl OpenSockets {
-    /// Lists the sockets of `processes`, which run as `account` if that is set.
+    /// Lists the sockets that the given processes have open. If some processes cannot be inspected, tries again as the job's Unix
+    /// user, `account`.
     pub fn of(processes: &[Process], account: Option<&Account>) -> OpenSockets {
         let found = OpenSockets::read(processes);
         let Some(account) = account.filter(|_| found.is_incomplete) else { return found };

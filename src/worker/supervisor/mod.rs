@@ -37,8 +37,8 @@ use crate::{
     },
 };
 
-/// Capacity of the command queue of the task that watches attempts. Commands accumulate only while that task waits for the job
-/// launcher process to start.
+/// Capacity of the queue of requests to the background task that watches attempts. Requests pile up only while that task waits for
+/// the launcher (the helper process that starts jobs) to come up.
 const COMMAND_CAPACITY: usize = 64;
 
 #[derive(Debug)]
@@ -116,7 +116,8 @@ impl Supervisor {
         self.start_with_secrets(launches.into_iter().map(|launch| (launch, None)).collect()).await
     }
 
-    /// Like [`start`](Self::start), with environment variables that must not be written to disk.
+    /// Starts attempts like [`start`](Self::start), and also passes them their secret environment variables without writing those
+    /// to disk.
     pub(crate) async fn start_with_secrets(
         &self,
         launches: Vec<(Launch, Option<SecretEnv>)>,
@@ -205,7 +206,8 @@ fn lock(dir: &DataDir) -> Result<File, Error> {
     }
 }
 
-/// Binds the agent's socket. The caller holds the directory lock, so any existing socket file is stale.
+/// Binds `agent.sock`, on which the processes that supervise jobs notify the worker of changes. Replaces any existing socket file:
+/// the caller holds the data directory's lock, so no other worker can be using it.
 fn bind(dir: &DataDir) -> io::Result<UnixDatagram> {
     let path = dir.socket("agent.sock")?;
     match fs::remove_file(&path) {

@@ -144,7 +144,8 @@ impl Watcher {
         }
     }
 
-    /// Runs until the command channel is closed.
+    /// The main loop of the task that watches attempts: handles commands, and checks attempts for state changes. Returns when the
+    /// command channel is closed.
     pub async fn run(mut self, mut commands: mpsc::Receiver<Command>, socket: UnixDatagram) {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -233,7 +234,8 @@ impl Watcher {
         self.attempts.values().filter(is_requested).count()
     }
 
-    /// Sends pending start requests to the launcher, up to the in-flight limit.
+    /// Asks the launcher (the helper process that starts jobs) to start the waiting attempts, up to the limit on unanswered
+    /// requests.
     async fn send_requests(&mut self) {
         if self.pending.is_empty() {
             return;
@@ -453,7 +455,7 @@ fn cleanup(dir: &AttemptDir, main: Option<Process>) -> io::Result<Exit> {
     dir.conclude(Ended::SupervisorLost, left)
 }
 
-/// Waits for the launcher's next reply. Never completes while disconnected.
+/// Waits for the next reply from the launcher (the helper process that starts jobs). Without a connection to it, waits forever.
 async fn next_reply(client: &mut Option<Client>) -> io::Result<Reply> {
     match client {
         Some(client) => client.next_reply().await,

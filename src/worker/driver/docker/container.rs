@@ -27,8 +27,8 @@ impl Contained {
         run(&self.client, &["rm", "--force", "--volumes", &self.name], timeout).map(drop)
     }
 
-    /// Pauses or resumes all processes in the container. The timeout is well below the time that the controllers allow a
-    /// disconnected worker for freezing its jobs.
+    /// Pauses or resumes all processes in the container. Uses a short timeout, because a worker that has lost contact with the
+    /// controllers must pause its jobs before they are restarted elsewhere.
     pub(crate) fn set_paused(&self, paused: bool) -> io::Result<()> {
         let command = if paused { "pause" } else { "unpause" };
         run(&self.client, &[command, &self.name], PAUSE_TIMEOUT).map(drop)

@@ -15,8 +15,8 @@ const DETACH_KEYS: &str = "--detach-keys=ctrl-^,ctrl-],ctrl-^,ctrl-],ctrl-_,ctrl
 #[derive(Debug)]
 pub struct ExecProcesses {
     marker: String,
-    /// The command's processes found so far. They are remembered because a process that has cleared its environment can be found
-    /// only while its parent lives.
+    /// The processes of this `docker exec` that have been found so far. They are remembered because a process that clears its
+    /// environment can be identified only through its parent, which may exit.
     known: Vec<Process>,
 }
 

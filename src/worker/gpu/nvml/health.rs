@@ -16,7 +16,8 @@ use crate::model::{Bytes, Gpu, GpuHealth, GpuUuid, Millis, Timestamp, topology::
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthTracker {
     known: Vec<TrackedGpu>,
-    /// Maps each GPU or MIG instance that a MIG layout change removed to the UUID of its physical card.
+    /// The GPUs and MIG instances that no longer exist because their card's MIG layout changed, each with the UUID of that physical
+    /// card.
     #[serde(default)]
     removed: BTreeMap<GpuUuid, String>,
 }

@@ -123,8 +123,8 @@ pub struct Driver {
     helper: Option<Helper>,
     /// Helper processes that were killed but have not exited.
     stuck: Vec<Child>,
-    /// Number of GPUs on which NVML calls are known to hang. Each can leave behind an unkillable helper process, so each raises the
-    /// limit on such processes by one.
+    /// Number of GPUs on which NVML calls are known to hang. Each such GPU can leave one helper process stuck in the driver, so
+    /// this number is added to the limit on stuck helpers.
     hung_cards: usize,
 }
 
@@ -190,8 +190,8 @@ impl Driver {
         }
     }
 
-    /// Records the number of hung GPUs, and raises the limit on stuck helper processes by that number. Each hung GPU can leave
-    /// one helper stuck in the driver, and reaching the limit would stop the polling of healthy GPUs too.
+    /// Sets the number of GPUs on which NVML calls hang. Each can leave one helper process stuck in the driver, so the limit on
+    /// stuck helpers rises by this number. Otherwise no new helper could start, and healthy GPUs would no longer be polled.
     pub fn set_hung_cards(&mut self, cards: usize) {
         self.hung_cards = cards;
     }

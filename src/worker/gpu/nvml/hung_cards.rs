@@ -51,8 +51,8 @@ impl HungCards {
         });
     }
 
-    /// Decides after a poll whether individual GPUs or the whole driver hung. The GPUs that timed out are blamed only if
-    /// `has_others` is true, meaning that another GPU responded.
+    /// Records, after a poll, whether timeouts were caused by individual GPUs or by the whole driver. `has_others` says that at
+    /// least one GPU responded. In that case the driver works, and the GPUs that timed out are at fault.
     pub fn finish_poll(&mut self, has_others: bool) {
         self.alone = if has_others { self.cards.borrow().clone() } else { BTreeSet::new() };
     }

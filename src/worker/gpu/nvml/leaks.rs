@@ -11,7 +11,8 @@ pub struct Leaks(BTreeMap<String, CardState>);
 
 #[derive(Debug, Default)]
 struct CardState {
-    /// Whether the driver has ever listed a process on this card. Some drivers never do.
+    /// Whether the driver has ever reported a process that uses this GPU. Some drivers never report any, so with them an empty
+    /// process list does not indicate a leak.
     lists_processes: bool,
     /// Number of consecutive polls that showed a leak. One is not enough, since an exiting process frees its VRAM with a delay.
     polls: u32,

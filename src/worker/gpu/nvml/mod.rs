@@ -64,7 +64,8 @@ pub struct Watcher {
     order_is_certain: bool,
     usage: Vec<GpuUsage>,
     readings: Vec<Reading>,
-    /// The current error that cannot be attached to a known GPU: a driver failure, or a card that has never been readable.
+    /// The current polling error, if it does not concern a known GPU. Examples are a driver failure, and a card that has never been
+    /// read successfully.
     error: Option<String>,
     polled_at: BootTime,
     sender: watch::Sender<GpuSnapshot>,
@@ -74,18 +75,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const NOT_POLLED: &str = "the NVIDIA driver has not responded since the worker started";
 
-/// Whether `reason`, for which a GPU was taken out of service, is a failure of the device. Returns `false` for a driver timeout,
-/// leaked VRAM or a hung process, which may leave running jobs unaffected.
+/// Whether the given reason for taking a GPU out of service means that the device itself has failed. Returns `false` for a driver
+/// timeout, leaked VRAM or a hung process, which may leave running jobs unaffected.
 pub fn has_failed(reason: &str) -> bool {
     ![DRIVER_TIMEOUT, leaks::LEAK, leaks::HUNG].contains(&reason)
 }
 
 impl Watcher {
-    /// Creates the poller that reads GPU status through NVIDIA's management library (NVML), and a channel with the latest
-    /// reading.
+    /// Creates the poller that reads GPU status through NVIDIA's management library (NVML), and a channel with the latest reading.
     ///
-    /// `library` selects a mock NVML for tests. The real driver reports host process ids, which a worker in a container cannot
-    /// match to its jobs. The mock reports ids from the worker's own PID namespace, so matching always works.
+    /// `library` is the path of a mock NVML for tests, or `None` for the real one. Unlike the real one, the mock reports process
+    /// ids from the worker's own PID namespace, so they can be matched to jobs even inside a container.
     pub fn new(
         library: Option<PathBuf>,
         dir: &Path,
@@ -153,10 +153,11 @@ impl Watcher {
         }
     }
 
-    /// Reads every GPU from the driver. Normally a timeout fails the whole call, because the driver itself may be hung.
+    /// Reads the status of every GPU from the driver. Normally a timeout fails the whole call, because the driver itself may be
+    /// hung.
     ///
-    /// Set `after_timeout` when retrying, to find out which cards hang. A card that times out is then skipped, and results are
-    /// published after each card.
+    /// When retrying after such a failure, set `after_timeout` to find out which GPUs hang. The call then skips any GPU that times
+    /// out, and publishes its results after each GPU.
     async fn read_cards(&mut self, after_timeout: bool) -> Result<(), DriverError> {
         let began = BootTime::now();
         self.start().await?;
@@ -324,8 +325,8 @@ impl Watcher {
     }
 }
 
-/// Returns the most VRAM that graphics programs outside DRIGS can use and still count as a desktop session, rather than a game or a
-/// renderer. The limit is a quarter of the GPU's `total` VRAM or 2 GiB, whichever is more, but at most half of `total`.
+/// Returns the VRAM limit up to which graphics programs outside DRIGS are assumed to be an ordinary desktop session, and not a
+/// heavy GPU user such as a game. The limit is 2 GiB, clamped to between a quarter and a half of the GPU's total VRAM.
 fn max_desktop_vram(total: Bytes) -> Bytes {
     Bytes::from_gib(2).clamp(Bytes(total.0 / 4), Bytes(total.0 / 2))
 }

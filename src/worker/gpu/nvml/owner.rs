@@ -40,9 +40,8 @@ impl Owners {
     }
 }
 
-/// Returns a value that identifies the attempt to which a process belongs. Each attempt passes its own random string to its
-/// processes in an environment variable, so this looks for that string first. Otherwise, it looks for an attempt's supervisor
-/// process (shim) among the process's ancestors.
+/// Finds a clue to which attempt a process belongs to. The first choice is the attempt's random marker, which its processes inherit
+/// in an environment variable. The fallback is the attempt's supervisor process (shim), if that is an ancestor.
 fn trace(stat: Stat) -> Option<Trace> {
     let environment = fs::read(stat.process.proc_dir().join("environ")).unwrap_or_default();
     let marker = format!("{}=", orphans::NONCE);

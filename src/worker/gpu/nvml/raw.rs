@@ -56,7 +56,8 @@ pub fn remapped_rows(nvml: &Nvml, device: &Device<'_>) -> Option<RemappedRows> {
 /// bytes, is used to detect impossible values.
 pub fn holders(nvml: &Nvml, device: &Device<'_>, total: u64) -> Option<Vec<Holder>> {
     let lib = nvml.lib();
-    /// Lists the GPU's processes. Takes several versions of an NVML function, and calls the first that the driver provides.
+    /// Lists the processes that use the GPU. The arguments name alternative versions of one NVML function; the first version that
+    /// the installed driver provides is called.
     macro_rules! ask {
         ($($function:ident),*) => {{
             let mut answer = Err(NvmlError::FunctionNotFound);

@@ -313,8 +313,8 @@ fn recovery_action(device: &Device<'_>) -> Option<u64> {
     }
 }
 
-/// Converts the error of an NVML query to `None`, as for a value that the GPU does not support. Fails only if the GPU has fallen
-/// off the bus or needs a reset.
+/// Converts the result of an NVML query to an `Option`, treating an error as a value that is unavailable on this GPU. Passes the
+/// error on only if the GPU has fallen off the PCIe bus or needs a reset.
 fn optional<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
     match result {
         Ok(value) => Ok(Some(value)),

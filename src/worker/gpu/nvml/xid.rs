@@ -10,11 +10,10 @@ pub enum Remedy {
     Unknown,
 }
 
-/// Returns the description and remedy of an XID error that indicates a GPU fault, or `None` for any other XID.
+/// Returns the description and remedy of an XID (NVIDIA driver error code) that indicates a GPU fault, or `None` for any other XID.
 ///
-/// `reports_recovery_action` means that the driver can itself report whether a GPU needs recovery. That report is then used
-/// instead of XIDs 144 to 150 and 154, which are often harmless. XID 109 is always ignored here, because applications can cause
-/// it.
+/// Set `reports_recovery_action` if the driver has its own query for whether a GPU needs recovery. XIDs 144 to 150 and 154, which
+/// are often harmless, are then ignored in favour of that query. XID 109 is always ignored, because applications can cause it.
 pub fn classify(xid: u64, reports_recovery_action: bool) -> Option<(&'static str, Remedy)> {
     use Remedy::{Reset, Unknown};
 

@@ -34,7 +34,8 @@ pub struct Command {
     main: Main,
     /// The exit status of the command's main process; `None` while it runs.
     pub status: Option<ExitStatus>,
-    /// The command's processes inside the job's container, if the job has one. `main` is then only the Docker client.
+    /// The command's processes inside the job's container, if the job has one. In that case, the command's main process on the host
+    /// is only the `docker exec` client.
     pub in_container: Option<ExecProcesses>,
     pub pipes: Pipes,
 }

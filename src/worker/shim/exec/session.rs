@@ -36,7 +36,7 @@ const HUNG_UP: u8 = 129;
 pub struct Session {
     client: Option<Connection>,
     disconnected_at: Instant,
-    /// The socket on which a client can reconnect. Without it, a disconnect ends the command at once.
+    /// The listening socket on which a disconnected client can reconnect. If it is `None`, a disconnect ends the command at once.
     pub listener: Option<UnixListener>,
     /// The signal that asks the job to save a checkpoint, if this process should forward it to the command.
     pub checkpoint_signal: Option<Signal>,
@@ -46,8 +46,8 @@ pub struct Session {
     pub is_job_ending: bool,
 }
 
-/// Prepares a child forked from the job's supervising process (shim) to serve one command. Closes the inherited descriptors, and
-/// returns a copy of `socket`.
+/// Sets up a newly forked process that will serve one `drigs exec` or `drigs shell` command. Closes the file descriptors inherited
+/// from the job's supervising process (shim), but returns a copy of `socket`, which stays open.
 pub fn detach(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     sys::duplicate_onto(socket, 0)?;
     sys::close_from(3);
@@ -82,7 +82,7 @@ impl Session {
         None
     }
 
-    /// Waits until the job ends or `timeout` passes, without serving the client.
+    /// Sleeps until the job ends or `timeout` passes. Handles signals meanwhile, but relays no data to or from the client.
     pub fn sleep(&mut self, timeout: Duration) {
         let began = Instant::now();
         while let Some(left) = timeout.checked_sub(began.elapsed()).filter(|_| !self.is_job_ending)

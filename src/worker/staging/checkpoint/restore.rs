@@ -25,9 +25,9 @@ const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// A function that switches the calling thread to the job's user, and opens the checkpoint directory.
 pub type Enter = Arc<dyn Fn() -> blob::Result<Dir> + Send + Sync>;
 
-/// Downloads a task's checkpoint into its checkpoint directory. `stored` has one upload per node; if several contain the same file,
-/// the first wins. Unless `is_new` is set, the directory may already hold newer checkpoints from an earlier attempt, which are
-/// kept.
+/// Downloads a task's uploaded checkpoint into its checkpoint directory. A multi-node task has one upload per node in `stored`; a
+/// file that is in several uploads is taken from the first. If the directory already existed (`is_new` is false), any newer
+/// checkpoints that an earlier attempt left there are kept.
 pub async fn restore(
     store: &Arc<dyn ChunkStore>,
     stored: &[TreeRef],
@@ -72,8 +72,8 @@ pub async fn restore(
     Ok(())
 }
 
-/// Makes all nodes of a multi-node job resume from the same training step. Finds the newest step that all nodes have uploaded, if
-/// there is one, and removes later steps from `manifests`.
+/// Makes all nodes of a multi-node job resume from the same training step. `manifests` lists the checkpoint files that each node
+/// uploaded. If some step is in all the lists, keeps the newest such step and removes the files of later steps from them.
 fn keep_common_step(manifests: &mut [Manifest]) {
     let steps = manifests.iter().map(|it| it.steps().collect::<BTreeSet<_>>());
     let steps: Vec<_> = steps.filter(|it| !it.is_empty()).collect();
@@ -90,8 +90,8 @@ fn keep_common_step(manifests: &mut [Manifest]) {
     }
 }
 
-/// Renames half-written checkpoints in `dir` to hidden names, and returns a listing of the rest. Checks only those modified after
-/// `saved_at`, the time of the uploaded checkpoint.
+/// Hides half-written checkpoints in `dir` by renaming them, so that the job does not resume from one. Checks only those that are
+/// newer than the uploaded checkpoint, which was written at `saved_at`. Returns a listing of the remaining checkpoints.
 fn set_aside_truncated(dir: &Dir, saved_at: SystemTime) -> io::Result<Listing> {
     let mut listing = Listing::read(dir)?;
     let is_truncated = |it: &mut scan::Entry| {

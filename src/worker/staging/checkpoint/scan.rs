@@ -32,7 +32,8 @@ pub struct Listing {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub name: String,
-    /// The regular files that make up this entry, keyed by their paths relative to the checkpoint directory. Never empty.
+    /// The regular files that make up this top-level item of the checkpoint directory: the item itself, or the files below it. Keys
+    /// are paths relative to the checkpoint directory. Never empty.
     pub files: BTreeMap<PathBuf, Version>,
 }
 
@@ -127,7 +128,7 @@ impl Entry {
         Ok(Entry { name, files })
     }
 
-    /// Returns the time of the last write to any of the entry's files.
+    /// Returns when this checkpoint file was last modified or, for a directory, the latest modification time of the files in it.
     pub fn modified(&self) -> SystemTime {
         self.files.values().map(|it| it.modified).max().unwrap_or(SystemTime::UNIX_EPOCH)
     }
@@ -136,7 +137,8 @@ impl Entry {
         self.files.keys().any(|path| formats::is_weights(path))
     }
 
-    /// Whether this entry is a directory whose file names are a strict subset of those in `other`, as in a half-written checkpoint.
+    /// Whether this checkpoint directory has only some of the files that the checkpoint `other` has, and no additional ones. That
+    /// suggests that it is only partly written.
     pub fn is_part_of(&self, other: &Entry) -> bool {
         let is_shared =
             |path: &PathBuf| path.strip_prefix(&self.name).is_ok_and(|it| other.has(it));

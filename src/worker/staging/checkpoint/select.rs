@@ -11,9 +11,11 @@ use super::scan::{Entry, Listing};
 const PART_WORDS: [&str; 9] =
     ["fold", "layer", "node", "of", "part", "rank", "seed", "shard", "rng_state"];
 
-/// Chooses the files and directories to upload, oldest first. From each series (names that differ only in the step number), takes
-/// the newest `depth` complete entries. Returns nothing if a part of the checkpoint is being rewritten. `is_complete` is called
-/// with an entry and its predecessor in the series.
+/// Chooses the checkpoint files and directories to upload, oldest first. Groups those whose names differ only in the training step
+/// number, and takes the newest `depth` complete ones from each group. Returns nothing if a part of the checkpoint is being
+/// rewritten.
+///
+/// `is_complete` decides whether a file or directory is fully written. It also gets the previous one in the group, for comparison.
 pub fn select<'a>(
     listing: &'a Listing,
     depth: usize,

@@ -50,7 +50,8 @@ struct Observation {
     open: BTreeSet<String>,
     /// The files of the newest complete checkpoint; empty if there is none.
     chosen: Listing,
-    /// Whether the job's writes have settled, so that the checkpoint need not be chosen again until the directory listing changes.
+    /// Whether the checkpoint directory was unchanged since the previous poll, and had no file open for writing. If so, the choice
+    /// of files to upload stays valid until the directory changes.
     is_settled: bool,
     /// When the job started. Files older than this were restored from an earlier attempt or submitted with the job.
     started: Option<SystemTime>,
@@ -59,7 +60,8 @@ struct Observation {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Writer {
     Running,
-    /// The job exited on its own terms, so it had finished writing its checkpoint.
+    /// The job exited with code 0, or exited without being killed after a stop request. It is assumed to have finished writing its
+    /// checkpoint.
     Finished,
     /// The job crashed or was killed at this time.
     Interrupted(SystemTime),
