@@ -20,8 +20,8 @@ pub struct Policy {
     pub half_life: Option<Millis>,
 }
 
-/// Serializes a duration as a plain number of milliseconds. Without this, the API's JSON output would turn it into text, which
-/// another field already provides.
+/// Serializes an optional duration as a number of milliseconds. By default, the API's JSON output would show it as text such as
+/// `10m`.
 fn raw_millis<S: serde::Serializer>(time: &Option<Millis>, to: S) -> Result<S::Ok, S::Error> {
     time.map(|time| time.0).serialize(to)
 }

@@ -28,12 +28,13 @@ impl Secret {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SecretChange {
-    /// Selects a new encryption key, and deletes all secrets. Rejected unless `replaces` is the current key.
+    /// Switches the cluster to a new key for encrypting secrets, and deletes all stored secrets. Rejected unless `replaces` is the
+    /// id of the key now in use.
     SetKey {
         id: String,
         replaces: Option<String>,
     },
-    /// Creates or replaces a secret. Rejected unless `key_id` is the current key.
+    /// Creates or replaces a secret. Rejected unless its value was encrypted with the cluster's current key.
     Put {
         id: SecretId,
         key_id: String,

@@ -17,8 +17,8 @@ pub struct Settings {
     pub max_files_size: Bytes,
     /// Whether only a job's owner and admins can see its environment, command and output.
     pub private_jobs: bool,
-    /// The time within which a dead machine's tasks are rescheduled. `None` turns fast failover off, so that tasks are rescheduled
-    /// only when their `lost_after` timeout expires.
+    /// The failover timeout: tasks are rescheduled within this time after their machine dies. `None` turns this fast failover off,
+    /// and tasks are then rescheduled only after their job's `lost_after` timeout for unreachable workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Millis>,
 }
@@ -34,13 +34,15 @@ pub enum Setting {
     Retention(Millis),
     MaxFilesSize(Bytes),
     PrivateJobs(bool),
-    /// Sets the failover timeout for attempts that are placed from now on, or turns fast failover off for them.
+    /// Sets how soon tasks are rescheduled after their machine dies, or turns this fast failover off. Affects only attempts that
+    /// are placed from now on.
     Failover {
         timeout: Option<Millis>,
     },
 }
 
-/// Default settings are not stored, so changing them would make controllers of different versions diverge.
+/// The default settings must never change. They are not stored in the replicated state, so controllers of different versions would
+/// otherwise apply different settings.
 impl Default for Settings {
     fn default() -> Self {
         Settings {

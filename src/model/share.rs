@@ -85,21 +85,21 @@ impl HalfLife {
     /// The allowed range for the scheduling policy's usage half-life.
     pub const RANGE: RangeInclusive<Millis> = Millis::from_secs(1)..=Millis::from_hours(365 * 24);
 
-    /// Returns the usage `past`, decayed up to the time `now`.
+    /// Returns how much of the recorded resource usage still counts at the time `now`, after exponential decay.
     pub fn decay(self, past: &PastUsage, now: Timestamp) -> ResourceTime {
         let factor = self.factor(now.since(past.at));
         past.usage.map(|amount| multiply(amount, factor))
     }
 
-    /// Returns the length of the period `from..to`, discounted for its age at the time `now`: the integral of the decay factor over
-    /// that period.
+    /// Returns how much of the period `from..to` still counts as usage at the time `now`, given that older time counts for less.
+    /// This is the integral of the decay factor over the period.
     pub fn decayed_length(self, from: Timestamp, to: Timestamp, now: Timestamp) -> Millis {
         let difference = self.factor(now.since(to)).saturating_sub(self.factor(now.since(from)));
         let length = u128::from(self.0.0) * u128::from(difference) + u128::from(LN_2 / 2);
         Millis((length / u128::from(LN_2)).try_into().unwrap_or(u64::MAX))
     }
 
-    /// Whether `past` is too old to count at the time `now`.
+    /// Whether recorded resource usage has decayed so far by the time `now` that it can be forgotten.
     pub fn has_expired(self, past: &PastUsage, now: Timestamp) -> bool {
         now.since(past.at).0 / self.0.0.max(1) >= MAX_HALF_LIVES
     }
@@ -124,7 +124,7 @@ impl HalfLife {
 }
 
 impl ResourceTime {
-    /// Multiplies every amount by the milliseconds in `length`.
+    /// Multiplies the GPU, CPU and memory amounts by a duration in milliseconds, which gives the usage over that duration.
     pub fn times(self, length: Millis) -> ResourceTime {
         self.map(|amount| amount.saturating_mul(length.0.into()))
     }

@@ -43,7 +43,8 @@ pub struct JobSpec {
     /// Whether the job can be preempted and requeued.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preemptible: bool,
-    /// A small upload that is sent inline with the job, instead of through the blob store. The job runs in a copy of it.
+    /// The user's files, if they are small enough to be embedded in the job spec instead of being uploaded separately. The job runs
+    /// in a copy of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<Box<Files>>,
     /// Data transfers, secrets, ports and the service. `None` if the job uses none of them.
@@ -215,7 +216,7 @@ named_enum! {
     pub enum Launcher {
         #[default]
         Drigs = "drigs",
-        /// One `torchrun` on each node.
+        /// PyTorch's `torchrun` is started once on each node, and starts that node's ranks.
         Torchrun = "torchrun",
     }
 }
@@ -301,9 +302,8 @@ pub enum LostAfter {
 }
 
 impl LostAfter {
-    /// Maximum time from the stop signal to SIGKILL when a worker stops an attempt because no controller has been reachable for
-    /// too long. The controller must wait this long before starting a replacement, so the job's own grace period, which can be
-    /// hours, is capped.
+    /// Maximum time from the stop signal to SIGKILL when a worker stops an attempt after losing contact with all controllers. A
+    /// replacement attempt cannot start until this time has passed, so it caps the job's own grace period, which can be hours.
     pub const GRACE: Millis = Millis::from_secs(5);
 }
 
@@ -485,8 +485,8 @@ impl Default for JobSpec {
 }
 
 impl GpuRequest {
-    /// Returns the largest VRAM request that a GPU with `total` VRAM can satisfy. For exclusive use this is the card's advertised
-    /// size, which can be slightly more than the driver reports.
+    /// Returns the most VRAM that a job can request from a GPU whose driver reports `total`. A job that takes the whole GPU may
+    /// request the card's advertised size, which can be slightly more.
     pub fn largest_on(&self, total: Bytes) -> Bytes {
         if self.sharing { total } else { Gpu::advertised_size(total) }
     }

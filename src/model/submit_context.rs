@@ -1,7 +1,8 @@
-//! The submitter's context: directory, umask, Python environment, script path and captured variables.
+//! Records the environment from which a job was submitted: working directory, umask, Python environment, script path and shell
+//! variables.
 //!
-//! The context is stored as reserved `DRIGS_*` variables in [`JobSpec::env`], so older controllers replicate it unchanged.
-//! Workers drop the variables that they do not know. `python/drigs/context.py` writes the same variables.
+//! These are stored as reserved `DRIGS_*` variables in [`JobSpec::env`], so older controllers replicate them unchanged. Workers
+//! drop the variables that they do not know. `python/drigs/context.py` writes the same variables.
 
 pub mod script;
 

@@ -32,8 +32,8 @@ impl Sweep {
         command.iter().map(|word| substitute(word, &values)).collect()
     }
 
-    /// Returns a parameter whose `{NAME}` placeholder [`Sweep::command`] would not replace, because it is in an argument that may
-    /// be a script.
+    /// Finds a sweep parameter whose `{NAME}` placeholder is inside a command argument that may be a script, as after `sh -c`.
+    /// [`Sweep::command`] does not replace such placeholders, because the value would run as code.
     pub fn ignored_placeholder(&self, command: &[String]) -> Option<&str> {
         self.0.keys().map(String::as_str).find(|name| {
             let mut texts = command.iter().filter(|word| is_program_text(word));

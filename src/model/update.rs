@@ -71,7 +71,8 @@ pub struct Dependencies {
 }
 
 impl JobUpdate {
-    /// If the update changes a setting that is fixed while the job has tasks on workers, such as the queue, returns its name.
+    /// Returns the name of the first setting in this update that cannot change while any of the job's tasks is placed on a worker:
+    /// the queue, resources, dependencies or begin time.
     pub fn setting_of_waiting_jobs(&self) -> Option<&'static str> {
         let settings = [
             ("queue", self.queue.is_some()),

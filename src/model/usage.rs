@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::model::{Millis, QueueName, Timestamp, UserName};
 
-/// The key under which usage is recorded.
+/// The key under which GPU and CPU hours are added up: a 15-minute period, a user, a queue and a job name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Account {
     /// Start of the 15-minute bucket. Midnight is a bucket boundary in every time zone.
@@ -54,8 +54,8 @@ pub enum UsageBy {
 }
 
 const QUARTER: u64 = 15 * 60_000;
-/// One year, counted in the 15-minute buckets of usage accounting. A run or wait that seems longer suggests a wrong clock, so
-/// only its last year is recorded.
+/// Maximum number of 15-minute usage buckets recorded for one run or wait: one year's worth. A longer time suggests a wrong clock,
+/// so only its last year is recorded.
 const MAX_QUARTERS: u64 = 4 * 24 * 366;
 
 /// Returns the start of the 15-minute bucket that contains `at`.

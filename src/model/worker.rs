@@ -38,8 +38,9 @@ pub struct Worker {
     /// Such a worker is called unreconciled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub estranged: bool,
-    /// The worker's lease (heartbeat timeout). It does not shrink while the worker runs attempts, because they may still use an
-    /// earlier leader's longer lease. Zero in clusters below feature level 3, which do not store it.
+    /// How long the worker may go without a heartbeat before it counts as unreachable (its lease). The value does not shrink while
+    /// the worker runs attempts, because they may still rely on a longer one that an earlier leader granted. Zero below cluster
+    /// feature level (state machine version) 3, which does not store it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lease: Millis,
     /// The optional features that the worker's version supports. Empty until the cluster's feature level (the version of the state
@@ -105,9 +106,9 @@ impl Worker {
         self.gpus.iter().find(|gpu| gpu.uuid == *uuid)
     }
 
-    /// Whether this worker, when idle, has the labels and hardware to replace the worker on which a job holds the resources
-    /// `slice`. The answer is an estimate that affects only how fast a failover is. The state machine uses it, so changing it needs
-    /// a new feature level.
+    /// Estimates whether this worker, if idle, could take over from a failed worker: it needs the job's labels, and the CPUs,
+    /// memory and GPUs that the job holds there. A wrong answer affects only the speed of a failover. The state machine calls this,
+    /// so changing it needs a new feature level (state machine version).
     pub fn could_run(&self, spec: &JobSpec, slice: &Slice) -> bool {
         let has_label = |(key, value): (&String, &String)| match self.labels.get(key) {
             Some(own) => own == value,

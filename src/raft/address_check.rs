@@ -99,8 +99,8 @@ async fn step_down(peers: &Peers, metrics: &Metrics) -> Result<NodeId, MemberErr
     transferred.map(|()| to)
 }
 
-/// After a leadership transfer, repeatedly asks the target controller, `successor`, who won the election. The new leader cannot
-/// reach this controller to announce the result.
+/// After this leader has handed over leadership, polls the chosen successor to learn who won the election. Polling is needed
+/// because the new leader cannot reach this controller.
 async fn poll_new_leader(peers: &Peers, metrics: &Metrics, successor: NodeId) {
     let Some(address) = peers.network.book.address(successor) else { return };
     let Ok(mut peer) = peers.network.peer(successor, &address) else { return };

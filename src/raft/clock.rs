@@ -97,8 +97,8 @@ impl Clock {
         self.update(readings);
     }
 
-    /// Records the wall clock time that a peer reported. Older DRIGS versions report none, and are assumed to agree with the
-    /// local clock.
+    /// Records the wall clock time that another controller reported. A controller that is too old to report its time is assumed to
+    /// agree with the local clock.
     pub(super) fn record_peer(&self, id: NodeId, reading: Option<Timestamp>) {
         let reading = reading.unwrap_or_else(|| self.wall());
         let mut readings = self.readings();
@@ -128,7 +128,7 @@ impl Steady {
         Timestamp(self.ahead) + (self.boot)()
     }
 
-    /// Returns `time` as an offset in milliseconds from the current `CLOCK_BOOTTIME`.
+    /// Returns the number of milliseconds to add to the current `CLOCK_BOOTTIME` reading to get the given time.
     fn offset_to(&self, time: Timestamp) -> u64 {
         time.0.saturating_sub((self.boot)().0)
     }

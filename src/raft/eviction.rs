@@ -68,16 +68,17 @@ fn refusal(code: &'static str, cluster_id: &str, reason: &str) -> Status {
 }
 
 impl Eviction {
-    /// Checks whether a peer rejected a request because this controller no longer belongs to the cluster, and returns the reason
-    /// if so. `refusal` holds the headers of the gRPC error, and `own` is this controller's cluster ID.
+    /// Reads the headers of a peer's gRPC error, and returns why this controller no longer belongs to the cluster, if the peer says
+    /// so. `own` is this controller's cluster ID.
     fn from_metadata(refusal: &MetadataMap, own: &str) -> Option<Eviction> {
         let text = |key| refusal.get(key).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let cluster_id = text(CLUSTER_HEADER);
         Eviction::from_peer(own, cluster_id, text(REASON_HEADER) == REMOVED)
     }
 
-    /// Decides from a peer's reply whether this controller must shut down. It must if the peer reports it as `removed`, or if the
-    /// peer's `cluster_id` shows that `drigs cluster recover` has replaced this controller's cluster, `own`.
+    /// Returns why this controller must shut down, if a peer's reply shows that it must. Either the peer says that this controller
+    /// was removed, or the peer's cluster ID is newer than this controller's (`own`) because `drigs cluster recover` rebuilt the
+    /// cluster.
     pub fn from_peer(own: &str, cluster_id: &str, removed: bool) -> Option<Eviction> {
         match lineage::relation(own, cluster_id) {
             Relation::Same => removed.then_some(Eviction::Removed),

@@ -1,11 +1,11 @@
 //! Starts an election early when the leader's process is known to be dead.
 //!
-//! A follower that merely misses heartbeats waits for its election timeout. If the leader's connection breaks and new connections
-//! are *refused*, the follower drops the leader's lease and starts a pre-vote. Voters that still hear the leader reject it, so
+//! A follower that merely misses heartbeats waits for its election timeout. If its connection to the leader breaks and new
+//! connections are *refused*, it starts a Raft pre-vote at once. Voters that still hear from the leader reject the pre-vote, so
 //! this affects only the timing of elections, never safety.
 //!
-//! A starting controller also requests a pre-vote immediately. It is rejected if a leader exists; after a full outage, the first
-//! majority elects a leader without delay.
+//! A controller also requests a pre-vote as soon as it starts. The request is rejected if a leader exists. After a full outage, it
+//! lets the controllers elect a leader as soon as a majority is running.
 
 use std::{
     sync::{
@@ -43,7 +43,8 @@ pub struct FailureDetector {
 /// exiting process may close its connections before its listening socket.
 const PAUSES_MS: [u64; 8] = [0, 1, 2, 4, 8, 16, 32, 64];
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
-/// Followers that find the leader dead start their elections in ID order, this far apart, to avoid split votes.
+/// Delay between the elections that successive followers start after they find the leader dead. Followers go in ID order, to avoid
+/// split votes.
 const STAGGER: Duration = Duration::from_millis(25);
 /// Number of pre-votes to try before falling back to the election timeout.
 const ROUNDS: u32 = 5;

@@ -146,8 +146,8 @@ impl Raft {
         self.inner.leaving.cancel();
     }
 
-    /// Like [`Raft::propose`], but fails with `NotLeader` if the Raft term recorded in `fence` has ended. This keeps decisions
-    /// from an earlier period of leadership out of the log.
+    /// Like [`Raft::propose`], but fails with `NotLeader` unless this controller is still the leader in the Raft term of the given
+    /// fencing token. This keeps decisions that were made in an earlier term out of the log.
     pub async fn propose_fenced(
         &self,
         fence: Fence,

@@ -39,8 +39,8 @@ struct LogCache {
     durable: Option<u64>,
     /// Cache size in bytes above which entries are evicted.
     max_bytes: usize,
-    /// Number of log truncations so far. If it changes while an append is being written, the appended entries may be gone and are
-    /// not marked as durable.
+    /// Number of times that the Raft log has been truncated. An append compares it before and after its disk write: if it changed,
+    /// the new entries may have been deleted, so they are not marked as durable.
     truncations: u64,
     last: Option<LogId>,
     purged: Option<LogId>,
@@ -92,7 +92,7 @@ impl LogStorage {
         self.db.is_in_place()
     }
 
-    /// Runs a closure on the tracker of the Raft log's size in bytes.
+    /// Passes the statistics of the Raft log's size in bytes to a closure, and returns the closure's result.
     pub fn size<T>(&self, read: impl FnOnce(&LogSize) -> T) -> T {
         read(&self.cache().size)
     }

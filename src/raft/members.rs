@@ -108,8 +108,8 @@ impl Members {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
     }
 
-    /// Replaces voter `old` with learner `new` in one change. Adding `new` first could raise the number of votes needed for a
-    /// majority, and a failure of `new` could then cost the quorum.
+    /// Removes one voter and promotes a learner in a single membership change. Promoting the learner first could raise the number
+    /// of votes needed for a majority, and the cluster could then lose its quorum if that new voter failed.
     pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
         let (_guard, metrics) = self.begin_change().await?;
         let mut rest = voters(&metrics);

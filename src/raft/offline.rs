@@ -1,8 +1,9 @@
 //! Backup, restore and recovery on the data directory of a stopped controller.
 //!
-//! A restore starts from a backup file; a recovery starts from a surviving controller's data after the quorum is lost. Both
-//! append two log entries, which make this controller the only member and record the restart in the state (`BeginGeneration`).
-//! Their term exceeds any that the old cluster can reach, so workers accept the new leader and reject the old ones.
+//! A restore starts from a backup file. A recovery starts from a surviving controller's data after the quorum is lost. Both append
+//! two Raft log entries: one makes this controller the only member, and the other (`BeginGeneration`) records that the cluster was
+//! rebuilt. The entries get a higher Raft term than the old cluster can reach, so workers accept the new leader and reject the old
+//! ones.
 
 use std::{
     collections::BTreeMap,
@@ -304,8 +305,9 @@ impl Log {
         })
     }
 
-    /// Makes this controller the cluster's only member after a restore or recovery. Appends two log entries after position `end`:
-    /// the new membership, and a command that records the restart. `term` must exceed the term of every earlier leader.
+    /// Makes this controller the cluster's only member after a restore or recovery. Appends two entries to the Raft log: the new
+    /// membership, and a command that records that the cluster was rebuilt. `term` must exceed the Raft term of every earlier
+    /// leader.
     fn begin_generation(
         &self,
         id: NodeId,

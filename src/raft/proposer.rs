@@ -89,8 +89,8 @@ impl Proposer {
     }
 }
 
-/// Proposals that are committed together as one log entry. A proposal may be restricted to one Raft term by a fencing token. The
-/// entry is accepted or rejected as a whole, so its proposals all have the same token, or all have none.
+/// Proposals that are committed together as one Raft log entry. A proposal can be restricted to one Raft term. The entry is
+/// accepted or rejected as a whole, so either all its proposals are restricted to the same term, or none is restricted.
 #[derive(Default)]
 struct ProposalBatch {
     fence: Option<Fence>,

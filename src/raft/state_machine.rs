@@ -55,7 +55,7 @@ pub struct Shared {
     state: RwLock<State>,
     /// ID of the last log entry applied to the in-memory cluster state. Updated only under that state's write lock.
     in_memory: Mutex<Option<LogId>>,
-    /// Log position and membership as committed to the state database.
+    /// The last applied log entry and the cluster membership, as they are saved in the state database.
     stored: Mutex<Stored>,
     /// State hash after each recent log entry, compared with peers to detect divergence. Cleared when an upgrade raises the
     /// cluster's feature level, because the hashed encoding may change.
@@ -435,8 +435,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Sends the result of a request back to openraft. An error stops this thread, and is first reported as fatal because
-    /// openraft would hide its cause.
+    /// Sends the result of a state machine operation back to openraft. On an error, tells the thread that applies log entries to
+    /// stop. The error is first reported as fatal, because openraft would hide its cause.
     fn reply<T>(
         &self,
         answer: oneshot::Sender<io::Result<T>>,

@@ -258,8 +258,8 @@ impl<'a> Driver<'a> {
         });
     }
 
-    /// Simulates the scheduler preempting or taking back an attempt. The attempt ends at once and its task keeps its progress;
-    /// the time needed to stop counts as part of the restart cost.
+    /// Simulates the scheduler preempting an attempt, or withdrawing one that has not started. The attempt ends at once and its
+    /// task keeps its progress. The time needed to stop is not simulated separately from the cost of restarting.
     pub(super) fn stop(&mut self, command: Command, attempt: AttemptId) {
         self.apply(command);
         if !self.running.contains_key(&attempt) {

@@ -66,10 +66,11 @@ pub(crate) fn credential(headers: &HeaderMap) -> Option<&str> {
     bearer.or_else(|| get(KEY_HEADER)).filter(|credential| !credential.is_empty())
 }
 
-/// Returns whether a request may come from another site's page in a browser (CSRF).
+/// Whether a browser may have sent this request on behalf of another website (cross-site request forgery).
 ///
-/// Such requests always need a valid token. Otherwise any page opened on this machine could submit jobs to a controller that
-/// normally needs none. Merely having an `Authorization` header is not enough, because DNS rebinding lets a page set it.
+/// Such requests always need a valid token. Otherwise, any web page opened on this machine could submit jobs to a controller that
+/// needs no token from local users. The mere presence of an `Authorization` header proves nothing, because DNS rebinding lets a
+/// page set it.
 fn is_cross_origin(headers: &HeaderMap, from: Option<IpAddr>) -> bool {
     let get = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = get(header::HOST.as_str()).unwrap_or_default();

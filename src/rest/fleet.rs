@@ -102,7 +102,7 @@ async fn act(
     Ok(Json(WorkerResult { message: format!("{worker} {what}"), worker_id: worker }))
 }
 
-/// The action named in the error when a caller lacks permission to use the DRIGS 0.1 agent routes.
+/// Text for the permission error of the DRIGS 0.1 agent routes. It says what the caller is not allowed to do.
 const ACTION: &str = "register legacy agents";
 
 /// Register a DRIGS 0.1 agent. It is listed as a worker but gets no jobs.

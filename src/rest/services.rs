@@ -16,10 +16,11 @@ use crate::api::services::{ServiceView, path_prefix, without_port};
 use crate::api::{Answer, Consistency, ErrorKind};
 use crate::model::UserName;
 
-/// Signs browsers in to the gateway, the controller's reverse proxy for jobs that serve HTTP. A controller that runs a gateway adds
-/// this to each request as an extension.
+/// Signs a browser in to the gateway, the controller's reverse proxy for jobs that serve HTTP. Request handlers find the
+/// implementation in the request's extensions, if this controller runs a gateway.
 pub(crate) trait GatewaySignIn: Send + Sync {
-    /// Creates a session for the sender of `request`, who must be allowed to use the service at the path `prefix`.
+    /// Creates a cookie session for the browser that sent the request. Its user must be allowed to use the service whose URL path
+    /// is `prefix`.
     fn sign_in(self: Arc<Self>, request: Parts, prefix: String) -> Answer<ServiceSession>;
 }
 

@@ -19,8 +19,8 @@ pub struct RaftStatus {
     pub applied: Option<u64>,
 }
 
-/// Request extension with the client's IP address, for servers that have no other connection details. The controller's own server
-/// uses [`crate::rpc::peer::Peer`] instead.
+/// The client's IP address, attached to an HTTP request by servers that know nothing else about the connection. The controller's
+/// own server attaches [`crate::rpc::peer::Peer`] instead.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin(pub IpAddr);
 
@@ -58,8 +58,8 @@ impl AppState {
         }
     }
 
-    /// Returns the semaphore that limits concurrent requests to a path. Requests that wait for a job are cheap but long-lived, so
-    /// they share the limit for streams.
+    /// Returns the semaphore that limits concurrent requests to a URL path. Requests that wait for a job to finish are cheap but
+    /// long-lived, so they count against the limit for streaming responses instead of the general limit.
     pub(super) fn semaphore(&self, path: &str) -> &Semaphore {
         if path.ends_with("/wait") { &self.watchers } else { &self.requests }
     }

@@ -54,7 +54,7 @@ pub enum WorkerPrincipal {
 }
 
 impl WorkerPrincipal {
-    /// Whether the connection's token permits it to identify itself as `worker`.
+    /// Whether the connection's token allows it to act as the worker with this UUID.
     pub fn can_act_for(&self, worker: Uuid) -> bool {
         match self {
             WorkerPrincipal::Any => true,

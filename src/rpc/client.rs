@@ -65,8 +65,8 @@ impl Client {
         Client::with(config, connector, false)
     }
 
-    /// Creates the client that one controller uses to forward API calls to another, which never forwards them again. Each call is
-    /// tried once, because the forwarding controller knows best where to retry.
+    /// Creates the client with which one controller forwards API calls to another. The receiver never forwards them further. This
+    /// client does not retry, because the forwarding controller decides which controller to try next.
     ///
     /// # Errors
     /// As [`Client::new`].
@@ -101,8 +101,8 @@ impl Client {
     }
 }
 
-/// The client runs API calls by sending them to a controller over gRPC. Most take one request. A few, such as waiting for jobs or
-/// reading logs, can take several.
+/// Implements the API by sending each call to a controller over gRPC. Most calls need one gRPC request. A few, such as waiting for
+/// jobs or reading logs, can need several.
 impl Handler for Client {
     fn handle(&self, call: Call) -> Answer<Reply> {
         let sender = self.sender.clone();

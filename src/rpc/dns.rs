@@ -121,9 +121,9 @@ fn start_lookup(name: &str) -> watch::Receiver<NameState> {
     state.subscribe()
 }
 
-/// Resolves `host:port` to socket addresses. If a lookup of the name is already pending, its age counts against `timeout`.
-/// Repeated calls during a DNS outage therefore do not each wait in full. A new lookup gets a short wait ([`HEAD_START`]) even if
-/// `timeout` is zero.
+/// Resolves `host:port` to socket addresses, waiting at most until the DNS lookup has been running for `timeout`. Calls for the
+/// same name share a pending lookup, so during a DNS outage they do not each wait the full time. If the name has cached addresses,
+/// or `timeout` is zero, a new lookup still gets a short wait ([`HEAD_START`]), but no more.
 pub async fn resolve(name: &str, timeout: Duration) -> Resolved {
     if let Ok(address) = name.parse() {
         return Ok(vec![address]);

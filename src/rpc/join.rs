@@ -75,10 +75,12 @@ impl JoinString {
         format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
     }
 
-    /// Parses a join string. Ignores the command before it, and the line breaks that mail and chat programs insert.
+    /// Parses a join string (`drigs1_...`), which holds a cluster's addresses and a token. Ignores a command pasted before it, and
+    /// line breaks that mail and chat programs insert.
     ///
     /// # Errors
-    /// The string is damaged, or is for the other audience. The error never quotes the string.
+    /// The string is damaged, or is meant for a worker where a user's is expected, or the reverse. The error never quotes the
+    /// string.
     pub fn parse(text: &str, audience: Audience) -> anyhow::Result<JoinString> {
         let text: String = text.split_whitespace().collect();
         let (_, encoded) = text.split_once(PREFIX).with_context(|| {

@@ -52,8 +52,8 @@ impl Services {
         Services { routes: Routes::default(), look_up_uids }
     }
 
-    /// Adds the client API service. `clients` authenticates direct calls, and `forwarded` authenticates calls that another
-    /// controller has authorized and passed on. Those are never forwarded again, so a call cannot loop between two controllers.
+    /// Adds the gRPC service for clients. It takes two authenticators: one for calls that come directly from clients, and one for
+    /// calls that another controller has authorized and forwarded. A forwarded call is never forwarded again, so it cannot loop.
     pub fn api(self, clients: Arc<dyn Admit>, forwarded: Arc<dyn Admit>) -> Services {
         let routes = api::mount(self.routes.into_axum_router(), clients, forwarded).into();
         Services { routes, ..self }
@@ -95,7 +95,8 @@ pub(crate) fn credentials<T>(call: &tonic::Request<T>) -> Credentials {
     Credentials { token, peer: Caller::peer_of(call) }
 }
 
-/// Gives the connection of `call` a long keepalive timeout. Calls that move bulk data need this, because it delays pings.
+/// Lengthens the keepalive timeout of the connection that a gRPC call arrived on. Calls that transfer bulk data need this, because
+/// keepalive pings queue behind the data.
 pub(crate) fn allow_slow_link<T>(call: &tonic::Request<T>) {
     if let Some(caller) = Caller::of(call) {
         caller.allow_slow_link();

@@ -28,7 +28,7 @@ pub enum WorkerMessage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     pub registration: RegisterWorker,
-    /// A random id for this agent process. It distinguishes two agents with the same worker identity.
+    /// A random id that the worker process chooses at startup. It tells apart two processes that claim to be the same worker.
     pub incarnation: Uuid,
     /// The cluster that the worker has joined, if any.
     pub cluster_id: Option<String>,
@@ -47,8 +47,8 @@ pub struct Report {
     pub attempts: Vec<AttemptReport>,
     /// All of the worker's GPUs, or `None` if they have not changed since the worker registered at the start of this session.
     pub gpus: Option<Vec<Gpu>>,
-    /// Whether every attempt on the worker was assigned by the leader on this connection. After a restore from backup, this
-    /// confirms that the worker runs nothing unknown to the restored cluster.
+    /// Whether all attempts that the worker runs were assigned by the current leader. After the cluster is restored from a backup,
+    /// this confirms that the worker runs nothing that the restored cluster does not know of.
     pub settled: bool,
     /// The reason why the worker is unhealthy and cannot start jobs, such as a full disk.
     pub unwell: Option<String>,
@@ -59,8 +59,9 @@ pub struct Report {
     /// The GPU driver's error, if any. When it is set, the worker's list of GPUs may be incomplete.
     pub gpu_trouble: Option<String>,
     pub confinement: Option<Isolation>,
-    /// What the leader needs in order to choose which controllers may renew this worker's lease: the machine's boot id, and the
-    /// version of the last such choice that the worker saved. `None` from a worker that is too old for fast failover.
+    /// Data for fast failover, with which the leader chooses the controllers that may renew this worker's lease (its time-limited
+    /// permission to run jobs). Holds the machine's boot id, and the version of the list of those controllers that the worker last
+    /// saved. `None` if the worker is too old for fast failover.
     pub renewal: Option<RenewalReport>,
     /// Resource usage metrics of running attempts. An attempt is included only when its next update is due.
     pub metrics: BTreeMap<AttemptId, Metrics>,

@@ -40,16 +40,17 @@ pub(super) struct StartEstimate {
 impl Reservation {
     /// Reserves the workers on which a waiting job can start soonest. The workers of a multi-node job must share a network.
     ///
-    /// Under `fair-share`, avoids waiting for attempts of the job's own user that are at least as large as the job. The job can
-    /// replace those without a reservation, and a user with large jobs would never get a larger share.
+    /// Under the `fair-share` order, prefers not to reserve resources held by the same user's attempts that are at least as large
+    /// as the job. The job can take over from those without a reservation. Reserving them would only swap one of the user's jobs
+    /// for another, so a user with large jobs could never increase their share.
     pub fn backfill<'a>(cx: &mut Context<'a>, candidate: &Candidate<'a>) -> Option<Self> {
         let is_shared = cx.recent_usage.is_some();
         let from_others = is_shared.then(|| Self::soonest(cx, candidate, Some(candidate.job)));
         from_others.flatten().or_else(|| Self::soonest(cx, candidate, None))
     }
 
-    /// Reserves the workers on which a waiting job can start soonest. If the job `kept` is given, does not count on resources from
-    /// running attempts that have its user and queue and are at least as large as it.
+    /// Reserves the workers on which a waiting job can start soonest. If a job is passed as `kept`, running attempts with the same
+    /// user and queue and at least its resources are assumed never to free their resources.
     fn soonest<'a>(
         cx: &mut Context<'a>,
         candidate: &Candidate<'a>,
@@ -112,13 +113,14 @@ impl Reservation {
         self.estimates.get(&slot).map(|estimate| (&estimate.request, estimate.eligible))
     }
 
-    /// Whether a task that ends at `until` finishes before the job that holds this reservation can start.
+    /// Whether a task with the given end time finishes before the waiting job's reserved start time. False if either time is
+    /// unknown.
     fn starts_after(&self, until: Option<Timestamp>) -> bool {
         matches!((self.at, until), (Some(at), Some(until)) if until <= at)
     }
 
-    /// Whether the job that holds this reservation can still start on time if another task uses `resources` on the worker until
-    /// `until`.
+    /// Whether another task can use the given resources on a worker, up to the given end time, without delaying the job for which
+    /// the worker is reserved.
     pub fn permits(&self, slot: Slot, resources: &Resources, until: Option<Timestamp>) -> bool {
         self.estimates.get(&slot).filter(|_| !self.starts_after(until)).is_none_or(|estimate| {
             let mut future = estimate.future.clone();

@@ -176,8 +176,8 @@ impl GpuCapacity {
         self.allocated > Bytes(0)
     }
 
-    /// Returns the GPU's capacity going by allocations alone: ignores VRAM used by processes outside DRIGS, or by jobs beyond their
-    /// shares. The driver's VRAM still counts as used.
+    /// Returns the GPU's capacity as if only the driver and the jobs' allocations used VRAM. Ignores VRAM used by processes outside
+    /// DRIGS, and by jobs that exceed their allocation.
     pub fn as_allocated(&self) -> GpuCapacity {
         let free = self.total - self.reserved - self.allocated;
         GpuCapacity { free, others: Bytes(0), desktop: Bytes(0), ..*self }

@@ -83,8 +83,8 @@ impl<'a> Context<'a> {
         SortKey { over_guarantee, queue_priority, shares, position }
     }
 
-    /// Returns the key that sorts a waiting job in the scheduling order, with fair-share usage set to zero. Preemption uses it to
-    /// check whether this job would be ahead of a requeued victim.
+    /// Returns a waiting job's scheduling sort key, ignoring fair-share usage. Preemption uses it to check whether this job would
+    /// be scheduled before a preempted job that returns to the queue.
     pub fn priority_key(&self, candidate: &Candidate) -> SortKey {
         SortKey { shares: (0, 0), ..self.sort_key(&candidate.subqueue, candidate.position) }
     }
@@ -98,8 +98,8 @@ impl<'a> Context<'a> {
         TimeWindow { state: self.state, job: candidate.job, now: self.view.now }
     }
 
-    /// Whether the queue's guaranteed GPU count has room for one more task of `subqueue` (a group of equivalent waiting jobs),
-    /// besides the GPUs that the queue already holds. False for jobs that need no GPU.
+    /// Whether one more task from this group of waiting jobs would keep their queue within the number of GPUs guaranteed to it.
+    /// False for jobs that need no GPU.
     pub fn fits_guarantee(&self, subqueue: &Subqueue) -> bool {
         let Some(ledger) = &self.ledger else { return false };
         let (queue, _) = self.subqueues.owner(subqueue.owner);
@@ -136,8 +136,9 @@ impl<'a> Context<'a> {
         if others.count() >= hosts.class.nodes() { avoid } else { &NONE }
     }
 
-    /// Returns a worker's allocations, including this round's placements, each with its latest end time. If the job `except` is
-    /// given, omits allocations from earlier rounds that have its user and queue and are at least as large as its request.
+    /// Returns the resources held on a worker, including those placed in this round, each with the time by which it will be freed.
+    /// If a job is passed as `except`, leaves out the attempts that it could directly replace: those placed before this round that
+    /// have its user and queue and at least its resources.
     pub fn held_on(&self, slot: Slot, except: Option<&Job>) -> Vec<(Option<Timestamp>, Resources)> {
         let now = self.view.now;
         let planned = self.planned.get(&slot).into_iter().flatten();

@@ -16,7 +16,8 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct RecentUsage<'a> {
     state: &'a State,
-    /// The total capacity of all registered workers, as resource time per millisecond.
+    /// The total GPUs, CPUs and memory of all registered workers, expressed as the usage that the full cluster accumulates in one
+    /// millisecond.
     capacity: ResourceTime,
     queues: BTreeMap<&'a QueueName, QueueUsage<'a>>,
 }
@@ -33,8 +34,8 @@ struct Competitor {
     dominant_share: u64,
 }
 
-/// How far into the future current allocations are counted. A placement then raises its user's usage at once, so that users with
-/// equal usage take turns within one scheduling round.
+/// Extra time for which current allocations are charged in advance to their user's fair-share usage. A new placement thus raises
+/// the usage at once, so users with equal usage take turns within one scheduling round.
 const LOOKAHEAD: Millis = Millis::from_secs(1);
 /// Number of fractional bits in the fixed-point value of a dominant share (a queue's or user's usage of its most-used resource).
 const SHARE_BITS: u32 = 24;
@@ -117,8 +118,9 @@ impl<'a> RecentUsage<'a> {
         *queue.users.entry(user).or_default() += usage;
     }
 
-    /// Returns the dominant share of `usage`. Divides its GPU, CPU and memory time by the cluster's capacity of each, and takes the
-    /// largest. The result is in milliseconds of the whole cluster, in fixed point.
+    /// Returns the dominant share of some past usage: its GPU, CPU and memory time are each divided by the cluster's capacity of
+    /// that resource, and the largest result is taken. The value is a fixed-point number of milliseconds for which the whole
+    /// cluster would have been occupied.
     fn dominant_share(&self, usage: ResourceTime) -> u64 {
         let pairs = [
             (usage.milli_gpus, self.capacity.milli_gpus),

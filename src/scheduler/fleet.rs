@@ -18,8 +18,8 @@ use crate::{
 
 /// Index of a worker in the scheduler's cached list of workers, which is in registration order.
 pub(super) type Slot = usize;
-/// Identifies a group of workers with the same GPUs and labels. The `fragmentation` placement rule tries to leave free resources
-/// that future jobs can use, and it predicts those jobs separately for each group.
+/// Identifies a group of workers with the same GPUs and labels. The scheduler predicts future jobs separately for each group, to
+/// avoid leaving free resources that those jobs could not use.
 pub(super) type WorkerType = usize;
 
 #[derive(Debug, Default)]
@@ -32,14 +32,15 @@ pub(super) struct Fleet {
     dropped: usize,
     /// Incremented when a worker's configuration or schedulability changes, but not when only its free capacity does.
     pub config_version: u64,
-    /// The free capacity that workers had before this scheduling round placed tasks on them. Shows whether a job waits only
-    /// because jobs ahead of it just took the room.
+    /// The free capacity that workers had before this scheduling round placed tasks on them. Used to tell whether a job waits only
+    /// because jobs ahead of it took that capacity in this round.
     round_start: BTreeMap<Slot, Capacity>,
     /// The workers' connectivity, health and measured VRAM at the last refresh, kept to detect which workers changed.
     last_view: View,
     rings: BTreeMap<Topology, Arc<Rings>>,
-    /// Whether placing a multi-node job must consider networks and racks. Set for good once any worker has a `network` or `rack`
-    /// label, or is ephemeral (and so may be behind NAT). Until then, the search stops at the first workers that fit.
+    /// Whether placing a multi-node job must consider networks and racks. Becomes true, and stays true, once any worker has a
+    /// `network` or `rack` label or is ephemeral (and so may be behind NAT). While it is false, placement takes the first workers
+    /// that fit.
     pub has_network_constraints: bool,
 }
 
@@ -61,8 +62,8 @@ pub(super) struct Node {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// The attempts that hold resources on the worker may have changed, but its free capacity is the same. For example, one
-    /// attempt replaced another of the same size.
+    /// A change in which different attempts may now hold the worker's resources, but the free capacity is the same. For example,
+    /// one attempt replaced another of the same size.
     Allocations,
     /// The worker's free capacity changed.
     Capacity,

@@ -1,13 +1,13 @@
-//! The `fragmentation` placement rule: puts each request where it strands the least GPU capacity.
+//! The `fragmentation` placement rule: places each task where it wastes the least GPU capacity.
 //!
-//! A free GPU is stranded when no request can use it: its worker has no CPUs left, or the rest of a shared GPU is too small. FGD
-//! ("Beware of Fragmentation", Weng et al., USENIX ATC 2023) measures what is stranded *now*, over typical requests. This rule
-//! estimates what is stranded *eventually*: it replays recent requests on the worker until the worker is full, and measures the
-//! GPU capacity left. This is a rollout (Bertsekas, Tsitsiklis and Wu, "Rollout Algorithms for Combinatorial Optimization",
-//! 1997). It values CPU, memory and GPU per worker, without configured weights.
+//! Free GPU capacity is wasted when no job can use it, because its worker has no CPUs left or the remainder of a shared GPU is too
+//! small. FGD ("Beware of Fragmentation", Weng et al., USENIX ATC 2023) measures the capacity that typical jobs cannot use *now*.
+//! This rule estimates what will be wasted *eventually*: it simulates adding recent jobs to the worker until the worker is full,
+//! and measures the GPU capacity left. Such a simulation is called a rollout (Bertsekas, Tsitsiklis and Wu, "Rollout Algorithms for
+//! Combinatorial Optimization", 1997). It needs no configured weights for CPU, memory and GPU.
 //!
-//! Workers receive different requests: CPU-heavy jobs go to workers with many CPUs. So a rollout uses the requests that were
-//! placed on workers of the same type, rather than those of the whole cluster.
+//! Different workers get different jobs: for example, CPU-heavy jobs go to workers with many CPUs. Each simulation therefore uses
+//! the jobs that were placed on workers with the same GPUs and labels.
 
 use std::{
     collections::BTreeMap,
@@ -27,13 +27,13 @@ use crate::{
 /// To estimate how much GPU capacity a placement would waste, the scheduler simulates filling the worker with randomly sampled
 /// jobs. This is the number of such simulations (rollouts) per estimate; more of them reduce the noise.
 const ROLLOUTS: usize = 16;
-/// Maximum number of job requests tried in one simulation of filling a worker. It is more than an empty worker holds, because
-/// many requests do not fit once the worker is nearly full.
+/// Maximum number of sampled jobs that are tried when simulating how a worker fills up. It exceeds the number of jobs that a worker
+/// can hold, because many of them do not fit once the worker is nearly full.
 const ROLLOUT_LEN: usize = 40;
-/// Controls how strongly placement prefers fuller workers; a smaller value packs more tightly. A worker's cost includes the GPU
-/// capacity that would stay free on it, divided by this number.
+/// Controls how strongly placement prefers fuller workers; a smaller value packs jobs more tightly. The GPU capacity that would
+/// stay free on a worker is divided by this number and added to the cost of placing a task there.
 ///
-/// Without this preference, noise in the simulated costs would scatter jobs over empty workers that multi-GPU jobs need later.
+/// The rest of that cost is a noisy estimate, which alone would scatter jobs over empty workers that multi-GPU jobs need later.
 const PACKING_DIVISOR: i64 = 16;
 /// Maximum number of cached results of simulating how a worker fills up. A full cache is cleared.
 const MAX_CACHED: usize = 1 << 17;
@@ -44,7 +44,7 @@ const MAX_CACHED: usize = 1 << 17;
 pub(super) struct Forecast {
     types: BTreeMap<Attributes, WorkerType>,
     rollouts: Vec<Vec<Vec<Demand>>>,
-    /// Number of jobs that had been submitted when the forecast was built.
+    /// Number of jobs that had been submitted when this prediction of future jobs was made. Used to decide when it is outdated.
     built_at: u64,
     /// Cached simulation results: how much GPU capacity is still free after a worker has taken every predicted job that fits.
     /// Workers with the same GPUs, labels and free resources share an entry.
@@ -116,8 +116,8 @@ impl Forecast {
         Forecast { types, rollouts, built_at, cache: Mutex::default() }
     }
 
-    /// Whether enough new jobs have arrived to rebuild the forecast of requests. A rebuild invalidates all placement scores, so
-    /// rebuilds become rarer as the job count grows.
+    /// Whether so many jobs have been submitted that the prediction of future jobs should be recomputed. That invalidates all
+    /// placement scores, so it is done less often as the total number of jobs grows.
     pub fn is_stale(&self, state: &State) -> bool {
         let since = state.counters.jobs_submitted - self.built_at;
         since > (self.built_at / 2 + 16).min(2000)
@@ -127,9 +127,9 @@ impl Forecast {
         self.types.get(&Attributes::new(worker)).copied()
     }
 
-    /// Returns the cost of allocating `resources` on a worker; lower is better. Filling the worker is simulated with and without
-    /// the allocation. The cost is the increase in unusable GPU capacity, in thousandths of a GPU, summed over all simulations. A
-    /// small penalty for free capacity favours fuller workers.
+    /// Returns the cost of placing a task on a worker; lower is better. The cost is how much more of the worker's GPU capacity
+    /// future jobs would be unable to use, in thousandths of a GPU, summed over several simulations of filling the worker. A small
+    /// penalty for the GPU capacity left free favours fuller workers.
     pub fn cost(&self, worker_type: WorkerType, capacity: &Capacity, resources: &Resources) -> i64 {
         let mut after = capacity.clone();
         after.allocate(resources);

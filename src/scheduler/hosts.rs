@@ -36,8 +36,8 @@ pub(super) struct Hosts {
     /// Heap of the workers with enough free capacity, best first, as (score, worker index, worker version). A worker's version
     /// increases when a change requires scoring it again. Entries with an older version are ignored.
     best: BinaryHeap<Reverse<(Score, Slot, u32)>>,
-    /// The version that each worker had when it was last scored. The version increases when a change makes the score outdated, so
-    /// a worker that still has this version is not scored again.
+    /// For each worker, the value of its change counter when its placement score was last computed. The score is recomputed only if
+    /// the counter has increased since.
     ranked: Vec<Option<u32>>,
     cursor: Option<Cursor>,
     /// Cached answer to whether a job of this class would fit on the idle cluster. It is stored with a version number of the
@@ -183,11 +183,11 @@ impl Hosts {
         feasible
     }
 
-    /// Chooses workers that together supply the GPUs of a `--nodes any` job, and returns each worker's share. Returns `None` for
-    /// other jobs, or if the request does not fit.
+    /// Chooses workers that together supply the GPUs of a job that may use any number of nodes (`--nodes any`), and returns what
+    /// each worker supplies. Returns `None` for other jobs, or if the job does not fit.
     ///
-    /// The `project` callback says how much of each worker to treat as free, such as its capacity once all jobs have ended. It
-    /// returns `None` to skip the worker.
+    /// A callback returns the capacity to treat as free on each worker, such as its capacity once all jobs have ended, or `None` to
+    /// skip the worker.
     pub fn spread(
         &self,
         state: &State,

@@ -35,8 +35,8 @@ pub(super) struct Ledger {
     /// commits the placements. The next round subtracts them, and counts the committed allocations instead.
     planned: Vec<(Owner, Amounts)>,
     cursor: Option<Cursor>,
-    /// A cache of the total resources of all schedulable workers. The number is the version of the workers' configuration from
-    /// which the total was computed. A different version causes a recount.
+    /// The total resources of all schedulable workers, cached with the version number of the workers' configuration. The total is
+    /// recomputed when that version changes.
     total: (u64, Amounts),
 }
 
@@ -159,8 +159,8 @@ impl Amounts {
         self.combine(other, u64::wrapping_sub)
     }
 
-    /// Adds or subtracts two sets of resource amounts, by applying `change` to each field. Callers pass wrapping operations, so
-    /// that subtracting undoes an addition even if a worker's huge values made it overflow.
+    /// Combines two sets of resource amounts field by field, using the given addition or subtraction function. Callers pass
+    /// wrapping arithmetic, so that a subtraction exactly undoes an addition even after an overflow.
     fn combine(self, other: Amounts, change: fn(u64, u64) -> u64) -> Amounts {
         Amounts {
             cpus: change(self.cpus, other.cpus),

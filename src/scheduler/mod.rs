@@ -1,9 +1,9 @@
-//! Decides which task starts where, and explains why other tasks wait. The scheduler only reads the state; `State::apply`
-//! validates every placement again.
+//! Decides which task starts where, and explains why other tasks wait. The scheduler only reads the state; `State::apply` validates
+//! every placement again.
 //!
-//! Equivalent jobs wait in one `subqueue`. The policy's `order` selects the next job, and its `placement` rule selects the
-//! worker. A [`Planner`] caches both between rounds, so the cost of a round depends on what changed. `backfill` keeps the first
-//! job that does not fit from starving.
+//! Waiting jobs with identical needs are grouped (`subqueue`). The scheduling policy selects the next job (`order`) and its worker
+//! (`placement`). A [`Planner`] caches the waiting jobs and the workers' scores between rounds, so the cost of a round depends on
+//! what changed. Resources are reserved for the first job that does not fit, so that it does not starve (`backfill`).
 
 mod backfill;
 mod capacity;

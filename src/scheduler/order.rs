@@ -16,12 +16,12 @@ pub(super) struct Rank(i64);
 /// The key that orders waiting jobs across all queues. The smallest key is scheduled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SortKey {
-    /// Sorts jobs that use guaranteed GPUs first. False if the job fits in the unused part of the GPU count guaranteed to its
-    /// queue, and true for every other job.
+    /// Whether the job is outside its queue's GPU guarantee: false only if it fits in the guaranteed GPUs that the queue is not
+    /// using. Jobs within the guarantee sort first.
     pub over_guarantee: bool,
     pub queue_priority: Reverse<u32>,
-    /// The largest fraction of any cluster resource held by the job's queue, and by its user in that queue: now under
-    /// `drf`, and in the recent past under `fair-share`. Zero under other orders.
+    /// The dominant shares (largest fraction held of any cluster resource) of the job's queue and of its user in that queue. The
+    /// `drf` order uses current allocations, and `fair-share` uses recent usage. Both values are zero under other orders.
     pub shares: (u64, u64),
     pub position: (Rank, JobId),
 }
@@ -78,8 +78,9 @@ pub(super) fn rank_by_service(
 }
 
 impl Rank {
-    /// Returns the value of running this job now: 1 divided by its expected remaining run time, which is first reduced by a
-    /// credit for the job's age. Shortest-job-first preemption compares the values of the jobs it would start and stop.
+    /// Returns the score by which shortest-job-first scheduling decides whether one job should preempt another; higher is more
+    /// urgent. It is 1 divided by the job's expected remaining run time. That time is reduced as the job gets older, so that long
+    /// jobs do not starve.
     pub fn utility(self, spec: &JobSpec, now: Timestamp) -> Utility {
         let second = size(spec) as i64 * 1000;
         let service = (self.0 - age_credit(now) as i64).max(second);

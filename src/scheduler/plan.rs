@@ -58,8 +58,8 @@ impl View {
 pub struct Plan {
     /// New placements, in scheduling order. They must be applied in this order.
     pub placements: Vec<Placement>,
-    /// Attempts to take back from workers, where they were queued in advance to wait for room. Either the worker accepts no new
-    /// tasks, or the attempt has waited too long and fits on another worker.
+    /// Attempts to withdraw from busy workers, to which they were sent in advance to wait for free resources. An attempt is
+    /// withdrawn if its worker no longer accepts tasks, or if it has waited too long and fits on another worker.
     pub recalls: Vec<AttemptId>,
     /// Attempts to preempt.
     pub preemptions: Vec<AttemptId>,

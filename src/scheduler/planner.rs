@@ -40,8 +40,8 @@ pub struct Planner {
     preemptors: BTreeSet<JobId>,
 }
 
-/// Maximum number of placements in the dry run that finds out why jobs are waiting. Jobs that it does not reach are far back in
-/// the queue.
+/// Maximum number of placements in the simulated scheduling round that finds out why jobs are waiting. Jobs beyond this limit are
+/// not examined, because they are far back in the queue anyway.
 const EXPLAIN_BUDGET: usize = 10_000;
 
 impl Planner {

@@ -1,11 +1,11 @@
 //! Selects the attempts to preempt for a job that does not fit.
 //!
-//! Only preemptible jobs are victims, each at most as often as the policy allows. A gang is always preempted on all its nodes.
-//! The freed capacity is reserved for the job that caused the preemption.
+//! Only preemptible jobs can be chosen, each at most as often as the policy allows. A multi-node attempt is always preempted on all
+//! its nodes. The freed capacity is reserved for the job that caused the preemption.
 //!
-//! Under the FIFO, priority and fair-share orders, a victim must have a lower priority or use GPUs that are guaranteed to another
-//! queue. The victims that lose the least work are chosen. Under the shortest-job-first orders (`srsf` and `las`), jobs are
-//! preempted if that clearly raises the expected rate of job completions.
+//! Under the FIFO, priority and fair-share orders, a preempted job must have a lower priority or use GPUs that are guaranteed to
+//! another queue. The attempts that lose the least work are chosen. Under the shortest-job-first orders (`srsf` and `las`), jobs
+//! are preempted if that clearly raises the expected rate of job completions.
 
 use std::{
     cell::{Cell, OnceCell},
@@ -45,8 +45,8 @@ const MIN_RUN_TIME: Millis = Millis(5 * 60_000);
 /// Maximum number of candidate sets of workers to score when deciding where to preempt for a waiting job. The workers whose running
 /// attempts are cheapest to preempt are tried first.
 const MAX_VICTIM_SETS: usize = 8;
-/// Number of later jobs in the queue that can count toward the benefit of a preemption. Preempting may free more resources than
-/// the first job needs, and is worth more if the later jobs can use the rest.
+/// Number of further waiting jobs that are considered when scoring a preemption. A preemption may free more resources than the job
+/// that triggers it needs, and scores higher if these jobs can use the rest.
 const LOOKAHEAD: usize = 16;
 
 /// The preemptions that are in progress during one scheduling round.
@@ -54,8 +54,8 @@ const LOOKAHEAD: usize = 16;
 pub(super) struct Preemptions {
     /// Resources that stopping attempts will free, and that are already reserved for specific waiting jobs.
     pub reserved: Vec<Reservation>,
-    /// The queue positions to which preempted jobs will return once they have stopped. A job further back must not claim the
-    /// resources that they are freeing, because it would overtake them.
+    /// The scheduling sort keys that preempted jobs will have once they have stopped and are requeued. A waiting job that sorts
+    /// after one of them may not reserve the resources being freed, because it would overtake that job.
     victim_keys: BTreeSet<SortKey>,
     /// Workers held for a preempted multi-node job, each with the queue position to which that job will return.
     ///
@@ -87,8 +87,8 @@ type Capacities = BTreeMap<Slot, Capacity>;
 struct VictimSet {
     cost: Utility,
     slot: Slot,
-    /// The attempts to preempt, each with the cost of preempting it. A multi-node attempt counts only this worker's share of its
-    /// cost.
+    /// The attempts to preempt on this worker, each with the cost of preempting it. For a multi-node attempt, only this worker's
+    /// part of the cost is included.
     victims: Vec<(AttemptId, Utility)>,
 }
 
@@ -156,7 +156,8 @@ impl Preemptions {
 }
 
 impl Search<'_> {
-    /// Selects the workers on which the job will run, using the capacity of stopping attempts before preempting others.
+    /// Chooses the workers for a waiting job, and the attempts to preempt on them. Prefers resources that attempts which are
+    /// already stopping will free, so that no further attempt has to be preempted.
     fn run(&self) -> Option<Selection> {
         let Search { cx, hosts, candidate, .. } = *self;
         let (request, nodes) = (&hosts.class.request, hosts.class.nodes());
@@ -286,8 +287,8 @@ impl Search<'_> {
         victims
     }
 
-    /// Updates scratch copies of the workers' free capacity to try out a preemption. Pass `Capacity::release` as `change` to free
-    /// the attempt's resources, or `Capacity::allocate` to undo that.
+    /// Simulates preempting one attempt, or undoes that, on temporary copies of the workers' free capacity. Pass
+    /// `Capacity::release` to free the attempt's resources, or `Capacity::allocate` to take them again.
     fn adjust(
         &self,
         workers: &mut Capacities,

@@ -87,11 +87,11 @@ fn depth(cx: &Context, id: JobId, job: &Job) -> Option<u64> {
     (depth > 0).then_some(depth)
 }
 
-/// Counts the job's tasks that were just placed on the worker or started there recently. They should finish soon, so more tasks
-/// can be queued behind them.
+/// Counts the job's tasks that were just placed on the worker or started there recently. They should finish soon, so further tasks
+/// can be sent to the worker in advance to follow them.
 ///
-/// `enough` is the number of running tasks for which the worker already has enough work queued. If the count cannot exceed it,
-/// nothing more will be queued, so this returns 0 without checking each task.
+/// As a shortcut, returns 0 if the job has at most `enough` tasks running or placed there. The caller passes the number of running
+/// tasks that the worker's backlog is already long enough for.
 fn fresh_slots(cx: &Context, id: JobId, worker: WorkerId, enough: usize) -> usize {
     let planned = cx.plan.placements.iter().filter(|it| it.task.job == id && !it.prefetch);
     let planned = planned.filter(|it| it.slices[0].worker == worker).count();

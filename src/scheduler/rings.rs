@@ -1,10 +1,10 @@
-//! Selects the GPUs of one machine for a `topology_aware` job.
+//! Selects the best-connected GPUs of one machine for a job that asks for fast interconnects (`topology_aware`).
 //!
-//! The job gets the GPUs that form the fastest communication ring, judged by the ring's slowest link. Ties go to the choice that
-//! keeps well-connected GPUs together: in the job, among the free GPUs, and among those free after the next job ends.
+//! All-reduce passes gradients around a ring of GPUs, so the ring's slowest link limits its speed (Patarasuk and Yuan, "Bandwidth
+//! optimal all-reduce algorithms for clusters of workstations", 2009). The job therefore gets the GPUs that form the fastest ring.
 //!
-//! Rings matter because all-reduce sends all gradients over every link of a ring, so the slowest link limits its speed (Patarasuk
-//! and Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations", 2009).
+//! Among equally fast choices, the scheduler prefers the one that best keeps well-connected GPUs together. It considers the job's
+//! own GPUs, the GPUs left free, and the GPUs that will be free after the next job ends.
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -41,7 +41,8 @@ enum Scores {
 struct Table {
     /// For each GPU set, the speed in GB/s of the best all-reduce ring through it. A ring is as fast as its slowest link.
     speeds: Vec<u32>,
-    /// For each GPU set, a score of how well its GPUs are connected, which combines its best all-reduce rings of every size.
+    /// For each subset of the machine's GPUs, a score of how well they are connected. It combines the all-reduce speeds that jobs
+    /// of each size could reach within the subset.
     closeness: Vec<u32>,
 }
 
@@ -107,10 +108,11 @@ impl Table {
             .min_by_key(|set| Reverse(self.closeness_after(*set, free, held)))
     }
 
-    /// Breaks ties between equally fast choices of GPUs for a job. A higher score keeps more well-connected GPUs together.
+    /// Scores a choice of GPUs for a job, to break ties between equally fast choices. A higher score keeps more well-connected GPUs
+    /// together.
     ///
-    /// Adds up the connectivity scores of the chosen GPUs, the GPUs left free, and the GPUs that will be free once one job ends.
-    /// Any job on the machine may end first, so the result is summed over all of them.
+    /// The score adds up how well connected three sets are: the chosen GPUs, the GPUs left free, and the GPUs that will be free
+    /// after the next job ends. Any job on the machine could end next, so the score is summed over all of those cases.
     fn closeness_after(&self, job: Bits, free: Bits, held: &[Bits]) -> u64 {
         let within =
             |set: Bits| u64::from(self.closeness[set as usize & (self.closeness.len() - 1)]);
@@ -120,9 +122,9 @@ impl Table {
     }
 }
 
-/// Returns a link's approximate speed in GB/s per direction: from 9 between NUMA nodes (implied by published DGX-1 results) to 25
-/// per NVLink (NVIDIA's V100 whitepaper). Only the order of the values decides which ring is fastest; their size matters when
-/// scoring the GPUs left for other jobs.
+/// Returns the approximate speed of a link between two GPUs, in GB/s per direction. It ranges from 9 across NUMA nodes (implied by
+/// published DGX-1 results) to 25 per NVLink (NVIDIA's V100 whitepaper). Choosing the fastest GPUs for a job depends only on the
+/// order of these values. The exact values matter only for breaking ties.
 fn speed(link: Link) -> u32 {
     match link {
         Link::Sys => 9,
@@ -149,9 +151,10 @@ fn ring_speeds(topology: &Topology) -> Vec<u32> {
     speeds
 }
 
-/// Returns, for every GPU set, whether its GPUs can form a ring. `near` lists the allowed neighbours of each GPU.
+/// Returns, for every subset of a machine's GPUs, whether its GPUs can be joined in a ring (a Hamiltonian cycle). The argument
+/// lists the GPUs that each GPU may be linked to.
 ///
-/// A set forms a ring if some path starts at its first GPU, visits each of its GPUs once, and ends at a neighbour of the first.
+/// A subset forms a ring if some path starts at its first GPU, visits each of its GPUs once, and ends at a neighbour of the first.
 /// The search stores only the GPUs at which such paths can end (Held and Karp, "A dynamic programming approach to sequencing
 /// problems", 1962).
 fn find_rings(near: &[Bits]) -> Vec<bool> {
@@ -244,10 +247,10 @@ fn lowest(set: Bits, count: u32) -> Bits {
     members(set).take(count as usize).map(bit).sum()
 }
 
-/// Returns the subsets of `all` that have `count` GPUs, in ascending bitmask order.
+/// Returns every subset of the given GPUs that has exactly `count` members, in ascending bitmask order.
 ///
-/// This is Gosper's hack (HAKMEM, item 175) restricted to the bits of `all`: adding the lowest bit carries across the gaps, and
-/// the bits that the carry cleared are refilled from the bottom.
+/// Uses Gosper's hack (HAKMEM, item 175), a bit trick that finds the next larger integer with the same number of set bits. Here it
+/// is adapted to skip the bits of GPUs that are not in the given set.
 fn subsets(all: Bits, count: u32) -> impl Iterator<Item = Bits> {
     let next = move |set: &Bits| {
         let carried = (set | !all).wrapping_add(set & set.wrapping_neg()) & all;

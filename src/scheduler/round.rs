@@ -26,8 +26,8 @@ use crate::model::{
 struct Round<'a> {
     cx: Context<'a>,
     preemptions: Preemptions,
-    /// The kinds of task that could not be placed in this round, with the reason. Capacity only shrinks within a round, so
-    /// equivalent tasks need not be tried.
+    /// The requirements of the tasks that could not be placed in this round, each with the reason. Free capacity only shrinks
+    /// during a round, so other tasks with the same requirements are skipped.
     failed: BTreeMap<FitKey, WaitReason>,
     /// The job classes (jobs with identical requirements) that have lacked free capacity so far in this round.
     blocked: Vec<ClassId>,
@@ -56,8 +56,8 @@ enum Progress {
     /// One task was placed, which may have changed the fair-share order. The scheduler must choose the next job afresh before it
     /// places another task.
     Again,
-    /// The scheduler can move on to the next job. This one is fully placed (`None`), or waits for a reason that affects no other
-    /// job.
+    /// The scheduler is done with this job for the round, and can go on to the next. Holds `None` if all its tasks were placed, or
+    /// else a waiting reason that affects no other job.
     Done(Option<WaitReason>),
     /// The job cannot be placed. Neither can later jobs with the same queue, user, requirements and time limit.
     Blocked(WaitReason),

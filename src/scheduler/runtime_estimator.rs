@@ -14,22 +14,23 @@ const FIRST_LEVEL: Millis = Millis(600_000);
 /// Number of synthetic jobs that each bucket of the run-time histogram starts with. They supply a default, heavy-tailed
 /// distribution until enough real jobs have run to outweigh them.
 const PRIOR_JOBS: f64 = 6.0;
-/// Assumed fraction of jobs that finish in each run-time bucket, before any are observed. At this rate, half of the remaining
-/// jobs finish whenever the run time doubles.
+/// The fraction of jobs in each bucket of the run-time histogram that is assumed to finish there, until real jobs have been
+/// observed. With this value, half of the running jobs finish each time their run time doubles.
 const PRIOR_END_RATE: f64 = 0.3;
-/// How much the run times of all jobs count in the estimate for one job size (GPU count): as much as this many finished jobs of
-/// that size. Once more than that have finished, the size's own run times dominate.
+/// Weight of the cluster-wide run-time statistics when estimating the run time of jobs with a given GPU count. They count as much
+/// as this many finished jobs with that GPU count, so they matter less as more such jobs finish.
 const GLOBAL_WEIGHT: f64 = 3.0;
 /// Jobs of one user and size that are submitted at most this far apart count as one parameter sweep.
 const SWEEP_GAP: Millis = Millis(10 * 60_000);
-/// How much the run times of all similar-sized jobs count in the estimate for one parameter sweep: as much as this many finished
-/// jobs of the sweep. Once more than that have finished, the sweep's own run times dominate.
+/// Weight of the run-time statistics of all jobs with a similar GPU count when estimating the run time of jobs in one parameter
+/// sweep. They count as much as this many finished jobs of the sweep, so they matter less as more of its jobs finish.
 const SIZE_WEIGHT: f64 = 4.0;
 
-/// Predicts a job's remaining run time from the time that the job has already run.
+/// Predicts a job's remaining run time from how long it has already run.
 ///
-/// Run times are grouped into exponentially growing buckets, called levels, two per doubling. They resemble the queues of
-/// Tiresias (NSDI 2019), but need no configured thresholds.
+/// It keeps histograms of past run times, whose buckets (called levels in the code) grow exponentially: there are two buckets for
+/// each doubling of the run time. The buckets resemble the priority queues of the Tiresias scheduler (NSDI 2019), but need no
+/// configured thresholds.
 #[derive(Clone, Debug)]
 pub(super) struct RuntimeEstimator {
     remaining: [[Millis; LEVELS]; SIZES],
@@ -210,8 +211,9 @@ fn add_sample(levels: &mut Levels, run_time: Millis, ended: bool) {
     levels[level_of(run_time)].ended += f64::from(u8::from(ended));
 }
 
-/// Fills out a run-time histogram that may have few samples (`own`) with the histogram of a larger set of jobs (`others`).
-/// Returns their sum from bucket `level` on. `others` is scaled to `weight` finished jobs, so it matters less as `own` grows.
+/// Adds a run-time histogram of many jobs (`others`) to one that may have too few samples (`own`), and returns the buckets from
+/// index `level` on. The first histogram is scaled to count as `weight` finished jobs, so it matters less as the second gains
+/// samples.
 fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Iterator<Item = Level> {
     let ended: f64 = others[level..].iter().map(|it| it.ended).sum();
     let part = weight / ended;
@@ -223,11 +225,11 @@ fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Itera
 
 /// Estimates the remaining run time of a job whose run time so far falls in histogram bucket `level`.
 ///
-/// `own` is the histogram of the most similar jobs. It may have few samples, so the broader histogram `others` is mixed in,
-/// scaled to `weight` finished jobs.
+/// `own` is the run-time histogram of the most similar jobs. It may have few samples, so the histogram of a larger set of jobs,
+/// `others`, is added with the weight of `weight` finished jobs.
 ///
-/// The estimate is the further run time that such jobs used per job that finished. This ratio is computed looking one bucket
-/// ahead, then two, and so on, and the smallest is returned (the inverse Gittins index).
+/// Over the next bucket, the time that jobs ran is divided by the number of jobs that finished. The same is done over the next two
+/// buckets, the next three, and so on. The smallest ratio is the estimate (the inverse of the Gittins index).
 fn expected(own: &Levels, others: &Levels, weight: f64, level: usize) -> Millis {
     let mut sum = Level::default();
     let mut min = f64::INFINITY;

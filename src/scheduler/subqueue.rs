@@ -74,7 +74,7 @@ impl Subqueues {
         self.subqueues.get(subqueue).map_or(0, BTreeSet::len)
     }
 
-    /// Returns the next job in scheduling order after the one at `position`, within one group of waiting jobs.
+    /// Returns the waiting job that follows the given one in scheduling order, within one group of jobs with identical needs.
     pub fn after(&self, subqueue: &Subqueue, position: Position) -> Option<Position> {
         let behind = (Bound::Excluded(position), Bound::Unbounded);
         self.subqueues.get(subqueue)?.range(behind).next().copied()

@@ -14,10 +14,11 @@ pub(super) struct TimeWindow<'a> {
 }
 
 impl TimeWindow<'_> {
-    /// Whether the job, if started at `at`, reaches its time limit before the worker is reserved for other users or shuts down.
+    /// Whether a job may start on a worker at the given time. Its time limit must expire before the worker is reserved for other
+    /// users or shuts down.
     ///
-    /// A job without a time limit cannot start ahead of such a reservation. It can start ahead of a shutdown, because short-lived
-    /// workers would otherwise never get such jobs.
+    /// A job without a time limit may not start if such a reservation is coming. It may start despite an announced shutdown,
+    /// because short-lived workers would otherwise never get such jobs.
     pub fn may_start(&self, worker: WorkerId, at: Timestamp) -> bool {
         let until = self.job.spec.time_limit.map(|limit| at + limit);
         let reserved = self.state.rules().reserved_from(worker, &self.job.user, self.now);

@@ -1,5 +1,5 @@
-//! Types for declaring job settings with their flags and job file keys, used by [`fields`](super::fields). The type parameter `D`
-//! is always `Draft`, the job settings before validation.
+//! A builder for declaring each job setting together with its command-line flags and job file keys. [`fields`](super::fields) holds
+//! the declarations. In this file, the type parameter `D` always stands for `Draft`, the job's settings before validation.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,8 @@ type Apply<D> = dyn Fn(&mut D, &mut JobSpec) + Send + Sync;
 
 /// One job setting, with the flags and job file keys that set it.
 pub struct Field<D> {
-    /// The field's name in validation errors (`JobSpec::check`). It is also used to look up the flag or line that set the field.
+    /// The name by which validation errors (`JobSpec::check`) refer to this job setting. It is also the key for finding the flag or
+    /// job file line that set the value.
     pub name: &'static str,
     pub flags: Vec<Flag<D>>,
     pub keys: Vec<Key<D>>,
@@ -112,8 +113,8 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         Builder { help, ..self }
     }
 
-    /// Declares a command-line flag that needs its own handling. `set` receives the flag's value and may change any job setting.
-    /// `usage` is the flag's syntax, such as `-G --gpus N`.
+    /// Declares a command-line flag whose value is handled by a custom function, which may change any job setting. `usage` is the
+    /// flag's syntax, such as `-G --gpus N`.
     pub fn custom_flag(
         mut self,
         heading: &'static str,
@@ -166,8 +167,7 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         self
     }
 
-    /// Declares a key that users can write in a job file and that needs its own handling. When a file has the key, `read`
-    /// receives its YAML value and may change any job setting.
+    /// Declares a job file key whose YAML value is handled by a custom function, which may change any job setting.
     pub fn custom_key(
         mut self,
         path: &'static str,
@@ -179,14 +179,14 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         self
     }
 
-    /// Makes the most recently declared job file key appear in printed job files and in `--dry-run` output. `value` extracts the
-    /// key's value from the job spec.
+    /// Includes the key that was just declared whenever a job spec is printed as a job file, as by `--dry-run`. The given function
+    /// extracts the key's value from the spec.
     pub fn write(self, value: fn(&JobSpec) -> Value) -> Self {
         self.write_some(move |spec| Some(value(spec)))
     }
 
-    /// Makes the most recently declared job file key appear in printed job files, unless `value` returns `None`. `value` extracts
-    /// the key's value from the job spec.
+    /// Includes the key that was just declared when a job spec is printed as a job file. The given function extracts the key's
+    /// value from the spec, or returns `None` to omit the key.
     pub fn write_some(
         mut self,
         value: impl Fn(&JobSpec) -> Option<Value> + Send + Sync + 'static,

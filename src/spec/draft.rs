@@ -142,8 +142,9 @@ impl Draft {
         spec.distribution = Some(distribution);
     }
 
-    /// Turns the job's notifications off for `--notify none`, and for `#SBATCH --mail-user` without `--mail-type`. A Slurm script's
-    /// notifications default to optional, so that the script also runs on a cluster that sends no mail.
+    /// Finalizes the job's notification settings. Turns notifications off for `--notify none`, and for `#SBATCH --mail-user`
+    /// without `--mail-type`. By default, a Slurm script is accepted even if its notifications cannot be sent, so that it also runs
+    /// on a cluster without mail.
     fn resolve_notifications(&self, spec: &mut JobSpec) {
         let Some(notify) = &mut spec.notify else { return };
         notify.optional = self.notify_optional.unwrap_or(self.slurm.is_some());

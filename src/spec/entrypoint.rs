@@ -69,8 +69,9 @@ impl<'a> Entrypoint<'a> {
         this
     }
 
-    /// Joins a command that is written over several lines without backslashes. A line continues the previous command if it starts
-    /// with `-`, or if it is one of the `key=value` lines that end the entrypoint.
+    /// Joins the lines of a job file's `entrypoint` command that was split over several lines without backslashes. A line is
+    /// treated as more arguments for the previous command if it starts with `-`, or if it is one of the `key=value` lines at the
+    /// end.
     fn join_argument_lines(&mut self) {
         if self.tokens.iter().any(|token| ["<<", "case"].contains(&token.text)) {
             return;

@@ -32,7 +32,7 @@ enum Rule {
     TasksPerNode,
     MailType,
     MailUser,
-    /// The option is ignored, with this reason in the warning.
+    /// The `sbatch` option is ignored with a warning. The text gives the reason.
     Ignored(&'static str),
 }
 

@@ -145,7 +145,8 @@ impl UpdateDraft {
 }
 
 impl Syntax {
-    /// Parses a setting if it is given. An error names the setting's `flag` or `key`.
+    /// Parses one setting of a job update, if the user gave it. An error names the setting as the user wrote it: by its
+    /// command-line flag or by its job file key.
     fn parse<T>(
         self,
         text: &Option<String>,
@@ -158,8 +159,8 @@ impl Syntax {
     }
 }
 
-/// Parses `text` with `parse`, except that `none` gives the type's default value. In a [`JobUpdate`], that value removes the
-/// setting.
+/// Parses a setting's value with the given parser, but turns the word `none` into the type's default value. In a [`JobUpdate`], the
+/// default value removes the setting.
 fn or_none<T: Default>(text: &str, parse: fn(&str) -> Parsed<T>) -> Parsed<T> {
     if text == "none" { Ok(T::default()) } else { parse(text) }
 }

@@ -1,7 +1,7 @@
-//! How a submitted script is stored in a job's command.
+//! Stores a submitted script inside a job's command line, and extracts it again.
 //!
-//! The command contains the script's text and can be run as it is. A worker that also gets the script's path
-//! ([`SCRIPT`](super::SCRIPT)) decodes the command and runs the text from a file.
+//! The command contains the script's text and can be run as it is. If the job also records the script's path
+//! ([`SCRIPT`](super::SCRIPT)), the worker extracts the text and runs it from a file instead.
 
 /// Shell code that runs a script without leaving a file behind. It writes the script's text (`$1`) to a temporary file, opens
 /// that as descriptor 3, deletes it, and executes the remaining arguments.

@@ -8,8 +8,8 @@ use std::{
 
 use crate::raft::NodeId;
 
-/// The last acknowledged log index of each member. Valid for one term only, because a later leader may truncate uncommitted
-/// entries.
+/// The last log index that each member has acknowledged to this leader. An index is valid only in the Raft term in which it was
+/// recorded, because a later leader may truncate uncommitted entries.
 #[derive(Clone, Debug, Default)]
 pub struct Acknowledged(Arc<Mutex<BTreeMap<NodeId, Upto>>>);
 

@@ -1,5 +1,5 @@
-//! Stops two processes with the same controller ID from both getting this controller's vote in one term. They can exist if a data
-//! directory was copied, and could otherwise both become the leader.
+//! Ensures that this controller does not vote for two processes with the same controller ID in one Raft term. Such processes can
+//! exist if a data directory was copied, and both could otherwise become the leader.
 
 use std::{
     collections::BTreeMap,

@@ -78,8 +78,8 @@ pub struct Peer {
     id: NodeId,
     client: PeerClient<GrpcChannel>,
     network: Network,
-    /// The peer's address when this connection was made. If the membership later lists another one, the connection is reopened
-    /// there. `None` disables that, for callers that must reach one specific address.
+    /// The address at which this connection reaches the peer. If the cluster membership later lists a different address for the
+    /// peer, the connection is reopened to that one. `None` if the connection must stay on its original address.
     tracked_address: Option<String>,
     /// Number of consecutive failed requests, used for backoff.
     failures: u32,
@@ -160,7 +160,7 @@ impl AddressBook {
         self.0.borrow().get(&id).cloned()
     }
 
-    /// Returns the member's new address if it is no longer at the address `known`.
+    /// Returns a controller's current address if it differs from the one that the caller knows.
     fn moved(&self, id: NodeId, known: &str) -> Option<String> {
         self.0.borrow().get(&id).filter(|address| *address != known).cloned()
     }

@@ -17,8 +17,8 @@ use crate::{
     },
 };
 
-/// The made-up VRAM size of every simulated GPU. The trace requests GPUs in thousandths, so with this size its numbers can be
-/// used directly as VRAM requests.
+/// The VRAM size given to every simulated GPU: 1000 units. The trace requests thousandths of a GPU, so its numbers can then be used
+/// directly as VRAM requests.
 const WHOLE: u64 = 1000;
 const LABEL_PREFIX: &str = "gpu_spec:";
 

@@ -24,8 +24,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// How long a blob storage request is retried while the controllers reject it as overloaded.
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Returns a blob storage client that fails over between the controllers. While they are unavailable, it retries a request for the
-/// dialer's timeout, counted from the first failure.
+/// Returns a blob storage client that fails over between the controllers. If all are unavailable, a request is retried until the
+/// connection settings' timeout (`Dialer::timeout`) has passed since its first failure.
 pub fn over(dialer: Dialer) -> Blobs {
     let links = Arc::new(Links::new(dialer, CLIENT_PATH));
     Blobs::new(move |request| {

@@ -55,7 +55,7 @@ impl Links {
     }
 
     /// Sends an encoded blob storage request to the controller at `address`, without retries. If the response is a chunk of file
-    /// data, fails unless its hash is `wanted`.
+    /// data, checks it against the expected hash, `wanted`.
     pub async fn call(
         &self,
         address: &str,

@@ -39,8 +39,8 @@ pub(super) struct Route {
     search: tokio::sync::Mutex<Search>,
 }
 
-/// Finds the next controller address to try. Configured host names come first. Addresses learned from the cluster follow: they
-/// may be unreachable from this client, but help when the configured controllers have been removed.
+/// Finds the next controller address to try. Tries the configured host names first, then the addresses that the cluster reported.
+/// The reported ones may be unreachable from this client, but are needed if the configured controllers have been removed.
 struct Search {
     names: Vec<String>,
     turn: usize,

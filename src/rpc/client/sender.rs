@@ -52,16 +52,16 @@ pub(super) struct Outgoing {
 }
 
 pub(super) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
-/// Time added to the deadline of calls that the leader can answer only after it has contacted the other controllers. A client
-/// that chose a shorter deadline than the default gets no extra time.
+/// Extra time allowed for API calls that the leader can answer only after contacting the other controllers. It is not added if the
+/// user set a shorter timeout than the default.
 const SLOW_CALL_TIME: Duration = Duration::from_secs(4);
 /// Margin added to the gRPC timeout that is sent to the server, so that the client times out before the server does.
 const SERVER_GRACE: Duration = Duration::from_millis(100);
 /// Time without any response from a controller after which a pending call is also sent to the next controller. For a long poll or
 /// other slow call, the call's expected duration is added.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
-/// When a call is sent to several controllers in parallel and the latest one fails, the client waits this long before it tries
-/// the next.
+/// Delay before a call is sent to one more controller, when the controller tried last has failed and earlier ones have not answered
+/// yet.
 const HEDGE_DELAY_AFTER_FAILURE: Duration = Duration::from_millis(50);
 /// Time without a response after which a call is reported as slow.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
@@ -268,7 +268,8 @@ async fn invoke(
     Ok(stub.unary(request, path, RawCodec).await?.map(|frame| stream::iter([Ok(frame)]).boxed()))
 }
 
-/// Waits until the controller on `connection` has failed or been silent for long enough that the next one should be tried too.
+/// Waits until it is time to also send a pending call to the next controller: shortly after the current controller has failed, or
+/// once it has stopped responding to all calls.
 async fn hedge_due(connection: &Connection, failed: bool, extra_time: Duration) {
     if failed {
         return tokio::time::sleep(HEDGE_DELAY_AFTER_FAILURE).await;

@@ -26,7 +26,7 @@ use crate::rpc::{
 pub(crate) struct Encoder {
     /// The attempts that the worker was last told to run.
     sent: BTreeMap<AttemptId, Cached>,
-    /// The job specs that the worker has cached, each with the number by which assignments on this stream refer to it.
+    /// The job specs already sent to the worker. Each has a number, which later messages use instead of repeating the spec.
     specs: BTreeMap<JobId, (u64, Arc<JobSpec>)>,
     last_number: u64,
 }

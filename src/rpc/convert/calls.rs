@@ -412,7 +412,8 @@ fn has_job(task: TaskId, _: &'static str) -> Checked<TaskId> {
     is_set(task.job, "task.job").map(|_| task)
 }
 
-/// Whether a queue has limits or an idle-GPU rule, which a controller below feature level (state machine version) 10 would ignore.
+/// Whether a queue has job limits or a rule for jobs that leave their GPUs idle. Older controllers, which do not support feature
+/// level (state machine version) 10, would ignore both.
 fn has_limits(queue: &Queue) -> bool {
     queue.limits.is_some() || queue.idle_gpus.warn_after().is_some()
 }

@@ -13,8 +13,8 @@ use crate::rpc::{
 /// Header that marks an error as coming from a controller. The status code alone cannot show that, because gRPC libraries use the
 /// same codes for broken connections.
 const KIND_HEADER: &str = "drigs-error";
-/// Header that is set when the state machine rejects a request. It identifies the request's Raft log entry by index, term and
-/// node.
+/// Header of the error for a request that was committed to the Raft log but rejected when applied. It holds the log entry's index,
+/// its term, and the ID of the leader that wrote it.
 const POSITION_HEADER: &str = "drigs-at";
 /// Header with the retry delay in milliseconds, as read by gRPC's built-in retries (gRFC A6).
 const PUSHBACK_HEADER: &str = "grpc-retry-pushback-ms";
@@ -77,9 +77,10 @@ pub(crate) fn from_status(status: &Status) -> Failure {
     }
 }
 
-/// Replaces an older controller's "field is missing" error with advice to upgrade. A request that uses newer features carries its
-/// job spec, queue or action in a newer protobuf field, such as `remote_spec`, so an older controller finds the original field
-/// missing.
+/// Replaces an older controller's "field is missing" error with advice to upgrade.
+///
+/// A request that needs newer features deliberately leaves the usual protobuf field empty and uses a newer one, such as
+/// `remote_spec` instead of `spec`. An older controller then rejects the request instead of ignoring those features.
 fn reword_missing_field(message: &str) -> &str {
     let explanations = [
         (

@@ -1,8 +1,9 @@
-//! Macros that implement `Wire` in both directions from one list of fields. They need `Wire`, `Malformed` and `proto` in scope.
+//! Macros that generate the conversions between a Rust type and its protobuf message (the `Wire` trait) from one list of fields.
+//! They need `Wire`, `Malformed` and `proto` in scope.
 //!
-//! A field is written `name`, or `name: proto_name` if the names differ. Its two types select the conversion. A suffix
-//! `where check` passes the decoded value and the field's name through `check` (see `checks.rs`). Fields are decoded in the
-//! order listed. Omitting a field of either type is a compile error.
+//! A field is written `name`, or `name: proto_name` if the names differ. The field's Rust and protobuf types select its conversion.
+//! Adding `where check` validates the decoded value with the function `check` (see `checks.rs`). Fields are decoded in the order
+//! listed. Omitting a field of either type is a compile error.
 
 /// Implements the protobuf conversion trait `Wire` from an encoding and a decoding expression. Also implements it for the
 /// `Option` in which prost wraps a required field.
@@ -140,8 +141,9 @@ macro_rules! enumeration {
     };
 }
 
-/// Generates the per-field code for the conversion macros, with one local variable per field. `bind` destructures or constructs
-/// the Rust value, `encode` builds the protobuf message from the variables, and `decode` reads them from the message.
+/// Helper macro that expands a list of fields for the protobuf conversion macros. It has three modes: `bind` converts between the
+/// Rust value and one local variable per field, `encode` builds the protobuf message from those variables, and `decode` reads them
+/// from the message.
 macro_rules! fields {
     // Repeats each name after its optional proto name, so that the second identifier is always the proto name.
     ($mode:ident $first:tt $second:tt { $($name:ident $(: $proto:ident)? $(where $check:expr)?),* $(,)? }) => {

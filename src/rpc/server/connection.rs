@@ -106,8 +106,8 @@ pub(crate) struct Caller {
 struct Keepalive {
     last_read: Instant,
     timer: Pin<Box<Sleep>>,
-    /// Whether the peer has been silent for so long that a keepalive ping was due. If so, the timer is the deadline for the ping's
-    /// reply.
+    /// Whether the connection is waiting for the peer to answer a keepalive ping, which is sent after a period of silence. If so,
+    /// the timer marks the deadline for that answer.
     awaits_reply: bool,
 }
 

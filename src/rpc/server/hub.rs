@@ -32,8 +32,8 @@ pub trait Hub: Send + Sync + 'static {
         principal: WorkerPrincipal,
     ) -> Outbound;
 
-    /// Receives job output that the controller requested from a worker with `OpenLog`. The worker sends chunks only as fast as
-    /// they are polled, and stops when this call returns or drops the stream.
+    /// Receives the stream of job output that a worker uploads in answer to the controller's `OpenLog` message. The worker sends
+    /// only as fast as the chunks are read, and stops when this call returns or drops the stream.
     fn log_upload(&self, stream: u64, chunks: LogUpload, principal: WorkerPrincipal) -> Answer<()>;
 
     /// Enrols a new worker: stores the hash of the token that the worker generated, and consumes one use of the join token.

@@ -33,7 +33,8 @@ pub(super) struct Call {
     pub peer: String,
 }
 
-/// Error for a peer that did not acknowledge an aborted stream in time. Its connection must be closed to free the unsent data.
+/// The error that the other side did not acknowledge the abort of a byte stream in time. The caller must close the connection to
+/// free the unsent data.
 pub(super) struct Stalled;
 
 /// Maximum size of a gRPC message of the stream service: a full data frame and its header.
@@ -44,7 +45,8 @@ const QUEUED_FRAMES: usize = 4;
 /// Maximum length of a file path in bytes: Linux's `PATH_MAX`.
 const MAX_PATH_BYTES: usize = 4096;
 
-/// Creates a channel for outgoing frames, with `first` already queued. Returns its sender, and its receiver as a stream for gRPC.
+/// Creates the queue of outgoing messages for one gRPC call, with the opening message already in it. Returns the queue's sender,
+/// and its receiver as a stream for gRPC.
 pub(super) fn queue(first: Kind) -> (mpsc::Sender<StreamFrame>, ReceiverStream<StreamFrame>) {
     let (sender, receiver) = mpsc::channel(QUEUED_FRAMES);
     sender.try_send(first.into()).expect("a new queue is open and empty");
@@ -57,8 +59,8 @@ pub(super) async fn next(inbound: &mut Streaming<StreamFrame>) -> Result<Option<
 }
 
 impl Call {
-    /// Creates an in-process pipe and returns one end. A background task copies between the other end and this gRPC call, and
-    /// closes the connection when the stream ends.
+    /// Returns an in-process pipe for reading and writing the byte stream that this gRPC call carries. A background task copies the
+    /// data, and closes the connection when the stream ends.
     pub(super) fn spawn(self, connection: DropGuard) -> Duplex {
         let (local, carried) = Duplex::pair();
         tokio::spawn(async move {
@@ -100,7 +102,7 @@ impl Call {
     }
 }
 
-/// Reads from the in-process pipe `local` until it closes, and queues the data on `outbound` as frames. Send errors are ignored,
+/// Reads data from an in-process pipe until the pipe closes, and queues the data as outgoing gRPC messages. Ignores send errors,
 /// because the caller detects a closed queue itself.
 async fn send(local: &Duplex, outbound: &mpsc::Sender<StreamFrame>) {
     while let Ok(data) = local.recv().await {

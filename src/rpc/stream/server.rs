@@ -38,8 +38,8 @@ pub trait StreamHandler: Send + Sync + 'static {
         forwarded: bool,
     ) -> Result<Duplex, ApiError>;
 
-    /// Subscribes `worker` to this controller's requests to open a stream (offers). The worker counts as connected until the
-    /// returned subscription is dropped.
+    /// Subscribes a worker to this controller's requests to open byte streams to the worker's jobs. The worker counts as connected
+    /// until the returned subscription is dropped.
     fn listen(
         &self,
         caller: Self::Principal,
@@ -47,7 +47,8 @@ pub trait StreamHandler: Send + Sync + 'static {
         cluster_id: &str,
     ) -> Result<BoxStream<'static, Offer>, ApiError>;
 
-    /// Passes the byte stream that a worker opened, or its error, to the client that is waiting on stream request `id`.
+    /// Delivers a worker's answer to the client that is waiting to connect to one of its jobs. The answer is an open byte stream or
+    /// an error, and `id` identifies the client's request.
     fn answer(
         &self,
         caller: Self::Principal,

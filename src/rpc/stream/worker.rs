@@ -26,10 +26,10 @@ pub struct ReceivedOffer {
 /// controller other than the one that sent the request.
 const ANSWER_TRIES: usize = 16;
 
-/// Subscribes `worker` to the requests to open a stream (offers) from the controller at `address`.
+/// Subscribes this worker to a controller's requests to open byte streams to its jobs.
 ///
 /// # Errors
-/// The controller is unreachable, has no streams, belongs to another cluster, or rejects the token.
+/// The controller is unreachable, does not support byte streams, belongs to another cluster, or rejects the token.
 pub async fn listen(
     dialer: &Dialer,
     address: &str,

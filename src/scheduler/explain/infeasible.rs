@@ -78,8 +78,8 @@ fn fits_spread(state: &State, class: &JobClass) -> bool {
         && spread_gpus(state, &class.request, workers.collect()).is_some()
 }
 
-/// Returns the most that one multi-node job could get of a resource, such as GPUs; `count` gives each worker's amount. A job's
-/// workers must share a network, so this is the largest total of any network. A worker without a network counts on its own.
+/// Returns the largest amount of a resource, such as GPUs, that one multi-node job could get. All workers of a job must be on one
+/// network, so this adds up the workers of each network and takes the largest sum. A worker that is on no network is counted alone.
 fn max_per_network(workers: &[&Worker], count: impl Fn(&Worker) -> usize) -> usize {
     let mut networks: BTreeMap<&str, usize> = BTreeMap::new();
     for worker in workers {

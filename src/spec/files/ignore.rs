@@ -15,7 +15,7 @@ struct Rule {
     only_directories: bool,
 }
 
-/// The characters that a literal, `?` or `[…]` matches.
+/// The set of characters that one position of a glob pattern matches. It comes from a literal character, `?` or `[…]`.
 #[derive(Debug)]
 struct CharSet {
     ranges: Vec<(char, char)>,
@@ -122,7 +122,8 @@ fn parse_name(text: &str) -> Vec<Option<CharSet>> {
     pattern
 }
 
-/// Matches items against a pattern in which `None` stands for any number of items. Backtracks only to the latest `None`.
+/// Matches a sequence, such as a name's characters or a path's components, against a glob pattern. In the pattern, `None` is a
+/// wildcard for any number of items. After a mismatch, backtracks only to the most recent wildcard.
 fn matches<P, T>(pattern: &[Option<P>], items: &[T], accepts: impl Fn(&P, &T) -> bool) -> bool {
     let (mut in_pattern, mut in_items, mut retry) = (0, 0, None);
     while in_items < items.len() {

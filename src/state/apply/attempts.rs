@@ -146,10 +146,11 @@ impl State {
         outside.map_or(Ok(()), |id| Err(Rejection::WorkerNotReady(id)))
     }
 
-    /// Whether a task can be queued on a busy worker in advance. Tasks that need GPUs cannot.
+    /// Whether a task can be sent to a busy worker in advance, to start there when resources become free. Tasks that need GPUs
+    /// cannot.
     ///
-    /// The worker must be running an attempt of the same job with at least as many CPUs and as much memory, and have no other
-    /// job's attempts queued. The task is then sure to fit when the attempts ahead of it end.
+    /// The worker must be running an attempt of the same job with at least as many CPUs and as much memory, and have no other job's
+    /// attempts queued. The task is then sure to fit when the attempts ahead of it end.
     fn can_prefetch(&self, task: TaskId, slice: &Slice) -> bool {
         let ahead = |id: AttemptId| {
             let Some(attempt) = self.live_attempt(id) else { return false };
@@ -334,8 +335,8 @@ impl State {
         self.close_attempt(id, attempt, events);
     }
 
-    /// Sets the start time of an attempt and its job to the time that the worker measured. Until now they held the time at which
-    /// the start reached the Raft log. With several nodes or tasks, the earliest start wins.
+    /// Corrects the start time of an attempt and of its job to the time that the worker measured. Before this, both hold the time
+    /// at which the start was written to the Raft log. With several nodes or tasks, the earliest start is used.
     fn correct_start(&mut self, id: JobId, attempt: &mut Attempt, start: Timestamp) {
         let Some(logged) = attempt.started_at else { return };
         let start = if attempt.parts.len() == 1 { start } else { start.min(logged) };
@@ -452,8 +453,8 @@ impl State {
     }
 }
 
-/// Returns the start and end of a run that took `length` and ended at `reported_end`. A worker's clock may be wrong, so the
-/// interval is moved, and shortened if necessary, to lie between `placed_at` and `now`.
+/// Returns the start and end time of an attempt, from the duration and end time that its worker reported. The worker's clock may be
+/// wrong, so the interval is shifted, and shortened if necessary, to lie between the attempt's placement and the current time.
 fn run_interval(
     length: Millis,
     reported_end: Timestamp,

@@ -51,8 +51,9 @@ impl State {
         Ok(())
     }
 
-    /// Returns the unsatisfied dependency conditions of `job`, which need not be stored yet, and the first that can never be
-    /// satisfied, if any. Such a condition keeps blocking its tasks until [`State::resolve_conditions`] fails them.
+    /// Evaluates a job's dependency conditions; the job need not be stored yet. Returns the conditions that are not satisfied, and
+    /// the first one that never can be, if any. Tasks with such an impossible condition stay blocked until
+    /// [`State::resolve_conditions`] marks them as failed.
     pub(super) fn new_blockers(
         &self,
         id: JobId,
@@ -139,7 +140,8 @@ impl State {
         self.end_never_started(id, &failed, failure);
     }
 
-    /// Evaluates a dependency condition for the job as a whole. `aftercorr` never blocks a whole job; see [`State::corresponding`].
+    /// Evaluates one dependency condition for a whole job. An `aftercorr` condition always counts as satisfied here, because it
+    /// applies to individual array tasks; [`State::corresponding`] evaluates it.
     fn evaluate(&self, id: JobId, job: &Job, condition: Condition) -> Evaluation {
         let waiting = |job| Evaluation::Waiting(Blocker { job, tasks: IndexSet::new() });
         match condition {
@@ -204,8 +206,9 @@ impl State {
         }
     }
 
-    /// Returns the unfinished jobs with the same name and user that a `singleton` job must wait for: the earlier ones, newest
-    /// first, and the later ones that run or have passed their own `singleton` check. Later ones matter after a requeue.
+    /// Returns the jobs that a job with a `singleton` dependency must wait for, which are unfinished jobs with the same name and
+    /// user. All earlier ones count, and are listed newest first. A later one counts if it is running or its own `singleton`
+    /// dependency is satisfied, which can happen when this job was requeued.
     fn namesakes<'a>(&'a self, id: JobId, job: &'a Job) -> impl Iterator<Item = JobId> + 'a {
         let has_passed = |other: &Job| {
             other.spec.constraints().conditions.contains(&Condition::Singleton)
