@@ -24,15 +24,15 @@ use tokio::{sync::Notify, task::AbortHandle};
 pub enum BlockingExecutor {
     #[default]
     Threads,
-    /// Runs the work as async tasks instead of on threads, for deterministic simulation. The closure returns how long each piece
-    /// of work should appear to take.
+    /// Runs blocking work as async tasks instead of on threads, for deterministic simulation. The closure returns the simulated
+    /// duration of each call.
     Turns(Arc<dyn Fn() -> Duration + Send + Sync>),
 }
 
 /// Owns some state and handles the requests of a [`Mailbox`] in order.
 pub trait Actor<R>: Send + 'static {
-    /// Handles the request `first`. To process a batch, the actor may also take queued requests from `rest`. Returning `Break`
-    /// stops the actor.
+    /// Handles one request, `first`. To process a batch, the actor may take more queued requests from the iterator `rest`.
+    /// Returning `Break` stops the actor.
     fn serve(&mut self, first: R, rest: &mut dyn Iterator<Item = R>) -> ControlFlow<()>;
 }
 
@@ -200,8 +200,8 @@ impl<R: 'static> SimulatedActor<R> {
         !self.queue().is_empty()
     }
 
-    /// Passes the queued requests to their handler, which processes one or more of them. If the handler asks to stop, the
-    /// remaining requests are discarded.
+    /// Runs the actor once on its queue, from which it takes one or more requests. If the actor stops, the remaining requests are
+    /// discarded.
     fn serve(&self) {
         let mut actor = self.actor.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(first) = self.queue().pop_front() else { return };

@@ -83,7 +83,7 @@ declare_calls! {
         CallInfo::read(Viewer, "list workers", consistency)
     }
 
-    /// Drains, resumes or forgets a worker, given by name or by id (`w3`).
+    /// Drains or resumes a worker, or removes it from the cluster. The worker is given by name or by id, such as `w3`.
     Unary ActOnWorker: fn act_on_worker(worker: String, action: WorkerAction) -> () {
         let action = match action {
             WorkerAction::Drain { .. } => "drain workers",
@@ -97,7 +97,8 @@ declare_calls! {
         CallInfo::read(Viewer, "list GPUs", consistency)
     }
 
-    /// Lists the services and their gateways. Also works without a leader.
+    /// Lists the services (jobs that answer HTTP requests) and the gateways (reverse proxies) that reach them. Works without a
+    /// leader.
     Unary ListServices: fn services(consistency: Consistency) -> super::services::ServiceList {
         let routing = if *consistency == Consistency::Stale { Routing::Local } else { Routing::PreferLeader };
         CallInfo { routing, ..CallInfo::read(Viewer, "list services", &Consistency::Stale) }
@@ -208,7 +209,7 @@ declare_calls! {
         CallInfo { read_barrier: true, ..CallInfo::write(Admin, "delete destinations", printable_name(name)) }
     }
 
-    /// Sends a test message, and fails unless the receiver accepts it. `to` is the recipient of a mail.
+    /// Sends a test notification to a webhook or mail server, and fails unless it is accepted. For mail, `to` is the recipient.
     Slow TestDestination: fn test_destination(name: String, to: Option<String>) -> () {
         CallInfo { read_barrier: true, ..CallInfo::write(Admin, "test destinations", printable_name(name)) }
     }
@@ -306,8 +307,8 @@ pub struct SubmitRequest {
     pub strict: bool,
     /// Validate the job without submitting it.
     pub dry_run: bool,
-    /// Whether the submitter chose the job's owner explicitly. This matters when a non-admin's request names another user as the
-    /// owner. If the flag is set, the request is denied. Otherwise the caller becomes the owner.
+    /// Whether the submitter explicitly chose the user that the request names as the job's owner. If a non-admin's request names
+    /// someone else, it is denied when this flag is set, and otherwise the caller becomes the owner.
     pub user_is_meant: bool,
 }
 
@@ -344,7 +345,7 @@ pub struct JobFilter {
     pub limit: u32,
     /// Pagination cursor: list only jobs older than this one. Use the `next` field of the previous page.
     pub before: Option<JobId>,
-    /// Omit the jobs that finished before this time. Setting it includes the other finished jobs.
+    /// Also list finished jobs, but only those that finished at or after this time.
     pub since: Option<Timestamp>,
 }
 
@@ -468,9 +469,9 @@ pub enum JobAction {
     Release,
     Requeue,
     SetPriority(u32),
-    /// Cancels only the tasks in these states. Needs feature level 8, a cluster version that all controllers must support.
+    /// Cancels only the job's tasks that are in these states. Requires cluster feature level (version) 8 or later.
     CancelInStates(StateSet),
-    /// Requeues only the tasks in these states. Needs feature level 10, a cluster version that all controllers must support.
+    /// Requeues only the job's tasks that are in these states. Requires cluster feature level (version) 10 or later.
     RequeueInStates(StateSet),
 }
 
@@ -535,7 +536,8 @@ pub struct EventFilter {
     pub user: Option<String>,
     /// Exclude job events.
     pub no_jobs: bool,
-    /// Only events after this cursor, which is the `next` of the previous page. Without a cursor, the latest events are returned.
+    /// Pagination cursor: list only events after this position. Use the `next` field of the previous page. If unset, the latest
+    /// events are returned.
     pub after: Option<EventCursor>,
     /// Maximum number of events; 1 to 10,000.
     pub limit: u32,
@@ -548,10 +550,10 @@ pub struct EventFilter {
 /// A pagination cursor for events. It holds a position in the Raft log and a position in each controller's audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventCursor {
-    /// The position in the Raft log: an entry's index, and the number of the event among those that the entry produced.
+    /// The cursor's position in the Raft log, as (entry index, event number). One log entry can produce several events.
     pub log: (u64, u32),
-    /// The position in each controller's audit log: the number of the last record, keyed by controller ID. The key 0 holds a hash
-    /// of the cluster's ID instead.
+    /// The cursor's position in each controller's audit log, as a map from controller ID to the last record's sequence number. The
+    /// reserved key 0 holds a hash of the cluster's ID, to detect a cursor from another cluster.
     pub own: BTreeMap<u64, u64>,
 }
 
@@ -561,7 +563,7 @@ pub struct EventPage {
     pub events: Vec<EventView>,
     #[serde(skip)]
     pub next: EventCursor,
-    /// Events before this time may have been discarded.
+    /// The time from which the event history is complete. Older events may have been discarded.
     pub known_since_at: Timestamp,
     pub answered_by: u64,
 }

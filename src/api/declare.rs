@@ -36,8 +36,7 @@ impl From<bool> for Consistency {
     }
 }
 
-/// How a call responds: at once, slowly, after waiting for a change, or with a stream. This decides the call's timeouts and its
-/// concurrency limit.
+/// The kind of an API call: unary, slow unary, long poll or streaming. The kind decides the call's timeouts and concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
     Unary,
@@ -94,8 +93,8 @@ impl CallInfo {
         }
     }
 
-    /// Describes an API call that changes the cluster: it requires `role`, runs on the leader, may be retried, and is written to
-    /// the audit log. `target` is what the call changes, such as a queue's name.
+    /// Returns the routing and access rules for an API call that changes the cluster. Such a call requires the given role, runs on
+    /// the leader and may be retried. It is written to the audit log with the object that it changes (`target`), such as a queue.
     pub(super) fn write(role: Role, action: &'static str, target: impl ToString) -> CallInfo {
         CallInfo {
             audit_target: Some(target.to_string()),
@@ -105,7 +104,7 @@ impl CallInfo {
     }
 }
 
-/// Passes a stream through until the `failure` future resolves, then ends the stream with that future's error.
+/// Wraps a stream so that it can be interrupted: as soon as the future `failure` yields an error, the stream ends with that error.
 pub(super) fn interrupt<T: Send + 'static>(
     items: BoxStream<'static, Result<T, ApiError>>,
     failure: BoxFuture<'static, ApiError>,
@@ -177,8 +176,8 @@ macro_rules! declare_calls {
         }
 
         impl Reply {
-            /// Lets the `failure` future interrupt a streaming reply: when it yields an error, the stream ends with that error.
-            /// Other replies are unchanged.
+            /// Makes a streaming reply end with an error as soon as the future `failure` yields one. Non-streaming replies are
+            /// unchanged.
             pub fn interrupted_by(self, failure: impl Future<Output = ApiError> + Send + 'static) -> Reply {
                 match self {
                     $(Reply::$name(value) => Reply::$name(declare_calls!(@interrupt $kind value failure)),)+
@@ -195,8 +194,8 @@ macro_rules! declare_calls {
                 Vec::new()
             }
 
-            /// Checks that the caller has at least the given role. Use it to authorize a request, such as an HTTP request, that
-            /// is answered without calling any other method of this API.
+            /// Checks that the caller has at least the given role. API calls check this themselves; use this method to authorize a
+            /// request that makes no API call, such as some HTTP requests.
             ///
             /// # Errors
             /// `Denied` if the caller's role is lower than the needed one.

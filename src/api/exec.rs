@@ -54,7 +54,7 @@ pub(crate) struct ExitStatus {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Frame {
-    /// Signals that the job's supervising process is ready for a request. It goes only to the worker daemon, never to the client.
+    /// Tells the worker daemon that the process that supervises the job is ready to receive a command. Never sent to the client.
     Ready,
     /// The command to run. This is the first frame that the client sends.
     Request(ExecRequest),

@@ -12,8 +12,8 @@ pub fn to_value(view: &impl Serialize) -> Value {
     view.serialize(Format { standard_keys: true }).expect("serializing a view cannot fail")
 }
 
-/// Like [`to_value`], but omits alias fields such as `reservations` for `bookings`. Use it for CSV, where extra fields would
-/// shift the columns that scripts rely on.
+/// Converts an API response to JSON without the duplicate fields that [`to_value`] adds as aliases, such as `reservations` for
+/// `bookings`. Use it for CSV, where extra fields would shift the columns that scripts rely on.
 pub fn to_released_value(view: &impl Serialize) -> Value {
     view.serialize(Format { standard_keys: false }).expect("serializing a view cannot fail")
 }
@@ -27,8 +27,8 @@ pub fn rfc3339(millis: u64) -> String {
     }
 }
 
-/// Converts an integer to a readable timestamp, duration or number of cores, according to the name of its Rust type, `newtype`.
-/// Other values are unchanged. Durations are not rounded, so they can be passed back as input.
+/// Formats a serialized integer according to the name of its Rust type: a `Timestamp` as RFC 3339 text, `Millis` as a duration such
+/// as `5s`, and `MilliCpus` as cores. Other values are unchanged. Durations are not rounded, so they can be passed back as input.
 fn with_unit(newtype: &str, value: Value) -> Value {
     let Some(number) = value.as_u64() else { return value };
     match (newtype, number % 1000) {
@@ -41,8 +41,8 @@ fn with_unit(newtype: &str, value: Value) -> Value {
     }
 }
 
-/// Returns an alias to emit next to a JSON field, such as `reservations` next to `bookings`. The original field has an
-/// unconventional name or format, but existing clients depend on it.
+/// Returns the name and value of an extra JSON field that repeats the given field under a conventional name or format, such as
+/// `reservations` for `bookings`. Returns `None` for most fields. The original field stays, because existing clients depend on it.
 fn standard_field(of_struct: &str, key: &str, value: &Value) -> Option<(&'static str, Value)> {
     Some(match (of_struct, key) {
         ("Rules", "bookings") => ("reservations", value.clone()),
@@ -165,8 +165,8 @@ impl Compound {
     }
 }
 
-/// Implements a serde trait for compound values, such as `SerializeSeq`, by collecting the elements in a [`Compound`]. `$result`
-/// is the finished JSON value.
+/// Implements one of serde's traits for serializing sequences, maps or structs, such as `SerializeSeq`, for [`Compound`]. The macro
+/// argument `$result` names the field that collects the elements.
 macro_rules! collect {
     ($kind:ident into $result:ident: $($method:ident($($key:ident)?) => $add:ident),+) => {
         impl ser::$kind for Compound {

@@ -43,8 +43,8 @@ pub trait Offline: Sync {
     /// [`Offline::survey`] reports.
     fn recover(&self, data_dir: &Path, cluster_id: &str) -> Result<RecoveredView, ApiError>;
 
-    /// Copies the state-only backup file `state` to `out`, and adds the job files, artifacts, checkpoints and logs that it refers
-    /// to, read from `source`. Returns the number of those uploads for which `source` lacks some data.
+    /// Writes a full backup to `out`: a copy of the cluster state backup `state`, plus the job files, artifacts, checkpoints and
+    /// logs that it refers to, which are read from `source`. Returns the number of those uploads whose data is partly missing.
     fn add_job_data<'a>(
         &self,
         _state: &'a Path,
@@ -97,7 +97,7 @@ pub struct BackupView {
     /// Tasks that were placed on a worker when the backup was made.
     pub active_tasks: u64,
     pub workers: u64,
-    /// For a stopped controller, the number of unapplied log entries, which the backup does not contain.
+    /// The number of Raft log entries that the backup omits because the stopped controller it was made from had not applied them.
     pub entries_beyond: u64,
     /// The members of the backed-up cluster. Empty in backups from older versions.
     pub members: Vec<LostMember>,
@@ -127,7 +127,7 @@ pub struct SurvivorView {
     pub cluster_id: String,
     pub controller: u64,
     pub address: String,
-    /// The other members, which recovery removes from the cluster.
+    /// The controllers other than the surviving one. Disaster recovery removes them from the cluster.
     pub others: Vec<LostMember>,
     /// The index of this controller's last log entry. Recovery loses any later writes that reached only the other controllers,
     /// even if clients were told that they succeeded.

@@ -28,7 +28,7 @@ pub enum Part {
     Node,
 }
 
-/// One item of a merged log stream: the label of a rank or node, and its next chunk of output. `None` ends that output.
+/// One item of a merged log stream: the label of a rank or node, and its next chunk of output, or `None` if its output has ended.
 pub type Piece = (String, Option<Result<LogChunk, ApiError>>);
 
 impl Part {
@@ -68,8 +68,8 @@ pub fn pieces<'a>(
     all.map(move |piece| (label.clone(), piece)).boxed()
 }
 
-/// Streams the labelled output of `count` ranks or nodes, up to [`MAX_PARTS`]. The outputs are interleaved when the request
-/// follows live output, and otherwise come one after the other.
+/// Merges the output of a task's ranks or nodes (at most [`MAX_PARTS`]) into one stream, labelling each chunk with its rank or node
+/// number. The outputs are interleaved when following a running task, and otherwise come one after the other.
 pub fn all_parts<'a, A: Api + ?Sized + 'a>(
     api: impl Deref<Target = A> + Clone + Send + 'a,
     request: &LogRequest,

@@ -12,8 +12,8 @@ use crate::model::{Timestamp, UserName};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecretOwner {
     pub user: UserName,
-    /// Whether the caller chose the user explicitly. If so, a non-admin who names someone else is denied. Otherwise the call
-    /// applies to the non-admin's own secrets.
+    /// Whether the caller explicitly chose whose secrets to access. If a non-admin's request names someone else, it is denied when
+    /// this flag is set, and otherwise applies to the caller's own secrets.
     pub explicit: bool,
 }
 

@@ -146,7 +146,7 @@ impl Duplex {
         self.0.pipe.error.get().cloned()
     }
 
-    /// Returns another handle to this end, which stays open until all its handles are dropped.
+    /// Returns another handle to the same end of the stream. That end stays open until all its handles are dropped.
     pub(crate) fn share(&self) -> Duplex {
         Duplex(self.0.clone())
     }
@@ -276,8 +276,8 @@ impl Monitor {
         }
     }
 
-    /// Returns the total number of bytes that the monitored end of the stream has received, or `None` if some are unread or the
-    /// peer has finished sending. If two calls return the same number, the peer sent nothing between them.
+    /// Returns the number of bytes that this end of the stream has received, provided that it is waiting for more. Returns `None`
+    /// if some are unread or the peer has finished sending. Compare the results of two calls to detect an idle stream.
     pub(crate) fn idle_position(&self) -> Option<u64> {
         let buffer = self.pipe.buffer(1 - self.side);
         (buffer.frames.is_empty() && !buffer.eof).then_some(buffer.written)

@@ -328,13 +328,13 @@ pub struct LogChunk {
     /// The byte offset of this chunk in the whole output.
     pub offset: u64,
     pub bytes: Vec<u8>,
-    /// Number of bytes before this chunk that were dropped to keep the output within its size limit.
+    /// Number of bytes of job output that were discarded just before this chunk, because the output exceeded its size limit.
     pub dropped: u64,
     /// The times at which the chunk's text was printed, ordered by byte offset. Empty unless timestamps were requested.
     pub times: Vec<Printed>,
 }
 
-/// The time at which a range of job output was printed. The range starts at byte offset `from` and ends at the next such record.
+/// A timestamp in a job's output: the text from byte offset `from` up to the next timestamp was printed at this time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Printed {
     pub from: u64,

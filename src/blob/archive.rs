@@ -21,17 +21,19 @@ pub struct TarWriter<'a> {
     mtime: u64,
 }
 
-/// A writer that can be disconnected, because `tar::Builder` writes the end marker when it is dropped.
+/// Wraps the archive's output so that it can be detached when a transfer fails. Otherwise `tar::Builder` would write the end marker
+/// when it is dropped, and the truncated archive would look complete.
 struct Output<'a>(Option<&'a mut dyn Write>);
 
-/// Wraps the input of the tar parser. Fails once `budget` bytes are read, and also at end of file, because a complete archive has
-/// an end marker before that.
+/// Wraps the input of the tar parser, and fails a read that exceeds the allowed number of bytes. End of file is an error too,
+/// because in a complete archive the parser stops at the end marker first.
 struct Input<'a> {
     reader: &'a mut dyn Read,
     budget: &'a Cell<u64>,
 }
 
-/// Adds the entries of an uncompressed tar archive to `sink`. The sink decides whether links may leave the directory.
+/// Reads an uncompressed tar archive, and passes its files, directories and symbolic links to the destination `sink`. Links that
+/// point outside the archive are passed on too, for the destination to accept or reject.
 ///
 /// # Errors
 /// The archive is malformed or truncated, exceeds the limits, or has an unsafe path, a hard link or a special file.

@@ -18,13 +18,13 @@ use super::thread::blocking_reader;
 use super::tree::{Selection, Tree};
 use super::walk::{Walked, note};
 
-/// The file or directory to copy, as one node of the job has it.
+/// One source of a copy: the requested file or directory on one of the job's nodes.
 pub struct Source {
     reader: Reader,
     feed: BoxFuture<'static, ()>,
 }
 
-/// Receives each node's files in turn, on the blocking thread that writes the copy.
+/// A blocking queue that supplies the files of each of the job's nodes, one node at a time, to the thread that writes the copy.
 pub struct Sources(mpsc::Receiver<Option<Result<Reader>>>);
 
 /// The names that a copied file or directory gets, relative to the destination directory.
@@ -41,14 +41,14 @@ pub struct Placement {
 type ReadEntries = Box<dyn FnOnce(&mut dyn Sink) -> Result<Walked> + Send>;
 
 struct Reader {
-    /// The name of the copied path in the source.
+    /// The path of the requested file or directory, as it appears among the files that the node sends.
     path: PathBuf,
     /// The task's index, if several tasks are copied.
     task: Option<u32>,
     read: ReadEntries,
 }
 
-/// Merges the files of several nodes into one destination, renaming each file to its path there.
+/// Merges the files from several nodes of a job into one destination, and maps each source path to its destination path.
 struct Merger<'a> {
     sink: &'a mut dyn Sink,
     placement: &'a Placement,
@@ -79,8 +79,8 @@ impl Source {
 }
 
 impl Sources {
-    /// Makes the async stream `sources` readable from a blocking thread. Returns the reader, and a future that must be polled to
-    /// supply it. `sources` must be ordered by task and node.
+    /// Lets a blocking thread read an async stream of copy sources, which must be ordered by task and node. Returns the blocking
+    /// reader, and a future that must be polled to supply it with data.
     pub fn new(mut sources: BoxStream<'_, Result<Source>>) -> (Sources, BoxFuture<'_, ()>) {
         let (sender, receiver) = mpsc::channel(1);
         let feed = async move {

@@ -27,8 +27,8 @@ pub struct Download {
 }
 
 impl Download {
-    /// Returns a download of `path`, and a future that must be polled to supply it with data. `contents` streams the snapshot's
-    /// concatenated files from offset `position`.
+    /// Creates a download of the file or directory `path` from a stored snapshot. Also returns a future that must be polled to
+    /// supply it with data. `contents` must stream the snapshot's concatenated file data, starting at the byte offset `position`.
     pub(super) fn new(
         path: PathBuf,
         listing: BoxStream<'static, Result<Listed>>,

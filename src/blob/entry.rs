@@ -52,7 +52,7 @@ pub struct Validator {
     pub(super) allow_external_links: bool,
     pub(super) entries: u64,
     pub(super) size: u64,
-    /// Hashes of the paths of the symbolic links so far. The paths themselves could take gigabytes.
+    /// Hashes of the paths of all symbolic links seen so far in the transfer. Storing the paths themselves could take gigabytes.
     links: HashSet<u64>,
 }
 
@@ -216,7 +216,7 @@ pub fn copy_contents(
     }
 }
 
-/// Reads exactly as many bytes as an entry declares, and fails if the file has become shorter.
+/// A reader that yields exactly the declared size of a transferred file, and fails if the file has become shorter.
 pub(super) struct Exact<'a> {
     path: &'a Path,
     contents: io::Take<&'a mut dyn Read>,

@@ -35,7 +35,8 @@ impl Error {
         )
     }
 
-    /// Adds context to an I/O error. A transfer error that passed through `Read` or `Write` is returned as it was.
+    /// Wraps an I/O error with a context message. If the I/O error itself wraps a file transfer error, returns that error
+    /// unchanged.
     pub fn io(context: impl Into<String>, source: io::Error) -> Error {
         source.downcast().unwrap_or_else(|source| Error::Io { context: context.into(), source })
     }

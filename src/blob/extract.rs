@@ -145,8 +145,8 @@ fn merge(from: &Dir, to: &Dir, parent: &Path, pass: Pass) -> Result<()> {
     Ok(())
 }
 
-/// Gives a new file the read and write permissions of the file that it replaces, so that a private file stays private. Also syncs
-/// it, so that a crash cannot lose both.
+/// Prepares an extracted file to replace an existing one. Copies the old file's read and write permissions, so that a private file
+/// stays private. Also syncs the new file to disk, so that a crash cannot lose both versions.
 fn prepare_replacement(dir: &Dir, name: &Path, old_mode: u32, new_mode: u32) -> io::Result<()> {
     let file = open_child(dir, name, OFlags::RDONLY)?;
     let executable_by_readers = new_mode & 0o111 & (old_mode >> 2);

@@ -58,7 +58,8 @@ pub struct Listed {
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkRef {
     pub hash: BlobHash,
-    /// The number of uncompressed bytes that the chunk holds or, for an index chunk, that the chunks it lists hold.
+    /// The uncompressed size of a data chunk in bytes. For an index chunk (a list of data chunks), the total size of the listed
+    /// chunks.
     pub size: u64,
     /// The chunk's size as stored, in bytes.
     pub stored: u32,

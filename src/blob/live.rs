@@ -33,7 +33,7 @@ enum Outcome {
 struct FrameWriter<'a>(&'a mut dyn Write);
 
 struct FrameReader<'a> {
-    /// The stream, limited to the rest of the current frame.
+    /// The input stream, wrapped so that reads stop at the end of the current protocol frame.
     input: io::Take<&'a mut dyn Read>,
     walked: Option<Walked>,
 }

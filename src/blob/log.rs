@@ -46,7 +46,7 @@ pub struct Header {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub rank: Option<u32>,
-    /// The position of `bytes` in everything that the rank has printed.
+    /// The byte offset of this record's text within the complete output of the rank (job process) that printed it.
     pub offset: u64,
     pub times: Vec<Printed>,
     pub bytes: Vec<u8>,
@@ -102,7 +102,7 @@ impl Record {
         Some(Record { rank, offset, times, bytes: body.to_vec() })
     }
 
-    /// Returns the part of the record from offset `from` on, unless that is empty.
+    /// Trims a log record so that it starts no earlier than the output offset `from`. Returns `None` if nothing is left.
     fn skip_to(mut self, from: u64) -> Option<Record> {
         let skipped = usize::try_from(from.saturating_sub(self.offset))
             .ok()
@@ -165,8 +165,8 @@ impl Log {
         Ok(records.boxed())
     }
 
-    /// Searches the log backwards: passes a rank's records to `find`, newest first, until `find` returns an offset in the rank's
-    /// output. Returns that record's file position and the offset. Without a match, returns the first record's position and 0.
+    /// Searches one rank's log records, newest first, until the callback `find` returns an offset in that rank's output. Returns
+    /// the matching record's position in the log file, and that offset. Without a match, returns the first record's position and 0.
     async fn search_back(
         &self,
         rank: Option<u32>,
@@ -194,8 +194,8 @@ impl Log {
     }
 }
 
-/// Returns a callback for searching a log backwards. Given records newest first, it returns the output offset at which the last
-/// `lines` lines begin.
+/// Returns a callback that finds where the last `lines` lines of a log begin, as `tail -n` does. It must be given the log's records
+/// newest first, and returns the offset in the output once it has seen enough lines.
 fn start_of_last(mut lines: u64) -> impl FnMut(&Record) -> Option<u64> {
     let mut searched = 0;
     move |record| {
@@ -211,7 +211,7 @@ fn start_of_last(mut lines: u64) -> impl FnMut(&Record) -> Option<u64> {
     }
 }
 
-/// Returns the size of the record with this `length` field, or `None` if it exceeds the `available` bytes.
+/// Returns the total size in bytes of a log record, given its length field. Returns `None` if the record is not fully buffered.
 fn framed_size(length: Option<&[u8; 4]>, available: usize) -> Result<Option<usize>> {
     match length.map(|length| u32::from_be_bytes(*length) as usize + 8) {
         Some(size) if size > MAX_RECORD_BYTES => Err(corrupt()),

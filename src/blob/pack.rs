@@ -13,7 +13,8 @@ use super::format::{self, ChunkRef, MAX_INDEX_REFS, Root, Summary};
 use crate::api::blob::MAX_CHUNK_SIZE;
 use crate::model::BlobHash;
 
-/// Target size of a chunk of file contents. An edit resends one or two chunks, and every other chunk costs a 32-byte query.
+/// Target size of a chunk of file contents, in bytes. It is a trade-off: after a file is edited, one or two whole chunks are
+/// uploaded again, while each unchanged chunk costs a 32-byte hash to check that the store has it.
 const CONTENTS_CHUNK_SIZE: usize = 128 << 10;
 const LISTING_CHUNK_SIZE: usize = 32 << 10;
 const MIN_INDEX_REFS: usize = 64;
@@ -39,9 +40,9 @@ pub struct Packer<'a> {
 #[derive(Default)]
 pub struct Sequence {
     pub indexes: Vec<ChunkRef>,
-    /// The data chunks that no index chunk lists yet.
+    /// The finished data chunks that have not been recorded in an index chunk (a list of data chunks) yet.
     pub chunks: Vec<ChunkRef>,
-    /// The bytes that are not in a data chunk yet.
+    /// The buffered bytes that have not been split into chunks yet.
     pub buffer: Vec<u8>,
     /// The total stored (compressed) size of the data chunks, in bytes.
     pub stored: u64,
@@ -53,8 +54,8 @@ struct Encoder<'a> {
 }
 
 impl<'a> Packer<'a> {
-    /// Starts a snapshot. New file data is appended to `contents`, which may hold the data of an earlier snapshot, as for a growing
-    /// log.
+    /// Starts building a directory snapshot. `contents` is empty for a new snapshot, or holds the file data of an earlier snapshot
+    /// to append to, as for a growing log.
     pub fn new(
         contents: Sequence,
         output: &'a mut dyn FnMut(Chunk) -> Result<()>,

@@ -18,8 +18,8 @@ use crate::model::{BlobHash, BlobKey, BlobKind, JobId};
 
 const CONCURRENT_TREES: usize = 8;
 
-/// Selects among the directory snapshots that a job has uploaded. A `task` or `node` of `None` selects all, and an `attempt` of
-/// `None` selects the latest that stored something.
+/// Selects which of a job's uploaded artifacts or checkpoints to read. By default it selects all tasks and nodes, and the latest
+/// attempt (run of a task) that uploaded something.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredFilter {
     pub job: JobId,
@@ -34,7 +34,7 @@ pub struct StoredFiles {
     store: Store,
     filter: StoredFilter,
     trees: Vec<(BlobKey, BlobHash)>,
-    /// Whether all tasks of an array job are selected.
+    /// Whether the files come from a whole job array, rather than from a single task.
     pub is_array: bool,
 }
 
@@ -132,7 +132,8 @@ impl StoredFiles {
         lists.try_flatten().boxed()
     }
 
-    /// Returns the first of the job's trees (directory snapshots) that contains `path`, and where the path is in it.
+    /// Searches the job's uploaded directory snapshots for `path`. Returns the first snapshot that has it, and the location of its
+    /// data.
     ///
     /// # Errors
     /// No tree has the path, or one cannot be read.
@@ -148,8 +149,8 @@ impl StoredFiles {
         Err(not_stored(self.filter, path))
     }
 
-    /// Returns, for each of the job's directory snapshots, a source from which to copy `path`, or `NotFound` if the snapshot lacks
-    /// it.
+    /// Returns a stream with one item for each of the job's uploaded directory snapshots: a reader that copies `path` from that
+    /// snapshot, or a `NotFound` error if the snapshot lacks the path.
     pub fn sources(&self, path: PathBuf) -> BoxStream<'static, Result<Source>> {
         let (filter, is_array) = (self.filter, self.is_array);
         let sources = self.open().and_then(move |(key, tree)| {

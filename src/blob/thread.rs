@@ -42,7 +42,7 @@ pub fn blocking_reader(
     (BlockingReader { receiver, current: Bytes::new(), has_ended: false }, feed.boxed())
 }
 
-/// Awaits `work` and returns its result. Meanwhile polls `feed`, the future that supplies `work` with data.
+/// Runs the future `work` to completion, while also polling the future `feed`, which supplies its input.
 pub async fn run_with<T>(feed: BoxFuture<'_, ()>, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     tokio::select! {
@@ -52,8 +52,8 @@ pub async fn run_with<T>(feed: BoxFuture<'_, ()>, work: impl Future<Output = T>)
     }
 }
 
-/// Turns blocking writes into an async stream. `start` receives a writer, and returns a future that writes to it on another thread.
-/// The stream yields the written bytes, and the future's error, if any.
+/// Turns blocking writes into an async byte stream. The callback `start` gets a blocking writer, and returns a future that writes
+/// to it on another thread. The stream yields the written bytes, and the future's error, if any.
 pub fn written_stream(
     start: impl FnOnce(Box<dyn Write + Send>) -> BoxFuture<'static, Result<()>>,
 ) -> BoxStream<'static, Result<Bytes>> {

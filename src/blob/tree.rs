@@ -150,8 +150,8 @@ impl Tree {
         Download::new(path, self.entries(), range.start, self.read(range))
     }
 
-    /// Reopens the snapshot's concatenated file contents for appending. Fetches only the last index chunk and, if it is small, the
-    /// last data chunk.
+    /// Prepares to append to the file data of a stored snapshot. Downloads only the end: the last index chunk (list of data
+    /// chunks), and the last data chunk if it is small enough to be rewritten.
     pub(super) async fn reopen_contents(&self) -> Result<Sequence> {
         let (indexes, stored) = (self.root.contents.clone(), self.root.stored);
         let mut sequence = Sequence { indexes, stored, ..Sequence::default() };
@@ -228,7 +228,7 @@ impl Listing {
     }
 }
 
-/// Returns the chunks that overlap the byte range `range`, each with the overlapping bytes as offsets within that chunk.
+/// Finds the chunks needed to read a byte range of stored data. Returns each with the part of it to read, relative to its start.
 fn overlapping(chunks: &[ChunkRef], range: &Range<u64>) -> Vec<(ChunkRef, Range<u64>)> {
     let mut start = 0;
     let overlaps = chunks.iter().filter_map(|chunk| {

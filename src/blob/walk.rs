@@ -20,8 +20,8 @@ const MAX_MESSAGES: usize = 20;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WalkOptions {
     pub limits: Limits,
-    /// Fail if anything changes while it is read. Otherwise a file is read up to the size that it had when it was opened, and only
-    /// a file that shrinks is an error.
+    /// Whether the directory walk fails if a file or directory changes while it is read. If not set, a file is read up to the size
+    /// that it had when it was opened, and only a file that shrinks is an error.
     pub require_unchanged: bool,
 }
 
@@ -35,7 +35,7 @@ pub struct Walked {
     pub refused: Vec<String>,
     /// Messages about FIFOs, sockets and devices.
     pub skipped: Vec<String>,
-    /// Messages about files that were sent although they changed meanwhile.
+    /// Messages about files that changed while they were read, and were sent anyway.
     pub changed: Vec<String>,
     pub entries: u64,
 }
@@ -118,7 +118,8 @@ impl<'a> Walker<'a> {
         Walker { sink, options, validator, walked: Walked::default() }
     }
 
-    /// Adds the direct child `name` of `parent`, and everything below it, under the name `path`.
+    /// Adds the entry `name` of the directory `parent` to the transfer, recursively. `path` is the name that it gets in the
+    /// transfer.
     ///
     /// # Errors
     /// See [`walk`].

@@ -114,7 +114,8 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     text
 }
 
-/// Returns the labelled lines about a job's data transfers, secrets, ports and service. Unused settings have an empty value.
+/// Returns the (label, value) rows of `drigs inspect` for a job's files, inputs, artifacts, checkpoints, secrets, ports and
+/// service. The value is empty for a setting that the job does not use.
 fn remote_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
     let remote = spec.remote();
     let service = remote.service.iter().map(|service| {

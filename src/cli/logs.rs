@@ -138,8 +138,7 @@ async fn show(args: LogsArgs, session: &mut Session<'_>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Prints the output of one attempt (run) of a task. Returns the attempt's number, or 0 if neither the request nor the log stream
-/// named it.
+/// Prints the output of one attempt (run) of a task. Returns the attempt's number, or 0 if it is unknown.
 async fn read(
     mut request: LogRequest,
     parts: Option<(Part, u32)>,

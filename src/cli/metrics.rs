@@ -20,8 +20,8 @@ struct WithMetrics<'a, T> {
 /// Maximum number of rows in the table of a job's attempts.
 const ATTEMPTS_OF_JOB: u32 = 20;
 
-/// Prints `view`, the details of a job or task, followed by the resource usage of each of its runs. `table` formats the details for
-/// table output.
+/// Prints the details of a job or task, followed by the resource usage of each of its runs. The `table` callback renders the
+/// details when the output format is a table.
 pub async fn show_with_details(
     target: TargetRef,
     view: &impl Serialize,

@@ -203,8 +203,8 @@ enum Command {
     Man { dir: PathBuf },
 }
 
-/// Runs the `drigs` client on a full command line, including the program name. `roles` describes the commands that start a
-/// service, such as `controller`, so that help and completions can list them.
+/// Runs the `drigs` client. `args` is the full command line, including the program name. `roles` is the clap definition of the
+/// daemon subcommands, such as `drigs controller`, so that help and completions can list them.
 pub fn main(
     args: impl IntoIterator<Item = OsString>,
     offline: &dyn Offline,

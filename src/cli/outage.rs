@@ -38,7 +38,8 @@ impl RetryingClient {
         RetryingClient { client, contact: Arc::new(Mutex::new(Contact::Never)) }
     }
 
-    /// Repeats `call` until it is answered. `hint` tells the user what to do if the outage lasts too long.
+    /// Repeats an API call while the cluster is unavailable. If the outage lasts too long, fails with `hint` added to the error
+    /// message.
     async fn retry(self, call: Call, hint: String) -> Result<Reply, ApiError> {
         loop {
             let mut error = match self.client.handle(call.clone()).await {

@@ -12,7 +12,8 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between progress lines when stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs a transfer of `total` bytes, and shows how many are `done`. A short transfer prints nothing.
+/// Awaits a file transfer while showing its progress. The callback `done` returns the number of bytes transferred so far. Nothing
+/// is printed if the transfer finishes quickly.
 pub async fn show<T>(
     screen: &mut Screen<'_>,
     action: &'static str,

@@ -41,8 +41,8 @@ pub(super) async fn wait_until_running(
     }
 }
 
-/// Returns a task's state and latest attempt. Any controller's answer that the task is running is accepted. Other answers are
-/// checked with the leader, because a follower's state can lag.
+/// Returns a task's state and latest attempt (run). Reads from any controller first, and trusts the answer if the task is running.
+/// Otherwise asks the leader, because a follower's state can lag.
 pub(super) async fn progress(api: &dyn Api, target: TargetRef) -> Result<Progress, ApiError> {
     let waiting = match read(api, target, Consistency::Stale).await {
         Ok(progress) if progress.state == TaskState::Running => return Ok(progress),

@@ -16,7 +16,7 @@ pub struct Session<'a> {
     /// Gives backup and recovery commands direct access to backup files and controller data directories. It needs no running
     /// cluster.
     pub offline: &'a dyn Offline,
-    /// The network client behind `api`, and its settings. `None` in tests with a fake API.
+    /// The concrete network client that implements the `api` field, and its connection settings. `None` in tests with a fake API.
     pub remote: Option<(&'a Client, &'a Connection)>,
 }
 

@@ -137,8 +137,8 @@ fn request(spec: JobSpec, user: &UserName) -> SubmitRequest {
     }
 }
 
-/// Returns whether the shell's job could run only on an older worker that cannot relay a terminal through the controllers, as can
-/// happen during an upgrade.
+/// Returns whether `drigs shell` must use its legacy connection method, because the only workers that could run the job are too old
+/// to relay a terminal through the controllers. This can happen during an upgrade.
 async fn needs_old_worker(spec: &JobSpec, session: &Session<'_>) -> Result<bool, Failure> {
     let workers = session.api.workers(session.consistency).await?;
     let old = workers.iter().filter(|it| !it.capabilities.contains(Capabilities::STREAMS)).count();
@@ -250,7 +250,7 @@ async fn open_stream(
     }
 }
 
-/// Waits until the shell's job has released its resources. The result makes `drigs` exit with the remote command's exit code.
+/// Waits until the job behind `drigs shell` has finished. The result makes `drigs` exit with the remote command's exit code.
 async fn finish(
     job: JobId,
     status: Option<ExitStatus>,

@@ -98,7 +98,7 @@ impl Prepared {
         self.upload.is_some()
     }
 
-    /// Uploads the job's files and submits the job. `build` turns the job spec into the submit request.
+    /// Uploads the job's files and submits the job. The `build` callback creates the submit request from the job spec.
     ///
     /// # Errors
     /// The upload fails, or the job is rejected.

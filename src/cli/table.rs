@@ -44,7 +44,8 @@ impl<'a, T> Table<'a, T> {
         self.push(header, &|item| cell(item).into())
     }
 
-    /// Shows or hides the columns that are added next. After `when(false)`, new columns are left out until `when(true)`.
+    /// Makes the columns that are added next conditional: after `when(false)`, new columns are left out of the table until
+    /// `when(true)`.
     pub fn when(self, enabled: bool) -> Self {
         Table { enabled, ..self }
     }

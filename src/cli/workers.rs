@@ -85,10 +85,10 @@ fn table(workers: &[WorkerView], screen: &Screen<'_>) -> String {
         .draw(screen)
 }
 
-/// Returns the text that says why a worker is not ready.
+/// Returns why a worker is not ready, for display.
 ///
-/// The text starts with `unreachable` if the worker's status is `SILENT`, or `unhealthy` if it is `UNWELL`. The statuses
-/// themselves cannot be renamed, because scripts written for DRIGS 0.2 compare them.
+/// The text starts with `unreachable` for the status `SILENT`, and with `unhealthy` for the status `UNWELL`, to explain those
+/// names. They cannot be changed, because scripts written for DRIGS 0.2 depend on them.
 pub fn reason(worker: &WorkerView) -> String {
     let state = (worker.state() != worker.status).then(|| worker.state().to_lowercase());
     state.into_iter().chain(worker.reason.clone()).collect::<Vec<_>>().join(": ")

@@ -122,8 +122,8 @@ impl Access {
         Ok(())
     }
 
-    /// Returns the user who owns a new job or a secret. An admin, such as a service, may act for the user `named` in the request.
-    /// Everyone else acts as themselves, and is denied if they explicitly name another user.
+    /// Decides which user owns a new job or a secret. For an admin, it is the user that the request names. For anyone else, it is
+    /// the caller, and a request that explicitly names another user is denied.
     fn owner(&self, named: &UserName, explicit: bool, action: &str) -> Result<UserName, ApiError> {
         let user = self.caller.restricted_to().unwrap_or(named);
         if !explicit || named == user {

@@ -33,7 +33,7 @@ pub struct Admission {
     calls_by_uid: RateLimiter<u32>,
 }
 
-/// Admits requests that another controller has authorized and forwarded.
+/// Authenticates API requests that another controller forwards to this one. The forwarding controller has already authorized them.
 pub struct PeerAdmission {
     pub admission: Admission,
     pub local: Arc<dyn Api>,
@@ -56,7 +56,7 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
 const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admission {
-    /// Creates the authenticator. `calls` is the rate limit for each token and uid in requests per second; 0 disables it.
+    /// Creates the authenticator. It limits each token and each local uid to `calls` requests per second; 0 disables the limit.
     pub(super) fn new(
         raft: Raft,
         clock: Clock,
@@ -236,7 +236,8 @@ impl Admission {
     }
 }
 
-/// Counts one call against the rate limit of `caller`. `kind` names the type of caller in the error.
+/// Counts one call against a caller's rate limit, and fails if the limit is exceeded. `kind` is the word for the caller in the
+/// error message, such as "token".
 fn count_call<K: Ord + Clone + fmt::Display>(
     limit: &RateLimiter<K>,
     caller: &K,

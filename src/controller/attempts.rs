@@ -14,7 +14,8 @@ use crate::state::State;
 pub struct LiveAttempt {
     pub owner: UserName,
     pub spec: Arc<JobSpec>,
-    /// The worker that runs each node of the attempt, or `None` for a node on which the attempt has ended.
+    /// The worker that runs each node of the attempt (one run of a task), by node index. An entry is `None` once that node has
+    /// finished.
     pub workers: Vec<Option<Uuid>>,
 }
 
@@ -56,8 +57,8 @@ pub fn ended(id: AttemptId) -> ApiError {
     ApiError::new(ErrorKind::Conflict, message)
 }
 
-/// Looks up the attempt `id` in the cluster state. Returns an error if it has ended, or `None` if a later Raft log entry could
-/// still create it.
+/// Looks up a running attempt (one run of a task) in this controller's copy of the cluster state. Returns an error if the attempt
+/// has ended, or `None` if it is unknown and may not have been replicated here yet.
 fn look_up(state: &State, id: AttemptId) -> Option<Result<LiveAttempt, ApiError>> {
     let Some(job) = state.jobs.get(&id.task.job) else {
         return (id.task.job.0 <= state.counters.jobs_submitted).then(|| Err(ended(id)));

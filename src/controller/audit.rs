@@ -1,5 +1,5 @@
-//! The audit log of one controller. Every change is written to the process log. Denied requests, and changes whose author is not
-//! in the Raft log, are also buffered for `drigs events` and for the history file.
+//! The audit log of one controller. Every request that changes the cluster is written to the process log. Denied requests, and
+//! changes for which the Raft log does not record the user, are also buffered for `drigs events` and for `history.db`.
 
 use std::{
     collections::VecDeque,
@@ -26,7 +26,7 @@ pub struct AuditLog {
 
 struct Buffer {
     records: Mutex<VecDeque<AuditRecord>>,
-    /// Every audit record with a sequence number above this value is still in the buffer.
+    /// The sequence number after which the in-memory buffer is complete. Earlier audit records may have been dropped from it.
     complete_after: AtomicU64,
     count: watch::Sender<u64>,
 }
@@ -37,7 +37,8 @@ pub struct AuditRecord {
     /// A sequence number that increases, even across controller restarts.
     pub number: u64,
     pub at: Timestamp,
-    /// The caller: a user name followed by the token's name or the uid, or `cluster`.
+    /// Who made the request: a user name followed by the token's name or the uid, or the text `cluster` for a holder of the cluster
+    /// secret.
     pub who: String,
     pub user: Option<UserName>,
     pub from: Option<IpAddr>,
@@ -51,7 +52,7 @@ pub struct AuditRecord {
 const LOG_TARGET: &str = "audit";
 const MAX_RECORDS: usize = 4096;
 
-/// Names of the actions for which the Raft log already records the requesting user.
+/// The audit names of the actions submit, cancel and hold. The Raft log already records who requested these actions.
 pub const SUBMIT: &str = SubmitRequest::ACTION;
 pub const CANCEL: &str = JobAction::Cancel.description();
 pub const HOLD: &str = JobAction::Hold.description();
@@ -81,8 +82,9 @@ impl AuditLog {
         AuditLog { clock: Arc::new(clock), buffer: Arc::new(buffer) }
     }
 
-    /// Buffers an audit record for `drigs events`, with a new sequence number and the current time. Keeps only denied and
-    /// successful requests. Skips a successful submit, cancel or hold, because the Raft log already records who requested it.
+    /// Buffers an audit record for `drigs events`, with a new sequence number and the current time. Skips requests that failed for
+    /// a reason other than being denied. Also skips a successful submit, cancel or hold, because the Raft log records who requested
+    /// it.
     pub fn keep<T>(&self, record: AuditRecord, result: &Result<T, ApiError>) {
         let denied = match result {
             Ok(_) if matches!(record.what, SUBMIT | CANCEL | HOLD) => return,
@@ -124,25 +126,25 @@ impl AuditLog {
         }
     }
 
-    /// Notes that audit records up to the sequence number `number` may exist outside the in-memory buffer, such as in the history
-    /// file. New records get higher numbers.
+    /// Makes new audit records get sequence numbers above `number`, and marks the in-memory buffer as complete only after that
+    /// number. Earlier records may exist elsewhere, such as in `history.db`.
     pub(super) fn continue_after(&self, number: u64) {
         self.buffer.complete_after.fetch_max(number, Ordering::SeqCst);
     }
 
-    /// Makes the audit sequence numbers, which derive from the clock, continue above any that this controller may have used before
-    /// it restarted.
+    /// Advances the audit sequence number to a value derived from the current time, so that no number from before the controller's
+    /// restart is used again.
     pub(super) fn continue_after_restart(&self) {
         self.continue_after((self.clock)().0 * 1000);
     }
 
-    /// Returns the sequence number above which every audit record is still in the in-memory buffer.
+    /// Returns the sequence number after which the in-memory buffer is complete. Earlier audit records may have been dropped from
+    /// it.
     pub(super) fn complete_after(&self) -> u64 {
         self.buffer.complete_after.load(Ordering::SeqCst)
     }
 
-    /// Returns the audit log's current position: existing records have at most this sequence number, and later ones get higher
-    /// numbers.
+    /// Returns the audit log's current sequence number. Every future record gets a higher one.
     pub fn latest(&self) -> u64 {
         let records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
         records.back().map_or(0, |last| last.number).max(self.complete_after())

@@ -140,8 +140,8 @@ pub struct Config {
     pub listen: SocketAddr,
     pub http: SocketAddr,
     pub token: Option<String>,
-    /// The role that this machine's users get when the cluster has no secret. It does not apply to root or the controller's own
-    /// user. `None` (`--insecure`) disables authentication in such a cluster.
+    /// The role of local Unix users who send no token, in a cluster that has no cluster secret. Root and the controller's own user
+    /// always have full access. `None` (`--insecure`) disables authentication in such a cluster.
     pub local_user_role: Option<Role>,
     pub tls: Option<Tls>,
     pub calls_per_second: u32,

@@ -20,8 +20,9 @@ use crate::store::{self, EventQuery, EventStream, HistoryDb, StoredEvent, end_of
 
 /// Maximum time for which a long-polling request waits for new events.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
-/// A reserved key in [`EventCursor::own`], a map that is otherwise keyed by controller ID. Its value is a hash of the cluster's ID.
-/// No controller has this ID, and older controllers pass the entry on unchanged.
+/// The key under which an event cursor stores a hash of the cluster's ID, to detect a cursor from another cluster. The entry shares
+/// the map [`EventCursor::own`] with the audit log positions, which are keyed by controller ID. No controller has this ID, and
+/// older controllers pass the entry on unchanged.
 const CLUSTER_KEY: u64 = 0;
 
 /// Reads the cluster events and audit records that this controller holds.
@@ -34,7 +35,8 @@ pub struct EventFeed {
 
 /// One page of the events from the Raft log.
 struct Logged {
-    /// The events in log order. If the query continued from a cursor, gap markers show where events are missing.
+    /// The cluster events in Raft log order. If the query continued from a cursor and some events are no longer available, a
+    /// placeholder event marks the gap.
     events: Vec<StoredEvent>,
     next: store::EventCursor,
     known_since: Timestamp,
@@ -42,7 +44,7 @@ struct Logged {
 
 /// The cluster events that a query found in the history file.
 struct Stored {
-    /// The cursor up to which events have been written to the history file.
+    /// The position in the Raft log up to which events have been written to `history.db`.
     position: store::EventCursor,
     events: Vec<StoredEvent>,
     known_since: Timestamp,
@@ -79,8 +81,8 @@ impl EventFeed {
         }
     }
 
-    /// Returns a line that says who cancelled a job or task, and when. Only events record this, so the result is `None` once the
-    /// event has been dropped.
+    /// Returns a line that says who cancelled a job or task, and when. Only the event history records this, so the result is `None`
+    /// once the cancellation event has been discarded.
     pub(super) async fn who_cancelled(&self, target: TargetRef, now: Timestamp) -> Option<String> {
         let job = target.job();
         let job_prefix = format!("job {job} ");
@@ -140,8 +142,8 @@ impl EventFeed {
         page
     }
 
-    /// Whether a cursor comes from another cluster, or from this one before a restore or recovery. The same log position may then
-    /// name a different event.
+    /// Whether a client's pagination cursor for events was issued by another cluster, or by this one before a restore or recovery.
+    /// Such a cursor is invalid, because its Raft log position may now refer to a different event.
     fn is_foreign(&self, cursor: &EventCursor, consistency: Consistency) -> bool {
         let hashes = cursor.own.get(&CLUSTER_KEY).zip(self.cluster_hash());
         // A cursor from an older controller has no hash. After a linearizable read, no valid cursor lies beyond the log.
@@ -279,8 +281,8 @@ pub fn has_gap(page: &EventPage) -> bool {
     page.events.iter().any(|event| event.event == StoredEvent::GAP)
 }
 
-/// Fills in the events that are missing from `page`, which was read from the cursor `after`. If one of the other controllers' pages
-/// has no gap, its cluster events replace those in `page`. Audit records are kept.
+/// Completes a page of events that has a gap because this controller lacks some events after the cursor `after`. If another
+/// controller returned a page without a gap, its cluster events replace those in `page`. Audit records are kept.
 pub fn fill_gap(page: &mut EventPage, after: &EventCursor, others: &[(NodeId, EventPage)]) {
     let cluster = |page: &EventPage| page.next.own.get(&CLUSTER_KEY).copied();
     let is_complete = |other: &&EventPage| {
@@ -294,8 +296,8 @@ pub fn fill_gap(page: &mut EventPage, after: &EventCursor, others: &[(NodeId, Ev
 
 /// Adds the audit records of other controllers to this controller's page of events, and sorts the page by time.
 ///
-/// If the client asked for the newest N events, pass N as `limit`; the page is cut to that size. A controller lacks the events
-/// from before it joined, and may lack some from when it was down, so the page is first filled from the other controllers.
+/// If the client asked for the newest N events, pass N as `limit`. The page then also gets the cluster events that only other
+/// controllers have, such as those from before this one joined or while it was down, and is cut to N events.
 pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, limit: Option<usize>) {
     let complete_since = page.known_since_at;
     let (mut records, logged): (Vec<_>, _) = page.events.drain(..).partition(is_audit);

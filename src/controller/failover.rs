@@ -12,15 +12,15 @@ use uuid::Uuid;
 use crate::model::{Millis, RenewalReport, Renewers, Timestamp, Worker, WorkerId};
 use crate::state::Command;
 
-/// What the leader has learned in its term about run leases (workers' time-limited permissions to run attempts): where the voters
-/// run, what the workers reported, and which controllers have stopped renewing.
+/// The data from which the leader makes fast failover decisions: the machine of each Raft voter, each worker's latest report, and
+/// which controllers have stopped renewing which worker's run lease (time-limited permission to run jobs). It lasts for one term.
 #[derive(Clone, Debug, Default)]
 pub struct Observations {
     /// The boot id of each voter's machine, or `None` if the voter has not answered this leader.
     voters: BTreeMap<u64, Option<String>>,
     workers: BTreeMap<WorkerId, RenewalReport>,
-    /// For each worker and controller: the version of the worker's run lease that the controller has stopped renewing, and the
-    /// latest time at which it may have renewed that lease.
+    /// The controllers' confirmations that they have stopped renewing a worker's run lease (permission to run jobs). Maps (worker,
+    /// controller) to (lease version, latest possible time of the last renewal).
     fences: BTreeMap<(WorkerId, u64), (u64, Timestamp)>,
 }
 
@@ -30,8 +30,8 @@ pub struct Observations {
 pub struct Renewals {
     fences: Fences,
     renewed_at: BTreeMap<Uuid, Timestamp>,
-    /// The time from which the record of lease renewals is complete. A worker with no entry may have renewed its lease as late as
-    /// this.
+    /// The time from which this controller has a record of every lease renewal. For a worker with no recorded renewal, this time is
+    /// assumed as its last one.
     known_since: Timestamp,
 }
 
@@ -39,7 +39,7 @@ pub struct Renewals {
 /// refusal must be on disk before it is confirmed to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fences {
-    /// Lease versions up to and including this one are never renewed, for any worker.
+    /// This controller refuses to renew any worker's run lease (permission to run jobs) whose version is at most this number.
     floor: u64,
     versions: BTreeMap<Uuid, u64>,
 }
@@ -64,8 +64,8 @@ impl Observations {
         };
     }
 
-    /// Records that `controller` has durably stopped renewing `version` of a worker's run lease, and last renewed it no later than
-    /// `renewed`.
+    /// Records a controller's confirmation that it has permanently stopped renewing one version of a worker's run lease (permission
+    /// to run jobs). `renewed` is the latest time at which it may have renewed that lease.
     pub fn record_fence(
         &mut self,
         worker: WorkerId,
@@ -104,9 +104,9 @@ impl Observations {
         })
     }
 
-    /// Chooses the voters that may renew the run lease of a worker on `machine`. Voters on the same machine are left out: they
-    /// would fail together with the worker, and could then not confirm that they have stopped renewing. They are included if the
-    /// cluster has no quorum without them anyway.
+    /// Chooses which Raft voters may renew a worker's run lease (permission to run jobs). Voters on the worker's own machine are
+    /// left out: failover needs every chosen voter to confirm that it has stopped renewing, and these would fail together with the
+    /// worker. They are included if losing that machine would cost the cluster its quorum anyway.
     fn renewers_for(&self, machine: &str, current: &Renewers) -> BTreeSet<u64> {
         let is_remote = |(id, known): &(&u64, &Option<String>)| match known {
             Some(known) => known != machine,
@@ -141,7 +141,8 @@ impl Renewals {
         true
     }
 
-    /// Stops renewing `version` and earlier versions of the run lease of `worker`. Returns the time since its last possible renewal.
+    /// Stops renewing a worker's run lease (permission to run jobs), for all lease versions up to `version`. Returns the time since
+    /// this controller may last have renewed it.
     pub fn fence(&mut self, worker: Uuid, version: u64, now: Timestamp) -> Millis {
         self.fences.add(worker, version);
         now.since(self.renewed_at.get(&worker).copied().unwrap_or(self.known_since))
@@ -153,7 +154,8 @@ impl Renewals {
 }
 
 impl Fences {
-    /// Returns a value that refuses every lease renewal. A controller uses it if it cannot read its saved list of refused leases.
+    /// Returns a refusal list that covers every worker's run lease (permission to run jobs), so that none is renewed. A controller
+    /// uses it as the safe default if it cannot read its saved list.
     pub fn refuse_all() -> Fences {
         Fences { floor: u64::MAX, versions: BTreeMap::new() }
     }

@@ -25,7 +25,7 @@ pub struct Fencer {
 #[derive(Clone, Copy)]
 struct Asked {
     at: Instant,
-    /// Whether the voter failed a request to stop renewing a worker's lease. Used to log the failure only once.
+    /// Whether the leader's request that this voter stop renewing a worker's lease has failed. Used to log the failure only once.
     has_failed: bool,
 }
 

@@ -59,7 +59,7 @@ pub struct ConnectedWorker {
 const OUTBOUND_CAPACITY: usize = 64;
 /// Time allowed for a worker's first message, so that idle connections cannot stay open.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// The cluster version (feature level) from which each worker's heartbeat timeout is stored in the replicated state.
+/// The first cluster feature level (version) at which each worker's heartbeat timeout is stored in the replicated state.
 const RECORDED_LEASE_LEVEL: u32 = 3;
 /// Worker clock skew above which the controller logs a warning.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
@@ -165,7 +165,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Registers a worker through Raft. Any attempt results that the worker has not reported yet are committed first.
+    /// Registers a connecting worker through Raft. First commits the results of any task runs that the worker finished but could
+    /// not report.
     async fn register(
         &self,
         term: &Term,
@@ -380,8 +381,8 @@ impl Session {
         self.hub.raft.read(|state| !state.tokens.contains(&name))
     }
 
-    /// Sends the controller addresses if they changed, so that the worker can reconnect after its known controllers are replaced.
-    /// Returns false if the session should end.
+    /// Sends the worker the current controller addresses if they have changed, so that it can still reconnect after all controllers
+    /// that it knew are replaced. Returns false if the session should end.
     async fn send_members(&mut self, controllers: Vec<String>) -> bool {
         if controllers == self.welcome.controllers {
             return true;
@@ -390,8 +391,8 @@ impl Session {
         self.outbound.send(ControllerMessage::Welcome(self.welcome.clone())).await.is_ok()
     }
 
-    /// Renews the worker's lease, commits the reported changes and replies with its assignments. Returns false if the session
-    /// should end.
+    /// Handles a worker's periodic status report: renews its lease, commits the reported changes through Raft, and replies with the
+    /// tasks that it should run. Returns false if the session should end.
     async fn handle_report(&self, report: &Report, sent: &mut Sent) -> bool {
         if !self.term.renew(self.worker) {
             // Without a quorum this leader's state may be stale, so it must not reply.
@@ -502,8 +503,8 @@ impl ClockOffset {
     }
 }
 
-/// What the leader last sent to a worker: which of the worker's reports it acknowledged, and which version of the list of
-/// attempts to run.
+/// What the leader last sent to a worker: the number of the status report that it acknowledged, and the version of the worker's
+/// task assignments.
 #[derive(Default)]
 struct Sent {
     report_number: u64,

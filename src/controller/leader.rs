@@ -26,7 +26,7 @@ pub type SharedPlanner = Arc<Mutex<Planner>>;
 
 /// Interval at which an idle leader checks time-based conditions such as lease expiry.
 const TICK: Duration = Duration::from_millis(100);
-/// After a scheduling round that changed nothing, the leader sleeps this many times as long as the round took, but at most
+/// After a scheduling round that changed nothing, the leader sleeps for the round's duration multiplied by this factor, but at most
 /// [`TICK`]. This limits an idle leader's CPU use.
 const IDLE_BACKOFF_FACTOR: u32 = 5;
 /// If the leader's clock jumps forward by more than this, the leader restarts its reconcile loop and renews all worker leases.

@@ -15,8 +15,9 @@ use crate::scheduler::MeasuredVram;
 
 /// A worker's lease: how long the leader waits for a heartbeat before it considers the worker unreachable.
 ///
-/// A leader may act for a quarter of this time without a quorum. A worker keeps its jobs running for at least half of it without
-/// a leader. The two add up to less than the lease, so an old attempt stops before its replacement starts.
+/// A leader that has lost its quorum may keep acting for a quarter of the lease. A worker that has lost the leader keeps its jobs
+/// running for at least half of it. The two periods add up to less than the lease, so that a task stops on the old worker before it
+/// is restarted on another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     pub length: Millis,
@@ -41,14 +42,15 @@ pub struct Leases {
     usage: BTreeMap<WorkerId, Arc<[GpuUsage]>>,
     gpu_trouble: BTreeMap<WorkerId, String>,
     isolation: BTreeMap<WorkerId, Isolation>,
-    /// Measured VRAM for the planner, rounded so that small changes do not trigger replanning.
+    /// The measured VRAM use of each GPU, as input for the scheduler. It is rounded, so that small changes do not trigger
+    /// rescheduling.
     vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
 }
 
 /// VRAM measurements are rounded down to a multiple of this many bytes, so that small changes do not trigger rescheduling.
 const VRAM_GRANULARITY: u64 = 64 << 20;
-/// A timeout is divided by this number to get its safety margin for clock drift between machines. The margin, about 3%, is far
-/// above real drift and costs little.
+/// The safety margin for clock drift between machines, as a divisor: a timeout is extended by 1/32 of its length. That is about 3%,
+/// which is far above real drift and costs little.
 const CLOCK_TOLERANCE: u64 = 32;
 
 impl Lease {
@@ -72,9 +74,9 @@ impl Lease {
     }
 }
 
-/// Converts a GPU's memory reading into the scheduler's input: how much VRAM is used by DRIGS jobs, and how much by other
-/// programs. Values are rounded down. Memory whose owner is unknown counts as used by jobs, so it reduces the schedulable VRAM
-/// only if the jobs' total then exceeds what they were allocated.
+/// Converts a GPU's memory reading into the scheduler's input: the VRAM used by DRIGS jobs and by other programs, rounded down.
+/// Memory that cannot be attributed to a process counts as used by jobs, so it matters only if their total then exceeds their
+/// allocation.
 fn measured(usage: &GpuUsage) -> MeasuredVram {
     let round_down = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRANULARITY * VRAM_GRANULARITY);
     MeasuredVram {
@@ -129,7 +131,7 @@ impl Leases {
         self.joining.contains(&worker)
     }
 
-    /// Records that `worker` disconnected. Its lease stays valid for the attempts that it runs.
+    /// Records that a worker disconnected. This does not end its lease, so its running tasks are not yet considered lost.
     pub fn record_disconnect(&mut self, worker: WorkerId) {
         self.disconnected.insert(worker);
     }
@@ -162,8 +164,8 @@ impl Leases {
         self.isolation.get(&worker)
     }
 
-    /// Records the current GPU usage of `worker`. `trouble` describes a driver error, if any, because of which the worker may
-    /// have more GPUs than it reports.
+    /// Records a worker's current GPU usage. `trouble` is the GPU driver error that the worker reported, if any; some of its GPUs
+    /// may then be missing from the report.
     pub fn record_gpus(&mut self, worker: WorkerId, usage: &[GpuUsage], trouble: Option<&String>) {
         match trouble {
             Some(reason) => self.gpu_trouble.insert(worker, reason.clone()),
@@ -258,12 +260,11 @@ impl Leases {
         }
     }
 
-    /// Returns the time by which an unreachable worker has certainly frozen an attempt because its run lease (time-limited
-    /// permission to run) expired. Returns `None` until every controller that could renew the lease has confirmed that it no longer
-    /// will.
+    /// Returns the time by which an unreachable worker has certainly paused its jobs because its run lease (time-limited permission
+    /// to run them) expired. Returns `None` until every controller that could renew the lease has confirmed that it no longer will.
     ///
-    /// The lease counts from the worker's last report to this leader, its last renewal, or the last moment at which the previous
-    /// leader could have answered it, whichever is latest.
+    /// The lease is counted from the latest of: the worker's last report to this leader, the last renewal by any controller, and
+    /// the last moment at which the previous leader could have replied to the worker.
     pub fn frozen_at(&self, id: WorkerId, worker: &Worker, run_lease: Millis) -> Option<Timestamp> {
         let renewed = self.failover.last_renewal(id, &worker.renewers)?;
         let longest = Lease { length: self.lease.length.max(worker.lease) };

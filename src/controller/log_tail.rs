@@ -7,8 +7,8 @@ use crate::model::{AttemptId, Bytes, EndReason, Ending, Tail};
 /// Number of output lines that `drigs explain` shows for a failure.
 const EXCERPT_LINES: usize = 5;
 
-/// Converts the stored last lines of an attempt's output to a log chunk. If they are not the whole output, the chunk starts with
-/// `reason`, which says why the worker cannot send the rest.
+/// Builds a log response from the last lines of output that were saved with a task's result. If they are not the whole output, they
+/// are preceded by a notice with `reason`, which says why the worker cannot send the rest.
 pub fn to_chunk(tail: &Tail, attempt: AttemptId, request: &LogRequest, reason: &str) -> LogChunk {
     let from = usize::try_from(request.from).unwrap_or(usize::MAX);
     let is_other = request.rank.is_some() && tail.rank.is_some() && tail.rank != request.rank;

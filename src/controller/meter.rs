@@ -1,5 +1,5 @@
-//! Accumulates the utilization of allocated GPUs from worker reports. It changes too often for the Raft log, so each controller
-//! stores what it measured as leader, and usage reports sum over all controllers.
+//! Accumulates the utilization of allocated GPUs from worker reports. The data changes too often to replicate through Raft, so each
+//! controller stores what it measured while it was the leader, and usage reports add up the data of all controllers.
 
 use std::{
     collections::BTreeMap,

@@ -19,7 +19,8 @@ use crate::state::Rejection;
 
 /// Time allowed for a worker to open a requested log stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shorter timeout for a worker to open a log stream, used when an uploaded copy of most of the output is available as a fallback.
+/// Timeout for a worker to open a log stream when the blob store has a partial copy of the log. It is shorter than usual, because
+/// that copy can be served instead.
 const STORED_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of workers to ask at once when it is not known which of them has an attempt's output.
 const SEARCH_CONCURRENCY: usize = 32;
@@ -135,7 +136,8 @@ impl OutputReader {
         })
     }
 
-    /// Opens the output of an earlier attempt. `latest` is the highest attempt number to expect.
+    /// Opens the output of an earlier attempt (run) of a task, from the blob store or from a worker. If the request names no
+    /// attempt, looks for the newest one, up to the attempt number `latest`.
     async fn find_output(&self, request: &LogRequest, latest: u32) -> Result<LogStream, ApiError> {
         let attempts = request.attempt.map_or(1..=latest, |wanted| wanted..=wanted);
         let (wanted, node) = (*attempts.end(), request.rank.is_none().then_some(request.node));
@@ -159,8 +161,9 @@ impl OutputReader {
         stored.open(&self.storage, request, unfinished_note(&error, None, request)).await
     }
 
-    /// Asks all connected workers for the output of an earlier attempt, because the cluster state no longer records where it ran.
-    /// Returns the number and the output of the attempt `wanted`, or else of the newest that matches the request.
+    /// Asks all connected workers for the output of an earlier attempt (run) of a task, because the cluster state no longer records
+    /// where it ran. Returns the attempt's number and its output. If no worker has attempt number `wanted`, returns the newest
+    /// attempt that matches the request.
     async fn ask_workers(
         &self,
         request: &LogRequest,
@@ -235,8 +238,8 @@ impl OutputReader {
         }
     }
 
-    /// Returns the error to report when no worker supplied an attempt's output. `without` lists the workers that replied that
-    /// they do not have it.
+    /// Returns the error to report when no worker supplied the output of an attempt (run of a task). `without` is the set of
+    /// workers that replied that they do not have the output.
     fn search_error(&self, attempt: AttemptId, without: &BTreeSet<WorkerId>) -> ApiError {
         let is_start = |it: &ClusterEvent| matches!(&it.what, EventKind::Started { attempt: id, .. } if *id == attempt);
         let found = self.raft.events().read(None, 1, is_start);
@@ -332,7 +335,7 @@ fn not_started(task: TaskId) -> ApiError {
     ApiError::new(ErrorKind::Conflict, message)
 }
 
-/// Returns the note to append to an uploaded log whose end was never uploaded. `error` says why the worker cannot send the rest.
+/// Returns the notice to append to a partly uploaded log. It says that later output is missing, and why the worker cannot send it.
 fn unfinished_note(error: &ApiError, tail: Option<&Tail>, request: &LogRequest) -> String {
     let note = format!("drigs: {}; any later output was not uploaded", error.message);
     match tail.filter(|tail| tail.rank.is_none() || tail.rank == request.rank) {

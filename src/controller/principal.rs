@@ -72,7 +72,7 @@ impl Principal {
         self.caller()?.require(needed, action)
     }
 
-    /// Checks that the caller is an admin, or is `owner` and has the role `user`.
+    /// Checks that the caller is either an admin, or the given owner with at least the `user` role.
     pub fn require_owner(&self, owner: &UserName, action: &str) -> Result<(), ApiError> {
         self.require(Role::User, action)?;
         if self.caller()?.restricted_to().is_some_and(|user| user != owner) {

@@ -12,7 +12,8 @@ use crate::model::{
 use crate::scheduler::{Planner, View};
 use crate::state::{Command, State};
 
-/// Limits how much expired job data one reconcile round deletes: it selects no further jobs once it has reached this many uploads.
+/// Limits how much expired job data one round of the leader's reconcile loop deletes. The round stops selecting jobs once their
+/// uploads (logs, artifacts and so on) total this number.
 const EXPIRED_PER_ROUND: usize = 512;
 
 /// Limits on the work per reconcile round and on the history kept in memory.
@@ -101,14 +102,15 @@ pub fn vacate_command(state: &State, worker: WorkerId, leaving: bool) -> Option<
     (is_supported && state.attempts_on(worker).any(is_running)).then_some(command)
 }
 
-/// After a cluster restore, a worker may still run attempts that the restored state does not know. Returns the command that puts
-/// the worker back in service once it reports that none remain.
+/// After the cluster is restored from a backup, a worker may still run tasks that the restored state does not know about. Once the
+/// worker reports that none remain, this returns the command that lets it receive new tasks.
 pub fn settle_command(state: &State, worker: WorkerId, settled: bool) -> Option<Command> {
     let row = state.workers.get(&worker).filter(|row| row.estranged && settled)?;
     Some(Command::SettleWorker { worker, epoch: row.epoch })
 }
 
-/// Returns the command that records a worker's capabilities, if it registered before the cluster was upgraded to store them.
+/// Returns the command that records which optional features a worker supports, or `None` if they are already recorded. It is needed
+/// for workers that registered before the cluster was upgraded to store them.
 pub(crate) fn capabilities_command(
     state: &State,
     worker: WorkerId,
@@ -134,11 +136,12 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
     }
 }
 
-/// Returns all assignments of `worker`: first the attempts to run now, then those sent ahead to start when capacity frees up.
+/// Returns the attempts (runs of tasks) that are assigned to a worker: first those to run now, then those that are queued on the
+/// worker until it has free capacity.
 ///
-/// Returns `None` while the worker is marked unreachable. The leader may already have proposed to declare one of its attempts
-/// lost (`GiveUpAttempt`). Sending assignments would keep that attempt running while its task is retried elsewhere. The risk ends
-/// when the worker's reconnection commits: by then, the proposal has been applied or has become invalid.
+/// Returns `None` while the worker is marked unreachable, because the leader may already have proposed to declare one of its
+/// attempts lost (`GiveUpAttempt`). Sending assignments would keep that attempt running while its task is retried elsewhere. Once
+/// the worker's reconnection is committed, any such proposal has been applied or has become invalid.
 pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Assignment>> {
     state.workers.get(&worker).filter(|row| row.is_connected())?;
     let waiting: BTreeSet<AttemptId> = state.prefetched(worker).collect();
@@ -191,9 +194,9 @@ fn master(state: &State, id: AttemptId, attempt: &Attempt) -> Option<Master> {
     })
 }
 
-/// Chooses the port on which the nodes of a distributed attempt connect to `first`, the worker of rank 0. The port is below the
-/// ephemeral range and `torchrun`'s default. Concurrent attempts rarely get the same port, even across clusters on one machine.
-/// If they do, the retry uses another port.
+/// Chooses the rendezvous port of a distributed job, on which its nodes connect to the worker that runs rank 0. The port is below
+/// the ephemeral range and `torchrun`'s default. Concurrent jobs rarely get the same port, even across clusters on one machine. If
+/// they do, the retry uses another port.
 fn master_port(AttemptId { task, number }: AttemptId, first: &Worker) -> u16 {
     const FIRST: u64 = 20_000;
     const COUNT: u64 = 9_400;
@@ -230,11 +233,11 @@ fn give_up_attempts(
     }
 }
 
-/// Returns the run lease (time-limited permission to run) of an attempt on an unreachable worker, if the attempt has one and
-/// another worker could take over its task now.
+/// Checks whether an attempt (run of a task) on an unreachable worker can fail over to another worker now. If so, returns its run
+/// lease: how long it keeps executing without contact with a controller. Returns `None` if it has no run lease.
 ///
-/// That other worker must have been connected for a whole lease. After a network outage, the workers return within seconds of each
-/// other, and the first must not cause the frozen attempts of the rest to be given up.
+/// The other worker must have been connected for a full heartbeat timeout. After a network outage, workers reconnect within seconds
+/// of each other, and the first to return must not take over the paused tasks of the rest.
 fn movable_run_lease(
     state: &State,
     leases: &Leases,
@@ -254,8 +257,8 @@ fn movable_run_lease(
     part.run_lease.filter(|_| state.workers.iter().any(can_take_over))
 }
 
-/// Returns, for each controller id, the run leases (permissions to run attempts) that it must stop renewing before the tasks on
-/// unreachable workers can be restarted elsewhere.
+/// Finds the unreachable workers whose tasks could restart elsewhere. Returns, by controller id, the workers whose run lease
+/// (permission to run jobs) that controller must first stop renewing.
 pub fn pending_fences(
     state: &State,
     leases: &Leases,

@@ -31,8 +31,8 @@ pub struct Recorder {
 const MAX_BATCH: usize = 1000;
 /// Average interval between writes to `history.db` in a busy cluster, so that events are written in batches.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of writes that may happen in a burst, without waiting for `BATCH_INTERVAL`. A quiet cluster thus stores each event at
-/// once, before a crash can lose it.
+/// Number of writes to `history.db` that may happen in a burst, without waiting for `BATCH_INTERVAL`. This lets a quiet cluster
+/// store each event at once, before a crash can lose it.
 const BURST_WRITES: u32 = 20;
 /// After each write to `history.db`, the writer pauses at least this many times as long as the write took. This leaves the CPU and
 /// the disk to the Raft log.
@@ -44,7 +44,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Recorder {
-    /// Starts to record the events of `feed`, and the utilization that `api` reports.
+    /// Starts the background tasks that write cluster events, audit records and utilization samples to `history.db`.
     pub fn start(
         feed: EventFeed,
         api: Arc<dyn Api>,
@@ -130,8 +130,8 @@ struct Written {
     is_complete: bool,
 }
 
-/// Writes one batch to `history.db`: the buffered events that are newer than the last stored one, and the audit records after the
-/// sequence number `last_record`. Events that Raft replays after a crash are not newer, so they are not stored twice.
+/// Writes one batch of new cluster events and audit records to `history.db`. `last_record` is the sequence number of the last audit
+/// record already stored. Events that are already stored are skipped, even if Raft replays them after a crash.
 fn write_batch(
     db: &mut HistoryDb,
     feed: &EventFeed,

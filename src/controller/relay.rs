@@ -211,8 +211,8 @@ impl StreamHandler for Relay {
     }
 }
 
-/// Aborts a stream when its client's or worker's token is revoked or its attempt ends. Holds `_permit`, the stream's slot in the
-/// limit on open streams, until the stream is closed.
+/// Watches an open stream, and aborts it when the client's or worker's token is revoked or the task stops running. The stream
+/// counts against the limit on open streams until this function returns.
 async fn supervise(
     stream: Monitor,
     raft: Raft,

@@ -42,8 +42,8 @@ struct Inner {
 
 #[derive(Serialize, Deserialize)]
 struct FenceFile {
-    /// The cluster that the file belongs to. The saved lease versions mean nothing in another cluster, or in this one after a
-    /// restore or recovery.
+    /// The ID of the cluster for which `fences.json` was written. The file's lease versions are not valid in another cluster, or in
+    /// this one after a restore or recovery.
     cluster_id: String,
     fences: Fences,
 }

@@ -73,7 +73,8 @@ impl Secrets {
         self.propose(SecretChange::Put { id, key_id, ciphertext }).await
     }
 
-    /// Encrypts a value with the cluster's key. Returns the key's id and the ciphertext, which is bound to `id`.
+    /// Encrypts a secret's value with the cluster's key. Returns the key's id and the ciphertext, which can be decrypted only with
+    /// the same secret id (user and name).
     pub async fn encrypt(
         &self,
         id: &SecretId,

@@ -11,8 +11,8 @@ use tracing::{info, warn};
 
 use crate::raft::Raft;
 
-/// Shortens the wait for an overdue backup at startup. Each controller normally delays its backups by a different amount, so that
-/// they do not coincide. For an overdue backup, that delay is divided by this number.
+/// The divisor that shortens a controller's startup delay when it has missed a scheduled backup. Controllers stagger their backups
+/// with different offsets; an overdue backup waits only for the offset divided by this number.
 const CATCH_UP_DIVISOR: u32 = 100;
 
 pub async fn run(
@@ -45,8 +45,8 @@ pub async fn run(
     }
 }
 
-/// Returns how far into each backup interval this controller makes its backup. Controllers take turns, so that their disks do not
-/// all fill up at once.
+/// Returns this controller's offset within the backup interval. The offsets stagger the controllers' backups, so that their disks
+/// do not all fill up at once.
 fn offset(raft: &Raft, every: Duration) -> Duration {
     let members = raft.status().members;
     let before = members.iter().filter(|member| member.id < raft.id()).count() as u32;

@@ -20,7 +20,8 @@ pub struct StoredLog {
 }
 
 impl StoredLog {
-    /// Finds the uploaded logs of the task's newest attempt in the range `attempts`. With `node`, considers only that node's log.
+    /// Finds the uploaded logs of a task's newest attempt (run) among the given attempt numbers. If a node index is given,
+    /// considers only that node's log.
     pub fn find(
         state: &State,
         request: &LogRequest,
@@ -43,8 +44,8 @@ impl StoredLog {
         self.nodes.iter().all(|log| log.complete)
     }
 
-    /// Streams the requested output from the uploaded logs. If the end of the output was never uploaded, appends the text
-    /// `unfinished`.
+    /// Streams the requested job output from the uploaded logs. If the end of the output was never uploaded, appends the notice
+    /// that the caller passes as `unfinished`.
     pub async fn open(
         &self,
         storage: &Storage,

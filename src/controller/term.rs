@@ -132,8 +132,8 @@ impl Term {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns a snapshot of the worker leases, updated with the time at which a quorum last acknowledged this leader. The leader
-    /// may act on the leases only if that time is recent.
+    /// Returns a snapshot of the worker leases, after refreshing its record of when a quorum last acknowledged this leader. That
+    /// time must be recent for the leader to assign work or renew leases.
     pub fn leases_now(&self) -> Arc<Leases> {
         self.change_leases(|leases| self.refresh_quorum(leases));
         self.leases()

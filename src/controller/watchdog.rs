@@ -43,8 +43,8 @@ struct StallDetector {
 }
 
 impl StallDetector {
-    /// Records the Raft term and the reconcile loop's iteration count (`None` on a follower), and returns whether the loop is
-    /// stuck.
+    /// Records one watchdog check, and returns whether the leader's reconcile loop has made no progress for too many checks in a
+    /// row. The argument is the current Raft term and the loop's iteration count, or `None` on a follower.
     fn is_stuck(&mut self, now: Option<(u64, u64)>) -> bool {
         self.checks = if now.is_some() && now == self.last { self.checks + 1 } else { 0 };
         self.last = now;

@@ -13,7 +13,7 @@ pub struct Slice {
     pub cpus: MilliCpus,
     pub memory: Bytes,
     pub gpus: Vec<GpuGrant>,
-    /// The first of the distributed job's ranks (processes) on this worker, which runs `first_rank..first_rank + ranks`.
+    /// The lowest rank (process number in a distributed job) on this worker. The worker's other ranks follow consecutively.
     pub first_rank: u32,
     pub ranks: u32,
 }
@@ -31,8 +31,8 @@ pub struct GpuGrant {
 pub struct Placement {
     pub task: TaskId,
     pub slices: Vec<Slice>,
-    /// Whether the attempt is sent to the worker before there is room for it. It waits there, holding no resources, until another
-    /// attempt of its job ends. This saves a round trip to the controller between short tasks.
+    /// Whether the task is queued on a busy worker in advance. It waits there, holding no resources, until another task of the same
+    /// job ends. This saves a round trip to the controller between short tasks.
     pub prefetch: bool,
     /// The job's [revision](crate::model::Job::revision) (its number of updates) when the scheduler planned this placement.
     #[serde(default, skip_serializing_if = "is_default")]

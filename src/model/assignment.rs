@@ -40,8 +40,8 @@ pub struct Assignment {
     pub spec: Arc<JobSpec>,
     /// How long the attempt keeps running without contact with a leader.
     pub lost_after: LostAfter,
-    /// If set, the worker freezes (pauses) the attempt after this long without contact with any controller. When `lost_after`
-    /// expires, such an attempt is also frozen instead of stopped.
+    /// Set for fast failover: the worker pauses the attempt (this run of the task) after this long without contact with any
+    /// controller. Such an attempt is also paused, not stopped, when its timeout for losing the leader (`lost_after`) expires.
     pub run_lease: Option<Millis>,
     /// If set, the worker must stop the attempt.
     pub stop: Option<StopReason>,
@@ -53,8 +53,8 @@ pub struct Assignment {
     pub world_size: u32,
     /// The address at which the processes of a distributed job find each other, or `None` for a standalone task.
     pub master: Option<Master>,
-    /// Whether the attempt was placed before the cluster was recovered or restored from a backup. The attempt may have run
-    /// already, so the worker must never start it, and only reports it as running, ended or lost.
+    /// Whether the attempt (this run of the task) was assigned before the cluster was recovered or restored from a backup. It may
+    /// have run already, so the worker must not start it, and only reports whether it is running, has ended or is lost.
     pub begun: bool,
     /// The job's owner. Older controllers do not send this field.
     pub user: Option<UserName>,
@@ -69,7 +69,8 @@ pub struct Master {
     pub port: u16,
 }
 
-/// A worker's status report for one attempt, repeated until the attempt leaves the worker's assignments.
+/// A worker's status report for one attempt (run of a task). The worker repeats it until the leader no longer assigns it that
+/// attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttemptReport {
     pub attempt: AttemptId,

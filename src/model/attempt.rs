@@ -58,8 +58,9 @@ pub struct Attempt {
     /// Whether the attempt was sent to a busy worker in advance, to start as soon as an earlier attempt ends. Such an attempt
     /// holds no resources yet.
     pub prefetched: bool,
-    /// Whether the attempt's time limit can be changed while it runs, which is so if its workers supported that when it was placed.
-    /// Upgrading a worker later does not help, because the process that supervises the attempt keeps its version.
+    /// Whether the time limit can be changed while this attempt (run of a task) is running. It is true if the workers supported
+    /// that when the attempt was assigned to them. Upgrading a worker later does not help, because the running supervisor process
+    /// is not replaced.
     #[serde(default, skip_serializing_if = "is_default")]
     pub adjustable: bool,
 }
@@ -68,8 +69,9 @@ pub struct Attempt {
 pub struct Part {
     pub slice: Slice,
     pub status: PartStatus,
-    /// How long the attempt executes on this worker without contact with any controller before the worker freezes (pauses) it.
-    /// `None` if it is never frozen, and is instead stopped when its `lost_after` timeout expires.
+    /// Set for fast failover: the worker pauses the attempt (run of a task) after this long without contact with any controller. If
+    /// `None`, the attempt is never paused, and is instead stopped when the job's timeout for disconnected workers (`lost_after`)
+    /// expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_lease: Option<Millis>,
 }
@@ -220,8 +222,8 @@ impl Tail {
     }
 }
 
-/// Text replacements that are applied to a stored outcome message before users see it. The stored text itself cannot be reworded,
-/// because replicas of all versions must hold identical state.
+/// Pairs of (stored wording, displayed wording) for the messages that say why a task ended. The messages are reworded only for
+/// display, because controllers of all versions must hold identical replicated state.
 const DISPLAY_TEXTS: [(&str, &str); 6] = [
     ("its machine started anew", "the worker's machine rebooted"),
     ("its worker was out of touch for too long", "the worker was unreachable for too long"),

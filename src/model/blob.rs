@@ -56,7 +56,8 @@ pub struct BlobRef {
     /// For a log, whether it includes the end of the attempt's output.
     #[serde(default, skip_serializing_if = "is_default")]
     pub complete: bool,
-    /// Whether the job is an array. Stored here because the job's own record may have left memory.
+    /// Whether the job that owns this upload is a job array. It is stored here because the job's own record may no longer be in
+    /// memory.
     #[serde(default, skip_serializing_if = "is_default")]
     pub array: bool,
 }
@@ -102,7 +103,8 @@ pub enum BlobChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Downloads {
     pub inputs: Vec<InputTree>,
-    /// The newest checkpoint that each of the task's nodes has uploaded: the downloading node's first, then the others in order.
+    /// The latest checkpoint from each node of the task. The checkpoint of the node that is about to start comes first, followed by
+    /// the others in node order.
     pub checkpoints: Vec<TreeRef>,
 }
 

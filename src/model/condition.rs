@@ -51,12 +51,13 @@ named_enum! {
     }
 }
 
-/// What a job is waiting for because one of its dependency conditions is not satisfied yet.
+/// The job that an unsatisfied dependency condition is waiting for, and the tasks that the condition blocks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocker {
     /// The awaited job, whose progress can satisfy or fail the condition.
     pub job: JobId,
-    /// For `aftercorr`, the tasks that still wait. Empty for the other conditions, which block all tasks.
+    /// For an `aftercorr` dependency, the indices of the tasks that are still blocked. Empty for other dependencies, which block
+    /// all tasks.
     #[serde(default, skip_serializing_if = "IndexSet::is_empty")]
     pub tasks: IndexSet,
 }

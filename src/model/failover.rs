@@ -17,13 +17,14 @@ pub const MAX_FAILOVER: Millis = Millis::from_secs(3600);
 /// attempts keep executing after its last contact with a controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewers {
-    /// The version of this list of controllers. Increases when the list changes and when the worker reconnects. A controller that
-    /// has fenced (durably stopped renewing) a version never renews that version or an earlier one.
+    /// The version of the worker's run lease (permission to run jobs). It increases when the set of controllers that may renew the
+    /// lease changes, and when the worker reconnects. Once a controller is told to stop renewing a version, it never renews that
+    /// version or an earlier one.
     pub version: u64,
-    /// The ids of the controllers that the worker is told to ask when it renews its lease to keep running attempts.
+    /// The ids of the controllers that may currently renew the worker's run lease (its time-limited permission to run jobs).
     pub controllers: BTreeSet<u64>,
-    /// Controllers that were removed from the list. The worker may still ask them to renew its lease until it confirms that it has
-    /// the current list.
+    /// Controllers that used to renew the worker's run lease (permission to run jobs). The worker may still contact them until it
+    /// confirms that it has received the current list.
     #[serde(default, skip_serializing_if = "is_default")]
     pub former: BTreeSet<u64>,
 }
@@ -32,7 +33,8 @@ pub struct Renewers {
 /// attempts. Sent by the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewalGrant {
-    /// The version of the worker's [`Renewers`], which the worker presents with each renewal.
+    /// The version of the worker's run lease (permission to run jobs), from [`Renewers`]. The worker sends it with each renewal
+    /// request.
     pub version: u64,
     /// The address of each controller, by id.
     pub controllers: BTreeMap<u64, String>,
@@ -44,7 +46,7 @@ pub struct RenewalGrant {
 pub struct RenewalReport {
     /// The kernel's boot id on the worker's machine. A controller with the same boot id runs on that machine.
     pub machine: String,
-    /// The version of the [`RenewalGrant`] that the worker has saved.
+    /// The version of the list of lease-renewing controllers ([`RenewalGrant`]) that the worker has saved.
     pub version: u64,
 }
 
@@ -69,7 +71,7 @@ pub struct RunLease {
 pub struct FenceReply {
     /// The kernel's boot id on the controller's machine.
     pub machine: String,
-    /// For each lease in the request, the time since the controller may last have renewed it.
+    /// For each worker lease that the controller was asked to stop renewing, the time since it may last have renewed that lease.
     pub ages: Vec<Millis>,
 }
 

@@ -32,10 +32,10 @@ pub struct Job {
     pub started_at: Option<Timestamp>,
     /// Time at which the job's last task ended.
     pub finished_at: Option<Timestamp>,
-    /// The highest attempt number that any task of the job has had. Finished tasks that are requeued number their attempts above
-    /// it, so that no number is reused.
+    /// The highest attempt (run) number that any of the job's tasks has used. When finished tasks are requeued, their numbering
+    /// continues after it, so that no number is reused.
     pub highest_attempt: u32,
-    /// The number after which attempt numbers start for the job's unstarted tasks: if it is 3, each begins with attempt 4.
+    /// The offset for the attempt (run) numbers of the job's queued tasks: if it is 3, each task's next run is attempt 4.
     /// Requeueing finished tasks raises it, so that they do not reuse their earlier numbers.
     pub attempt_base: u32,
     /// Total run time of the job's finished tasks.
@@ -52,7 +52,8 @@ pub struct Job {
     /// The job's unsatisfied dependency conditions, such as `after`, `aftercorr` and `singleton`. `None` if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blockers: Option<Box<Blockers>>,
-    /// Number of times that the job was updated. A placement that was planned for an earlier revision is rejected.
+    /// Number of times that the job's settings were updated. A scheduling decision that was made before the latest update is
+    /// rejected.
     #[serde(default, skip_serializing_if = "is_default")]
     pub revision: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -69,7 +70,7 @@ pub enum GpuFaults {
         /// The GPU that failed, if the affected attempt used exactly one GPU.
         only_gpu: Option<GpuUuid>,
     },
-    /// GPUs have failed twice while running the job. The job is the likely cause, so no more of its tasks start.
+    /// The job has been hit by two GPU failures. The job itself is the likely cause, so no more of its tasks are started.
     LimitReached,
 }
 
@@ -116,7 +117,8 @@ impl Job {
         self.finished_at.is_some()
     }
 
-    /// Whether a dependency blocks all of the job's tasks. `aftercorr` blocks only single tasks; see [`Job::ready_tasks`].
+    /// Whether an unsatisfied dependency keeps the whole job from starting. An `aftercorr` dependency does not count, because it
+    /// blocks tasks individually; see [`Job::ready_tasks`].
     pub fn is_blocked(&self) -> bool {
         let mut blockers = self.blockers.iter().flat_map(|it| it.values());
         !self.waits_for.is_empty() || blockers.any(|blocker| blocker.tasks.is_empty())
@@ -148,7 +150,8 @@ impl Job {
         self.spec.notify.as_ref().is_some_and(|notify| notify.on.contains(&event))
     }
 
-    /// Returns the current time limit if the job has started, is unfinished, and still wants a warning about that limit.
+    /// Returns the job's time limit if its owner still has to be warned when the limit is near: the job asked for that
+    /// notification, has started and not finished, and no warning was sent for this limit yet.
     pub fn unwarned_time_limit(&self) -> Option<Millis> {
         let warned = self.notified.as_ref().and_then(|notified| notified.time_limit);
         let is_wanted = self.notifies(NotifyEvent::TimeLimit)

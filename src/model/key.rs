@@ -33,7 +33,8 @@ impl IdempotencyKey {
         })
     }
 
-    /// Scopes the key to `user`, so that two users can both use `nightly`. UUIDs do not collide and stay unchanged.
+    /// Prefixes the idempotency key with the user's name, so that two users can use the same key, such as `nightly`. A UUID key is
+    /// already unique, and is returned unchanged.
     #[must_use]
     pub fn scoped_to(&self, user: &UserName) -> Self {
         match &self.0 {

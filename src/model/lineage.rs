@@ -10,11 +10,11 @@ use std::cmp::Ordering;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
     Same,
-    /// The other cluster was created by recovering this one, and replaces it.
+    /// The other cluster was rebuilt from this one by disaster recovery, and replaces it.
     Newer,
-    /// The other id is this cluster's id from before a recovery.
+    /// The other id is the one that this cluster had before a disaster recovery.
     Older,
-    /// The two clusters were recovered separately from the same original cluster.
+    /// The two clusters were rebuilt from the same original cluster by separate disaster recoveries.
     Rival,
     Stranger,
 }
@@ -65,15 +65,15 @@ struct ParsedId<'a> {
 }
 
 impl ParsedId<'_> {
-    /// Each disaster recovery appends a random tag to the cluster id. Returns the tag of one recovery, if the id has it:
-    /// `generation` 2 selects the first recovery, 3 the second, and so on.
+    /// Returns the random tag that a disaster recovery appended to the cluster id, or `None` if the id lacks it. The recovery is
+    /// identified by the generation that it created: 2 for the first recovery, 3 for the second, and so on.
     fn tag(&self, generation: u64) -> Option<&str> {
         let later = usize::try_from(self.generation.checked_sub(generation)?).ok()?;
         self.tags.iter().rev().nth(later).copied()
     }
 
-    /// Whether this cluster may have been recovered from the cluster `earlier`. Each recovery appends a random tag to the cluster
-    /// id, so the answer is no if the ids have different tags for the last recovery of `earlier`.
+    /// Whether this cluster may have been rebuilt from the cluster `earlier` by disaster recovery. Each recovery appends a random
+    /// tag to the cluster id, so this is false if the latest tag of `earlier` differs from the tag at the same position in this id.
     fn descends_from(&self, earlier: &ParsedId<'_>) -> bool {
         let tags = self.tag(earlier.generation).zip(earlier.tag(earlier.generation));
         tags.is_none_or(|(own, others)| own == others)

@@ -81,7 +81,8 @@ pub struct UsageTotal {
     /// The GPU time of the attempts whose GPU utilization is known.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_measured: Millis,
-    /// The time for which GPUs were busy: the GPU time with known utilization, multiplied by that utilization.
+    /// The time for which GPUs were busy: the allocated GPU time multiplied by the measured utilization. Unmeasured time is left
+    /// out.
     #[serde(serialize_with = "hours")]
     pub gpu_hours_used: Millis,
     /// Allocated CPU time.
@@ -108,7 +109,7 @@ impl Series {
 }
 
 impl UsageTotal {
-    /// Returns this total with its mean GPU utilization set to `gpu_hours_used` as a percentage of `gpu_hours_measured`.
+    /// Fills in the mean GPU utilization of this usage total: the busy GPU time as a percentage of the GPU time that was measured.
     pub fn with_gpu_utilization(mut self) -> UsageTotal {
         let (used, measured) = (self.gpu_hours_used.0, self.gpu_hours_measured.0);
         let percent =
@@ -118,8 +119,8 @@ impl UsageTotal {
     }
 }
 
-/// Converts an attempt's usage on one node to a total. Only the first node adds to `attempts`, so that a multi-node attempt counts
-/// once.
+/// Converts the usage of one attempt (run of a task) on one node to a total that can be summed. Only node 0 adds to the number of
+/// attempts, so that a multi-node attempt counts once.
 impl From<&AttemptUsage> for UsageTotal {
     fn from(part: &AttemptUsage) -> UsageTotal {
         let (allocated, percent) = (part.gpu_hours_asked, part.summary.gpu_utilization);

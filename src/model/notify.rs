@@ -28,13 +28,13 @@ pub struct Notify {
     /// and mail servers that the job's owner may use are notified.
     #[serde(default, skip_serializing_if = "is_default")]
     pub to: BTreeSet<String>,
-    /// Whether the job is accepted even if the cluster cannot notify as requested. The default for Slurm scripts, which must run
-    /// on any cluster.
+    /// Whether the job is accepted even if the cluster cannot send the requested notifications. It is set by default for Slurm
+    /// scripts, so that they run on any cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub optional: bool,
 }
 
-/// The notifications that a job has already triggered, so that none repeats. Cleared when the job finishes.
+/// The notifications that a job has already triggered, so that none is sent twice. Cleared when the job finishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notified {
     pub start: bool,
@@ -53,7 +53,8 @@ pub struct DestinationSettings {
     pub alerts: bool,
     /// The sender's mail address. Set for a mail server, and `None` for a webhook.
     pub from: Option<String>,
-    /// The domains that jobs may send mail to. The first also gives each user's default address, `USER@DOMAIN`.
+    /// The mail domains that job notifications may be sent to. A user's default address is `USER@DOMAIN`, with the first domain
+    /// listed.
     pub domains: Vec<String>,
     /// The mail addresses that receive alerts about lost workers and quarantined GPUs.
     pub admins: BTreeSet<String>,
@@ -73,7 +74,7 @@ pub struct Destination {
 pub struct EncryptedUrl {
     /// The URL's scheme, host and port, in plain text.
     pub server: String,
-    /// Identifies the key that encrypted the URL. The same key encrypts users' secrets.
+    /// The id of the key that encrypted the URL. It is the cluster's key for users' secrets.
     pub key_id: String,
     /// The nonce and the encrypted URL, in Base64.
     pub ciphertext: String,

@@ -50,7 +50,7 @@ pub enum NotificationEvent {
     },
     WorkerLost {
         worker: WorkerName,
-        /// Number of attempts that were on the worker.
+        /// Number of attempts (runs of tasks) that were assigned to the lost worker.
         attempts: u64,
     },
     GpuQuarantined {
@@ -105,8 +105,8 @@ pub struct DeliveryResults {
 }
 
 impl Notification {
-    /// Returns the id that every delivery of the notification carries. It includes the time, because a cluster that is restored
-    /// from a backup uses sequence numbers again.
+    /// Returns the notification's unique id, which stays the same if it is delivered more than once. The id combines its time and
+    /// its sequence number, because a cluster that is restored from a backup reuses sequence numbers.
     pub fn id(&self, number: u64) -> String {
         format!("{}-{number}", self.at.0)
     }

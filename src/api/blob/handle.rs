@@ -18,8 +18,8 @@ type Pending<T> = BoxFuture<'static, Result<T, ApiError>>;
 /// Content-addressed storage for one user's data. Files are split into chunks, and each chunk is named by the BLAKE3 hash of its
 /// bytes.
 pub trait ChunkStore: Send + Sync + 'static {
-    /// Returns those of `hashes` that the store lacks, whose chunks must be uploaded. The chunks that it already has are protected
-    /// from garbage collection as if they had just been uploaded.
+    /// Returns the hashes of the chunks that the store lacks and that must be uploaded. The other listed chunks are protected from
+    /// garbage collection as if they had just been uploaded.
     fn missing(&self, hashes: Vec<BlobHash>) -> Pending<Vec<BlobHash>>;
 
     /// Stores chunks durably.

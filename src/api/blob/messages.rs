@@ -41,7 +41,8 @@ pub struct Commit {
     pub attempt: AttemptId,
     pub kind: BlobKind,
     pub root: BlobHash,
-    /// A sequence number that orders the attempt's uploads of this `kind`, so that a delayed request cannot replace a newer upload.
+    /// The version of this upload. Each later upload of the same kind (such as a checkpoint) from the same run of a task has a
+    /// higher one, so that a delayed request cannot replace a newer upload.
     pub sequence: u64,
     /// For an uploaded log, whether it contains all of the attempt's output.
     pub complete: bool,
@@ -97,7 +98,8 @@ pub enum Operation {
         hashes: Vec<BlobHash>,
         hold: ChunkHold,
     },
-    /// Stores chunks on the receiving controller. With `is_repair`, they replace lost copies and are exempt from the owner's quota.
+    /// Stores chunks on the receiving controller. If `is_repair` is set, the chunks replace lost copies, and the owner's storage
+    /// quota is not enforced.
     Put {
         owner: UserName,
         chunks: Vec<bytes::Bytes>,
@@ -116,9 +118,9 @@ pub enum Operation {
         id: u64,
         paused: bool,
     },
-    /// Asks the leader for a Raft log index that covers every acknowledged write.
+    /// Asks the leader for a Raft read index. A controller that has applied the log up to that index has every acknowledged write.
     ReadIndex,
-    /// Asks the leader to start a new garbage collection epoch through a Raft log entry, and returns that entry's index.
+    /// Asks the leader to increment the replicated counter of garbage collections. Returns the Raft log index of that change.
     AdvanceEpoch,
     /// Fails unless the receiving controller has the same `--storage` setting as the sender.
     CheckLocation,
@@ -127,11 +129,11 @@ pub enum Operation {
 /// How to protect a stored chunk from garbage collection while no job refers to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkHold {
-    /// Keeps the chunk for the grace period that unfinished uploads get.
+    /// Protects the chunk from garbage collection for a grace period, so that the upload that uses it has time to finish.
     Upload,
     /// Keeps the chunk until the current garbage collection ends, because its upload is about to be recorded in the cluster state.
     Commit,
-    /// Ends the chunk's upload grace period, because the upload is complete.
+    /// Ends the grace period that protects the chunk from garbage collection during an upload, because the upload is complete.
     Release,
 }
 

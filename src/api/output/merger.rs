@@ -42,9 +42,9 @@ enum Buffer {
 #[derive(Debug, Default)]
 struct Updates {
     text: Vec<u8>,
-    /// Number of bytes of the buffered text that were already emitted.
+    /// Number of bytes at the start of the buffered line that were already output.
     sent: usize,
-    /// Whether the buffered text follows a carriage return, and so redraws the line.
+    /// Whether the buffered text comes after a carriage return, and so overwrites the current line, as a progress bar update does.
     is_redraw: bool,
     /// Whether the current line has been output at least once. A progress bar's line is output again at each update.
     line_was_sent: bool,
@@ -55,8 +55,8 @@ impl Merger {
         Merger { redraws, zone: zone.clone(), timestamps, sources: BTreeMap::new() }
     }
 
-    /// Adds a chunk of output from the rank or node that `label` names. Returns the completed lines, prefixed with the label
-    /// unless it is empty. A `chunk` of `None` marks the end of that output, and its unfinished lines are then returned.
+    /// Adds a chunk of one rank's or node's output, and returns the lines that it completes, each prefixed with `label` unless that
+    /// is empty. Pass `None` as the chunk when the output ends, to get its remaining unfinished lines.
     pub fn push(&mut self, label: &str, chunk: Option<LogChunk>) -> Vec<u8> {
         let lines = match chunk {
             Some(chunk) => {
@@ -151,7 +151,7 @@ impl Updates {
         lines
     }
 
-    /// Returns the whole buffered line if part of it has not been output yet, and marks all of it as output.
+    /// Returns the current line, such as a progress bar, if it has gained text since it was last output, and marks it as output.
     fn unsent(&mut self) -> Option<Vec<u8>> {
         (self.text.len() > self.sent).then(|| {
             (self.sent, self.line_was_sent) = (self.text.len(), true);

@@ -156,8 +156,8 @@ pub async fn find_quorum(
     replies.find(|(_, cluster)| is_related(cluster_id, cluster) && has_quorum(cluster))
 }
 
-/// Returns whether the reported cluster is the cluster `cluster_id` or a recovered copy of it. Comparing the IDs for equality is
-/// not enough, because `drigs cluster recover` changes a cluster's ID.
+/// Returns whether a controller's status report comes from the cluster `cluster_id`, or from one that `drigs cluster recover`
+/// rebuilt from it. Comparing the IDs for equality is not enough, because recovery changes a cluster's ID.
 fn is_related(cluster_id: &str, cluster: &ClusterView) -> bool {
     match relation(cluster_id, &cluster.cluster_id) {
         Relation::Same | Relation::Newer | Relation::Rival => true,

@@ -28,13 +28,14 @@ enum Output {
 struct StreamSink<'a> {
     out: &'a File,
     archive: TarWriter<'a>,
-    /// The name that the copied path has if it is a single file.
+    /// The path of the file or directory being copied. A regular file with exactly this path is written as is, not as a tar
+    /// archive.
     file_name: &'a Path,
     /// Whether the output is a tar archive; `None` until the first copied entry decides it.
     is_archive: Option<bool>,
 }
 
-/// Counts the bytes that pass through a sink or reader.
+/// Wraps a reader or the destination of a copy, and counts the bytes that pass through it.
 struct Counting<'a, T> {
     inner: T,
     bytes: &'a AtomicU64,

@@ -11,8 +11,8 @@ use crate::model::{EndReason, TaskId};
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-/// Waits for the task's next attempt (run) to start, so that `drigs logs --follow` can continue after a retry. `shown` is the
-/// last attempt already printed. Tells the user about the wait at most once.
+/// Waits for a task to be retried, so that `drigs logs --follow` can continue with the new attempt (run). `shown` is the number of
+/// the last attempt whose output was printed. Tells the user about the wait at most once.
 ///
 /// Returns the new attempt's number, or `None` if the task finishes without one.
 pub async fn next(

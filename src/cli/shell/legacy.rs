@@ -32,8 +32,8 @@ type Connection = TlsStream<TcpStream>;
 
 const REMOTE_SCRIPT: &str = include_str!("far_end.py");
 const SECRET_LEN: usize = 32;
-/// Time allowed for an incoming connection to authenticate. `drigs shell` listens for its job to connect back from the worker,
-/// and without this limit an idle connection could block the job's.
+/// Time allowed for an incoming connection to authenticate. `drigs shell` listens for its job to connect back from the worker, and
+/// without this timeout an idle connection from someone else could keep the job from connecting.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A TLS listener on the user's machine, to which the shell's job connects back from its worker.

@@ -45,8 +45,8 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// Removes the `--files` paths from the unfinished job spec `draft`, and lists the files under them. Returns `None` for a job
-    /// without `--files`.
+    /// Collects the files to upload for `--files`, and removes those paths from the draft job spec. Returns `None` if there are no
+    /// paths.
     ///
     /// # Errors
     /// A path does not exist or cannot be listed.
@@ -165,9 +165,9 @@ impl Upload {
         Ok(())
     }
 
-    /// Switches a submit request between the two ways to send files: embedded in the job spec, or uploaded to the blob store.
-    /// Returns whether that was possible. A retry needs this if the first submission used the other way, because an idempotency key
-    /// matches only an identical spec.
+    /// Changes how a submit request sends the job's files: from embedded in the job spec to uploaded to the blob store, or the
+    /// reverse. Returns whether that was possible. A retry must send the files in the same way as the first submission, because an
+    /// idempotency key matches only an identical spec.
     pub async fn switch_form(
         &self,
         request: &mut SubmitRequest,
@@ -210,8 +210,8 @@ impl Upload {
         self.files.iter().try_for_each(|(name, file)| validator.check(&to_entry(name, file)))
     }
 
-    /// Embeds the files in the job spec when the blob store cannot take them, and prints the cause, `problem`, as a warning. Fails
-    /// with `problem` if the files are too large to embed.
+    /// Falls back to embedding the files in the job spec when they cannot be uploaded to the blob store. Prints the upload error as
+    /// a warning, or returns it if the files are too large to embed.
     fn fall_back(
         &self,
         problem: Failure,

@@ -30,8 +30,8 @@ pub type Key = (Namespace, BlobHash);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Object {
     pub key: Key,
-    /// The suffix of the object's key; always 0 on disk. In a bucket, each write gets a random version, so that a delayed
-    /// deletion can never hit a later upload.
+    /// The version that distinguishes stored copies of the same chunk; always 0 on disk. In S3, each write appends a random version
+    /// to the object key, so that a delayed deletion of an old copy cannot remove a newer one.
     pub version: u64,
 }
 

@@ -43,8 +43,8 @@ impl Directory {
         create_synced(&self.path.join(relative).with_file_name(""))
     }
 
-    /// Returns the disk's size and the free space that chunks may use. That excludes `reserve`, and room for the two copies of the
-    /// state database that a Raft snapshot needs.
+    /// Returns the disk's size and the free space that job data may use. That space excludes the configured reserve, and room for
+    /// the two copies of the state database that a Raft snapshot needs.
     pub fn space(&self, reserve: Option<Bytes>) -> io::Result<Space> {
         let disk = rustix::fs::statvfs(&self.path)
             .or_else(|_| rustix::fs::statvfs(self.path.with_file_name("")))?;

@@ -15,7 +15,7 @@ use crate::store::backup_blobs::Namespace;
 #[derive(Debug, Default)]
 pub struct Marks {
     pub chunks: BTreeSet<Key>,
-    /// Users who own a stored directory tree whose chunks could not be listed. No chunk of these users may be deleted.
+    /// Users for whom garbage collection could not list all chunks that are in use. It must delete none of these users' chunks.
     pub uncertain: BTreeSet<Namespace>,
 }
 
@@ -24,7 +24,7 @@ pub struct Index {
     entries: BTreeMap<Key, Entry>,
     /// Bytes stored or being written, by user.
     usage: BTreeMap<Namespace, u64>,
-    /// The time at which each user's upload was first refused for lack of space.
+    /// For each user whose upload was recently refused for lack of space, the time of the first refusal.
     refused: BTreeMap<Namespace, Instant>,
     /// The number of garbage collections that have begun.
     collection: u32,
@@ -35,21 +35,21 @@ struct Entry {
     size: u32,
     versions: Vec<u64>,
     condition: Condition,
-    /// The number of the latest garbage collection during which the chunk was written or protected from deletion. That collection
-    /// must not delete the chunk.
+    /// The value of the garbage collection counter when the chunk was last written or protected from deletion. The collection with
+    /// that number must not delete the chunk.
     held_in: u32,
     /// When an unfinished upload last used the chunk.
     uploaded_at: Option<Instant>,
-    /// Whether an unfinished upload reuses this already stored chunk. If so, the upload's grace period keeps protecting the chunk
-    /// from deletion, even while another job refers to it.
+    /// Whether an upload found this chunk already stored and relies on it. If so, the chunk stays protected for the upload's grace
+    /// period, even if the job that first stored it is deleted.
     is_reused: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     Intact,
-    /// The chunk was already in the S3 bucket when this leader opened it, and is not known to be referenced. A former leader may
-    /// still delete it.
+    /// The chunk was already in the S3 bucket when this controller became the leader, and no job is known to refer to it. It cannot
+    /// be relied on, because a former leader's garbage collection may still delete it.
     Inherited,
     /// The chunk is corrupt or missing. The next write of it replaces it.
     Damaged,
@@ -62,7 +62,8 @@ pub struct Expiry {
     pub grace: Duration,
 }
 
-/// How long an upload is kept after it was refused for lack of space. It would otherwise block other uploads for hours.
+/// How long the chunks of a partial upload are kept after the rest was refused for lack of space. With the normal grace period,
+/// they would take up the space that other uploads need for hours.
 pub const REFUSED_GRACE: Duration = Duration::from_secs(30);
 const BLOCK_SIZE: u64 = 4096;
 /// Number of chunks that a scan of the index handles before it releases the index lock.
@@ -104,8 +105,8 @@ impl Index {
         versions.rev().map(|&version| Object { key, version }).collect()
     }
 
-    /// Adds a stored copy of a chunk to the index. `uploaded_at` starts the grace period during which the chunk is kept for an
-    /// unfinished upload.
+    /// Adds a stored copy of a chunk to the index. If `uploaded_at` is given, garbage collection keeps the chunk for a grace period
+    /// from that time, so that its upload can finish.
     pub fn insert(
         &mut self,
         object: Object,
@@ -145,7 +146,7 @@ impl Index {
         }
     }
 
-    /// Records that the cluster state refers to a chunk. Returns false if the chunk needs repair.
+    /// Marks a chunk as in use by a job's stored data. Returns false if the chunk is missing or damaged here, and so needs repair.
     pub fn mark_referenced(&mut self, key: Key) -> bool {
         let Some(entry) = self.entries.get_mut(&key) else { return false };
         entry.uploaded_at = entry.uploaded_at.filter(|_| entry.is_reused);
@@ -155,7 +156,7 @@ impl Index {
         entry.condition == Condition::Intact
     }
 
-    /// Records that a chunk is corrupt or gone. Returns whether it was thought to be readable.
+    /// Marks a chunk as corrupt or missing. Returns false if the chunk is not in the index or was already marked.
     pub fn mark_damaged(&mut self, key: Key) -> bool {
         let Some(entry) = self.entries.get_mut(&key) else { return false };
         std::mem::replace(&mut entry.condition, Condition::Damaged) != Condition::Damaged
@@ -165,8 +166,9 @@ impl Index {
         self.refused.entry(namespace).or_insert(now);
     }
 
-    /// Forgets that uploads were refused for lack of space, once the refusal is so old that the writes then in flight have expired
-    /// too. Call it after a garbage collection at `now`.
+    /// Clears old records of users whose uploads were refused for lack of space. While a user has such a record, garbage collection
+    /// deletes their unfinished uploads early, so it is kept long enough to cover writes that were in flight. Call this after a
+    /// garbage collection.
     pub fn forget_refusals(&mut self, now: Instant) {
         self.refused.retain(|_, at| now < *at + 2 * REFUSED_GRACE);
     }

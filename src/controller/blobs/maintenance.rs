@@ -33,7 +33,7 @@ use crate::store::backup_blobs::Namespace;
 pub struct Maintenance {
     node: Arc<Node>,
     requests: mpsc::Sender<CollectRequest>,
-    /// Running backups pause garbage collection. This maps the id of each pause to the time at which it expires.
+    /// The active pauses of garbage collection, as a map from pause id to expiry time. Each running backup holds one pause.
     pauses: Mutex<BTreeMap<u64, Instant>>,
     /// The storage status that the latest round of garbage collection and repair found.
     report: Mutex<StorageStatus>,
@@ -177,8 +177,8 @@ impl Collector {
         }
     }
 
-    /// Runs one maintenance round, which repairs this controller's chunks. If `grace` (how long unfinished uploads are kept) is
-    /// given, first collects garbage, which may free space for the repair.
+    /// Runs one maintenance round: garbage collection, then repair of missing chunks, which can use the freed space. `grace` is how
+    /// long unfinished uploads are kept; if it is `None`, garbage collection is skipped.
     async fn pass(&mut self, grace: Option<Duration>) -> Result<(), ApiError> {
         let (node, now) = (self.node.clone(), Instant::now());
         if !node.peers.supports_blobs() {
@@ -211,7 +211,8 @@ impl Collector {
         collected.and(repaired)
     }
 
-    /// Deletes unreferenced chunks. For a bucket, `term` is the Raft term in which this controller opened it.
+    /// Deletes the chunks that no job refers to. When collecting in an S3 bucket, which only the leader may do, `term` is the Raft
+    /// term of that leadership.
     async fn collect(
         &mut self,
         repository: &Repository,
@@ -266,7 +267,7 @@ impl Collector {
         }
     }
 
-    /// Copies into `repository` the chunks that the cluster state refers to but that are missing or damaged there.
+    /// Restores the chunks that jobs refer to but that are missing or damaged in `repository`, by fetching intact copies.
     async fn repair(&mut self, repository: &Arc<Repository>) -> Result<(), ApiError> {
         let mut failures = BTreeMap::new();
         for root in self.roots() {
@@ -355,7 +356,7 @@ impl Collector {
     }
 }
 
-/// Returns the chunks that seem to be garbage, in batches.
+/// Scans the chunk index, and returns batches of candidates for garbage collection. Each is checked again before it is deleted.
 async fn find_garbage(repository: &Repository, marks: &Marks, expiry: Expiry) -> Vec<Vec<Key>> {
     let (mut garbage, mut after) = (Vec::new(), None);
     loop {

@@ -36,8 +36,8 @@ struct Transfer {
 
 /// How long a membership request waits for job data to be copied before it asks the client to retry.
 const WAIT: Duration = Duration::from_secs(1);
-/// If the client does not retry its membership change for this long, the copy of job data restarts, because its result may be
-/// outdated.
+/// Maximum time between a client's retries of a membership change. After a longer gap, the background copy of job data to the new
+/// voters starts over, because its result may be outdated.
 const MAX_IDLE: Duration = Duration::from_secs(60);
 const CONCURRENT_TREES: usize = 8;
 
@@ -80,7 +80,8 @@ impl Handover {
 }
 
 impl Transfer {
-    /// Starts a background task that copies job data to a majority of `voters`. It skips the directory trees in `copied`.
+    /// Starts a background task that copies all stored job data to a majority of the given voters, except for the directory
+    /// snapshots that are listed as already copied.
     fn start(node: &Arc<Node>, voters: &BTreeSet<NodeId>, copied: BTreeSet<Root>) -> Transfer {
         let (node, targets) = (node.clone(), voters.clone());
         let task = tokio::spawn(async move {
@@ -98,8 +99,8 @@ impl Transfer {
     }
 }
 
-/// Waits briefly for the background copy of job data in `slot`, and returns the directory trees that it copied. Fails if it is
-/// still running.
+/// Waits briefly for the background copy of job data to the new voters, and returns the directory snapshots that it copied. Fails
+/// if the copy is still running, so that the client retries.
 async fn finish(slot: &mut Option<Transfer>) -> Result<BTreeSet<Root>, ApiError> {
     let transfer = slot.as_mut().ok_or_else(still_copying)?;
     let result = timeout(WAIT, &mut transfer.task).await.map_err(|_| still_copying())?;

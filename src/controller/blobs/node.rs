@@ -1,4 +1,4 @@
-//! This controller's part of blob storage: the chunks on its disk and, while it leads, those in the bucket.
+//! This controller's part of blob storage: the chunks of job data on its disk and, while it is the leader, those in the S3 bucket.
 
 use std::{
     future::ready,
@@ -46,7 +46,8 @@ type Opening = Shared<Answer<Arc<Repository>>>;
 
 /// How long an upload for which there is no space waits for garbage collection to free some.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// An upload is permanently refused for lack of space only if a garbage collection has succeeded within this period.
+/// An upload that does not fit gets a permanent "no space" error only if a garbage collection succeeded within this period.
+/// Otherwise the next collection might still free enough space.
 const RECENT_COLLECTION: Duration = Duration::from_secs(20);
 
 impl Node {

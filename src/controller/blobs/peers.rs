@@ -19,8 +19,9 @@ pub struct Peers {
     pub client: PeerClient,
     /// The value of this controller's `--storage` flag.
     pub location: String,
-    /// A lock on the leader that makes a garbage collection wait for the uploads that are being committed, so that they rarely have
-    /// to be verified again. Commits take it shared. The safety of garbage collection does not depend on it.
+    /// A read-write lock on the leader. An upload holds it shared while it is verified and committed, and garbage collection takes
+    /// it exclusively, because starting a collection forces such uploads to be verified again. The lock only saves work;
+    /// correctness does not depend on it.
     pub commits: Arc<RwLock<()>>,
 }
 
@@ -96,9 +97,9 @@ impl Peers {
         }
     }
 
-    /// Asks the leader to increment the garbage collection epoch (a replicated counter), and waits until this controller has
-    /// applied that. An upload that was verified before the call is then either in this controller's state, or must be verified
-    /// again.
+    /// Starts a garbage collection cluster-wide: asks the leader to increment the replicated collection counter, and waits until
+    /// this controller has applied that. Afterwards, every earlier upload is either recorded in this controller's state, or cannot
+    /// be committed until its chunks are verified again.
     pub async fn fence(&self) -> Result<(), ApiError> {
         match self.leader()? {
             leader if leader == self.id() => self.advance_epoch_between_commits().await.map(drop),
@@ -113,8 +114,8 @@ impl Peers {
         self.advance_epoch().await
     }
 
-    /// Increments the garbage collection epoch, which invalidates uploads that are verified but not yet committed. Returns the Raft
-    /// log index of the change. Fails unless this controller is the leader.
+    /// Increments the replicated counter of garbage collections. Uploads that were verified but not yet committed must then be
+    /// verified again. Returns the Raft log index of the change. Fails unless this controller is the leader.
     pub async fn advance_epoch(&self) -> Result<u64, ApiError> {
         let from = self.replica.raft.read(|state| state.counters.gc_epoch);
         let command = Command::ChangeBlobs(BlobChange::AdvanceGcEpoch { from });

@@ -31,16 +31,16 @@ pub struct Quorum {
 pub struct ReadError {
     /// The cause of the failed read. Its kind is `NotFound` only if every controller replied that it lacks the chunk.
     pub error: ApiError,
-    /// Whether at least half of the voters lack the chunk, which shows that it is not durable.
+    /// Whether at least half of the voting controllers replied that they lack the chunk, which proves that no majority stores it.
     pub is_absent: bool,
 }
 
-/// Minimum time to wait for the other controllers once a majority has answered.
+/// Minimum time to wait for the remaining controllers' responses to a chunk request after a majority has responded.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Quorum {
-    /// Creates a quorum that stores the chunks of `owner` on `voters`. With S3, its only member is the leader, which writes to the
-    /// bucket.
+    /// Creates a client that stores one user's chunks on a majority of the given controllers. With S3 storage, it uses only the
+    /// leader, which writes to the bucket.
     pub fn new(
         node: &Arc<Node>,
         owner: UserName,
@@ -86,8 +86,8 @@ impl Quorum {
         self.holders.len() / 2 + 1
     }
 
-    /// Sends `operation` to all controllers of the quorum, and returns the responses of at least a majority. Once a majority has
-    /// responded, waits as long again for the rest.
+    /// Sends a chunk operation to every controller in the set, and returns the responses of at least a majority. Slower controllers
+    /// get as much extra time as the majority took to respond.
     async fn broadcast(&self, operation: Operation) -> Result<Vec<Response>, ApiError> {
         let mut pending: FuturesUnordered<_> =
             self.holders.iter().map(|id| send(&self.node, *id, operation.clone())).collect();

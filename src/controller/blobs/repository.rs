@@ -35,8 +35,8 @@ pub struct Repository {
     /// Writes share this lock and deletions take it exclusively, so that a deletion never removes a file that was just rewritten.
     deletion: RwLock<()>,
     batches: Arc<Semaphore>,
-    /// Cumulative bytes of the writes for which space was reserved (`admitted`) and of those that have finished (`ended`). The
-    /// difference is the data still in flight.
+    /// Two running totals in bytes: `admitted` counts the writes that have reserved space, and `ended` those that have finished.
+    /// The difference is the amount still being written.
     admitted: AtomicU64,
     ended: AtomicU64,
 }
@@ -62,8 +62,8 @@ const CONCURRENT_BATCHES: usize = 4;
 const CONCURRENT_WRITES: usize = 8;
 
 impl Repository {
-    /// Opens a repository by indexing the chunks in `backend`. Each chunk is kept for a full upload grace period from now, because
-    /// it may belong to an interrupted upload.
+    /// Opens a chunk repository, and builds its in-memory index by listing the disk or bucket. Every chunk found may belong to an
+    /// interrupted upload, so it is protected from garbage collection for the grace period that unfinished uploads get.
     pub async fn open(backend: Backend, options: Options) -> Result<Arc<Repository>, ApiError> {
         let condition =
             if backend.directory.is_some() { Condition::Intact } else { Condition::Inherited };

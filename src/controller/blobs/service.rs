@@ -331,8 +331,8 @@ impl Service {
         })
     }
 
-    /// Runs `find` on the cluster state. If it finds nothing, catches up with the leader and tries again, so that `None` is never a
-    /// stale result.
+    /// Runs a lookup on this controller's copy of the cluster state. If it finds nothing, catches up with the leader and tries
+    /// again, so that `None` is never a stale result.
     async fn look_up<T>(&self, find: impl Fn(&State) -> Option<T>) -> Result<Option<T>, ApiError> {
         let peers = &self.node.peers;
         if let Some(found) = peers.replica.raft.read(&find) {

@@ -26,18 +26,19 @@ use crate::model::{BlobHash, Bytes, TreeRef, UserName};
 /// proposed.
 #[derive(Clone)]
 pub struct Verified {
-    /// The garbage collection epoch (a replicated counter) at the time of verification. The command that records the upload is
-    /// rejected if the epoch has advanced since.
+    /// The value of the replicated garbage collection counter when the upload was verified. If a collection has started since, it
+    /// may have deleted chunks, so the Raft command that records the upload is rejected.
     pub epoch: u64,
     pub tree: TreeRef,
-    /// A lock that delays garbage collection until the upload is committed. It is released early if the client does not return.
+    /// A lock guard that delays garbage collection until the upload is committed. It is released early if the client does not retry
+    /// its submission in time.
     commits: Arc<Mutex<Option<OwnedRwLockReadGuard<()>>>>,
     quorum: Quorum,
     hashes: Arc<[BlobHash]>,
 }
 
-/// Verifies the files of submitted jobs. A large tree can take longer than one try of a submission, so the work continues in the
-/// background, and the client's next try picks up the result.
+/// Checks that the uploaded files of submitted jobs are stored durably. A large upload can take longer to check than the submit
+/// request's timeout, so the check continues in the background, and the client's retry gets the result.
 #[derive(Default)]
 pub struct SubmissionVerifier(Mutex<BTreeMap<Root, Verification>>);
 
@@ -48,17 +49,17 @@ struct Verification {
 }
 
 const MAX_VERIFICATIONS: usize = 1024;
-/// A verification that no client has asked for in this time is dropped.
+/// The background check of a job's uploaded files is dropped if the client does not retry its submission within this time.
 const MAX_IDLE: Duration = Duration::from_secs(60);
-/// How long a finished verification holds off garbage collection while it waits for the client to retry the submission.
+/// After a job's uploaded files have been verified, how long garbage collection is delayed for the client to retry its submission.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of batches of chunk hashes that one request to the other controllers checks. A batch has at most 1,025 hashes.
+/// Number of batches of chunk hashes in one request that asks a controller which chunks it has. A batch has at most 1,025 hashes.
 const BATCHES_PER_REQUEST: usize = 3;
 
 impl Verified {
-    /// Marks the upload as finished, so that its chunks lose the grace period of unfinished uploads and can be freed as soon as the
-    /// upload is deleted. Call it after the upload is committed in Raft. It runs in the background, and a failure only keeps the
-    /// chunks for longer.
+    /// Tells the controllers that the upload is complete. Garbage collection keeps the chunks of an unfinished upload for a grace
+    /// period; this ends it, so that deleting the upload frees its space at once. Call it after the upload is committed in Raft. It
+    /// runs in the background, and a failure only keeps the chunks for longer.
     pub fn finish_upload(self) {
         let Verified { quorum, hashes, .. } = self;
         tokio::spawn(tokio::time::timeout(MAX_IDLE, async move {
@@ -154,7 +155,8 @@ pub async fn verify(
     })
 }
 
-/// Copies chunks from any controller to a majority of `quorum`, and yields the result for each.
+/// Reads each listed chunk from any controller that has it, and writes it to a majority of the controllers. Yields one result per
+/// chunk.
 pub fn replicate(
     quorum: &Quorum,
     hashes: Vec<BlobHash>,
@@ -167,8 +169,8 @@ pub fn replicate(
     stream::iter(hashes).map(copy).buffer_unordered(CONCURRENT_READS).boxed()
 }
 
-/// Returns a read-only chunk store for verifying uploads. If at least half of the voters lack a chunk, it reports an incomplete
-/// upload, even if the remaining controllers are down.
+/// Returns a read-only chunk store for verifying uploads. Reading a chunk that at least half of the voting controllers lack fails
+/// with an "incomplete upload" error, even if the other controllers are down.
 pub fn reader(quorum: &Quorum) -> Arc<dyn ChunkStore> {
     let quorum = quorum.clone();
     walk::reader(move |hash| read(&quorum, hash))

@@ -31,7 +31,7 @@ pub fn chunks(tree: &Tree) -> BoxStream<'static, Result<Vec<BlobHash>, ApiError>
     tree.chunks().map_ok(hashes).map_err(ApiError::from).boxed()
 }
 
-/// Opens the tree at `root`, and returns its chunks like [`chunks`].
+/// Streams the hashes of all chunks of a stored directory tree like [`chunks`], given only the hash of the tree's root chunk.
 pub fn chunks_at(
     store: Arc<dyn ChunkStore>,
     root: BlobHash,
@@ -40,7 +40,7 @@ pub fn chunks_at(
     opening.try_flatten_stream().boxed()
 }
 
-/// Returns a read-only chunk store that calls `get`.
+/// Returns a read-only chunk store that fetches each chunk with the given callback.
 pub fn reader(
     get: impl Fn(BlobHash) -> Answer<Bytes> + Send + Sync + 'static,
 ) -> Arc<dyn ChunkStore> {

@@ -79,8 +79,8 @@ async fn listen_on_default_port(http: SocketAddr, peers: &[String]) -> io::Resul
     TcpListener::bind(address).await
 }
 
-/// Returns the gateway's default port, which derives from the HTTP port. Returns `None` if a controller's own port is in or above
-/// the range of default ports, where the gateway might take it.
+/// Returns the gateway's default port, which derives from the HTTP port. To avoid a collision, returns `None` if the HTTP port or
+/// any controller's gRPC port is 61000 or higher, where the default gateway ports lie.
 fn default_port(http: u16, peers: &[String]) -> Option<u16> {
     let ports = peers.iter().filter_map(|address| address.rsplit_once(':')?.1.parse::<u16>().ok());
     let is_range_unused = ports.chain([http]).all(|port| port < FIRST_DEFAULT_PORT);

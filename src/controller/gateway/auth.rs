@@ -34,7 +34,7 @@ pub struct Authenticator {
 /// The authenticated sender of a request to a service.
 pub struct Client {
     pub principal: Principal,
-    /// If the sender uses a browser session, the one user whose services that session may reach.
+    /// For a request that is authenticated by a browser session cookie, the user whose services the session is limited to.
     scope: Option<UserName>,
 }
 
@@ -133,8 +133,8 @@ fn is_browser(headers: &HeaderMap) -> bool {
     headers.contains_key("sec-fetch-site") || text(headers, "user-agent").starts_with("Mozilla/")
 }
 
-/// Whether a page of another origin made the request, other than by following a link. `SameSite` does not cover this, because
-/// other ports and sibling domains belong to the same site.
+/// Whether a browser request is cross-origin, other than a navigation by link. This guards against CSRF. `SameSite` cookies are not
+/// enough, because other ports and sibling domains count as the same site.
 fn is_from_other_origin(headers: &HeaderMap) -> bool {
     let origin = text(headers, "origin");
     match text(headers, "sec-fetch-site") {

@@ -25,8 +25,8 @@ use crate::controller::principal::Principal;
 use crate::rest::Problem;
 use crate::rpc::peer::Peer;
 
-/// How long a request waits for a task of the service to become ready. Each controller checks readiness separately, so this exceeds
-/// the check interval: a service that one controller lists as ready then also responds through the others.
+/// How long a request waits for a task of the service to become ready. It is longer than the interval between readiness checks,
+/// because each controller runs its own checks, and another controller may already have told the client that the service is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of times that the gateway tries to connect to a task for one request.
@@ -39,11 +39,12 @@ pub struct Proxy {
     state: Mutex<ConnectionState>,
 }
 
-/// The two sides of an accepted WebSocket.
+/// The two connections of a proxied WebSocket: one to the client, and one to the service's task.
 pub struct Tunnel {
     pub client: OnUpgrade,
     pub task: Upgraded,
-    /// The task's response to the WebSocket handshake. Holding it makes the WebSocket count as a request in progress.
+    /// The task's response to the WebSocket handshake. It is kept so that the open WebSocket counts as one of the task's active
+    /// requests.
     pub handshake: ResponseBody,
 }
 
@@ -51,7 +52,8 @@ pub struct Tunnel {
 struct ConnectionState {
     /// The authenticated caller of the latest request on this connection.
     principal: Option<Principal>,
-    /// The caller and service of the latest audit line. Further requests with the same pair are not logged.
+    /// The caller and service that were last written to the audit log for this connection. Repeated requests from that caller to
+    /// that service are not logged again.
     audited: (String, String),
     tunnel: Option<Tunnel>,
 }

@@ -42,7 +42,7 @@ pub struct Service {
     endpoints: Vec<Arc<Endpoint>>,
     /// The ID of the service's oldest job.
     job: JobId,
-    /// The round-robin position among equally loaded tasks.
+    /// A counter for distributing requests round-robin among the service's equally loaded tasks.
     next: Arc<AtomicUsize>,
 }
 

@@ -45,10 +45,11 @@ impl Sessions {
         Sessions { cookie_start, by_hash: Mutex::default() }
     }
 
-    /// Creates a session for the services of `owner`, and returns its cookie as `NAME=VALUE`.
+    /// Creates a browser session that may reach the services of the user `owner`, and returns its cookie as `NAME=VALUE`.
     ///
     /// # Errors
-    /// The browser has a cookie for another owner, whose pages may still be open and could use the new session.
+    /// The browser already has a session cookie for another user's services. Their pages may still be open, and could use the new
+    /// session.
     pub fn create(
         &self,
         headers: &HeaderMap,

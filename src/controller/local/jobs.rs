@@ -256,16 +256,16 @@ fn describe_outcome(id: JobId, job: &Job) -> String {
     }
 }
 
-/// Returns the id of a finished job's only task, if that task was retried. The job records only its first start time, so callers
-/// look up the task to show when the last attempt started.
+/// If a finished job has a single task and that task was retried, returns the task's id. Callers use it to look up when the last
+/// retry started, because the job's record has only the first start time.
 fn retried_task(id: JobId, job: &Job) -> Option<TaskId> {
     let was_retried = job.is_finished() && job.highest_attempt > 1 && job.spec.tasks() == 1;
     let index = job.spec.indices().first().filter(|_| was_retried)?;
     Some(TaskId { job: id, index })
 }
 
-/// Picks the task whose output may explain a job's failure: task `index` if given, or else the first that failed. Also returns
-/// the id to pass to `drigs logs`, which is the job's id if the job has only one task.
+/// Chooses the task whose output `drigs explain` shows for a failed job: the one with the given index, or else the first that
+/// failed. Also returns the id to suggest for `drigs logs`, which is the job's id if the job has only one task.
 fn failed_task(id: JobId, job: &Job, index: Option<u32>) -> Option<(TaskId, TargetRef)> {
     let first = job.first_failure.as_ref().map(|failure| failure.index);
     let task = TaskId { job: id, index: index.or(first)? };

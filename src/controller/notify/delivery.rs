@@ -130,7 +130,8 @@ impl Sender {
         }
     }
 
-    /// Returns the destination and its oldest notifications that may be sent now, if there are any.
+    /// Returns the next batch of notifications for this webhook or mail server, oldest first, together with its settings. Returns
+    /// `None` if nothing may be sent now.
     fn next_batch(&mut self) -> Option<(Destination, Vec<(u64, Notification)>)> {
         // A delay that ended long ago belongs to an address that has no notifications left.
         self.deferred.retain(|_, backoff| backoff.until.elapsed() < MAX_RETRY_DELAY);

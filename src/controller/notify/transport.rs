@@ -37,8 +37,8 @@ pub enum Retry {
     Never,
 }
 
-/// Returns the secret id under which a notification destination's URL is encrypted. Its user name is empty, so it cannot collide
-/// with a user's secret.
+/// Returns the id under which the URL of a webhook or mail server is encrypted, in the same way as a user's secret. The id has an
+/// empty user name, so it cannot collide with a real secret.
 pub fn secret_id(destination: &str) -> SecretId {
     SecretId { user: "".into(), name: destination.to_owned() }
 }
