@@ -21,8 +21,15 @@ impl Capabilities {
     pub const FREEZE: Self = Self(8);
     /// The worker supports parameter sweeps, and changes to the time limit of a running attempt.
     pub const JOB_UPDATES: Self = Self(16);
+    /// The worker supports job steps and output files.
+    pub const BATCH: Self = Self(32);
     pub const ALL: Self = Self(
-        Self::STREAMS.0 | Self::BLOBS.0 | Self::SECRETS.0 | Self::FREEZE.0 | Self::JOB_UPDATES.0,
+        Self::STREAMS.0
+            | Self::BLOBS.0
+            | Self::SECRETS.0
+            | Self::FREEZE.0
+            | Self::JOB_UPDATES.0
+            | Self::BATCH.0,
     );
 
     pub fn contains(self, other: Self) -> bool {
@@ -50,6 +57,7 @@ impl fmt::Display for Capabilities {
             (Self::SECRETS, "secrets"),
             (Self::FREEZE, "fast failover"),
             (Self::JOB_UPDATES, "sweeps and time limit changes"),
+            (Self::BATCH, "job steps and output files"),
         ];
         let names = names.into_iter().filter_map(|(bit, name)| self.contains(bit).then_some(name));
         f.pad(&names.collect::<Vec<_>>().join(", "))

@@ -6,6 +6,7 @@ mod encoding;
 mod allocation;
 mod assignment;
 mod attempt;
+mod batch;
 mod blob;
 mod capabilities;
 mod check;
@@ -55,6 +56,7 @@ pub use self::assignment::{
 pub use self::attempt::{
     Attempt, EndReason, Ending, Part, PartStatus, StopReason, Tail, Task, TaskState, TaskStatus,
 };
+pub use self::batch::{AllocatedNode, Batch, Features, NodeRequirements, StdioFiles, Steps};
 pub use self::blob::{
     BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, InputTree, TreeRef,
 };

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Bytes, Capabilities, ComputeCapability, Constraints, DependencyKind, Files, Gpu, IndexSet,
-    JobId, MilliCpus, Millis, Notify, QueueName, Remote, Sweep, Timestamp,
-    condition::NO_CONSTRAINTS, is_default, remote::EMPTY,
+    Batch, Bytes, Capabilities, ComputeCapability, Constraints, DependencyKind, Files, Gpu,
+    IndexSet, JobId, MilliCpus, Millis, Notify, QueueName, Remote, Sweep, Timestamp,
+    batch::NO_BATCH, condition::NO_CONSTRAINTS, is_default, remote::EMPTY,
 };
 
 /// A complete job specification. Rarely used fields are boxed, because millions of specs can be in memory.
@@ -60,6 +60,9 @@ pub struct JobSpec {
     /// The notifications that the job asks for, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify: Option<Box<Notify>>,
+    /// Steps, output files, requirements on whole nodes and annotations. `None` if the job uses none of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub batch: Option<Box<Batch>>,
 }
 
 /// The compact stored form of a [`JobSpec`], which omits default values. It is used once the cluster's feature level (the version
@@ -120,6 +123,8 @@ pub(crate) struct ShortSpec {
     sweep: Option<Box<Sweep>>,
     #[serde(default, skip_serializing_if = "is_default")]
     notify: Option<Box<Notify>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    batch: Option<Box<Batch>>,
 }
 
 /// The resources that a job requests per node.
@@ -347,6 +352,15 @@ impl JobSpec {
         self.remote.get_or_insert_default()
     }
 
+    /// Returns the job's settings for batch scripts, such as steps and output files. Most jobs have none.
+    pub fn batch(&self) -> &Batch {
+        self.batch.as_deref().unwrap_or(&NO_BATCH)
+    }
+
+    pub fn batch_mut(&mut self) -> &mut Batch {
+        self.batch.get_or_insert_default()
+    }
+
     /// Returns the job's dependency conditions (such as `after` and `singleton`) and excluded workers. Most jobs have none.
     pub fn constraints(&self) -> &Constraints {
         self.constraints.as_deref().unwrap_or(&NO_CONSTRAINTS)
@@ -366,7 +380,9 @@ impl JobSpec {
     /// Returns the features that a worker must support to run the job.
     pub fn required_capabilities(&self) -> Capabilities {
         let sweep = self.sweep.as_ref().map_or(Capabilities::NONE, |_| Capabilities::JOB_UPDATES);
-        self.remote.as_deref().map_or(Capabilities::NONE, Remote::required_capabilities) | sweep
+        self.remote.as_deref().map_or(Capabilities::NONE, Remote::required_capabilities)
+            | sweep
+            | self.batch().required_capabilities()
     }
 
     /// Adds an `afterok` dependency on each job whose artifacts are an input, unless there is already a dependency on that job.
@@ -480,6 +496,7 @@ impl Default for JobSpec {
             constraints: None,
             sweep: None,
             notify: None,
+            batch: None,
         }
     }
 }

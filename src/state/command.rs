@@ -294,6 +294,7 @@ fn spec_level(spec: &JobSpec) -> u32 {
         (REMOTE_LEVEL, spec.remote.is_some()),
         (SHARED_CLUSTER_LEVEL, spec.constraints.is_some() || spec.sweep.is_some()),
         (SHARED_CLUSTER_LEVEL, spec.notify.is_some()),
+        (BATCH_LEVEL, spec.batch.is_some()),
     ];
     features.into_iter().filter_map(|(level, is_used)| is_used.then_some(level)).max().unwrap_or(1)
 }
@@ -317,7 +318,8 @@ fn spec_level(spec: &JobSpec) -> u32 {
 /// - 9: the blob store, artifacts, inputs, synced checkpoints, secrets, services, worker capabilities, and storage and privacy
 ///   settings. A finished job with uploaded files can be requeued. A failed deletion of a reservation changes nothing.
 /// - 10: fast failover, fair share, job updates, queue limits, more kinds of dependency, resource usage and notifications.
-pub const FEATURE_LEVEL: u32 = 10;
+/// - 11: job steps, output files, exclusive and required nodes, node features, numbered array tasks and annotations.
+pub const FEATURE_LEVEL: u32 = 11;
 
 /// First feature level with scheduling policies, quotas, reservations and preemption.
 pub(super) const RULES: u32 = 3;
@@ -359,6 +361,8 @@ pub(super) const MACHINE_FAULT_FIRST: u32 = 8;
 pub const REMOTE_LEVEL: u32 = 9;
 /// First feature level with fast failover, fair share, job updates, queue limits, resource usage and notifications.
 pub const SHARED_CLUSTER_LEVEL: u32 = 10;
+/// First feature level with job steps, output files and the other settings for batch scripts.
+pub const BATCH_LEVEL: u32 = 11;
 /// First feature level at which a finished job keeps the uploaded files in its record, so that it can be requeued.
 pub(super) const REQUEUE_FILES: u32 = 9;
 /// First feature level at which a rejected request to delete a reservation changes nothing. At earlier levels, it still removes

@@ -21,8 +21,8 @@ mod usage;
 
 pub use self::apply::MAX_PREFETCHED;
 pub use self::command::{
-    Batch, Command, FEATURE_LEVEL, REMOTE_LEVEL, RegisterWorker, SHARED_CLUSTER_LEVEL, SubmitJob,
-    Target,
+    BATCH_LEVEL, Batch, Command, FEATURE_LEVEL, REMOTE_LEVEL, RegisterWorker, SHARED_CLUSTER_LEVEL,
+    SubmitJob, Target,
 };
 pub use self::digest::{Digest, KeyUse};
 pub use self::event::{Event, Outcome, Rejection};

@@ -390,7 +390,11 @@ wrapper!(Bytes => BackupChunk.data);
 /// silently ignore.
 fn has_new_fields(spec: &JobSpec) -> bool {
     let must_notify = spec.notify.as_ref().is_some_and(|notify| !notify.optional);
-    spec.remote.is_some() || spec.constraints.is_some() || spec.sweep.is_some() || must_notify
+    spec.remote.is_some()
+        || spec.constraints.is_some()
+        || spec.sweep.is_some()
+        || spec.batch.is_some()
+        || must_notify
 }
 
 fn page_size(limit: u32, field: &'static str) -> Checked<u32> {

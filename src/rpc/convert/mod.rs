@@ -5,6 +5,7 @@
 mod macros;
 
 mod assignments;
+mod batch;
 mod blob_service;
 mod calls;
 mod checks;

@@ -1,0 +1,124 @@
+//! Job settings for batch scripts: steps, output files, requirements on whole nodes, and annotations.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Bytes, Capabilities, MilliCpus, WorkerId, WorkerName, is_default};
+
+/// The settings with which a job behaves like a batch script on an HPC cluster. Each setting works without the others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Batch {
+    /// If set, the job's command runs only on the first node, and starts steps to use the other nodes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub steps: Option<Steps>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stdio: StdioFiles,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub nodes: NodeRequirements,
+    /// Whether a task fails, instead of running again, when its worker is lost or the task is preempted.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_requeue: bool,
+    /// Whether a job array reserves one job id for each of its tasks, so that a plain number identifies a task.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub numbered_tasks: bool,
+    /// Key-value pairs that are stored and shown with the job, such as an account or a comment. The scheduler ignores them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub annotations: BTreeMap<String, String>,
+}
+
+/// The settings of a job that runs steps. A step is a group of processes that the job starts on its own nodes. The job's command
+/// gets the list of its nodes and an access token, and the job ends on all nodes when the command ends.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Steps {
+    /// If not empty, the worker starts its own program with these arguments, followed by the job's command. That program prepares
+    /// the environment and runs the command.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub wrapper: Vec<String>,
+    /// Whether the checkpoint signal goes to the job's running steps. If not, only the job's command gets the signal.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub signal_steps: bool,
+}
+
+/// Files on the worker for a job's standard streams. The output is also kept for `drigs logs`.
+///
+/// Paths are relative to the working directory. `{job}`, `{task}` (the array index), `{number}` (the task's own job id), `{node}`
+/// (the node's index) and `{worker}` are replaced, `{job:6}` pads with zeros to six digits, and `{{` and `}}` are literal braces.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StdioFiles {
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stdin: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stdout: Option<String>,
+    /// The file for standard error. Defaults to the file for standard output.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stderr: Option<String>,
+    /// Whether existing output files are appended to, instead of truncated.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub append: bool,
+    /// Whether an output file that cannot be opened causes only a warning in the job's log, instead of failing the job.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub optional: bool,
+}
+
+/// Which workers a job needs, and whether the job takes each worker whole.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct NodeRequirements {
+    /// Whether the job is allocated all CPUs and usable GPUs of each of its workers, so that no other job runs there.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub exclusive: bool,
+    /// Whether the job is allocated all memory of each of its workers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub all_memory: bool,
+    /// Workers that must all be among the job's nodes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub required: BTreeSet<WorkerName>,
+    /// Alternative sets of features. If there are any, each of the job's workers must have all features of at least one set.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub features: Vec<Features>,
+}
+
+/// Features that a worker must all have. A worker has the feature `x` if `x` is the key or the value of one of its labels, or a
+/// whole label written as `key=value`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Features {
+    pub all: BTreeSet<String>,
+}
+
+/// One node of a running job with steps, and the resources that the job has there. The job's command gets all its nodes, in order,
+/// as a JSON array in `DRIGS_NODE_LIST`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllocatedNode {
+    pub worker: WorkerId,
+    pub name: WorkerName,
+    /// The address at which the other nodes reach this node.
+    pub address: String,
+    pub cpus: MilliCpus,
+    pub memory: Bytes,
+    pub gpus: u32,
+}
+
+/// The batch settings of a job that uses none of them.
+pub(super) static NO_BATCH: Batch = Batch {
+    steps: None,
+    stdio: StdioFiles { stdin: None, stdout: None, stderr: None, append: false, optional: false },
+    nodes: NodeRequirements {
+        exclusive: false,
+        all_memory: false,
+        required: BTreeSet::new(),
+        features: Vec::new(),
+    },
+    no_requeue: false,
+    numbered_tasks: false,
+    annotations: BTreeMap::new(),
+};
+
+impl Batch {
+    pub(super) fn required_capabilities(&self) -> Capabilities {
+        match self.steps.is_some() || !is_default(&self.stdio) {
+            true => Capabilities::BATCH,
+            false => Capabilities::NONE,
+        }
+    }
+}
