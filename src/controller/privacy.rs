@@ -5,7 +5,9 @@
 use crate::api::{
     Api, ApiError, Call, Consistency, EndingView, ErrorKind, JobDetail, JobPage, Reply, WaitAnswer,
 };
-use crate::model::{Explanation, TaskState, UserName, WaitReason, submit_context::REDACTED};
+use crate::model::{
+    Explanation, StdioFiles, TaskState, UserName, WaitReason, submit_context::REDACTED,
+};
 
 /// Runs a call for a user who is not an admin. If jobs are private, hides the details of other users' jobs.
 pub(super) async fn dispatch(
@@ -73,6 +75,10 @@ fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
     spec.files = None;
     spec.sweep = None;
     spec.notify = None;
+    if let Some(batch) = &mut spec.batch {
+        batch.stdio = StdioFiles::default();
+        batch.annotations.clear();
+    }
     if let Some(remote) = &mut spec.remote {
         remote.files = None;
     }

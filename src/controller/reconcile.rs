@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::controller::lease::{Lease, Leases};
 use crate::model::{
-    Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange, Capabilities, LostAfter,
-    Master, Millis, PartStatus, Phase, RenewalGrant, RunLease, Timestamp, Worker, WorkerId,
-    submit_context,
+    AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange,
+    Capabilities, LostAfter, Master, Millis, Part, PartStatus, Phase, RenewalGrant, RunLease,
+    Timestamp, Worker, WorkerId, submit_context,
 };
 use crate::scheduler::{Planner, View};
 use crate::state::{Command, State};
@@ -172,7 +172,30 @@ fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Op
         master: master(state, attempt_id, attempt),
         user: Some(job.user.clone()),
         idle_gpus: state.queues.get(&job.spec.queue).map(|it| it.idle_gpus).unwrap_or_default(),
+        node_list: job
+            .spec
+            .batch()
+            .steps
+            .as_ref()
+            .map_or(Vec::new(), |_| node_list(state, attempt)),
     })
+}
+
+/// Describes each node of an attempt. A removed worker is listed by its id, so that the other nodes keep their positions.
+fn node_list(state: &State, attempt: &Attempt) -> Vec<AllocatedNode> {
+    let node = |Part { slice, .. }: &Part| {
+        let worker = state.workers.get(&slice.worker);
+        AllocatedNode {
+            worker: slice.worker,
+            name: worker
+                .map_or_else(|| slice.worker.to_string().as_str().into(), |it| it.name.clone()),
+            address: worker.map(|it| it.address.clone()).unwrap_or_default(),
+            cpus: slice.cpus,
+            memory: slice.memory,
+            gpus: slice.gpus.len() as u32,
+        }
+    };
+    attempt.parts.iter().map(node).collect()
 }
 
 /// Returns the rendezvous address of a distributed attempt. It derives from the attempt ID and the worker of rank 0, so every

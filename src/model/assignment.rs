@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    AttemptId, Ending, Epoch, IdleGpuRule, JobSpec, LostAfter, Millis, RenewalGrant, Slice,
-    StopReason, UserName,
+    AllocatedNode, AttemptId, Ending, Epoch, IdleGpuRule, JobSpec, LostAfter, Millis, RenewalGrant,
+    Slice, StopReason, UserName,
 };
 
 /// A worker's desired state: all attempts that the leader has assigned to it. Attempts that are queued on the worker (prefetched)
@@ -60,6 +60,8 @@ pub struct Assignment {
     pub user: Option<UserName>,
     /// How long the attempt may leave its GPUs idle before it is warned or stopped, as set by the job's queue.
     pub idle_gpus: IdleGpuRule,
+    /// All nodes of the attempt, in order. Empty unless the job has steps.
+    pub node_list: Vec<AllocatedNode>,
 }
 
 /// The rendezvous address at which rank 0 listens for the other ranks.

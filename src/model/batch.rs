@@ -64,7 +64,8 @@ pub struct StdioFiles {
 /// Which workers a job needs, and whether the job takes each worker whole.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeRequirements {
-    /// Whether the job is allocated all CPUs and usable GPUs of each of its workers, so that no other job runs there.
+    /// Whether the job is allocated all CPUs of each of its workers, so that no other job runs there. The job also gets all
+    /// suitable GPUs there, unless its user or queue has a GPU quota.
     #[serde(default, skip_serializing_if = "is_default")]
     pub exclusive: bool,
     /// Whether the job is allocated all memory of each of its workers.
@@ -113,6 +114,23 @@ pub(super) static NO_BATCH: Batch = Batch {
     numbered_tasks: false,
     annotations: BTreeMap::new(),
 };
+
+impl NodeRequirements {
+    /// Whether a worker with these labels has the features that the job needs.
+    pub fn has_features(&self, labels: &BTreeMap<String, String>) -> bool {
+        let has = |feature: &String| match feature.split_once('=') {
+            Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
+            None => labels.iter().any(|(key, value)| key == feature || value == feature),
+        };
+        self.features.is_empty() || self.features.iter().any(|set| set.all.iter().all(has))
+    }
+
+    /// Formats the alternative sets of features, as in `a100&nvlink|h100`.
+    pub fn features_text(&self) -> String {
+        let text = |set: &Features| Vec::from_iter(set.all.iter().map(String::as_str)).join("&");
+        Vec::from_iter(self.features.iter().map(text)).join("|")
+    }
+}
 
 impl Batch {
     pub(super) fn required_capabilities(&self) -> Capabilities {

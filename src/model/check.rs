@@ -66,6 +66,7 @@ impl JobSpec {
         self.check_array()?;
         self.check_dependencies()?;
         self.check_constraints()?;
+        self.check_batch()?;
         self.labels.iter().try_for_each(|(key, value)| check_label(key, value))
     }
 

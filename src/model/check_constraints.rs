@@ -98,7 +98,7 @@ impl QueueLimits {
     }
 }
 
-fn check_workers(field: &'static str, names: &BTreeSet<WorkerName>) -> Check {
+pub(super) fn check_workers(field: &'static str, names: &BTreeSet<WorkerName>) -> Check {
     if names.len() > MAX_LISTED_WORKERS {
         return invalid(
             field,

@@ -10,6 +10,7 @@ mod batch;
 mod blob;
 mod capabilities;
 mod check;
+mod check_batch;
 mod check_constraints;
 mod check_notify;
 mod check_remote;

@@ -361,6 +361,34 @@ impl JobSpec {
         self.batch.get_or_insert_default()
     }
 
+    /// Returns how many consecutive job ids the job uses: one for each task if its tasks are numbered, and otherwise one.
+    pub fn reserved_ids(&self) -> u64 {
+        if self.batch().numbered_tasks { self.tasks().max(1) } else { 1 }
+    }
+
+    /// Returns the job id that identifies one task of the array `job`. The tasks are numbered from the array's own id upwards, in
+    /// the order of their indices. Without [numbered tasks](Batch::numbered_tasks), returns the array's id.
+    pub fn task_number(&self, job: JobId, index: u32) -> u64 {
+        let array = self.array.as_ref().filter(|_| self.batch().numbered_tasks);
+        let ranges = array.iter().flat_map(|array| array.indices.ranges());
+        let lower = |(first, last): (u32, u32)| {
+            u64::from(index).min(u64::from(last) + 1).saturating_sub(u64::from(first))
+        };
+        job.0 + ranges.map(lower).sum::<u64>()
+    }
+
+    /// Returns the index of the task of the array `job` that has this [number](Self::task_number), if there is one.
+    pub fn task_of_number(&self, job: JobId, number: u64) -> Option<u32> {
+        let mut position = number.checked_sub(job.0).filter(|it| *it < self.reserved_ids())?;
+        for (first, last) in self.indices().ranges() {
+            match position.checked_sub(u64::from(last - first) + 1) {
+                Some(rest) => position = rest,
+                None => return Some(first + position as u32),
+            }
+        }
+        None
+    }
+
     /// Returns the job's dependency conditions (such as `after` and `singleton`) and excluded workers. Most jobs have none.
     pub fn constraints(&self) -> &Constraints {
         self.constraints.as_deref().unwrap_or(&NO_CONSTRAINTS)

@@ -11,11 +11,12 @@ use std::collections::BTreeMap;
 use super::{
     Reserved,
     capacity::{Capacity, Resources},
+    class::NodeRequest,
     context::{Candidate, Context},
     fleet::Slot,
     gang::{Requests, network, part_requests},
 };
-use crate::model::{GpuSet, Job, JobId, Request, Timestamp};
+use crate::model::{GpuSet, Job, JobId, Timestamp};
 
 /// Future capacity that the scheduler reserves for one waiting job.
 #[derive(Debug)]
@@ -33,7 +34,7 @@ pub(super) struct StartEstimate {
     pub at: Option<Timestamp>,
     ends_awaited: usize,
     future: Capacity,
-    request: Request,
+    request: NodeRequest,
     eligible: GpuSet,
 }
 
@@ -77,6 +78,8 @@ impl Reservation {
             return (!estimates.is_empty()).then(|| Self::new(candidate.id, estimates));
         }
         sort(&mut estimates);
+        let class = cx.classes.class(candidate.subqueue.class);
+        class.required_first(state, &mut estimates, |it| it.future.id)?;
         let mut networks: BTreeMap<&str, Vec<StartEstimate>> = BTreeMap::new();
         for estimate in estimates {
             let worker = state.workers.get(&estimate.future.id)?;
@@ -85,7 +88,8 @@ impl Reservation {
             let Some(network) = network else { continue };
             let group = networks.entry(network).or_default();
             group.push(estimate);
-            if group.len() == nodes {
+            let id = |it: &StartEstimate| it.future.id;
+            if group.len() == nodes && class.required_first(state, group, id).is_some() {
                 return Some(Self::new(candidate.id, std::mem::take(group)));
             }
         }
@@ -109,7 +113,7 @@ impl Reservation {
     }
 
     /// Returns the resources reserved for the waiting job on a worker, and which of the worker's GPUs suit that job.
-    pub fn request_on(&self, slot: Slot) -> Option<(&Request, GpuSet)> {
+    pub fn request_on(&self, slot: Slot) -> Option<(&NodeRequest, GpuSet)> {
         self.estimates.get(&slot).map(|estimate| (&estimate.request, estimate.eligible))
     }
 
@@ -161,7 +165,7 @@ fn estimate_parts(
 
 /// Estimates when enough of a worker's running attempts will have ended for a request to fit. Returns `None` if it never fits.
 pub(super) fn estimate_start(
-    request: Request,
+    request: NodeRequest,
     eligible: GpuSet,
     slot: Slot,
     capacity: &Capacity,

@@ -5,7 +5,10 @@ use crate::{
         AttemptId, Bytes, Epoch, Gpu, GpuGrant, GpuSet, JobSpec, MilliCpus, Millis, QueueName,
         Request, Slice, StopReason, Timestamp, UserName, Worker, WorkerId,
     },
-    scheduler::{MeasuredVram, View, class::JobClass},
+    scheduler::{
+        MeasuredVram, View,
+        class::{JobClass, NodeRequest},
+    },
     state::State,
 };
 
@@ -123,10 +126,12 @@ impl Capacity {
     }
 
     /// Whether a job's per-node resource request fits on this worker now.
-    pub fn fits(&self, request: &Request, eligible: GpuSet) -> bool {
+    pub fn fits(&self, request: &NodeRequest, eligible: GpuSet) -> bool {
         let wanted = request.gpus.count as usize;
         request.cpus <= self.cpus
             && request.memory <= self.memory
+            && (!request.exclusive || self.cpus == self.total_cpus)
+            && (!request.all_memory || self.memory == self.total_memory)
             && (wanted == 0 || self.usable(request, eligible).len() >= wanted)
     }
 
@@ -211,6 +216,15 @@ impl GpuCapacity {
 impl Resources {
     pub fn new(request: &Request, gpus: GpuSet) -> Resources {
         Resources { cpus: request.cpus, memory: request.memory, gpus, share: request.gpu_share() }
+    }
+
+    /// Returns the resources that a request takes from one worker, with these GPUs.
+    pub fn on_worker(capacity: &Capacity, request: &NodeRequest, gpus: GpuSet) -> Resources {
+        Resources {
+            cpus: if request.exclusive { capacity.total_cpus } else { request.cpus },
+            memory: if request.all_memory { capacity.total_memory } else { request.memory },
+            ..Resources::new(request, gpus)
+        }
     }
 
     pub fn without_gpus(request: &Request) -> Resources {

@@ -3,10 +3,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash, Hasher},
+    ops::Deref,
 };
 
 use crate::model::{
-    Backend, Bytes, Capabilities, Gpu, JobSpec, Layout, Request, Worker, WorkerName,
+    Backend, Bytes, Capabilities, Gpu, JobSpec, Layout, NodeRequirements, Request, Worker,
+    WorkerId, WorkerName, is_default,
 };
 use crate::state::State;
 
@@ -23,7 +25,7 @@ pub(super) const RACK: &str = "rack";
 /// A job's resource request and placement constraints. All tasks of one class fit on the same workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct JobClass {
-    pub request: Request,
+    pub request: NodeRequest,
     pub layout: Layout,
     pub backend: Backend,
     /// Whether the job is a distributed job whose ranks run in containers.
@@ -35,6 +37,25 @@ pub(super) struct JobClass {
     pub queue_workers: BTreeSet<WorkerName>,
     /// Names of the workers that the job excludes.
     pub excluded: BTreeSet<WorkerName>,
+    /// The workers and worker features that the job requires.
+    pub requirements: NodeRequirements,
+}
+
+/// The resources that a job needs on one worker: at least those of a [`Request`], and possibly all that the worker has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct NodeRequest {
+    pub minimum: Request,
+    /// Whether the job takes all of the worker's CPUs.
+    pub exclusive: bool,
+    pub all_memory: bool,
+}
+
+impl Deref for NodeRequest {
+    type Target = Request;
+
+    fn deref(&self) -> &Request {
+        &self.minimum
+    }
 }
 
 /// Hash that identifies a job class. Never stored or sent to another process.
@@ -54,6 +75,9 @@ impl ClassId {
         if names.iter().any(|names| !names.is_empty()) {
             names.hash(&mut hasher);
         }
+        if !is_default(&spec.batch().nodes) {
+            spec.batch().nodes.hash(&mut hasher);
+        }
         ClassId(hasher.finish())
     }
 
@@ -65,8 +89,11 @@ impl ClassId {
 
 impl JobClass {
     pub fn new(state: &State, spec: &JobSpec) -> Self {
+        let requirements = spec.batch().nodes.clone();
+        let NodeRequirements { exclusive, all_memory, .. } = requirements;
         JobClass {
-            request: spec.request.clone(),
+            request: NodeRequest { minimum: spec.request.clone(), exclusive, all_memory },
+            requirements,
             layout: spec.layout,
             backend: spec.backend,
             containerized: containerized(spec),
@@ -78,7 +105,8 @@ impl JobClass {
     }
 
     pub fn matches(&self, state: &State, spec: &JobSpec) -> bool {
-        self.request == spec.request
+        self.request.minimum == spec.request
+            && self.requirements == spec.batch().nodes
             && self.layout == spec.layout
             && (self.backend, self.containerized) == (spec.backend, containerized(spec))
             && self.labels == spec.labels
@@ -111,14 +139,38 @@ impl JobClass {
             && self.missing_label(worker).is_none()
             && self.taint(worker).is_none()
             && self.exclusion(worker).is_none()
+            && self.requirements.has_features(&worker.labels)
     }
 
-    /// Returns the reason why the job's queue or its `--exclude` rules out the worker, if one does.
+    /// Returns the reason why the job's queue, its list of required workers or its `--exclude` rules out the worker, if one does.
     pub fn exclusion(&self, worker: &Worker) -> Option<&'static str> {
         if !self.queue_workers.is_empty() && !self.queue_workers.contains(&worker.name) {
             return Some("outside the set of workers that the job's queue may use");
         }
+        if self.requirements.required.len() == self.nodes() && !self.requires(worker) {
+            return Some("missing from the job's list of required nodes");
+        }
         self.excluded.contains(&worker.name).then_some("excluded by the job (--exclude)")
+    }
+
+    /// Whether the worker must be one of the job's nodes.
+    pub fn requires(&self, worker: &Worker) -> bool {
+        self.requirements.required.contains(&worker.name)
+    }
+
+    /// Moves the candidates on workers that the job requires to the front, keeping the order otherwise. Returns `None` if a
+    /// required worker is not among the candidates.
+    pub fn required_first<T>(
+        &self,
+        state: &State,
+        candidates: &mut [T],
+        worker: impl Fn(&T) -> WorkerId,
+    ) -> Option<()> {
+        let Some(last) = self.requirements.required.len().checked_sub(1) else { return Some(()) };
+        let is_required =
+            |it: &T| state.workers.get(&worker(it)).is_some_and(|it| self.requires(it));
+        candidates.sort_by_key(|it| !is_required(it));
+        candidates.get(last).filter(|it| is_required(it)).map(drop)
     }
 
     pub fn missing_backend(&self, worker: &Worker) -> Option<Backend> {

@@ -6,10 +6,10 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use crate::{
-    model::{Bytes, GpuSet, MilliCpus, Request, Worker},
+    model::{Bytes, GpuSet, MilliCpus, Worker},
     scheduler::{
         capacity::{Capacity, Resources},
-        class::{NETWORK, RACK},
+        class::{JobClass, NETWORK, NodeRequest, RACK},
         fleet::{Fleet, Slot},
     },
     state::State,
@@ -18,7 +18,7 @@ use crate::{
 /// The resources that an attempt gets on each of its workers.
 pub(super) type Parts = Vec<(Slot, Resources)>;
 /// The resources that an attempt requests on each of its workers.
-pub(super) type Requests = Vec<(Slot, Request)>;
+pub(super) type Requests = Vec<(Slot, NodeRequest)>;
 
 /// Returns the worker's `network` label, which all workers of a multi-node job must share. The default is the empty string. An
 /// ephemeral worker without the label gets `None`, and runs only single-node jobs.
@@ -32,15 +32,24 @@ pub(super) fn select_gang(
     state: &State,
     fleet: &Fleet,
     found: Parts,
-    nodes: usize,
+    class: &JobClass,
 ) -> Option<Parts> {
+    let nodes = class.nodes();
     let mut networks: BTreeMap<&str, Parts> = BTreeMap::new();
     for (slot, resources) in found {
         if let Some(network) = state.workers.get(&fleet.capacity(slot).id).and_then(network) {
             networks.entry(network).or_default().push((slot, resources));
         }
     }
-    let mut found = networks.into_values().find(|it| it.len() >= nodes)?;
+    let mut found =
+        networks.into_values().filter(|it| it.len() >= nodes).find_map(|mut found| {
+            class.required_first(state, &mut found, |(slot, _)| fleet.capacity(*slot).id)?;
+            Some(found)
+        })?;
+    if !class.requirements.required.is_empty() {
+        found.truncate(nodes);
+        return Some(found);
+    }
     let rack = |slot: Slot| {
         let labels = &state.workers.get(&fleet.capacity(slot).id)?.labels;
         labels.get(RACK).map(String::as_str)
@@ -61,7 +70,7 @@ pub(super) fn select_gang(
 /// proportion to its GPUs.
 pub(super) fn spread_gpus(
     state: &State,
-    request: &Request,
+    request: &NodeRequest,
     capacities: Vec<(Slot, Capacity, GpuSet)>,
 ) -> Option<Parts> {
     if request.gpus.count == 0 {
@@ -79,7 +88,7 @@ pub(super) fn spread_gpus(
         let mut found = Vec::new();
         for (slot, capacity, usable) in capacities {
             let mut parts = (1..=usable.len().min(missing)).map(|it| scale_request(request, it));
-            let fits = |it: &Request| it.cpus <= capacity.cpus && it.memory <= capacity.memory;
+            let fits = |it: &NodeRequest| it.cpus <= capacity.cpus && it.memory <= capacity.memory;
             let Some(part) = parts.rfind(fits) else { continue };
             let gpus = part.gpus.count as usize;
             found.push((slot, Resources::new(&part, usable.iter().take(gpus).collect())));
@@ -93,17 +102,17 @@ pub(super) fn spread_gpus(
 }
 
 /// Splits the request of a `--nodes any` job into one request per chosen worker, in proportion to the GPUs that each provides.
-pub(super) fn part_requests(request: &Request, parts: Parts) -> Requests {
+pub(super) fn part_requests(request: &NodeRequest, parts: Parts) -> Requests {
     parts.into_iter().map(|(slot, it)| (slot, scale_request(request, it.gpus.len()))).collect()
 }
 
 /// Scales a request down to `gpus` of its GPUs, with a proportional share of its CPUs and memory.
-pub(super) fn scale_request(request: &Request, gpus: usize) -> Request {
+pub(super) fn scale_request(request: &NodeRequest, gpus: usize) -> NodeRequest {
     let count = u128::from(request.gpus.count.max(1));
     let scale = |all: u64| (u128::from(all) * gpus as u128).div_ceil(count) as u64;
     let mut part = request.clone();
-    part.cpus = MilliCpus(scale(request.cpus.0));
-    part.memory = Bytes(scale(request.memory.0));
-    part.gpus.count = gpus as u32;
+    part.minimum.cpus = MilliCpus(scale(request.cpus.0));
+    part.minimum.memory = Bytes(scale(request.memory.0));
+    part.minimum.gpus.count = gpus as u32;
     part
 }

@@ -177,7 +177,7 @@ impl Hosts {
         let parts: Parts = self.feasible(fleet).map(|slot| (slot, resources)).collect();
         let feasible = match self.class.nodes() {
             1 => !parts.is_empty() || self.spread(state, fleet, &|it| Some(it.idle())).is_some(),
-            nodes => select_gang(state, fleet, parts, nodes).is_some(),
+            _ => select_gang(state, fleet, parts, &self.class).is_some(),
         };
         self.feasible = Some((fleet.config_version, feasible));
         feasible

@@ -6,6 +6,7 @@ use crate::{
     model::{Bytes, GpuSet, PlacementRule, Request},
     scheduler::{
         capacity::{Allocation, Capacity, Resources},
+        class::NodeRequest,
         fleet::Node,
         fragmentation::Forecast,
     },
@@ -25,7 +26,7 @@ pub(super) type Score = (i64, i64);
 
 impl Scorer {
     /// Scores a worker for a request, given the GPUs that the request could get there. Lower is better.
-    pub fn score(&self, node: &Node, request: &Request, usable: GpuSet) -> Score {
+    pub fn score(&self, node: &Node, request: &NodeRequest, usable: GpuSet) -> Score {
         let capacity = &node.capacity;
         if self.uses_topology(request) {
             let speed = node.rings.as_ref().map_or(0, |rings| {
@@ -58,7 +59,7 @@ impl Scorer {
         &self,
         node: &Node,
         held: impl FnOnce() -> Vec<GpuSet>,
-        request: &Request,
+        request: &NodeRequest,
         usable: GpuSet,
     ) -> Resources {
         let wanted = request.gpus.count;
@@ -71,7 +72,7 @@ impl Scorer {
             _ if usable.len() == wanted as usize => usable,
             _ => connected().unwrap_or_else(|| fullest(&node.capacity, wanted, usable)),
         };
-        Resources::new(request, gpus)
+        Resources::on_worker(&node.capacity, request, gpus)
     }
 
     /// Whether to choose the request's GPUs by interconnect speed. Never true for shared GPUs, whose small jobs are packed

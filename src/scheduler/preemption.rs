@@ -17,7 +17,7 @@ use std::{
 use super::{
     backfill::Reservation,
     capacity::{Allocation, Capacity, Resources},
-    class::ClassId,
+    class::{ClassId, NodeRequest},
     context::{Candidate, Context},
     fleet::Slot,
     gang::{Requests, part_requests, spread_gpus},
@@ -27,8 +27,7 @@ use super::{
 };
 use crate::{
     model::{
-        AttemptId, GpuSet, Job, JobId, Layout, Millis, QueueOrder, Request, StopReason, TaskId,
-        Timestamp,
+        AttemptId, GpuSet, Job, JobId, Layout, Millis, QueueOrder, StopReason, TaskId, Timestamp,
     },
     state::State,
 };
@@ -171,17 +170,25 @@ impl Search<'_> {
             return (uses_stopping || may_preempt).then(|| self.fit_spread(may_preempt))?;
         }
         let slots = || hosts.feasible(cx.fleet).filter(|slot| self.may_start(*slot));
+        let has_required = !hosts.class.requirements.required.is_empty();
+        let id_of = |slot: &Slot| cx.fleet.capacity(*slot).id;
         if uses_stopping {
             let fits = |slot: &Slot| self.future_capacity(*slot).fits(request, self.gpus(*slot));
-            let found = slots().filter(fits).take(nodes);
-            let requests: Requests = found.map(|slot| (slot, request.clone())).collect();
-            if requests.len() == nodes {
+            let limit = if has_required { usize::MAX } else { nodes };
+            let mut found: Vec<Slot> = slots().filter(fits).take(limit).collect();
+            let has_all = hosts.class.required_first(cx.state, &mut found, id_of).is_some();
+            if has_all && found.len() >= nodes {
+                let requests = found[..nodes].iter().map(|slot| (*slot, request.clone())).collect();
                 return Some((requests, BTreeSet::new()));
             }
         }
         let sets = slots().filter_map(|slot| self.victim_set(slot));
         let mut sets: Vec<_> = sets.filter(|it| !is_behind || !it.victims.is_empty()).collect();
         sets.sort_unstable_by(|a, b| a.cost.total_cmp(&b.cost).then(a.slot.cmp(&b.slot)));
+        if has_required {
+            hosts.class.required_first(cx.state, &mut sets, |set| id_of(&set.slot))?;
+            sets.truncate(nodes);
+        }
         let followers = if cx.uses_utility() { self.followers() } else { Vec::new() };
         let gains =
             sets.windows(nodes).take(MAX_VICTIM_SETS).map(|it| (self.gain(it, &followers), it));
@@ -419,9 +426,10 @@ fn try_allocate(capacities: &mut Capacities, hosts: &Hosts) -> bool {
 
 /// Picks resources for a request on one worker, or returns `None` if it does not fit. Simply takes the first usable GPUs, because
 /// the result is used for estimates in which only the GPU count matters.
-fn first_fit(capacity: &Capacity, request: &Request, eligible: GpuSet) -> Option<Resources> {
+fn first_fit(capacity: &Capacity, request: &NodeRequest, eligible: GpuSet) -> Option<Resources> {
     let usable = capacity.fits(request, eligible).then(|| capacity.usable(request, eligible))?;
-    Some(Resources::new(request, usable.iter().take(request.gpus.count as usize).collect()))
+    let gpus = usable.iter().take(request.gpus.count as usize).collect();
+    Some(Resources::on_worker(capacity, request, gpus))
 }
 
 /// Returns the sort key that a preempted attempt's job will have once it is requeued.

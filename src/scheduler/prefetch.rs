@@ -42,7 +42,8 @@ pub(super) fn prefetch(
     let Candidate { id, job, subqueue, .. } = *candidate;
     let class = cx.classes.class(subqueue.class).clone();
     let request = &class.request;
-    if request.gpus.count > 0 || class.nodes() > 1 || job.spec.array.is_none() {
+    let takes_worker = request.exclusive || request.all_memory;
+    if request.gpus.count > 0 || takes_worker || class.nodes() > 1 || job.spec.array.is_none() {
         return;
     }
     let Some(depth) = depth(cx, id, job) else { return };

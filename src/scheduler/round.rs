@@ -14,6 +14,7 @@ use super::{
     explain::infeasible_class,
     fleet::Slot,
     gang::{Parts, select_gang},
+    ledger::gpu_quotas,
     placement::gpu_sets,
     preemption::{Preemptions, is_preemptible},
     prefetch,
@@ -285,6 +286,10 @@ impl<'a> Round<'a> {
                 && reservations.all(|it| it.permits(slot, resources, until))
         };
         let (mut fitting, mut found) = (0, Vec::with_capacity(nodes));
+        let (required, mut fitting_required) = (class.requirements.required.len(), 0);
+        // Quotas are checked against the requested GPUs, so further GPUs could exceed a quota.
+        let quotas = || gpu_quotas(state, &candidate.job.spec.queue, &candidate.job.user);
+        let takes_all_gpus = request.exclusive && quotas() == [None, None];
         let hosts = cx.classes.hosts_mut(candidate.subqueue.class);
         hosts.offer(fleet, |slot, eligible| {
             let capacity = fleet.capacity(slot);
@@ -292,13 +297,18 @@ impl<'a> Round<'a> {
                 return false;
             }
             fitting += 1;
+            let worker = state.workers.get(&capacity.id).filter(|_| required > 0);
+            fitting_required += usize::from(worker.is_some_and(|it| class.requires(it)));
             let usable = capacity.usable(request, eligible);
             let held = || gpu_sets(fleet.allocations(state, slot));
-            let resources = cx.scorer.resources(fleet.node(slot), held, request, usable);
+            let mut resources = cx.scorer.resources(fleet.node(slot), held, request, usable);
+            if takes_all_gpus {
+                resources.gpus = usable;
+            }
             if is_allowed(slot, &resources) {
                 found.push((slot, resources));
             }
-            found.len() == nodes && (nodes == 1 || !fleet.has_network_constraints)
+            found.len() == nodes && (nodes == 1 || !fleet.has_network_constraints && required == 0)
         });
         let found = match (nodes, class.layout) {
             (1, Layout::Anywhere) if found.is_empty() => {
@@ -307,8 +317,11 @@ impl<'a> Round<'a> {
                 parts.filter(|it| it.iter().all(|(slot, resources)| is_allowed(*slot, resources)))
             }
             (1, _) => (!found.is_empty()).then_some(found),
-            _ => select_gang(state, fleet, found, nodes),
+            _ => select_gang(state, fleet, found, &class),
         };
+        // Other workers cannot replace a required one.
+        let fitting =
+            fitting_required + (fitting - fitting_required).min(nodes.saturating_sub(required));
         found.ok_or_else(|| self.wait_reason(candidate, fitting))
     }
 

@@ -9,6 +9,7 @@ mod fair_share;
 mod fairness;
 mod gangs;
 mod liveness;
+mod nodes;
 mod placing;
 mod policies;
 mod prefetch;

@@ -50,7 +50,7 @@ pub struct State {
 /// Cluster-wide counters, settings and the state's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// The id of the most recently submitted job.
+    /// The highest job id in use: that of the most recently submitted job, or of its last numbered task.
     pub jobs_submitted: u64,
     pub workers_registered: u64,
     /// Total number of successful tasks. Exported as a metric, like the failed and cancelled totals.
@@ -100,12 +100,15 @@ pub struct Counters {
     /// The sequence number of the newest notification.
     #[serde(default, skip_serializing_if = "is_default")]
     pub notifications: u64,
+    /// Number of job ids that were given to array tasks instead of jobs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub task_numbers: u64,
 }
 
 impl Counters {
     /// Returns the total number of jobs ever submitted.
     pub fn jobs_taken(&self) -> u64 {
-        self.jobs_submitted.saturating_sub(self.skipped_jobs.len())
+        self.jobs_submitted.saturating_sub(self.skipped_jobs.len() + self.task_numbers)
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod any_command;
 mod attempts;
+mod batch;
 mod cluster_events;
 mod conditions;
 mod dependencies;

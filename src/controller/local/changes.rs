@@ -19,7 +19,9 @@ use crate::model::{
     UserName, Worker, WorkerId, check_queue, check_token, check_user, submit_context,
 };
 use crate::scheduler;
-use crate::state::{Command, Event, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL, State, SubmitJob};
+use crate::state::{
+    BATCH_LEVEL, Command, Event, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL, State, SubmitJob,
+};
 
 #[derive(Debug)]
 pub struct Changes {
@@ -40,6 +42,9 @@ impl Changes {
         }
         if spec.constraints.is_some() || spec.sweep.is_some() {
             self.replica.require_level(SHARED_CLUSTER_LEVEL).await?;
+        }
+        if spec.batch.is_some() {
+            self.replica.require_level(BATCH_LEVEL).await?;
         }
         let notify_warning = notify::check_submission(&self.replica, &mut spec, &user).await?;
         if strict || dry_run {

@@ -128,7 +128,7 @@ fn same_body(one: &Assignment, other: &Assignment) -> bool {
     one.slice == other.slice
         && same_spec(&one.spec, &other.spec)
         && (one.lost_after, one.run_lease) == (other.lost_after, other.run_lease)
-        && one.idle_gpus == other.idle_gpus
+        && (one.idle_gpus, &one.node_list) == (other.idle_gpus, &other.node_list)
         && (one.node, one.nodes, one.world_size) == (other.node, other.nodes, other.world_size)
         && (one.begun, &one.master) == (other.begun, &other.master)
 }
@@ -149,6 +149,7 @@ fn body(order: &Assignment, spec: u64) -> proto::OrderBody {
         begun: order.begun,
         master: order.master.to_proto(),
         idle_gpus: order.idle_gpus.to_proto(),
+        node_list: order.node_list.to_proto(),
     }
 }
 
@@ -235,6 +236,7 @@ impl Decoder {
             master: Wire::from_proto(body.master, "order.master")?,
             user: user.clone(),
             idle_gpus: Wire::from_proto(body.idle_gpus, "order.idle_gpus")?,
+            node_list: Wire::from_proto(body.node_list, "order.node_list")?,
         };
         Ok(Cached { order, spec: body.spec })
     }

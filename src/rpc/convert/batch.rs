@@ -1,11 +1,16 @@
 //! Protobuf conversions for the job settings of batch scripts.
 
 use super::wire::{Malformed, Wire};
-use crate::model::{Batch, Features, NodeRequirements, StdioFiles, Steps};
+use crate::model::{AllocatedNode, Batch, Features, NodeRequirements, StdioFiles, Steps};
 use crate::rpc::proto;
 
-message!(Batch <=> Batch in "batch." { steps, stdio, nodes, no_requeue, numbered_tasks, annotations });
+message!(Batch <=> BatchSettings in "batch." { steps, stdio, nodes, no_requeue, numbered_tasks, annotations });
 message!(Steps <=> Steps { wrapper, signal_steps });
 message!(StdioFiles <=> StdioFiles { stdin, stdout, stderr, append, optional });
 message!(NodeRequirements <=> NodeRequirements { exclusive, all_memory, required, features });
 message!(Features <=> Features { all });
+message!(AllocatedNode <=> AllocatedNode {
+    worker, name, address, gpus,
+    cpus: milli_cpus,
+    memory: memory_bytes,
+});

@@ -589,6 +589,7 @@ pub fn order(index: u32, spec: Arc<JobSpec>) -> Assignment {
         begun: false,
         master: Some(Master { address: "10.0.0.1".into(), port: 20_001 }),
         idle_gpus: Default::default(),
+        node_list: Vec::new(),
         user: Some("ann".into()),
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::obstacle::describe_gpus;
+use super::obstacle::{describe_gpus, ineligibility};
 use crate::{
-    model::{Gpu, GpuRequest, JobSpec, Layout, Request, UserName, Worker, counted},
+    model::{Gpu, GpuRequest, JobSpec, Layout, Request, UserName, Worker, WorkerName, counted},
     scheduler::{
         capacity::{Capacity, eligible_gpus},
         class::JobClass,
@@ -36,6 +36,14 @@ pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) ->
     let nodes = class.nodes();
     let suitable: Vec<&Worker> =
         state.workers.values().filter(|it| class.could_run_on(it)).collect();
+    let is_missing = |name: &&WorkerName| !suitable.iter().any(|it| it.name == **name);
+    let missing = class.requirements.required.iter().find(is_missing);
+    if let Some(name) = missing.filter(|_| !state.workers.is_empty()) {
+        let worker = state.worker_named(name.as_str());
+        let why = worker.and_then(|(_, worker)| ineligibility(worker, class));
+        let why = why.unwrap_or_else(|| String::from("the cluster has no such worker"));
+        return Some(format!("the required worker `{name}` cannot run this job: {why}"));
+    }
     if state.workers.is_empty()
         || max_per_network(&suitable, |_| 1) >= nodes
         || fits_spread(state, class)
@@ -167,6 +175,12 @@ fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
     {
         return format!(
             "all matching workers are tainted (reserved for jobs with a matching label); add a job label such as taint={taint}"
+        );
+    }
+    if !workers.iter().any(|it| class.requirements.has_features(&it.labels)) {
+        let features = class.requirements.features_text();
+        return format!(
+            "no worker has the features {features}; a feature is the key or value of a worker's `--label`"
         );
     }
     let labels: Vec<String> =

@@ -55,8 +55,8 @@ pub(super) fn obstacle(state: &State, view: &View, id: WorkerId, class: &JobClas
     }
 }
 
-fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String> {
-    let request @ Request { cpus, memory, gpus, .. } = &class.request;
+pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String> {
+    let request @ Request { cpus, memory, gpus, .. } = &class.request.minimum;
     if let Some(reason) = class.exclusion(worker) {
         return Some(reason.to_owned());
     }
@@ -65,6 +65,9 @@ fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String> {
     }
     if let Some((key, value)) = class.missing_label(worker) {
         return Some(format!("missing label {key}={value}"));
+    }
+    if !class.requirements.has_features(&worker.labels) {
+        return Some(format!("no labels for the features {}", class.requirements.features_text()));
     }
     if let Some(taint) = class.taint(worker) {
         return Some(format!("requires the job label taint={taint}"));
@@ -89,7 +92,7 @@ fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String> {
 /// Describes each resource (GPUs, CPUs, memory) for which the job requests more than the worker has free.
 fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String> {
     let mut missing = Vec::new();
-    let request @ Request { cpus, memory, .. } = &class.request;
+    let request @ Request { cpus, memory, .. } = &class.request.minimum;
     let wanted = request.gpus.count as usize;
     let free = eligible_gpus(class, worker).map_or(0, |gpus| capacity.usable(request, gpus).len());
     let quarantined = worker.gpus.iter().filter(|gpu| !gpu.is_healthy()).count();
@@ -105,6 +108,11 @@ fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String
     }
     if *memory > capacity.memory {
         missing.push(format!("insufficient memory ({memory} requested, {} free)", capacity.memory));
+    }
+    if class.request.exclusive && capacity.cpus < capacity.total_cpus {
+        missing.push(String::from("runs other jobs, but this job needs exclusive nodes"));
+    } else if class.request.all_memory && capacity.memory < capacity.total_memory {
+        missing.push(format!("insufficient memory (all requested, {} free)", capacity.memory));
     }
     missing
 }

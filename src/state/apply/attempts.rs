@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, iter};
 
 use crate::model::{
-    Attempt, AttemptId, EndReason, Ending, Epoch, GpuFaults, Job, JobId, Millis, Part, PartStatus,
-    Placement, Retry, RetryCause, Slice, StopReason, Tail, Task, TaskId, TaskStatus, Timestamp,
-    Worker, WorkerId,
+    Attempt, AttemptId, Batch, EndReason, Ending, Epoch, GpuFaults, Job, JobId, Millis, Part,
+    PartStatus, Placement, Retry, RetryCause, Slice, StopReason, Tail, Task, TaskId, TaskStatus,
+    Timestamp, Worker, WorkerId,
 };
 use crate::state::{
     Conflict, Event, Outcome, Rejection, State,
@@ -202,6 +202,10 @@ impl State {
         }
     }
 
+    fn batch_of(&self, id: AttemptId) -> &Batch {
+        self.jobs.get(&id.task.job).expect("a task's job is in memory").spec.batch()
+    }
+
     pub(super) fn end_part(
         &mut self,
         id: AttemptId,
@@ -325,7 +329,8 @@ impl State {
         self.record_metrics(id, attempt, worker, metrics);
         if attempt.parts.iter().any(Part::is_live) {
             self.put_task(id.task, task);
-            if failed {
+            // A job with steps has its only command on the first node. Its other nodes run until they are stopped.
+            if failed || self.batch_of(id).steps.is_some() {
                 self.stop_attempt(id.task, StopReason::GangFailed, events);
             }
             return;
@@ -368,7 +373,7 @@ impl State {
     /// Finishes or requeues a task after its attempt has ended on all workers.
     fn close_attempt(&mut self, id: AttemptId, attempt: Attempt, events: &mut Vec<Event>) {
         let level = self.counters.feature_level;
-        let mut ending = attempt_outcome(&attempt, level);
+        let mut ending = attempt_outcome(&attempt, self.batch_of(id).steps.is_some(), level);
         events.push(Event::AttemptEnded(id, ending.clone()));
         let succeeded = ending.reason == EndReason::Success;
         if attempt.stop == Some(StopReason::User) && !succeeded {
@@ -383,7 +388,13 @@ impl State {
         let demand = self.demand_after(&ending, &attempt, &job.spec);
         let retry = &job.spec.retry;
         let next = next_retry(&mut task, &attempt, &ending, retry, demand, self.now(), level);
-        let next = next.filter(|_| !is_fatal);
+        let is_interrupted =
+            ending.is_clusters_fault() || attempt.stop == Some(StopReason::Preempted);
+        let forbids_requeue = job.spec.batch().no_requeue
+            && is_interrupted
+            && attempt.started_at.is_some()
+            && attempt.stop != Some(StopReason::Requeue);
+        let next = next.filter(|_| !is_fatal && !forbids_requeue);
         self.charge(id.task.job, &attempt, next.is_some() || ending.is_clusters_fault());
         self.charge_share(id.task.job, &attempt);
         self.emit_end(id, &attempt, &ending, next.is_some());
@@ -475,8 +486,9 @@ fn part_mut(attempt: &mut Attempt, worker: WorkerId) -> &mut Part {
 }
 
 /// Returns an attempt's overall outcome, taken from the node that most likely caused the failure. Other failures are preferred to
-/// exit code 1, because processes also exit with 1 when they merely lose a peer.
-fn attempt_outcome(attempt: &Attempt, level: u32) -> Ending {
+/// exit code 1, because processes also exit with 1 when they merely lose a peer. A job with steps succeeds if its command on the
+/// first node does.
+fn attempt_outcome(attempt: &Attempt, has_steps: bool, level: u32) -> Ending {
     let rank = |ending: &&Ending| match ending.reason {
         EndReason::Success => 3,
         EndReason::GangFailed => 2,
@@ -491,8 +503,9 @@ fn attempt_outcome(attempt: &Attempt, level: u32) -> Ending {
     };
     let endings = attempt.parts.iter().filter_map(Part::ending);
     let last_end = endings.clone().map(|ending| ending.at).max().filter(|_| level >= WORKER_TIMES);
-    let root_cause =
-        endings.min_by_key(|ending| (rank(ending), ending.at)).expect("every part ended");
+    let success = endings.clone().next().filter(|it| has_steps && it.reason == EndReason::Success);
+    let root_cause = success.or_else(|| endings.min_by_key(|ending| (rank(ending), ending.at)));
+    let root_cause = root_cause.expect("every part ended");
     // The log tail stays with the part, because millions of requeued tasks can keep their last outcome in memory.
     Ending { tail: None, at: last_end.unwrap_or(root_cause.at), ..root_cause.clone() }
 }

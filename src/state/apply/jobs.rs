@@ -47,8 +47,9 @@ impl State {
         }
 
         let now = self.now();
-        self.counters.jobs_submitted += 1;
-        let id = JobId(self.counters.jobs_submitted);
+        let id = JobId(self.counters.jobs_submitted + 1);
+        self.counters.jobs_submitted += spec.reserved_ids();
+        self.counters.task_numbers += spec.reserved_ids() - 1;
         self.put_key(own_key, KeyUse { job: id, at: now, digest });
         spec.time_limit = self.time_limit_in_queue(&spec);
         let mut job = Job::new(spec, user, now);
@@ -491,7 +492,9 @@ impl State {
     pub(super) fn check_dependency(&self, on: JobId) -> Result<(), Rejection> {
         let is_skipped =
             u32::try_from(on.0).is_ok_and(|number| self.counters.skipped_jobs.contains(number));
-        match on.0 >= 1 && on.0 <= self.counters.jobs_submitted && !is_skipped {
+        let previous = self.jobs.range(..on).next_back();
+        let is_task = previous.is_some_and(|(id, job)| on.0 - id.0 < job.spec.reserved_ids());
+        match on.0 >= 1 && on.0 <= self.counters.jobs_submitted && !is_skipped && !is_task {
             true => Ok(()),
             false => Err(Rejection::UnknownDependency(on)),
         }

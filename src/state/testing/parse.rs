@@ -383,6 +383,16 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
             spec.notify.get_or_insert_default().on = words.next().split(',').map(event).collect();
         }
         "to" => spec.notify.get_or_insert_default().to.extend([words.next().to_owned()]),
+        "steps" => drop(spec.batch_mut().steps.get_or_insert_default()),
+        "numbered" => spec.batch_mut().numbered_tasks = true,
+        "no-requeue" => spec.batch_mut().no_requeue = true,
+        "exclusive" => spec.batch_mut().nodes.exclusive = true,
+        "all-memory" => spec.batch_mut().nodes.all_memory = true,
+        "require" => spec.batch_mut().nodes.required = words.names(),
+        "features" => {
+            let all = words.next().split('&').map(str::to_owned).collect();
+            spec.batch_mut().nodes.features.push(crate::model::Features { all });
+        }
         "held" => spec.held = true,
         "preemptible" => spec.preemptible = true,
         "label" => spec.labels.extend([label(words)]),

@@ -1,0 +1,99 @@
+//! Tests of exclusive nodes, required workers and node features.
+
+use expect_test::expect;
+
+use super::check;
+
+#[test]
+fn an_exclusive_job_waits_for_an_idle_worker_and_takes_all_of_it() {
+    check(
+        "level 11
+         worker a cpus 4 gpus 2xT4:16G
+         job small
+         follow
+         job whole exclusive all-memory
+         job later
+         follow
+         explain 2
+         end 1.0.1 ok
+         follow
+         explain 3",
+        expect![[r#""#]],
+    );
+}
+
+#[test]
+fn an_exclusive_job_stays_within_its_gpu_quota() {
+    check(
+        "level 11
+         worker a cpus 4 gpus 2xT4:16G
+         user ann max-gpus 1
+         job whole exclusive gpus 1
+         follow",
+        expect![[r#""#]],
+    );
+}
+
+#[test]
+fn all_memory_waits_for_jobs_that_hold_memory() {
+    check(
+        "level 11
+         worker a
+         job small mem 1G
+         job whole all-memory
+         follow
+         explain 2
+         end 1.0.1 ok
+         follow",
+        expect![[r#""#]],
+    );
+}
+
+#[test]
+fn a_required_worker_is_awaited_while_others_are_free() {
+    check(
+        "level 11
+         worker a
+         worker b
+         worker c
+         job busy cpus 8 require c
+         follow
+         job pair nodes 2 require c
+         follow
+         end 1.0.1 ok
+         follow
+         job lost nodes 2 require d
+         infeasible 3",
+        expect![[r#""#]],
+    );
+}
+
+#[test]
+fn preemption_frees_the_required_worker() {
+    check(
+        "level 11
+         worker a
+         worker b
+         worker c
+         job low array 0-2 cpus 8 preemptible
+         follow
+         job high prio 5 nodes 2 cpus 8 require c
+         follow",
+        expect![[r#""#]],
+    );
+}
+
+#[test]
+fn features_match_label_keys_and_values() {
+    check(
+        "level 11
+         worker a label gpu=a100
+         worker b label gpu=h100 label nvlink=yes
+         job both features h100&nvlink
+         job either features v100 features gpu=a100
+         job neither features a100&nvlink
+         follow
+         explain 3",
+        expect![[r#""#]],
+    );
+}
