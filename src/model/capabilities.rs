@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 pub struct Capabilities(pub u32);
 
 impl Capabilities {
+    /// The first feature level at which the cluster stores the capabilities of its workers.
+    pub(crate) const FIRST_LEVEL: u32 = 9;
+
     pub const NONE: Self = Self(0);
     /// The worker supports `drigs exec`, port forwarding and services (HTTP servers in jobs).
     pub const STREAMS: Self = Self(1);

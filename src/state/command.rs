@@ -358,7 +358,7 @@ pub(super) const GPU_FAULT_LIMIT: u32 = 8;
 /// supervisor process), instead of on the resulting errors on its other nodes.
 pub(super) const MACHINE_FAULT_FIRST: u32 = 8;
 /// First feature level with the blob store, secrets, services and worker capabilities.
-pub const REMOTE_LEVEL: u32 = 9;
+pub const REMOTE_LEVEL: u32 = Capabilities::FIRST_LEVEL;
 /// First feature level with fast failover, fair share, job updates, queue limits, resource usage and notifications.
 pub const SHARED_CLUSTER_LEVEL: u32 = 10;
 /// First feature level with job steps, output files and the other settings for batch scripts.

@@ -95,7 +95,21 @@ impl Lab {
         for (name, pid) in lab.recorded_pids() {
             lab.commands.insert(name, command_line(pid));
         }
+        if flags.contains(&"--fake-nvml") {
+            lab.wait_for_gpu_readings();
+        }
         lab
+    }
+
+    /// Waits until the leader has a driver reading from every worker. A worker joins without one if its driver is slow.
+    fn wait_for_gpu_readings(&self) {
+        wait_until("every worker has reported its GPUs", || {
+            let workers = self.wait(self.client.workers(Consistency::Linearizable));
+            let gpus = self.wait(self.client.gpus(Consistency::Linearizable));
+            let (Ok(workers), Ok(gpus)) = (workers, gpus) else { return false };
+            let mut names = workers.iter().map(|worker| &worker.name);
+            names.all(|name| gpus.iter().any(|it| it.worker == *name && it.vram_guard.is_some()))
+        });
     }
 
     pub fn lab_dir(&self) -> PathBuf {

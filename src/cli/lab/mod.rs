@@ -26,8 +26,8 @@ use self::{
     layout::Layout,
     processes::{Processes, controller_name},
 };
-use crate::api::{Api, Consistency};
-use crate::model::counted;
+use crate::api::{Api, ApiError, Consistency, WorkerView};
+use crate::model::{Capabilities, counted};
 use crate::rpc::{
     client::{Client, ClientConfig},
     tls,
@@ -111,6 +111,22 @@ fn client(layout: &Layout) -> anyhow::Result<Client> {
     Ok(Client::over(tls::from_environment()?.into(), config)?)
 }
 
+/// Returns whether the cluster has finished starting: it has the highest feature level that its controllers support, and enough
+/// workers have joined, sent a first heartbeat and announced their features.
+async fn has_started(client: &Client, workers: usize) -> Result<bool, ApiError> {
+    let joined = client.workers(Consistency::Linearizable).await?;
+    let cluster = client.cluster().await?;
+    let supported = cluster.members.iter().map(|member| member.feature_level).min().flatten();
+    let is_ready = |worker: &&WorkerView| {
+        matches!(worker.status.as_str(), "READY" | "UNWELL")
+            && worker.confinement.is_some()
+            && (cluster.feature_level < Capabilities::FIRST_LEVEL
+                || worker.capabilities != Capabilities::NONE)
+    };
+    Ok(Some(cluster.feature_level) >= supported
+        && joined.iter().filter(is_ready).count() >= workers)
+}
+
 async fn wait_until_ready(
     client: &Client,
     workers: usize,
@@ -121,10 +137,9 @@ async fn wait_until_ready(
         if let Some(dead) = processes.first_exited() {
             bail!("{dead} exited while the local test cluster was starting");
         }
-        let status = tokio::time::timeout_at(deadline, client.status(Consistency::Linearizable));
-        match status.await {
-            Ok(Ok(status)) if status.workers_ready as usize >= workers => return Ok(()),
-            Ok(Ok(_) | Err(_)) if tokio::time::Instant::now() < deadline => {}
+        match tokio::time::timeout_at(deadline, has_started(client, workers)).await {
+            Ok(Ok(true)) => return Ok(()),
+            Ok(Ok(false) | Err(_)) if tokio::time::Instant::now() < deadline => {}
             _ => bail!("the local test cluster is not ready after {} s", START_TIMEOUT.as_secs()),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
