@@ -19,6 +19,8 @@ from cluster import DRIGS, LIBC, ROOT, TIMEOUT, Cluster, ClusterTest, private_ne
 __all__ = ["DRIGS", "NODES", "ROOT", "TIMEOUT", "SlurmCluster", "SlurmTest", "private_hosts", "private_network", "shell", "wait_for"]
 
 NODES = {"worker-1": "10.77.1.2", "worker-2": "10.77.2.2"}
+# The differential test gives the nodes these features.
+FEATURES = {"worker-1": ["ssd"], "worker-2": ["fast", "ssd"]}
 NODE_CPUS, NODE_MEMORY_MIB, NODE_GPUS = 4, 16384, 2
 CLONE_NEWNS = 0x00020000
 
