@@ -13,6 +13,9 @@ struct Arguments {
 
 fn main() -> std::process::ExitCode {
     drigs::worker::run_if_asked();
+    if let Some(code) = drigs::cli::run_slurm_command() {
+        return code;
+    }
     match drigs::cli::parse::<Arguments>("drigs-controller", std::env::args_os()) {
         Ok(arguments) => drigs::role::controller(arguments.controller),
         Err(code) => code,

@@ -26,6 +26,9 @@ enum Role {
 
 fn main() -> ExitCode {
     worker::run_if_asked();
+    if let Some(code) = cli::run_slurm_command() {
+        return code;
+    }
     let args: Vec<OsString> = std::env::args_os().collect();
     if !is_role(&args, std::env::var_os("DRIGS_JOIN").is_some()) {
         return cli::main(args, &controller::OfflineTools, &Role::command());

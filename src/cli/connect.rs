@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use clap::Args;
+use clap::{Args, FromArgMatches as _};
 use serde::Deserialize;
 
 use crate::api::Consistency;
@@ -113,6 +113,14 @@ impl Connection {
 }
 
 impl GlobalArgs {
+    /// Reads the settings from the environment alone, for commands that do not have the flags of `drigs`.
+    pub(super) fn from_environment() -> Result<GlobalArgs, Failure> {
+        GlobalArgs::augment_args(clap::Command::new("drigs"))
+            .try_get_matches_from(["drigs"])
+            .and_then(|matches| GlobalArgs::from_arg_matches(&matches))
+            .map_err(|error| Failure::usage(crate::spec::one_line_error(&error)))
+    }
+
     pub(super) fn deadline(&self) -> Duration {
         self.deadline.map_or(ClientConfig::DEFAULT_DEADLINE, |it| {
             it.to_duration().max(Duration::from_millis(1))

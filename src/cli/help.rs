@@ -22,7 +22,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ),
     ("Run a cluster", &["lab", "server", "controller", "worker"]),
     ("Administration", &["cluster", "token", "settings", "notify", "storage", "doctor"]),
-    ("Other commands", &["login", "completions", "help"]),
+    ("Other commands", &["login", "slurm", "completions", "help"]),
 ];
 
 /// Makes `drigs --help` list its commands under topic headings. The list includes the commands that run a service, such as

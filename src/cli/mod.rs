@@ -38,6 +38,7 @@ mod share;
 mod shell;
 mod signals;
 mod simulate;
+mod slurm;
 mod status;
 mod storage;
 mod submit;
@@ -60,6 +61,7 @@ use std::{
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
+pub use self::slurm::run_if_asked as run_slurm_command;
 use self::{
     connect::GlobalArgs,
     failure::{Failure, code},
@@ -191,6 +193,8 @@ enum Command {
     Notify(notify::NotifyArgs),
     /// Save a cluster's addresses and your token
     Login(login::LoginArgs),
+    /// Install Slurm's commands, such as sbatch and srun, for this cluster
+    Slurm(slurm::SlurmArgs),
     /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
     /// Show help for a command
@@ -223,6 +227,7 @@ pub fn main(
         Command::Completions { shell } => help::print_completions(tree(), *shell),
         Command::Man { dir } => help::write_man_pages(tree(), dir),
         Command::Login(args) => login::run(args, &arguments.global),
+        Command::Slurm(args) => slurm::run(args),
         _ => run(arguments, offline),
     };
     match result {
@@ -362,6 +367,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Settings(args) => settings::run(args, session).await,
         Command::Notify(args) => notify::run(args, session).await,
         Command::Login(_)
+        | Command::Slurm(_)
         | Command::Completions { .. }
         | Command::Help { .. }
         | Command::Man { .. } => {

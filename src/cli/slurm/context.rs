@@ -1,0 +1,58 @@
+//! The connection to the cluster, and other things that all Slurm commands share.
+
+use std::io::{self, Write as _};
+
+use crate::cli::connect::{Connection, GlobalArgs};
+use crate::cli::{Failure, code, outage::RetryingClient};
+use crate::model::{Timestamp, UserName};
+use crate::rpc::client::Client;
+use crate::telemetry::{print_stderr, sanitize::sanitize};
+
+/// The cluster's name in `SLURM_CLUSTER_NAME` and in the output of commands.
+pub const CLUSTER_NAME: &str = "drigs";
+/// The output of `--version`. Tools read the number to choose their flags, so it is the Slurm release that the commands follow.
+pub const VERSION: &str = "slurm 22.05.8";
+
+/// A connection to the cluster that the `DRIGS_*` variables and the config file name.
+pub struct Context {
+    pub client: Client,
+    pub connection: Connection,
+    pub user: UserName,
+}
+
+impl Context {
+    /// Creates the client, which connects at its first call. Must be called inside the async runtime.
+    pub fn connect() -> Result<Context, Failure> {
+        let connect = || {
+            let connection = GlobalArgs::from_environment()?.connect()?;
+            Ok(Context { client: connection.client()?, user: connection.user.clone(), connection })
+        };
+        connect().map_err(|failure: Failure| Failure { code: code::FAILED, ..failure })
+    }
+
+    /// Returns a client that repeats submissions and job queries for minutes while the cluster is unavailable.
+    pub fn retrying(&self) -> RetryingClient {
+        RetryingClient::new(self.client.clone())
+    }
+}
+
+/// Writes `text` to standard output.
+pub fn print(text: &str) -> Result<(), Failure> {
+    let mut out = io::stdout().lock();
+    Ok(out.write_all(text.as_bytes()).and_then(|()| out.flush())?)
+}
+
+/// Prints a warning in Slurm's format, such as `sbatch: warning: …`.
+pub fn warn(program: &str, message: &str) {
+    print_stderr(format_args!("{program}: warning: {}", sanitize(message)));
+}
+
+/// Returns the value of an environment variable of this process, or `None` if it is unset or not UTF-8.
+pub fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok()
+}
+
+pub fn now() -> Timestamp {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    Timestamp(since.map_or(0, |since| since.as_millis() as u64))
+}

@@ -1,0 +1,83 @@
+//! Slurm's commands, implemented on the public API. A link with the name of a command, such as `sbatch`, runs that command, and so
+//! does `drigs slurm sbatch`.
+
+mod context;
+mod install;
+mod options;
+
+use std::{ffi::OsString, path::Path, process::ExitCode};
+
+use clap::{Args, Subcommand};
+
+use crate::cli::{Failure, code};
+use crate::telemetry::{print_stderr, sanitize::sanitize};
+
+/// The arguments of `drigs slurm`.
+#[derive(Args, Debug)]
+#[command(
+    after_help = "`drigs slurm COMMAND` runs sbatch, srun, salloc, squeue, scancel, sacct, sinfo or scontrol without a link."
+)]
+pub struct SlurmArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Create sbatch, srun, salloc, squeue, scancel, sacct, sinfo and scontrol as links to this program
+    Install(install::InstallArgs),
+}
+
+/// Runs a Slurm command if the process was started as one, and returns its exit code. Returns `None` for any other command line.
+pub fn run_if_asked() -> Option<ExitCode> {
+    let args: Vec<OsString> = std::env::args_os().collect();
+    let (name, args) = find_command(&args)?;
+    let Err(failure) = run_command(name, args) else { return Some(ExitCode::SUCCESS) };
+    for line in failure.message.lines() {
+        print_stderr(format_args!("{name}: error: {}", sanitize(line)));
+    }
+    // Slurm's commands have one exit code for all errors of the cluster.
+    Some(ExitCode::from(if failure.kind.is_some() { code::FAILED } else { failure.code }))
+}
+
+/// Runs the subcommands of `drigs slurm` that are not Slurm's own.
+pub fn run(args: &SlurmArgs) -> Result<(), Failure> {
+    match &args.action {
+        Action::Install(args) => install::run(args),
+    }
+}
+
+/// Returns the Slurm command that a command line names, and the command's arguments.
+fn find_command(args: &[OsString]) -> Option<(&str, &[OsString])> {
+    let program = Path::new(args.first()?).file_name()?.to_str()?;
+    if install::COMMANDS.contains(&program) {
+        return Some((program, &args[1..]));
+    }
+    let [_, group, name, rest @ ..] = args else { return None };
+    let name = name.to_str().filter(|name| install::COMMANDS.contains(name))?;
+    (group == "slurm").then_some((name, rest))
+}
+
+fn run_command(name: &str, args: &[OsString]) -> Result<(), Failure> {
+    let as_text = |arg: &OsString| {
+        let invalid = || format!("the argument `{}` is not valid UTF-8", arg.to_string_lossy());
+        arg.to_str().map(str::to_owned).ok_or_else(|| Failure::failed(invalid()))
+    };
+    let args: Vec<String> = args.iter().map(as_text).collect::<Result<_, _>>()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::failed(format!("cannot start the runtime: {error}")))?;
+    let result = runtime.block_on(dispatch(name, args));
+    // A name lookup or a read of standard input may still block a thread of the runtime.
+    runtime.shutdown_background();
+    result
+}
+
+async fn dispatch(name: &str, args: Vec<String>) -> Result<(), Failure> {
+    match name {
+        _ => {
+            Err(Failure::failed(format!("unknown command `{name}` with {} arguments", args.len())))
+        }
+    }
+}

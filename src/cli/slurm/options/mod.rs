@@ -1,0 +1,331 @@
+//! Parses the options of `sbatch`, `srun` and `salloc` from the command line, the environment and `#SBATCH` lines.
+//!
+//! The syntax is that of `getopt_long`: a long name may be shortened to a unique prefix, short options may be combined, and the
+//! options end at the first other word.
+
+mod table;
+
+use std::{collections::BTreeMap, fmt::Display};
+
+use crate::cli::Failure;
+use crate::cli::slurm::context::{VERSION, print, warn};
+use crate::model::text::whole_number;
+
+use self::table::{Definition, Support, Value};
+pub use self::table::{Opt, Program};
+
+/// The exit code of Slurm's commands for an invalid option.
+pub const INVALID_OPTION: u8 = 255;
+
+/// Options of which only one applies. An option replaces the others of its group that a source of lower precedence gave.
+const ALTERNATIVES: [&[Opt]; 5] = [
+    &[Opt::Mem, Opt::MemPerCpu, Opt::MemPerGpu],
+    &[Opt::CpusPerTask, Opt::CpusPerGpu],
+    &[Opt::Requeue, Opt::NoRequeue],
+    &[Opt::NodeList, Opt::NodeFile],
+    &[Opt::ContainerMountHome, Opt::NoContainerMountHome],
+];
+
+/// The options that were given to a command. If an option is repeated, its last value counts.
+#[derive(Clone, Debug)]
+pub struct Options {
+    pub program: Program,
+    given: BTreeMap<Opt, Given>,
+}
+
+/// Where an option was given.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    CommandLine,
+    /// The environment variable with this name.
+    Variable(String),
+    /// The `#SBATCH` line at this place, such as `job.sh:3`.
+    Directive(String),
+}
+
+#[derive(Clone, Debug)]
+struct Given {
+    /// The option's value, which is empty if the option has none.
+    value: String,
+    source: Source,
+}
+
+impl Options {
+    pub fn new(program: Program) -> Options {
+        Options { program, given: BTreeMap::new() }
+    }
+
+    /// Parses the options at the start of `args`. Also returns the remaining words: the script or command, and its arguments.
+    pub fn from_args(program: Program, args: &[String]) -> Result<(Options, Vec<String>), Failure> {
+        let (mut options, mut rest) = (Options::new(program), args);
+        while options.parse_next(&mut rest, &Source::CommandLine)? {}
+        Ok((options, rest.to_vec()))
+    }
+
+    /// Reads the options that environment variables such as `SBATCH_PARTITION` set.
+    pub fn from_environment(
+        program: Program,
+        variable: &dyn Fn(&str) -> Option<String>,
+    ) -> Options {
+        let mut options = Options::new(program);
+        for (name, option) in program.variables() {
+            let Some(value) = variable(&name) else { continue };
+            let is_on = value.is_empty()
+                || value.eq_ignore_ascii_case("yes")
+                || value.parse::<i64>().is_ok_and(|number| number != 0);
+            match option.definition().value {
+                Value::None if is_on => options.insert(option, "", Source::Variable(name)),
+                Value::None => {}
+                Value::Required if value.is_empty() => {}
+                Value::Required | Value::Optional => {
+                    options.insert(option, &value, Source::Variable(name));
+                }
+            }
+        }
+        options
+    }
+
+    /// Parses the options in the first of `words`, and advances `words` past them and their value, also after an error. Returns
+    /// `false` at the end of the options.
+    pub fn parse_next(&mut self, words: &mut &[String], source: &Source) -> Result<bool, Failure> {
+        let Some((word, rest)) = words.split_first() else { return Ok(false) };
+        if word == "-" || !word.starts_with('-') {
+            return Ok(false);
+        }
+        *words = rest;
+        let parsed = match word.strip_prefix("--") {
+            Some("") => return Ok(false),
+            Some(long) => self.parse_long(long, words, source),
+            None => self.parse_short(&word[1..], words, source),
+        };
+        parsed
+            .map(|()| true)
+            .map_err(|message| Failure::new(INVALID_OPTION, source.locate(message)))
+    }
+
+    /// Merges two sets of options. Those in `self` override those in `base`.
+    pub fn over(self, mut base: Options) -> Options {
+        for group in ALTERNATIVES.iter().filter(|group| group.iter().any(|it| self.has(*it))) {
+            group.iter().for_each(|option| base.remove(*option));
+        }
+        base.given.extend(self.given);
+        base
+    }
+
+    /// Prints the help or the version if an option asks for it, and returns whether it did.
+    pub fn print_help_or_version(&self) -> Result<bool, Failure> {
+        match (self.has(Opt::Help), self.has(Opt::Version)) {
+            (true, _) => print(&help(self.program)).map(|()| true),
+            (false, true) => print(&format!("{VERSION}\n")).map(|()| true),
+            (false, false) => Ok(false),
+        }
+    }
+
+    /// Fails if an option is not supported, and prints a warning for each preference that DRIGS ignores.
+    pub fn check_support(&self) -> Result<(), Failure> {
+        let refused: Vec<String> = self.refusals().collect();
+        if !refused.is_empty() {
+            return Err(Failure::failed(refused.join("\n")));
+        }
+        if !self.has(Opt::Quiet) {
+            self.warnings().for_each(|warning| warn(self.program.name(), &warning));
+        }
+        Ok(())
+    }
+
+    /// Returns a message with the alternative for each option that DRIGS does not support.
+    pub fn refusals(&self) -> impl Iterator<Item = String> {
+        self.given.keys().filter_map(|option| match option.definition().support {
+            Support::Refused(instead) => {
+                Some(format!("{} is not supported: {instead}", self.place(*option)))
+            }
+            Support::Used | Support::Accepted | Support::Warned(_) => None,
+        })
+    }
+
+    /// Returns a message for each preference that DRIGS ignores.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.given.keys().filter_map(|option| match option.definition().support {
+            Support::Warned(reason) => {
+                Some(format!("{} is ignored: {reason}", self.place(*option)))
+            }
+            Support::Used | Support::Accepted | Support::Refused(_) => None,
+        })
+    }
+
+    pub fn has(&self, option: Opt) -> bool {
+        self.given.contains_key(&option)
+    }
+
+    /// Returns the option's value, or `None` if the option is absent or its value is empty.
+    pub fn text(&self, option: Opt) -> Option<&str> {
+        self.given.get(&option).map(|given| given.value.as_str()).filter(|it| !it.is_empty())
+    }
+
+    pub fn source(&self, option: Opt) -> Option<&Source> {
+        self.given.get(&option).map(|given| &given.source)
+    }
+
+    /// Converts the option's value with `parse`. An error names the option and where it was given.
+    pub fn parse<T>(
+        &self,
+        option: Opt,
+        parse: impl FnOnce(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, Failure> {
+        self.text(option).map(parse).transpose().map_err(|message| self.invalid(option, message))
+    }
+
+    /// Returns the option's value as a whole number of 1 or more.
+    pub fn count(&self, option: Opt) -> Result<Option<u32>, Failure> {
+        self.parse(option, |text| {
+            let count = whole_number(text).filter(|count: &u32| *count > 0);
+            count.ok_or_else(|| format!("`{text}` is not a whole number of 1 or more"))
+        })
+    }
+
+    /// Returns the error for an invalid value of the option.
+    pub fn invalid(&self, option: Opt, message: impl Display) -> Failure {
+        Failure::new(INVALID_OPTION, format!("{}: {message}", self.place(option)))
+    }
+
+    /// Describes where the option was given, such as `--mem`, `job.sh:3: --mem` or `SBATCH_MEM_PER_NODE (--mem)`.
+    pub fn place(&self, option: Opt) -> String {
+        let flag = format!("--{}", option.name());
+        match self.source(option) {
+            Some(Source::Variable(name)) => format!("{name} ({flag})"),
+            Some(source) => source.locate(flag),
+            None => flag,
+        }
+    }
+
+    /// Sets an option as if it were on the command line.
+    pub fn set(&mut self, option: Opt, value: &str) {
+        self.insert(option, value, Source::CommandLine);
+    }
+
+    pub fn remove(&mut self, option: Opt) {
+        self.given.remove(&option);
+    }
+
+    fn insert(&mut self, option: Opt, value: &str, source: Source) {
+        match option {
+            Opt::Requeue => self.remove(Opt::NoRequeue),
+            Opt::NoRequeue => self.remove(Opt::Requeue),
+            _ => {}
+        }
+        self.given.insert(option, Given { value: value.to_owned(), source });
+    }
+
+    fn parse_long(
+        &mut self,
+        word: &str,
+        rest: &mut &[String],
+        source: &Source,
+    ) -> Result<(), String> {
+        let (name, attached) = word.split_once('=').map_or((word, None), |it| (it.0, Some(it.1)));
+        let definition = find_long(self.program, name)?;
+        let flag = definition.names[0];
+        let value = match (definition.value, attached) {
+            (Value::None, Some(_)) => return Err(format!("option '--{flag}' takes no value")),
+            (Value::Required, None) => rest
+                .split_off_first()
+                .ok_or_else(|| format!("option '--{flag}' requires a value"))?,
+            (_, attached) => attached.unwrap_or_default(),
+        };
+        self.insert(definition.option, value, source.clone());
+        Ok(())
+    }
+
+    fn parse_short(
+        &mut self,
+        word: &str,
+        rest: &mut &[String],
+        source: &Source,
+    ) -> Result<(), String> {
+        let mut letters = word.chars();
+        while let Some(letter) = letters.next() {
+            let definition = self.program.definitions().find(|it| it.short == Some(letter));
+            let definition = definition.ok_or_else(|| {
+                format!("unrecognized option '-{letter}'; see `{} --help`", self.program.name())
+            })?;
+            let value = match (definition.value, letters.as_str()) {
+                (Value::None, _) => "",
+                (Value::Required, "") => rest
+                    .split_off_first()
+                    .ok_or_else(|| format!("option '-{letter}' requires a value"))?,
+                (Value::Required | Value::Optional, attached) => attached,
+            };
+            self.insert(definition.option, value, source.clone());
+            if definition.value != Value::None {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Source {
+    /// Prefixes a message with the script's name and line, if the source is a directive.
+    pub fn locate(&self, message: String) -> String {
+        match self {
+            Source::Directive(place) => format!("{place}: {message}"),
+            Source::CommandLine | Source::Variable(_) => message,
+        }
+    }
+}
+
+/// Returns the option with this long name, or else the only option whose name starts with it.
+fn find_long(program: Program, name: &str) -> Result<&'static Definition, String> {
+    if let Some(exact) = program.definitions().find(|it| it.names.contains(&name)) {
+        return Ok(exact);
+    }
+    let has_prefix = |it: &&Definition| it.names.iter().any(|known| known.starts_with(name));
+    match program.definitions().filter(has_prefix).collect::<Vec<_>>()[..] {
+        [only] => Ok(only),
+        [] => {
+            let names = program.definitions().map(|it| it.names[0]);
+            let closest = names.min_by_key(|known| strsim::damerau_levenshtein(known, name));
+            let hint = match closest.filter(|it| strsim::damerau_levenshtein(it, name) <= 2) {
+                Some(known) => format!("did you mean '--{known}'?"),
+                None => format!("see `{} --help`", program.name()),
+            };
+            Err(format!("unrecognized option '--{name}'; {hint}"))
+        }
+        ref several => {
+            let names: Vec<String> =
+                several.iter().map(|it| format!("--{}", it.names[0])).collect();
+            Err(format!("option '--{name}' is ambiguous; it could mean {}", names.join(", ")))
+        }
+    }
+}
+
+/// Returns the text of `--help`: the command's options, grouped by what DRIGS does with them.
+fn help(program: Program) -> String {
+    let operands = match program {
+        Program::Sbatch => "[SCRIPT [ARG]...]",
+        Program::Srun => "COMMAND [ARG]...",
+        Program::Salloc => "[COMMAND [ARG]...]",
+    };
+    let (mut used, mut ignored, mut refused) = (String::new(), String::new(), String::new());
+    for Definition { names, short, value, support, .. } in program.definitions() {
+        let short = short.map_or_else(|| String::from("   "), |letter| format!("-{letter},"));
+        let value = match value {
+            Value::None => "",
+            Value::Required => "=VALUE",
+            Value::Optional => "[=VALUE]",
+        };
+        let (section, note) = match support {
+            Support::Used => (&mut used, ""),
+            Support::Accepted => (&mut ignored, ""),
+            Support::Warned(reason) => (&mut ignored, *reason),
+            Support::Refused(instead) => (&mut refused, *instead),
+        };
+        let line = format!("  {short} {:<28} {note}", format!("--{}{value}", names[0]));
+        section.extend([line.trim_end(), "\n"]);
+    }
+    let name = program.name();
+    format!(
+        "Usage: {name} [OPTION]... {operands}\n\nThis is the {name} of DRIGS. The options have the same meaning as in Slurm.\n\n\
+         Supported options:\n{used}\nAccepted, without effect:\n{ignored}\nRefused:\n{refused}"
+    )
+}
