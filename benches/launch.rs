@@ -69,5 +69,7 @@ fn launch(job: u64) -> Launch {
         groups: Vec::new(),
         account: None,
         hooks: Hooks::default(),
+        steps: None,
+        stdio: None,
     }
 }

@@ -9,7 +9,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use futures::future::join_all;
 use serde_json::json;
@@ -120,15 +119,7 @@ async fn verify(
 /// Saves the cluster's CA certificate next to the config file, and returns its path. The file name is derived from the content, so
 /// that another cluster's certificate is never overwritten.
 fn save_ca(tls: &Tls, config: &Path) -> Result<PathBuf, Failure> {
-    const BYTES_PER_PEM_LINE: usize = 48;
-    let mut pem = String::new();
-    for certificate in tls.ca_certificates().map_err(usage_error)? {
-        pem += "-----BEGIN CERTIFICATE-----\n";
-        for line in certificate.chunks(BYTES_PER_PEM_LINE) {
-            let _ = writeln!(pem, "{}", BASE64_STANDARD.encode(line));
-        }
-        pem += "-----END CERTIFICATE-----\n";
-    }
+    let pem = tls.ca_pem().map_err(usage_error)?;
     let hash = blake3::hash(pem.as_bytes()).to_hex();
     let path = config.with_file_name(format!("ca-{}.pem", &hash[..16]));
     write_private(&path, &pem).map_err(|error| Failure::cannot_write(&path, error))

@@ -6,6 +6,7 @@ use crate::api::{Answer, Api, ApiError, Call, CallInfo, Consistency, ErrorKind, 
 use crate::controller::{
     audit::{AuditLog, AuditRecord, audit},
     privacy,
+    secrets::job_tokens::JobIdentity,
 };
 use crate::model::{Role, Timestamp, TokenName, UserName, submit_context};
 
@@ -19,6 +20,8 @@ pub enum Caller {
     Person { token: TokenName, user: UserName, role: Role },
     /// A user of the controller's machine who presented no token.
     LocalUser { uid: u32, user: UserName, role: Role },
+    /// A running job that presented its own token. The job acts for its owner, and never as an admin.
+    Job(JobIdentity),
 }
 
 /// Checks that a caller's credential is still valid. A token can be revoked or expire while a stream is open.
@@ -106,6 +109,9 @@ impl Access {
         match (call, self.caller.user()) {
             (Call::Submit { request }, _) => {
                 request.user = self.owner(&request.user, request.user_is_meant, info.action)?;
+                if let Some(batch) = request.spec.batch.as_mut().filter(|it| it.steps.is_some()) {
+                    batch.needs_owner_token = self.caller.depends_on_token_of(&request.user);
+                }
             }
             (
                 Call::ListSecrets { owner, .. }
@@ -131,6 +137,7 @@ impl Access {
         }
         let identity = match &self.caller {
             Caller::Person { token, .. } => format!("token `{token}` belongs to {user}"),
+            Caller::Job(job) => format!("job {} belongs to {user}", job.attempt.task.job),
             Caller::LocalUser { .. } | Caller::Cluster => format!("you are the local user {user}"),
         };
         let needed = Role::Admin;
@@ -191,6 +198,16 @@ impl Caller {
         match self {
             Caller::Cluster => None,
             Caller::Person { user, .. } | Caller::LocalUser { user, .. } => Some(user),
+            Caller::Job(job) => Some(&job.user),
+        }
+    }
+
+    /// Whether the caller's rights come from a token of `owner`, directly or through a job that was submitted with one.
+    fn depends_on_token_of(&self, owner: &UserName) -> bool {
+        match self {
+            Caller::Person { user, .. } => user == owner,
+            Caller::Job(job) => job.needs_owner_token,
+            Caller::Cluster | Caller::LocalUser { .. } => false,
         }
     }
 
@@ -202,6 +219,7 @@ impl Caller {
             Caller::Person { user, role, .. } | Caller::LocalUser { user, role, .. } => {
                 (*role < Role::Admin).then_some(user)
             }
+            Caller::Job(job) => Some(&job.user),
         }
     }
 
@@ -213,7 +231,15 @@ impl Caller {
             Caller::LocalUser { user, role, .. } if *role < needed => denied(format!(
                 "the role {needed} is required to {action}, and the local user {user} has the role {role}. Ask the server's owner for a token (`drigs token create --user {user} --role {needed}`) and set DRIGS_TOKEN"
             )),
-            Caller::Person { .. } | Caller::LocalUser { .. } | Caller::Cluster => Ok(()),
+            Caller::Job(_) if needed == Role::Admin => denied(format!(
+                "the role {needed} is required to {action}, and a job's token never has that role; use your own token"
+            )),
+            Caller::Job(JobIdentity { user, role, .. }) if *role < needed => denied(format!(
+                "this job may not {action}, because all tokens of its owner {user} were revoked or have expired; ask an admin for another"
+            )),
+            Caller::Person { .. } | Caller::LocalUser { .. } | Caller::Job(_) | Caller::Cluster => {
+                Ok(())
+            }
         }
     }
 }
@@ -224,6 +250,7 @@ impl fmt::Display for Caller {
             Caller::Cluster => f.write_str("cluster"),
             Caller::Person { token, user, .. } => write!(f, "{user} ({token})"),
             Caller::LocalUser { uid, user, .. } => write!(f, "{user} (uid {uid})"),
+            Caller::Job(job) => write!(f, "{} (attempt {})", job.user, job.attempt),
         }
     }
 }

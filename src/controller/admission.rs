@@ -1,4 +1,4 @@
-//! Identifies a caller by the cluster secret, by a token, or by its uid.
+//! Identifies a caller by the cluster secret, by a token, by a job's token, or by its uid.
 
 use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
@@ -11,8 +11,9 @@ use crate::controller::{
     authentication::Authentication,
     principal::{Principal, Subject, not_a_user_token},
     rate_limiter::{Network, RateLimiter, network},
+    secrets::job_tokens::{JobIdentity, JobTokens},
 };
-use crate::model::{Grant, Role, TokenHash, TokenName, UserName};
+use crate::model::{AttemptId, Grant, Role, TokenHash, TokenName, UserName};
 use crate::raft::{Clock, Raft};
 use crate::rpc::{
     account::{account_name, is_root_or_self},
@@ -27,10 +28,12 @@ pub struct Admission {
     raft: Raft,
     clock: Clock,
     auth: Authentication,
+    job_tokens: JobTokens,
     audit: AuditLog,
     failures: RateLimiter<Network>,
     calls: RateLimiter<TokenName>,
     calls_by_uid: RateLimiter<u32>,
+    calls_by_attempt: RateLimiter<AttemptId>,
 }
 
 /// Authenticates API requests that another controller forwards to this one. The forwarding controller has already authorized them.
@@ -39,11 +42,12 @@ pub struct PeerAdmission {
     pub local: Arc<dyn Api>,
 }
 
-/// Who an authenticated caller is: the cluster itself (full access), the holder of a token, or a local user.
+/// Who an authenticated caller is: the cluster itself (full access), the holder of a token, a running job, or a local user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
     Cluster,
     Token(TokenName, Grant),
+    Job(JobIdentity),
     LocalUser { uid: u32, role: Role },
 }
 
@@ -61,13 +65,25 @@ impl Admission {
         raft: Raft,
         clock: Clock,
         auth: Authentication,
+        job_tokens: JobTokens,
         audit: AuditLog,
         calls: u32,
     ) -> Self {
         let calls_by_uid = RateLimiter::per_second(calls);
+        let calls_by_attempt = RateLimiter::per_second(calls);
         let (failures, calls) =
             (RateLimiter::per_second(FAILURES_PER_SECOND), RateLimiter::per_second(calls));
-        Admission { raft, clock, auth, audit, failures, calls, calls_by_uid }
+        Admission {
+            raft,
+            clock,
+            auth,
+            job_tokens,
+            audit,
+            failures,
+            calls,
+            calls_by_uid,
+            calls_by_attempt,
+        }
     }
 
     /// Authenticates a user or a worker, and counts the call against its rate limit.
@@ -97,6 +113,10 @@ impl Admission {
                 let (this, token) = (self.clone(), caller.token.clone());
                 Arc::new(move || this.revalidate(token.as_deref()))
             }
+            Identity::Job(JobIdentity { attempt, .. }) => {
+                let job_tokens = self.job_tokens.clone();
+                Arc::new(move || job_tokens.revalidate(attempt))
+            }
             Identity::Cluster | Identity::LocalUser { .. } => Arc::new(|| Ok(())),
         };
         let subject = match identity {
@@ -107,6 +127,7 @@ impl Admission {
             Identity::Token(token, Grant::Person { user, role }) => {
                 Subject::Client(Caller::Person { token, user, role })
             }
+            Identity::Job(job) => Subject::Client(Caller::Job(job)),
             Identity::Token(_, Grant::Worker { uuid }) => Subject::Worker(uuid),
             Identity::Token(name, Grant::Join { .. }) => return Err(not_a_user_token(&name)),
         };
@@ -127,6 +148,7 @@ impl Admission {
         match &identity {
             Identity::Cluster => {}
             Identity::Token(name, _) => count_call(&self.calls, name, "token")?,
+            Identity::Job(job) => count_call(&self.calls_by_attempt, &job.attempt, "attempt")?,
             Identity::LocalUser { uid, .. } => count_call(&self.calls_by_uid, uid, "uid")?,
         }
         Ok(identity)
@@ -137,6 +159,13 @@ impl Admission {
         credential: Option<&str>,
         peer: Peer,
     ) -> Result<Identity, ApiError> {
+        // A job whose token is no longer valid must not get the rights of its uid instead.
+        if let Some(token) = credential.filter(|token| JobTokens::resembles(token)) {
+            return match self.job_tokens.verify(token, self.clock.now()).await? {
+                Some(job) => Ok(Identity::Job(job)),
+                None => self.require_token(credential, network(peer.address)).await,
+            };
+        }
         Ok(match self.identify_without_token(peer) {
             // A valid token overrides the uid. An invalid token, such as one for another cluster, is ignored.
             Some(fallback) => match credential {
@@ -287,6 +316,10 @@ impl AdmitWorker for Admission {
                     );
                     Err(ApiError::new(ErrorKind::Denied, message))
                 }
+                Identity::Job(_) => {
+                    let message = "the token belongs to a job; workers need a join token from `drigs token create --role worker`";
+                    Err(ApiError::new(ErrorKind::Denied, message))
+                }
                 Identity::Token(_, Grant::Worker { uuid }) => Ok(WorkerPrincipal::Worker(uuid)),
                 Identity::Token(name, Grant::Join { .. }) => Ok(WorkerPrincipal::Joining(name)),
                 Identity::Token(name, Grant::Person { .. }) => {
@@ -311,7 +344,7 @@ impl Admit for PeerAdmission {
         Box::pin(async move {
             match admission.identify(credential.as_deref(), peer).await? {
                 Identity::Cluster => Ok(local),
-                Identity::Token(..) => Err(auth::invalid_token()),
+                Identity::Token(..) | Identity::Job(_) => Err(auth::invalid_token()),
                 Identity::LocalUser { .. } => Err(auth::missing_token()),
             }
         })

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use uuid::Uuid;
 
 use crate::api::{ApiError, ErrorKind};
-use crate::model::{AttemptId, JobSpec, Part, UserName};
+use crate::model::{AttemptId, JobSpec, Part, Timestamp, UserName};
 use crate::raft::Raft;
 use crate::state::State;
 
@@ -13,6 +13,7 @@ use crate::state::State;
 #[derive(Debug)]
 pub struct LiveAttempt {
     pub owner: UserName,
+    pub submitted_at: Timestamp,
     pub spec: Arc<JobSpec>,
     /// The worker that runs each node of the attempt (one run of a task), by node index. An entry is `None` once that node has
     /// finished.
@@ -75,5 +76,10 @@ fn look_up(state: &State, id: AttemptId) -> Option<Result<LiveAttempt, ApiError>
         state.workers.get(&part.slice.worker).filter(|_| part.is_live()).map(|worker| worker.uuid)
     };
     let workers = attempt.parts.iter().map(worker).collect();
-    Some(Ok(LiveAttempt { owner: job.user.clone(), spec: job.spec.clone(), workers }))
+    Some(Ok(LiveAttempt {
+        owner: job.user.clone(),
+        submitted_at: job.submitted_at,
+        spec: job.spec.clone(),
+        workers,
+    }))
 }

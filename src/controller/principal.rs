@@ -50,6 +50,11 @@ impl Principal {
         Ok(Access::new(api, caller, self.from, self.audit.clone(), self.check.clone()))
     }
 
+    /// Whether the caller presented the job token of the attempt `id`.
+    pub fn is_attempt(&self, id: AttemptId) -> bool {
+        matches!(&self.subject, Subject::Client(Caller::Job(job)) if job.attempt == id)
+    }
+
     pub fn user(&self) -> Option<&UserName> {
         self.caller().ok()?.user()
     }

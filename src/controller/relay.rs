@@ -123,8 +123,10 @@ impl Relay {
         StreamRequest { attempt: id, node, target }: &StreamRequest,
         client: Option<&Principal>,
     ) -> Result<Uuid, ApiError> {
+        client.map(Principal::check).transpose()?;
+        // A job can always reach its own nodes, so that its steps keep working when its owner's tokens expire.
+        let client = client.filter(|client| !client.is_attempt(*id));
         if let Some(client) = client {
-            client.check()?;
             client.require(Role::User, action(target))?;
         }
         let attempt = attempts::find(&self.raft, *id).await?;

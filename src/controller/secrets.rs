@@ -1,16 +1,18 @@
 //! Users' secrets. The leader encrypts a value before it proposes it, so the log, the state and backups hold only ciphertext.
 
+mod installer;
+pub mod job_tokens;
 mod key;
 mod keyring;
 mod service;
 
 use std::sync::Arc;
 
-use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
 
-use self::{key::Key, keyring::Keyring, service::SecretService};
+use self::{
+    installer::KeyInstaller, job_tokens::JobTokens, keyring::Keyring, service::SecretService,
+};
 use crate::api::{ApiError, ErrorKind, MemberAction, SecretValue, SecretView, secret::check_name};
 use crate::controller::{
     admission::Admission,
@@ -18,23 +20,27 @@ use crate::controller::{
 };
 use crate::model::{SecretChange, SecretId, UserName, check_user};
 use crate::rpc::{connector::Connector, secret_service, server::Services};
-use crate::state::{Command, REMOTE_LEVEL};
+use crate::state::Command;
 
 /// Handles the client calls that manage secrets.
 #[derive(Clone, Debug)]
 pub struct Secrets {
     replica: Replica,
     keyring: Keyring,
-    /// A newly generated encryption key whose id is not yet committed in Raft. Retries reuse it, so that they leave no unused key
-    /// files behind.
-    candidate: Arc<Mutex<Option<Key>>>,
+    installer: KeyInstaller,
 }
 
 impl Secrets {
     /// Creates the handler. `token` and `connector` are for calls to other controllers.
     pub fn new(replica: Replica, token: Option<String>, connector: Connector) -> Secrets {
         let keyring = Keyring { raft: replica.raft.clone(), token, connector };
-        Secrets { replica, keyring, candidate: Arc::default() }
+        let installer = KeyInstaller::new(replica.clone(), keyring.clone());
+        Secrets { replica, keyring, installer }
+    }
+
+    /// Returns a checker for the access tokens of jobs, which are signed with the secrets key.
+    pub fn job_tokens(&self) -> JobTokens {
+        JobTokens::new(self.keyring.clone())
     }
 
     /// Adds the gRPC services that give secrets to workers and the encryption key to other controllers. Until `stopping`, also
@@ -47,7 +53,10 @@ impl Secrets {
     ) -> Services {
         let keyring = self.keyring.clone();
         tokio::spawn(stopping.clone().run_until_cancelled_owned(keyring.clone().repair()));
-        secret_service::mount(services, Arc::new(SecretService { keyring, admission }))
+        secret_service::mount(
+            services,
+            Arc::new(SecretService { keyring, installer: self.installer.clone(), admission }),
+        )
     }
 
     pub fn list(&self, user: &UserName) -> Vec<SecretView> {
@@ -80,7 +89,7 @@ impl Secrets {
         id: &SecretId,
         value: &SecretValue,
     ) -> Result<(String, String), ApiError> {
-        let key = self.current_key().await?;
+        let key = self.installer.current_key().await?;
         // Controllers may have lost their disks since the key was created.
         self.keyring.replicate(&key).await?;
         Ok((key.id(), key.encrypt(id, value)))
@@ -113,10 +122,7 @@ impl Secrets {
 
     /// Replaces the encryption key, which deletes all secrets.
     pub async fn reset_key(&self) -> Result<(), ApiError> {
-        let mut candidate = self.candidate.lock().await;
-        // An earlier candidate may have been committed after its call timed out.
-        *candidate = None;
-        self.install_key(&mut candidate, self.keyring.current_id()).await.map(drop)
+        self.installer.reset().await
     }
 
     /// Before a controller is removed or replaced, copies the encryption key to the remaining ones, so that the only copy is not
@@ -126,33 +132,6 @@ impl Secrets {
             self.keyring.hand_over(*id).await?;
         }
         Ok(())
-    }
-
-    /// Returns the cluster's key, and creates it on first use.
-    async fn current_key(&self) -> Result<Key, ApiError> {
-        let mut candidate = self.candidate.lock().await;
-        let Some(id) = self.keyring.current_id() else {
-            return self.install_key(&mut candidate, None).await;
-        };
-        drop(candidate);
-        self.keyring.get(&id).await
-    }
-
-    /// Stores a new encryption key on a majority of the controllers, then commits its id in Raft. The commit is a compare-and-set,
-    /// so two leaders cannot both succeed.
-    async fn install_key(
-        &self,
-        candidate: &mut Option<Key>,
-        replaces: Option<String>,
-    ) -> Result<Key, ApiError> {
-        self.replica.require_level(REMOTE_LEVEL).await?;
-        let key = candidate.get_or_insert_with(Key::generate).clone();
-        self.keyring.replicate(&key).await?;
-        self.propose(SecretChange::SetKey { id: key.id(), replaces }).await?;
-        *candidate = None;
-        let directory = self.keyring.directory();
-        info!(directory = %directory.display(), "created the secrets key; save a copy, because backups do not contain it");
-        Ok(key)
     }
 
     async fn propose(&self, change: SecretChange) -> Result<(), ApiError> {

@@ -115,8 +115,14 @@ impl ControllerServices {
         );
         let service_registry = local.service_registry.clone();
         let events = local.events.clone();
-        let admission =
-            Admission::new(raft.clone(), clock.clone(), authentication.clone(), audit, calls);
+        let admission = Admission::new(
+            raft.clone(),
+            clock.clone(),
+            authentication.clone(),
+            secrets.job_tokens(),
+            audit,
+            calls,
+        );
         let dialer = Dialer::new(connector.clone(), Vec::new(), secret.as_deref()).ok();
         let relay = Relay::new(raft.clone(), admission.clone(), dialer.clone());
         let router = Arc::new(Router::new(local.clone(), secret, connector));

@@ -25,6 +25,10 @@ pub struct Batch {
     /// Key-value pairs that are stored and shown with the job, such as an account or a comment. The scheduler ignores them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub annotations: BTreeMap<String, String>,
+    /// Whether the access token of a job with steps becomes read-only while the job's owner has no valid token. The controller sets
+    /// this field for a job that was submitted with its owner's token, and ignores the client's value.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub needs_owner_token: bool,
 }
 
 /// The settings of a job that runs steps. A step is a group of processes that the job starts on its own nodes. The job's command
@@ -113,6 +117,7 @@ pub(super) static NO_BATCH: Batch = Batch {
     no_requeue: false,
     numbered_tasks: false,
     annotations: BTreeMap::new(),
+    needs_owner_token: false,
 };
 
 impl NodeRequirements {

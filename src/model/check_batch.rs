@@ -4,6 +4,7 @@ use crate::model::{
     Backend, JobSpec, Layout,
     check::{Check, check_name, find_control, invalid},
     check_constraints::check_workers,
+    path_pattern::PathValues,
 };
 
 /// Maximum number of tasks in a job array that reserves a job id for each task.
@@ -37,7 +38,12 @@ impl JobSpec {
         {
             match path.as_deref() {
                 Some("") => return invalid(field, "the file name is empty"),
-                Some(path) => check_text(field, path)?,
+                Some(path) => {
+                    check_text(field, path)?;
+                    if let Err(message) = PathValues::default().expand(path) {
+                        return invalid(field, message);
+                    }
+                }
                 None => {}
             }
         }

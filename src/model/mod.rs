@@ -30,6 +30,7 @@ pub mod lineage;
 mod metrics;
 mod notify;
 mod outbox;
+pub(crate) mod path_pattern;
 mod policy;
 mod queue;
 mod remote;

@@ -63,6 +63,14 @@ impl Dialer {
         Ok(Dialer { connector, bearer, timeout: DEFAULT_TIMEOUT, addresses })
     }
 
+    /// Returns the URL of the HTTP proxy, including any password, if connections use a proxy.
+    pub(crate) fn proxy_url(&self) -> Option<&str> {
+        match &self.connector {
+            Connector::Proxied(proxy, _) => Some(proxy.url()),
+            Connector::Tcp | Connector::Encrypted(_) | Connector::Simulated(_) => None,
+        }
+    }
+
     pub fn with_timeout(self, timeout: Duration) -> Dialer {
         Dialer { timeout, ..self }
     }

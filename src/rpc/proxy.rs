@@ -17,6 +17,7 @@ const MAX_RESPONSE_BYTES: usize = 16 << 10;
 /// An HTTP proxy, its credentials, and the hosts that bypass it.
 #[derive(Clone)]
 pub struct Proxy {
+    url: String,
     address: String,
     authorization: Option<HeaderValue>,
     matcher: Arc<Matcher>,
@@ -47,7 +48,12 @@ impl Proxy {
         let address = format!("{host}:{}", uri.port_u16().unwrap_or(80));
         ensure!(uri.authority().is_some_and(|it| [host, &address].contains(&it.as_str())), INVALID);
         let matcher = Arc::new(Matcher::builder().all(url).no(bypass).build());
-        Ok(Some(Proxy { address, authorization: parsed.basic_auth().cloned(), matcher }))
+        let authorization = parsed.basic_auth().cloned();
+        Ok(Some(Proxy { url: url.to_owned(), address, authorization, matcher }))
+    }
+
+    pub(super) fn url(&self) -> &str {
+        &self.url
     }
 
     /// Returns the proxy's own `host:port`.

@@ -29,6 +29,9 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The values of a job's secrets, by name.
 pub type SecretValues = BTreeMap<String, SecretValue>;
 
+/// The name under which [`SecretValues`] holds the access token of a job with steps. No user's secret can have this name.
+pub const JOB_TOKEN: &str = "DRIGS_TOKEN";
+
 /// Handles, on a controller, the requests for a job's secrets and for the keys that encrypt them. Each method authenticates and
 /// authorizes its caller.
 #[tonic::async_trait]

@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -190,6 +191,21 @@ impl Tls {
             }
         }
         loaded.1.clone()
+    }
+
+    /// Returns the [trusted CA certificates](Self::ca_certificates) in PEM format.
+    pub(crate) fn ca_pem(&self) -> anyhow::Result<String> {
+        const BYTES_PER_LINE: usize = 48;
+        let mut pem = String::new();
+        for certificate in self.ca_certificates()? {
+            pem += "-----BEGIN CERTIFICATE-----\n";
+            for line in certificate.chunks(BYTES_PER_LINE) {
+                BASE64_STANDARD.encode_string(line, &mut pem);
+                pem.push('\n');
+            }
+            pem += "-----END CERTIFICATE-----\n";
+        }
+        Ok(pem)
     }
 
     /// Returns the TLS configuration for serving gRPC, or `None` if no server certificate is configured.

@@ -2,6 +2,7 @@
 //! assigned to it and reports their results. It may crash at any time, because all state that must survive is on disk.
 
 mod attempts;
+mod batch;
 mod cleanup;
 mod health;
 mod launch;

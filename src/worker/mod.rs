@@ -26,6 +26,7 @@ mod orphans;
 pub mod process;
 pub mod shim;
 mod staging;
+mod standby;
 mod stop_all;
 mod stream;
 pub mod supervisor;
@@ -42,11 +43,12 @@ pub use self::config::{Config, WorkerArgs};
 pub(crate) use self::machine::host_name;
 pub use self::machine::outer_address;
 
-/// If this process was started as one of the worker's helper processes (job launcher or NVML reader), runs that helper and never
+/// If this process was started as one of the worker's helper processes (job launcher, standby process or NVML reader), runs that helper and never
 /// returns. Every program that can run a worker must call this function before it starts a second thread.
 pub fn run_if_asked() {
     cgroup::drop_ambient_capabilities();
     launcher::run_if_asked();
+    standby::run_if_asked();
     gpu::nvml::run_if_asked();
 }
 

@@ -10,7 +10,11 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::{Pid, Signal};
+use rustix::{
+    event::{PollFd, Timespec, poll},
+    io::Errno,
+    process::{Pid, Signal},
+};
 
 /// A token that shows that this process has only one thread, and so can fork safely. With more threads, the child could inherit a
 /// lock that is never released.
@@ -85,6 +89,20 @@ impl SingleThreaded {
             pid => Ok(Fork::Parent(
                 Pid::from_raw(pid).expect("fork should return a positive pid to the parent"),
             )),
+        }
+    }
+
+    /// Forks a process whose parent is this process's parent, which must reap it.
+    pub fn fork_sibling(&self) -> io::Result<Fork> {
+        let (flags, unused) = (libc::c_long::from(libc::CLONE_PARENT | libc::SIGCHLD), 0_usize);
+        // SAFETY: no other thread exists. No stack is passed, so the child continues on a copy of this one, as after `fork`.
+        match unsafe { libc::syscall(libc::SYS_clone, flags, unused, unused, unused, unused) } {
+            -1 => Err(io::Error::last_os_error()),
+            0 => Ok(Fork::Child),
+            pid => {
+                let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
+                Ok(Fork::Parent(pid.expect("clone returns a child's pid")))
+            }
         }
     }
 
@@ -169,6 +187,14 @@ pub fn poll_readable(descriptors: &[BorrowedFd<'_>], timeout: Duration) -> io::R
     {
         Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error),
         Ok(_) | Err(_) => Ok(entries.iter().map(|entry| entry.revents != 0).collect()),
+    }
+}
+
+/// Waits until one of `events` occurs, the timeout passes, or a signal interrupts the wait.
+pub fn poll_events(events: &mut [PollFd<'_>], timeout: Duration) -> io::Result<()> {
+    match poll(events, Timespec::try_from(timeout).ok().as_ref()) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(errno) => Err(errno.into()),
     }
 }
 

@@ -1,16 +1,17 @@
-//! Gives decrypted secrets to the worker that runs a job, and the encryption key to other controllers.
+//! Gives decrypted secrets and the job's access token to the worker that runs a job, and the encryption key to other controllers.
 
-use super::{key::Key, keyring::Keyring};
+use super::{installer::KeyInstaller, job_tokens::Claim, key::Key, keyring::Keyring};
 use crate::api::{ApiError, ErrorKind, SecretValue};
 use crate::controller::{admission::Admission, principal::Principal, replica::invalid};
 use crate::model::{AttemptId, SecretId};
 use crate::rpc::{
     admit::Credentials,
-    secret_service::{SecretHandler, SecretValues},
+    secret_service::{JOB_TOKEN, SecretHandler, SecretValues},
 };
 
 pub struct SecretService {
     pub keyring: Keyring,
+    pub installer: KeyInstaller,
     pub admission: Admission,
 }
 
@@ -61,6 +62,11 @@ impl SecretService {
         for name in &assigned.spec.remote().secrets {
             let id = SecretId { user: assigned.owner.clone(), name: name.clone() };
             values.insert(name.clone(), self.decrypt(&id).await?);
+        }
+        if assigned.spec.batch().steps.is_some() {
+            let claim = Claim { attempt, submitted_at: assigned.submitted_at };
+            let token = claim.sign(&self.installer.signing_key().await?);
+            values.insert(JOB_TOKEN.to_owned(), SecretValue(token.into_bytes()));
         }
         Ok(values)
     }

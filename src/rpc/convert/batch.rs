@@ -4,7 +4,7 @@ use super::wire::{Malformed, Wire};
 use crate::model::{AllocatedNode, Batch, Features, NodeRequirements, StdioFiles, Steps};
 use crate::rpc::proto;
 
-message!(Batch <=> BatchSettings in "batch." { steps, stdio, nodes, no_requeue, numbered_tasks, annotations });
+message!(Batch <=> BatchSettings in "batch." { steps, stdio, nodes, no_requeue, numbered_tasks, annotations, needs_owner_token });
 message!(Steps <=> Steps { wrapper, signal_steps });
 message!(StdioFiles <=> StdioFiles { stdin, stdout, stderr, append, optional });
 message!(NodeRequirements <=> NodeRequirements { exclusive, all_memory, required, features });

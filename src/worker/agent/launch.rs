@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
-use super::{health::Health, startup::find_cgroups};
+use super::{
+    batch::{self, StepPreparer},
+    health::Health,
+    startup::find_cgroups,
+};
 use crate::model::{Assignment, Backend, EndReason, Ending, Files, LostAfter, Millis};
 use crate::worker::{
     account::{Account, Accounts, Refusal},
@@ -28,6 +32,7 @@ pub struct LaunchBuilder {
     config: Arc<Config>,
     dir: DataDir,
     accounts: Accounts,
+    steps: StepPreparer,
     /// The address that this worker advertises to other workers.
     own_address: Option<IpAddr>,
     /// Maximum time between the stop signal and SIGKILL when a job is stopped because the worker lost contact with the leader.
@@ -41,6 +46,7 @@ impl LaunchBuilder {
             docker,
             groups: find_cgroups(&dir, config.limits).await,
             accounts: Accounts::new(config.name.clone(), config.run_as.clone()),
+            steps: StepPreparer::new(dir.clone(), config.ways.clone()),
             config,
             dir,
             own_address: None,
@@ -86,6 +92,19 @@ impl LaunchBuilder {
         if let Some(outcome) = gang::obstacle(assignment, work.gang.as_ref()) {
             return Err(outcome);
         }
+        let portion = work.gang.as_ref().map(gang::Gang::portion);
+        if let Some(steps) = &spec.batch().steps {
+            // The job starts its own processes, so it gets no ranks and no rendezvous address.
+            work.gang = None;
+            let controllers = staged.map(|it| it.controllers.as_slice()).unwrap_or_default();
+            let prepared = self.steps.prepare(&mut work, assignment, steps, controllers);
+            prepared.map_err(|error| {
+                let message =
+                    format!("cannot prepare the job's connection to the cluster: {error:#}");
+                health.start_failed(*attempt, &message);
+                outcome_now(EndReason::NodeLost, &message)
+            })?;
+        }
         // Restrict the job to its own GPUs where possible, which changes their indices inside the job.
         let snapshot = gpus.now();
         let is_enforced = self.config.vram_guard == Mode::Enforce;
@@ -112,7 +131,10 @@ impl LaunchBuilder {
         {
             checkpoints.outside = Some(dir.to_string_lossy().into_owned());
         }
-        if spec.remote().interactive {
+        launch.portion = portion;
+        launch.stdio = batch::stdio_files(assignment, &work, &launch)
+            .map_err(|message| outcome_now(EndReason::StartFailed, &message))?;
+        if spec.remote().interactive && !launch.is_standby() {
             launch.env.insert(INTERACTIVE.to_owned(), String::from("1"));
         }
         launch.run_lease = assignment.run_lease;
@@ -187,6 +209,7 @@ impl LaunchBuilder {
             },
             checkpoints: Checkpoints::of(assignment),
             gang: gang::Gang::of(assignment, self.own_address),
+            steps: None,
         }
     }
 }

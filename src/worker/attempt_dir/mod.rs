@@ -18,6 +18,7 @@
 //!     files/                by the agent: the submitted files, used as the working directory
 //!     output                by the shim: the job's stdout and stderr; output-3 for rank 3 of a distributed job
 //!     checkpoints/          by the agent: the default directory of `--checkpoint-sync`
+//!     runtime/              by the shim, while a job with steps runs: its temporary directory and client files
 //!     staging.json          by the agent, before the start: what to upload
 //!     uploaded, keep        by the agent: empty markers for a successful and a failed upload of results
 //!     output.head           by the shim: the beginning of an output that exceeded its limit
@@ -41,8 +42,8 @@ pub use self::{
         AttemptDir, DataDir, SocketPath, Status, Unsynced, create_private, is_full, write_line,
     },
     record::{
-        Claim, Ended, Exit, Held, Hooks, Intent, Launch, Portion, Prepared, Rank, RankEnd,
-        StopCause, Stopped, Tree,
+        Claim, Ended, Exit, Held, Hooks, Intent, JobStdio, Launch, Portion, Prepared, Rank,
+        RankEnd, StopCause, Stopped, Tree,
     },
     retention::{Retention, prune},
     scan::{Found, FoundState, scan},

@@ -11,13 +11,14 @@ use serde::{Deserialize, Serialize};
 use super::files::{FILES, JobFiles};
 use crate::{
     model::{
-        AttemptId, Bytes, EndReason, Ending, Epoch, GpuUuid, MilliCpus, Millis, Tail, Timestamp,
+        AttemptId, Bytes, EndReason, Ending, Epoch, GpuUuid, MilliCpus, Millis, StdioFiles, Tail,
+        Timestamp,
     },
     worker::{
         account::Account,
         cgroup::Group,
         clock::{BootTime, wall_clock},
-        driver::{checkpoints::Checkpoints, docker::Contained},
+        driver::{checkpoints::Checkpoints, docker::Contained, steps::StepSettings},
         process::Process,
         symptom::{Finding, Symptom},
     },
@@ -82,9 +83,27 @@ pub struct Launch {
     #[serde(default, skip_serializing_if = "Hooks::is_empty")]
     pub hooks: Hooks,
     pub held: Held,
+    /// Set on every node of a job that runs steps.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub steps: Option<StepSettings>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stdio: Option<Box<JobStdio>>,
     /// Submitted files to unpack into the working directory. Not stored in `launch.json`.
     #[serde(skip)]
     pub files: Option<JobFiles>,
+}
+
+/// The files on the worker for a job's standard streams.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobStdio {
+    /// The job's settings, with the placeholders in the paths replaced.
+    pub files: StdioFiles,
+    /// Relative paths start at the first of these directories that the job's user can enter.
+    pub dirs: Vec<String>,
+    /// The Unix account that opens the files; `None` for the worker's own user.
+    pub account: Option<Account>,
+    /// Whether several nodes or ranks of the job may open the same output file.
+    pub is_shared: bool,
 }
 
 /// One process of a distributed job.
@@ -277,6 +296,11 @@ impl Portion {
 }
 
 impl Launch {
+    /// Whether the job's command runs on another node, and this node only runs the job's steps.
+    pub fn is_standby(&self) -> bool {
+        self.steps.as_ref().is_some_and(|steps| steps.is_standby)
+    }
+
     /// Whether the job's working directory is the one that holds its unpacked `--files`.
     pub fn runs_in_its_files(&self) -> bool {
         Path::new(&self.working_dir).ends_with(format!("{}/{FILES}", self.attempt))

@@ -40,6 +40,8 @@ fn launch(job: u64) -> Launch {
         groups: Vec::new(),
         account: None,
         hooks: Hooks::default(),
+        steps: None,
+        stdio: None,
     }
 }
 

@@ -7,10 +7,11 @@ pub mod gang;
 pub mod gpu_env;
 pub mod native;
 pub(crate) mod secrets;
+pub mod steps;
 
 use std::collections::BTreeMap;
 
-use self::{checkpoints::Checkpoints, gang::Gang};
+use self::{checkpoints::Checkpoints, gang::Gang, steps::StepSetup};
 use crate::{
     model::{AttemptId, Bytes, Epoch, Files, MilliCpus, Millis},
     worker::account::Account,
@@ -46,6 +47,8 @@ pub struct Work {
     pub files: Option<Files>,
     /// This worker's node index, ranks and rendezvous settings, if the job is distributed.
     pub gang: Option<Gang>,
+    /// The wrapper command, variables and mounts of a job that runs steps.
+    pub steps: Option<StepSetup>,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -50,10 +50,12 @@ fn launch_with(
     let env = environment(work, inherited, &nonce);
     let home = || env.get("HOME").map_or("/", String::as_str).to_owned();
     let submitted_from = work.env.get(SUBMIT_DIR).filter(|_| work.working_dir.is_none());
+    let command = work.gang.as_ref().map_or(work.argv.clone(), |gang| gang.command(&work.argv));
+    let wrapper = work.steps.iter().flat_map(|steps| steps.wrapper.clone());
     Launch {
         attempt: work.attempt,
         nonce,
-        argv: work.gang.as_ref().map_or(work.argv.clone(), |gang| gang.command(&work.argv)),
+        argv: wrapper.chain(command).collect(),
         ranks: work.gang.as_ref().map(Gang::ranks).unwrap_or_default(),
         portion: work.gang.as_ref().map(Gang::portion),
         working_dir: work.working_dir.clone().unwrap_or_else(home),
@@ -80,6 +82,8 @@ fn launch_with(
         groups: Vec::new(),
         account: work.account.clone(),
         hooks: Hooks::default(),
+        steps: work.steps.as_ref().map(|steps| steps.settings.clone()),
+        stdio: None,
     }
 }
 
@@ -96,12 +100,9 @@ fn environment(
     let mut env: BTreeMap<String, String> = inherited
         .filter(|(name, _)| is_inherited(name) || (is_proxy(name) && !is_users(name)))
         .collect();
-    env.insert("PYTHONUNBUFFERED".to_owned(), "1".to_owned());
-    let processes = work.gang.as_ref().map_or(1, |gang| u64::from(gang.ranks.max(1)));
-    let threads = (work.cpus.0 / 1000 / processes).max(1);
-    env.insert("OMP_NUM_THREADS".to_owned(), threads.to_string());
-    env.extend(work.gang.iter().flat_map(Gang::defaults));
-    env.extend(slurm(work));
+    if work.steps.is_none() {
+        env.extend(defaults(work));
+    }
     for (name, value) in captured {
         let value = match env.get(&name) {
             // The submitter's machine does not know where this worker's driver is.
@@ -121,7 +122,18 @@ fn environment(
     env.extend(gpu_env::variables(work));
     env.extend(work.checkpoints.iter().flat_map(Checkpoints::env));
     env.extend(work.gang.iter().flat_map(Gang::env));
+    env.extend(work.steps.iter().flat_map(|steps| steps.env.clone()));
     env
+}
+
+/// Returns the variables that a job gets unless it sets them itself. A job with steps gets none, because only its steps know how
+/// many processes share the CPUs.
+fn defaults(work: &Work) -> Vec<(String, String)> {
+    let processes = work.gang.as_ref().map_or(1, |gang| u64::from(gang.ranks.max(1)));
+    let threads = (work.cpus.0 / 1000 / processes).max(1);
+    let own = [("PYTHONUNBUFFERED", String::from("1")), ("OMP_NUM_THREADS", threads.to_string())];
+    let gang = work.gang.iter().flat_map(Gang::defaults);
+    own.map(env_var).into_iter().chain(gang).chain(slurm(work)).collect()
 }
 
 fn identity(work: &Work, nonce: &str) -> [(String, String); 7] {
@@ -209,6 +221,7 @@ pub mod testing {
             checkpoints: None,
             files: None,
             gang: None,
+            steps: None,
         }
     }
 }

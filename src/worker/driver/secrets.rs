@@ -28,7 +28,7 @@ impl SecretEnv {
     /// # Errors
     /// [`io::ErrorKind::InvalidInput`] if a name is reserved, or a value is not text.
     pub fn new<'a>(variables: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> io::Result<Self> {
-        let mut file = memory_file()?;
+        let env = SecretEnv(Arc::new(memory_file()?));
         for (name, value) in variables {
             let is_valid = |byte: u8| byte.is_ascii_graphic() && byte != b'=';
             if !name.bytes().all(is_valid) || RESERVED.iter().any(|it| name.starts_with(it)) {
@@ -40,9 +40,14 @@ impl SecretEnv {
                     "contains a NUL byte or invalid UTF-8; encode the secret with base64",
                 ));
             }
-            [name.as_bytes(), b"=", value, b"\0"].iter().try_for_each(|it| file.write_all(it))?;
+            env.add(name, value)?;
         }
-        Ok(SecretEnv(Arc::new(file)))
+        Ok(env)
+    }
+
+    /// Adds a variable without checking it. Use it only for variables that DRIGS sets itself.
+    pub fn add(&self, name: &str, value: &[u8]) -> io::Result<()> {
+        [name.as_bytes(), b"=", value, b"\0"].iter().try_for_each(|it| (&*self.0).write_all(it))
     }
 
     /// Reads a job's secret environment variables from the in-memory file whose descriptor another process has sent.

@@ -7,7 +7,7 @@
 //! file that holds the job's secrets.
 
 pub(super) mod client;
-mod descriptors;
+pub(super) mod descriptors;
 
 use std::{
     collections::VecDeque,

@@ -19,7 +19,7 @@ use crate::model::{Millis, submit_context::RESOLVED_AT_START};
 use crate::worker::{
     attempt_dir::{AttemptDir, Ended, Exit, Launch, Stopped},
     clock::{BootTime, wall_clock},
-    driver::{gpu_env, native::DEFAULT_UMASK},
+    driver::{gpu_env, native::DEFAULT_UMASK, steps},
     sys::{self, Reaped, SingleThreaded, WaitStatus},
 };
 
@@ -152,6 +152,8 @@ fn as_launch(launch: &Launch, program: &str, extra_env: BTreeMap<String, String>
     }
     // A hook may run as root, so it must not activate the submitter's environment.
     env.retain(|name, _| !RESOLVED_AT_START.contains(&name.as_str()));
+    // The job's access token is not meant for hooks.
+    env.retain(|name, _| !steps::CONNECTION.contains(&name.as_str()));
     env.insert("PATH".to_owned(), PATH.to_owned());
     env.extend(extra_env);
     Launch {

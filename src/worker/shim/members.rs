@@ -1,25 +1,33 @@
 //! A job's main processes: a single one, or one per rank. Only their exit statuses determine the job's result.
 
 use std::{
+    fs::File,
     io,
-    os::{fd::BorrowedFd, unix::fs::FileExt},
+    os::{
+        fd::{AsFd as _, BorrowedFd},
+        unix::fs::FileExt,
+    },
     time::{Duration, Instant},
 };
 
-use rustix::process::Signal;
+use rustix::{
+    event::{PollFd, PollFlags},
+    process::Signal,
+};
 
 use super::{
     exec::start_shell,
     mask::Masker,
     output::Output,
     pipe,
-    start::{self, Main, StartError},
+    start::{self, Main, StartError, Stdio},
+    stdio::{OutputFile, open_input},
     tree,
 };
 use crate::{
-    model::{Bytes, Tail},
+    model::{Bytes, StdioFiles, Tail},
     worker::{
-        attempt_dir::{AttemptDir, Ended, Launch, RankEnd},
+        attempt_dir::{AttemptDir, Ended, JobStdio, Launch, RankEnd},
         clock::BootTime,
         driver::{
             docker::{Cause, RunFailure},
@@ -61,6 +69,10 @@ struct End {
 /// Number of bytes at the end of a process's output that are searched for the cause of a failure, such as a Docker error or a
 /// port conflict.
 const ERROR_SCAN_BYTES: u64 = 64 << 10;
+/// Maximum wait for a slow file system to accept the rest of a job's output, after the job has exited.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Replaces [`FLUSH_TIMEOUT`] for a job that was stopped, because other jobs may be waiting for its resources.
+const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const PORT_TAKEN: [&str; 2] = ["ddress already in use", "EADDRINUSE"];
 
 impl Members {
@@ -71,6 +83,9 @@ impl Members {
         dir: &AttemptDir,
         launch: &Launch,
     ) -> Result<Members, StartError> {
+        if let Some(steps) = &launch.steps {
+            steps.dir.create().map_err(StartError::runtime_dir)?;
+        }
         let mut members = Members::default();
         if launch.ranks.is_empty() {
             members.all.push(Member::start(proof, dir, launch, None)?);
@@ -181,11 +196,14 @@ impl Members {
 
     /// Hides secrets in all output that is copied from now on.
     pub fn mask_output(&mut self, masker: Option<&Masker>) {
-        self.all.iter_mut().for_each(|member| member.output.masker = masker.cloned());
+        self.all.iter_mut().for_each(|member| member.output.mask(masker));
     }
 
-    pub fn finish_output(&mut self) {
-        self.all.iter_mut().for_each(|member| member.output.finish());
+    /// Writes the rest of the job's output. If the job `was_stopped`, waits only briefly for a slow output file.
+    pub fn finish_output(&mut self, was_stopped: bool) {
+        let deadline =
+            Instant::now() + if was_stopped { STOP_FLUSH_TIMEOUT } else { FLUSH_TIMEOUT };
+        self.all.iter_mut().for_each(|member| member.output.finish(deadline));
     }
 
     /// Copies the job's pending output from its pipes to its output files.
@@ -198,13 +216,18 @@ impl Members {
     pub fn copy_output_until(&mut self, wakers: &[BorrowedFd<'_>], timeout: Duration) {
         let began = Instant::now();
         while let Some(left) = timeout.checked_sub(began.elapsed()) {
-            let pipes = self.all.iter().map(|member| member.output.pipe());
-            let descriptors: Vec<_> = pipes.chain(wakers.iter().copied()).collect();
-            let Ok(readable) = sys::poll_readable(&descriptors, left) else { return };
-            for (member, _) in self.all.iter_mut().zip(&readable).filter(|(_, ready)| **ready) {
-                member.output.copy_from_pipe();
+            let mut events: Vec<_> =
+                wakers.iter().map(|it| PollFd::from_borrowed_fd(*it, PollFlags::IN)).collect();
+            let mut owners = vec![None; events.len()];
+            for (index, member) in self.all.iter().enumerate() {
+                events.extend(member.output.poll_fds());
+                owners.resize(events.len(), Some(index));
             }
-            if readable[self.all.len()..].contains(&true) {
+            let Ok(()) = sys::poll_events(&mut events, left) else { return };
+            let occurred = events.iter().zip(owners).filter(|(it, _)| !it.revents().is_empty());
+            let ready: Vec<Option<usize>> = occurred.map(|(_, owner)| owner).collect();
+            ready.iter().flatten().for_each(|index| self.all[*index].output.copy_from_pipe());
+            if ready.contains(&None) {
                 return;
             }
         }
@@ -229,11 +252,17 @@ impl Member {
         launch: &Launch,
         rank: Option<u32>,
     ) -> Result<Member, StartError> {
-        let output = Output::create(dir, rank, launch.log_limit)?;
+        let mut output = Output::create(dir, rank, launch.log_limit)?;
         let stdout = pipe::open_writer(output.pipe())?;
-        let main = match launch.env.contains_key(INTERACTIVE) {
-            true => start_shell(proof, dir, launch, &stdout)?,
-            false => start::start(proof, launch, &stdout, || start::make_checkpoint_dir(launch))?,
+        let main = match (launch.env.contains_key(INTERACTIVE), &launch.stdio) {
+            (true, _) => start_shell(proof, dir, launch, &stdout)?,
+            (false, Some(stdio)) => {
+                open_output_files(proof, dir, launch, stdio, &mut output)?;
+                start_with_files(proof, launch, stdio, &stdout, &output)?
+            }
+            (false, None) => {
+                start::start(proof, launch, &stdout, || start::make_checkpoint_dir(launch))?
+            }
         };
         Ok(Member { rank, main, output, is_alive: true })
     }
@@ -258,6 +287,56 @@ impl Member {
         bytes.truncate(read);
         Ok((bytes, end))
     }
+}
+
+/// Opens the files that the job names for its stdout and stderr, and makes `output` copy to them.
+fn open_output_files(
+    proof: &SingleThreaded,
+    dir: &AttemptDir,
+    launch: &Launch,
+    stdio: &JobStdio,
+    output: &mut Output,
+) -> Result<(), StartError> {
+    let open = |path: &str| match OutputFile::open(proof, stdio, path, launch.umask) {
+        Err(error) if stdio.files.optional => {
+            let _ = dir.append_notice(error.message());
+            Ok(None)
+        }
+        opened => opened.map(Some),
+    };
+    let StdioFiles { stdout, stderr, .. } = &stdio.files;
+    if let Some(path) = stdout {
+        output.copy_stdout_to(open(path)?);
+    }
+    // Streams with the same file share one pipe, which keeps their order.
+    if let Some(path) = stderr.as_ref().filter(|_| stderr != stdout) {
+        output.separate_stderr(open(path)?)?;
+    }
+    Ok(())
+}
+
+/// Starts a main process with the job's input file, and with the stderr pipe of `output`.
+fn start_with_files(
+    proof: &SingleThreaded,
+    launch: &Launch,
+    stdio: &JobStdio,
+    stdout: &File,
+    output: &Output,
+) -> Result<Main, StartError> {
+    let mut launch = launch.clone();
+    let stdin = match &stdio.files.stdin {
+        Some(path) => {
+            if let Some(container) = &launch.container {
+                container.add_run_flags(&mut launch.argv, vec![String::from("--interactive")]);
+            }
+            open_input(proof, stdio, path)?
+        }
+        None => File::open("/dev/null")?,
+    };
+    let stderr = pipe::open_writer(output.stderr_pipe())?;
+    let streams = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
+    let streams = Stdio { streams, is_terminal: false, shows_notices: true };
+    start::start_with(proof, &launch, &streams, || start::make_checkpoint_dir(&launch))
 }
 
 /// Whether `text` reports that `port` is in use. Conflicts on other ports are ordinary job failures.

@@ -3,6 +3,7 @@
 //! launcher, a helper process of the agent, forks it; it has one thread and no async runtime.
 
 mod activate;
+mod capture;
 pub(super) mod exec;
 mod freeze;
 mod hook;
@@ -14,6 +15,7 @@ pub(super) mod pipe;
 pub(super) mod script;
 mod shutdown;
 mod start;
+mod stdio;
 mod stop;
 mod time_limit;
 pub mod times;
@@ -242,7 +244,7 @@ impl Shim {
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;
         let mut members = Members::start(proof, dir, &launch)
-            .inspect_err(|_| start::remove_script_copies(proof, &launch))?;
+            .inspect_err(|_| start::remove_temporary_files(proof, &launch))?;
         members.mask_output(masker.as_ref());
         Ok(Shim {
             data: data.clone(),
@@ -301,6 +303,10 @@ impl Shim {
             self.oom_kills.forget_old(now);
             if self.escalate(now) == Some(StopStep::GiveUp) {
                 return self.finish(proof, Tree::Unkillable(pids_alive()));
+            }
+            // The standby process ignores the stop signal, so that the steps on its node get the whole grace period.
+            if self.launch.is_standby() && self.members.signalled && tree::alive().len() == 1 {
+                self.members.signal(Signal::KILL);
             }
             self.wait_for_signal(self.next_timeout(CHECK_INTERVAL));
         }
@@ -478,8 +484,12 @@ impl Shim {
         if self.exit.is_none() {
             self.exit = Some(self.new_exit(Ended::Stuck));
         }
-        self.members.finish_output();
-        start::remove_script_copies(proof, &self.launch);
+        if self.launch.stdio.is_some() {
+            // Keeps the exit status if the shim is killed while it waits for the output files.
+            let _ = self.publish_exit(Tree::Draining(Vec::new()));
+        }
+        self.members.finish_output(self.stopped.is_some());
+        start::remove_temporary_files(proof, &self.launch);
         if self.launch.hooks.epilog.is_some() {
             // The record is provisional, so a write error is harmless.
             let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);

@@ -7,19 +7,20 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io::{self, ErrorKind, Read, Write},
+    io::{self, ErrorKind, Write},
     os::fd::{AsFd, BorrowedFd},
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::Path,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use rustix::{
+    event::PollFd,
     fs::{FallocateFlags, SeekFrom, fallocate, seek},
     io::Errno,
 };
 
-use super::{mask::Masker, pipe, times::Times};
+use super::{capture::Capture, mask::Masker, pipe, stdio::OutputFile, times::Times};
 use crate::{
     model::Bytes,
     worker::{
@@ -37,9 +38,6 @@ const HEAD: &str = "head";
 /// Maximum number of bytes copied from one end of a job's log when the log exceeds `--log-limit` and old output is dropped. The
 /// beginning is copied to a separate file. If the log file must be truncated, its end is also copied, and then written back.
 const MAX_SAVED_BYTES: u64 = 8 << 20;
-/// Maximum number of bytes read from the job's output pipe before checking for signals again. Equals the largest pipe buffer that
-/// a user can request.
-const MAX_READ_BYTES: u64 = 1 << 20;
 /// Maximum output buffered in memory while the disk is full.
 const MAX_UNWRITTEN_BYTES: usize = 4 << 20;
 /// Maximum number of tries to read a chunk of a job's log. When the log outgrows `--log-limit`, another process erases its oldest
@@ -67,9 +65,8 @@ pub struct Output {
     attempt: AttemptDir,
     rank: Option<u32>,
     file: File,
-    pipe: File,
-    /// Hides the values of the job's secrets.
-    pub(super) masker: Option<Masker>,
+    /// The job's stdout. Its stderr shares that pipe, unless it has a file of its own and is the second entry.
+    captures: Vec<Capture>,
     /// Bytes read from the pipe but not yet written to the file.
     unwritten: Vec<u8>,
     /// Bytes of job output that were discarded because the file could not be written and the memory buffer was full.
@@ -100,8 +97,7 @@ impl Output {
             attempt: attempt.clone(),
             rank,
             file,
-            pipe,
-            masker: None,
+            captures: vec![Capture::new(pipe)],
             unwritten: Vec::new(),
             lost: 0,
             limit,
@@ -119,7 +115,34 @@ impl Output {
     }
 
     pub fn pipe(&self) -> BorrowedFd<'_> {
-        self.pipe.as_fd()
+        self.captures[0].pipe.as_fd()
+    }
+
+    /// Returns the pipe that is the job's stderr.
+    pub(super) fn stderr_pipe(&self) -> BorrowedFd<'_> {
+        self.captures[self.captures.len() - 1].pipe.as_fd()
+    }
+
+    /// Copies the job's stdout to `file`, and also its stderr if that has no pipe of its own.
+    pub(super) fn copy_stdout_to(&mut self, file: Option<OutputFile>) {
+        self.captures[0].file = file;
+    }
+
+    /// Gives the job's stderr its own pipe, which is copied to `file`.
+    pub(super) fn separate_stderr(&mut self, file: Option<OutputFile>) -> io::Result<()> {
+        let pipe = pipe::create(&self.attempt.output_of(self.rank))?;
+        self.captures.push(Capture { file, ..Capture::new(pipe) });
+        Ok(())
+    }
+
+    /// Hides secrets in all output that is copied from now on.
+    pub(super) fn mask(&mut self, masker: Option<&Masker>) {
+        self.captures.iter_mut().for_each(|capture| capture.masker = masker.cloned());
+    }
+
+    /// Returns the events after which [`copy_from_pipe`](Self::copy_from_pipe) can make progress.
+    pub(super) fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
+        self.captures.iter().flat_map(Capture::poll_fds)
     }
 
     /// Appends what is waiting in the pipe to the file. A full disk neither blocks nor fails the job.
@@ -127,14 +150,10 @@ impl Output {
         let now = BootTime::now();
         self.flush();
         let before = self.unwritten.len();
-        // Ends with `WouldBlock` when the pipe is empty.
-        let _ = (&self.pipe).take(MAX_READ_BYTES).read_to_end(&mut self.unwritten);
-        if self.unwritten.len() > before {
-            self.grown_at = now;
-        }
-        if let Some(masker) = &mut self.masker {
-            let masked = masker.push(&self.unwritten[before..]);
-            self.unwritten.splice(before.., masked);
+        for capture in &mut self.captures {
+            if capture.read_into(&mut self.unwritten) {
+                self.grown_at = now;
+            }
         }
         let capacity = if self.lost > 0 { before } else { MAX_UNWRITTEN_BYTES };
         self.lost += self.unwritten.len().saturating_sub(capacity) as u64;
@@ -143,10 +162,10 @@ impl Output {
         self.keep_to_limit(now);
     }
 
-    /// Writes any remaining output to the file after the job has ended. This includes final bytes that the secret-masking filter
-    /// held back because they might have been the start of a secret.
-    pub(super) fn finish(&mut self) {
-        self.unwritten.extend(self.masker.iter_mut().flat_map(Masker::finish));
+    /// Writes the end of the output, which may have been held back because it looked like the start of a secret. Waits for the
+    /// job's own output files until `deadline`.
+    pub(super) fn finish(&mut self, deadline: Instant) {
+        self.captures.iter_mut().for_each(|capture| capture.finish(&mut self.unwritten, deadline));
         self.flush();
     }
 
@@ -447,11 +466,11 @@ mod tests {
         output.limit = u64::MAX;
         let disk = std::mem::replace(&mut output.file, File::create("/dev/full").unwrap());
         for _ in 0..MAX_UNWRITTEN_BYTES / BLOCK + 2 {
-            output.pipe.write_all(&[b'a'; BLOCK]).unwrap();
+            output.captures[0].pipe.write_all(&[b'a'; BLOCK]).unwrap();
             output.copy_from_pipe();
         }
         output.file = disk;
-        output.pipe.write_all(b"end").unwrap();
+        output.captures[0].pipe.write_all(b"end").unwrap();
         output.copy_from_pipe();
         let text = fs::read_to_string(output.attempt.output()).unwrap();
         assert_eq!(

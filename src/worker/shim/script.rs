@@ -77,7 +77,10 @@ impl<'a> Script<'a> {
     /// Returns the job's submitted script, or `None` if the job is a plain command. Does not access the file system.
     pub fn of(launch: &'a Launch) -> Option<Self> {
         let typed = launch.env.get(SCRIPT)?;
-        let (launcher, command) = gang::split_launcher(&launch.argv);
+        let (launcher, command) = match &launch.steps {
+            Some(steps) => launch.argv.split_at_checked(steps.wrapper_len)?,
+            None => gang::split_launcher(&launch.argv),
+        };
         let command = ScriptCommand::decode(command)?;
         let files = launch.runs_in_its_files().then_some(launch.working_dir.as_str());
         let original = original_path(typed, launch.env.get(SUBMIT_DIR), files);
@@ -120,7 +123,9 @@ impl<'a> Script<'a> {
             Language::Other => vec![path.clone()],
         };
         resolved.argv = [self.launcher, &interpreter, &words, self.command.args].concat();
-        let is_displaced = in_place.is_none() && self.original.is_some();
+        // Batch scripts on other schedulers always run from a copy, so a job with steps needs no warning.
+        let is_displaced =
+            in_place.is_none() && self.original.is_some() && self.launch.steps.is_none();
         Ok((is_displaced && SELF_REFERENCES.iter().any(|it| text.contains(it))).then(|| {
             format!(
                 "the script `{}` runs from a copy at `{path}`, because its directory is missing or read-only on this worker; \
@@ -187,7 +192,10 @@ impl<'a> Script<'a> {
         let is_identical = current.as_deref() == Some(text);
         let is_unchanged = current.is_some_and(|current| normalize(&current) == text);
         let (prefers_original, accepts_original) = match language {
-            Language::Bash | Language::OtherShell => (is_unchanged, has_directory(original)),
+            // A job with steps may run its own file again as a step, so the file must have the submitted text.
+            Language::Bash | Language::OtherShell => {
+                (is_unchanged, self.launch.steps.is_none() && has_directory(original))
+            }
             // `multiprocessing` imports `__file__` again, so the file must have the submitted text.
             Language::Python => (is_unchanged, false),
             Language::Other => (is_identical && is_private, is_identical),

@@ -216,7 +216,14 @@ impl StartError {
         }
     }
 
-    fn new(message: impl Into<String>) -> Self {
+    pub fn runtime_dir(error: io::Error) -> Self {
+        let message =
+            format!("cannot create the job's temporary directory: {}", error_text(&error));
+        StartError { message, errno: error.raw_os_error(), is_workers_fault: true }
+    }
+
+    /// Returns a failure that the job's own settings caused.
+    pub fn new(message: impl Into<String>) -> Self {
         StartError { message: message.into(), errno: None, is_workers_fault: false }
     }
 
@@ -426,9 +433,18 @@ fn exec_with_notices(launch: &Launch, notices: &[String]) -> StartError {
     }
 }
 
+/// Deletes the temporary files that the worker created for the job.
+pub fn remove_temporary_files(proof: &SingleThreaded, launch: &Launch) {
+    remove_script_copies(proof, launch);
+    if let Some(Err(error)) = launch.steps.as_ref().map(|steps| steps.dir.remove()) {
+        let attempt = launch.attempt;
+        print_stderr(format_args!("cannot remove the temporary directory of {attempt}: {error}"));
+    }
+}
+
 /// Deletes the temporary files from which the job's submitted script was run. A child process does so as the job's user, so that
 /// the shim neither follows the user's links as root nor hangs on a network file system.
-pub fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
+fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
     let Some(script) = Script::of(launch) else { return };
     let Ok((exited, held_by_child)) = io::pipe() else { return };
     match proof.fork() {
@@ -467,6 +483,11 @@ fn prepare(launch: &Launch, stdio: &Stdio<'_>) -> io::Result<()> {
     umask(Mode::from_bits_truncate(launch.umask));
     sys::unblock_signals();
     Ok(())
+}
+
+/// Permanently gives this single-threaded process the rights of `account`.
+pub fn switch_user(account: Option<&Account>) -> io::Result<()> {
+    become_user(account).map_err(|(_, error)| error)
 }
 
 /// Switches to `account`. The per-thread system calls suffice, because the process has one thread.

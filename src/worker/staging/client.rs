@@ -58,6 +58,11 @@ impl Client {
         self.retry(|it, attempt| it.blobs.downloads(it.worker, attempt))
     }
 
+    /// Returns how this worker reaches the controllers.
+    pub fn dialer(&self) -> Answer<Dialer> {
+        self.retry(|it, _| Box::pin(std::future::ready(Ok(it.dialer.clone()))))
+    }
+
     pub fn secrets(&self) -> Answer<BTreeMap<String, SecretValue>> {
         self.retry(|it, attempt| {
             let dialer = it.dialer.clone();

@@ -21,16 +21,17 @@ use super::{
     checkpoint,
     client::{Client, is_store_failure},
     merge::{Merge, MergeRules},
-    plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data},
+    plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
     user::{self, io_error},
 };
 use crate::api::{ErrorKind, blob::ChunkStore};
 use crate::blob::{self, Dir, Extractor, Limits, Tree};
 use crate::model::{Assignment, Bytes, Downloads, InputTree, TreeRef, submit_context::SUBMIT_DIR};
+use crate::rpc::{dialer::Dialer, secret_service::JOB_TOKEN};
 use crate::worker::{
     account::Account,
     attempt_dir::{self, AttemptDir, DataDir, create_private},
-    driver::secrets::SecretEnv,
+    driver::{secrets::SecretEnv, steps},
 };
 
 /// Maximum wait for a directory that may be on a hung network file system.
@@ -43,6 +44,8 @@ pub struct Staged {
     pub plan: Plan,
     pub directories: Directories,
     pub secrets: Option<SecretEnv>,
+    /// The addresses at which a job with steps calls the cluster. Empty for other jobs.
+    pub controllers: Vec<String>,
     pub draft: Arc<Draft>,
 }
 
@@ -112,7 +115,15 @@ impl Download {
         let draft =
             created.with_context(|| format!("cannot write to {}", self.dir.root().display()))?;
 
-        let secrets = self.secrets().await.context("cannot fetch the job's secrets")?;
+        let (dialer, wanted) = match spec.batch().steps {
+            Some(_) => {
+                let dialer = self.client.dialer().await.map_err(blob::Error::from)?;
+                (Some(dialer), "access token and secrets")
+            }
+            None => (None, "secrets"),
+        };
+        let secrets = self.secrets(dialer.as_ref().and_then(Dialer::proxy_url)).await;
+        let secrets = secrets.with_context(|| format!("cannot fetch the job's {wanted}"))?;
         if let Some(packed) = spec.files.as_ref().and_then(|files| files.packed.clone()) {
             let draft = draft.clone();
             let unpacked =
@@ -133,23 +144,32 @@ impl Download {
         if !remote.inputs.is_empty() || remote.checkpoint_sync {
             self.fetch_earlier_results(&plan, &draft, cached).await?;
         }
-        Ok(Staged { plan, directories, secrets, draft })
+        let controllers = dialer.as_ref().map(Dialer::addresses).unwrap_or_default();
+        Ok(Staged { plan, directories, secrets, controllers, draft })
     }
 
-    async fn secrets(&self) -> blob::Result<Option<SecretEnv>> {
-        if self.assignment.spec.remote().secrets.is_empty() {
+    /// Fetches the job's secret variables. The URL of the `proxy` to the controllers is one of them, because it may hold a password.
+    async fn secrets(&self, proxy: Option<&str>) -> blob::Result<Option<SecretEnv>> {
+        if !needs_secrets(&self.assignment.spec) {
             return Ok(None);
         }
-        let values = self.client.secrets().await.map_err(|error| {
+        let mut values = self.client.secrets().await.map_err(|error| {
             match error.kind == ErrorKind::NotFound {
                 // The user has deleted the secret.
                 true => blob::Error::NotFound(error.message),
                 false => error.into(),
             }
         })?;
+        let token = values.remove(JOB_TOKEN);
         let variables = values.iter().map(|(name, value)| (name.as_str(), value.0.as_slice()));
         let context = String::from("cannot keep the secrets in memory");
-        SecretEnv::new(variables).map(Some).map_err(|source| blob::Error::Io { context, source })
+        let store = || {
+            let env = SecretEnv::new(variables)?;
+            token.iter().try_for_each(|token| env.add(steps::TOKEN, &token.0))?;
+            proxy.iter().try_for_each(|url| env.add(steps::PROXY, url.as_bytes()))?;
+            Ok(Some(env))
+        };
+        store().map_err(|source| blob::Error::Io { context, source })
     }
 
     /// Downloads the artifacts of other jobs, and the checkpoint of an earlier attempt.

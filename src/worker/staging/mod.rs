@@ -17,6 +17,6 @@ mod user;
 pub use self::{
     client::Connection,
     download::{Failure, Staged},
-    plan::needs_staging,
+    plan::{host_path, needs_staging},
     transfers::{Event, Transfers},
 };

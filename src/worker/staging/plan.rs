@@ -47,7 +47,12 @@ pub struct Directories {
 pub fn needs_staging(spec: &JobSpec) -> bool {
     // `drigs cp` reads a container's directory with the rights of an account that only the plan records.
     let has_container_dir = spec.uses_container() && spec.working_dir.is_some();
-    spec.has_files() || moves_data(spec) || !spec.remote().secrets.is_empty() || has_container_dir
+    spec.has_files() || moves_data(spec) || needs_secrets(spec) || has_container_dir
+}
+
+/// Whether the worker must fetch secret values for the job: the user's secrets, or the access token of a job with steps.
+pub fn needs_secrets(spec: &JobSpec) -> bool {
+    !spec.remote().secrets.is_empty() || spec.batch().steps.is_some()
 }
 
 /// Whether the job has inputs, artifacts or synced checkpoints.
@@ -133,7 +138,7 @@ impl Plan {
 }
 
 /// Maps a path inside a container to the host, through the innermost volume that contains it.
-fn host_path(path: &Path, volumes: &BTreeMap<String, String>) -> Option<PathBuf> {
+pub fn host_path(path: &Path, volumes: &BTreeMap<String, String>) -> Option<PathBuf> {
     let covering = volumes.iter().filter_map(|(source, target)| {
         // A target may end in options, such as `:ro`.
         Some((Path::new(source), path.strip_prefix(target.split(':').next()?).ok()?))

@@ -69,6 +69,8 @@ fn launch(job: u64, argv: &[&str]) -> Launch {
         groups: Vec::new(),
         account: None,
         hooks: Hooks::default(),
+        steps: None,
+        stdio: None,
     }
 }
 

@@ -144,9 +144,16 @@ impl Docker {
                 flag("volume", format!("{dir}:{dir}"));
             }
         }
-        // Ranks rendezvous at the host's address.
-        if work.gang.is_some() {
+        // Ranks and steps reach each other at the host's address.
+        if work.gang.is_some() || work.steps.is_some() {
             flag("network", String::from("host"));
+        }
+        if let Some(steps) = &work.steps {
+            // The image's entry point would take the wrapper command as its own arguments.
+            flag("entrypoint", String::new());
+            for (outside, inside) in &steps.volumes {
+                flag("volume", format!("{outside}:{inside}"));
+            }
         }
         match self.gpus {
             GpuAccess::Hook if !work.gpus.is_empty() => {

@@ -1,0 +1,169 @@
+//! The access tokens with which running jobs call the cluster.
+//!
+//! A token is `drigsjob_ATTEMPT_SUBMITTED_SIGNATURE`. The signature is a keyed hash under the secrets key, so no token is stored, and
+//! every controller can check one without a leader. The job's submission time distinguishes jobs that have the same id in two
+//! clusters that were restored from one backup.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::{key::Key, keyring::Keyring};
+use crate::api::{ApiError, ErrorKind};
+use crate::controller::{attempts, replica::unavailable};
+use crate::model::{AttemptId, Grant, Role, Timestamp, UserName};
+use crate::state::State;
+
+const PREFIX: &str = "drigsjob_";
+
+/// The attempt that presented a job token, and its rights.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobIdentity {
+    pub attempt: AttemptId,
+    /// The job's owner.
+    pub user: UserName,
+    /// [`Role::User`], or [`Role::Viewer`] if the job depends on its owner's tokens and the owner has no valid token left.
+    pub role: Role,
+    /// The job's [`needs_owner_token`](crate::model::Batch::needs_owner_token) setting, which the jobs that it submits inherit.
+    pub needs_owner_token: bool,
+}
+
+/// Checks job tokens.
+#[derive(Clone, Debug)]
+pub struct JobTokens {
+    keyring: Keyring,
+    /// The key that was last read from disk.
+    cached: Arc<Mutex<Option<Key>>>,
+}
+
+/// The signed contents of a job token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Claim {
+    pub attempt: AttemptId,
+    pub submitted_at: Timestamp,
+}
+
+impl JobTokens {
+    pub(super) fn new(keyring: Keyring) -> JobTokens {
+        JobTokens { keyring, cached: Arc::default() }
+    }
+
+    /// Whether `token` claims to be a job token.
+    pub fn resembles(token: &str) -> bool {
+        token.starts_with(PREFIX)
+    }
+
+    /// Returns the running attempt that `token` belongs to, or `None` if this cluster did not issue the token.
+    ///
+    /// # Errors
+    /// `Denied` if the attempt has ended. `Unavailable` if this controller cannot tell yet.
+    pub async fn verify(
+        &self,
+        token: &str,
+        now: Timestamp,
+    ) -> Result<Option<JobIdentity>, ApiError> {
+        let Some((claim, signature)) = Claim::parse(token) else { return Ok(None) };
+        let key = self.key().await?;
+        // `blake3::Hash` compares in constant time.
+        if key.as_ref().is_some_and(|key| claim.signature(key) != signature) {
+            return Ok(None);
+        }
+        let (raft, id) = (&self.keyring.raft, claim.attempt);
+        let attempt = match attempts::find(raft, id).await {
+            Ok(attempt) => attempt,
+            Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+            Err(_) if key.is_none() => return Ok(None),
+            Err(_) => return Err(expired(id)),
+        };
+        if key.is_none() {
+            return Err(unavailable(
+                "this controller does not know the key of job tokens yet; retry",
+            ));
+        }
+        if attempt.submitted_at != claim.submitted_at {
+            return Ok(None);
+        }
+        let (user, needs_owner_token) = (attempt.owner, attempt.spec.batch().needs_owner_token);
+        let is_locked_out = needs_owner_token && !raft.read(|state| has_token(state, &user, now));
+        let role = if is_locked_out { Role::Viewer } else { Role::User };
+        Ok(Some(JobIdentity { attempt: id, user, role, needs_owner_token }))
+    }
+
+    /// Checks that the attempt of a verified token is still running.
+    pub fn revalidate(&self, attempt: AttemptId) -> Result<(), ApiError> {
+        match self.keyring.raft.read(|state| state.live_attempt(attempt).is_some()) {
+            true => Ok(()),
+            false => Err(expired(attempt)),
+        }
+    }
+
+    /// Returns the cluster's current key, or `None` if this controller's state names no key.
+    async fn key(&self) -> Result<Option<Key>, ApiError> {
+        let Some(id) = self.keyring.current_id() else { return Ok(None) };
+        let cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some(key) = cached.filter(|key| key.id() == id) {
+            return Ok(Some(key));
+        }
+        let key = self.keyring.get(&id).await.map_err(|error| unavailable(error.message))?;
+        *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = Some(key.clone());
+        Ok(Some(key))
+    }
+}
+
+impl Claim {
+    /// Returns the token for this claim.
+    pub(super) fn sign(&self, key: &Key) -> String {
+        format!("{}_{}", self.text(), self.signature(key).to_hex())
+    }
+
+    fn parse(token: &str) -> Option<(Claim, blake3::Hash)> {
+        let (text, signature) = token.rsplit_once('_')?;
+        let (attempt, submitted_at) = text.strip_prefix(PREFIX)?.split_once('_')?;
+        let submitted_at = Timestamp(submitted_at.parse().ok()?);
+        Some((Claim { attempt: attempt.parse().ok()?, submitted_at }, signature.parse().ok()?))
+    }
+
+    fn text(&self) -> String {
+        format!("{PREFIX}{}_{}", self.attempt, self.submitted_at.0)
+    }
+
+    fn signature(&self, key: &Key) -> blake3::Hash {
+        let key = blake3::derive_key("drigs job token v1", &key.bytes().0);
+        blake3::keyed_hash(&key, self.text().as_bytes())
+    }
+}
+
+/// Whether `user` has an unexpired token that allows submitting jobs.
+fn has_token(state: &State, user: &UserName, now: Timestamp) -> bool {
+    state.tokens.iter().any(|(_, token)| {
+        !token.is_expired(now)
+            && matches!(&token.grant, Grant::Person { user: holder, role } if holder == user && *role >= Role::User)
+    })
+}
+
+fn expired(attempt: AttemptId) -> ApiError {
+    let message = format!(
+        "the token belongs to attempt {attempt}, which has ended; outside the job, unset DRIGS_TOKEN or use your own token"
+    );
+    ApiError::new(ErrorKind::Denied, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signature_is_valid_for_one_attempt_under_one_key() {
+        let is_valid = |token: &str, key: &Key| {
+            Claim::parse(token).is_some_and(|(claim, signature)| claim.signature(key) == signature)
+        };
+        let (key, attempt) = (Key::generate(), "12.3.1".parse().unwrap());
+        let claim = Claim { attempt, submitted_at: Timestamp(5000) };
+        let token = claim.sign(&key);
+        assert!(token.starts_with("drigsjob_12.3.1_5000_") && is_valid(&token, &key));
+        assert_eq!(Claim::parse(&token).unwrap().0, claim);
+        assert!(!is_valid(&token, &Key::generate()));
+        for (old, new) in [("12.3.1", "12.3.2"), ("12.3.1", "13.3.1"), ("_5000_", "_5001_")] {
+            assert!(!is_valid(&token.replace(old, new), &key), "{new}");
+        }
+        assert!(!is_valid(&token[..token.len() - 1], &key) && !is_valid(PREFIX, &key));
+    }
+}

@@ -1,0 +1,96 @@
+//! Expands the placeholders in the paths of a job's [standard stream files](super::StdioFiles).
+
+use std::fmt::Write as _;
+
+/// The values of the placeholders for one node of one task.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PathValues<'a> {
+    pub job: u64,
+    /// The task's array index.
+    pub task: u32,
+    /// The task's own job id.
+    pub number: u64,
+    pub node: u32,
+    pub worker: &'a str,
+}
+
+/// Maximum number of digits to which a placeholder is padded.
+const MAX_WIDTH: usize = 20;
+
+impl PathValues<'_> {
+    /// Returns `pattern` with its placeholders replaced, or a message for the user if `pattern` is malformed.
+    pub fn expand(&self, pattern: &str) -> Result<String, String> {
+        let (mut path, mut rest) = (String::new(), pattern);
+        while let Some(at) = rest.find(['{', '}']) {
+            path += &rest[..at];
+            rest = &rest[at..];
+            if rest.starts_with("{{") || rest.starts_with("}}") {
+                path += &rest[..1];
+                rest = &rest[2..];
+                continue;
+            }
+            let parts = rest.strip_prefix('{').and_then(|inside| inside.split_once('}'));
+            let Some((placeholder, after)) = parts else {
+                return Err(format!(
+                    "`{pattern}` has an unmatched brace; write a literal brace twice"
+                ));
+            };
+            self.push(placeholder, &mut path).ok_or_else(|| {
+                format!(
+                    "`{pattern}` has the invalid placeholder `{{{placeholder}}}`; use {{job}}, {{task}}, {{number}}, {{node}} or {{worker}}, \
+                     and {{job:6}} to pad a number to at most {MAX_WIDTH} digits"
+                )
+            })?;
+            rest = after;
+        }
+        Ok(path + rest)
+    }
+
+    fn push(&self, placeholder: &str, path: &mut String) -> Option<()> {
+        let (name, width) = placeholder.split_once(':').unwrap_or((placeholder, "0"));
+        let width = width.parse().ok().filter(|width: &usize| *width <= MAX_WIDTH)?;
+        let number = match name {
+            "job" => self.job,
+            "task" => self.task.into(),
+            "number" => self.number,
+            "node" => self.node.into(),
+            "worker" => return path.write_str(self.worker).ok(),
+            _ => return None,
+        };
+        write!(path, "{number:0width$}").ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VALUES: PathValues<'_> =
+        PathValues { job: 12, task: 3, number: 14, node: 1, worker: "w7" };
+
+    #[test]
+    fn placeholders_are_replaced_and_padded() {
+        for (pattern, path) in [
+            ("plain/é.out", "plain/é.out"),
+            ("{job}_{task}-{number}.{node}.{worker}", "12_3-14.1.w7"),
+            ("{job:6}/{task:1}{job:1}", "000012/312"),
+            ("{{job}}{{{job}}}", "{job}{12}"),
+        ] {
+            assert_eq!(VALUES.expand(pattern).as_deref(), Ok(path));
+        }
+    }
+
+    #[test]
+    fn malformed_patterns_are_refused() {
+        for (pattern, problem) in [
+            ("a{job", "unmatched brace"),
+            ("a}b", "unmatched brace"),
+            ("{}", "invalid placeholder `{}`"),
+            ("{user}", "invalid placeholder `{user}`"),
+            ("{job:x}", "invalid placeholder `{job:x}`"),
+            ("{job:21}", "at most 20 digits"),
+        ] {
+            assert!(VALUES.expand(pattern).unwrap_err().contains(problem), "{pattern}");
+        }
+    }
+}

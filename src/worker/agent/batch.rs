@@ -1,0 +1,227 @@
+//! Converts a job's settings for batch scripts (steps and files for the standard streams) into its start settings on this worker.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use crate::model::{
+    Assignment, StdioFiles, Steps,
+    path_pattern::PathValues,
+    submit_context::{SCRIPT, SUBMIT_DIR},
+};
+use crate::rpc::{connector::Connector, tls::Tls};
+use crate::worker::{
+    attempt_dir::{DataDir, JobStdio, Launch},
+    driver::{
+        Work,
+        env::env_var,
+        steps::{self, ProgramFile, RuntimeDir, StepSettings, StepSetup},
+    },
+    staging::host_path,
+    standby,
+};
+
+/// Prepares jobs with steps to run on this worker.
+pub struct StepPreparer {
+    data: DataDir,
+    connector: Connector,
+    /// The installed path of the worker's program, if that is known.
+    program: Option<PathBuf>,
+    /// Whether every user can run the worker's program from its installed path.
+    is_program_public: bool,
+    /// Whether every user can traverse the directories above the worker's data directory.
+    is_data_dir_reachable: bool,
+    /// The dynamic loader and the shared libraries of the worker's program.
+    libraries: BTreeSet<PathBuf>,
+}
+
+/// The directory at which a container sees the files that the worker provides for steps.
+const CONTAINER_DIR: &str = "/.drigs";
+/// The beginning of the dynamic loader's file name from glibc 2.34 on. These loaders have the option `--argv0`.
+const LOADER_PREFIX: &str = "ld-linux";
+
+impl StepPreparer {
+    /// Inspects the worker's program. Call it at startup, before an upgrade can replace the program's file.
+    pub fn new(data: DataDir, connector: Connector) -> StepPreparer {
+        let program = env::current_exe().ok().filter(|path| path.exists());
+        StepPreparer {
+            is_program_public: program.as_deref().is_some_and(is_public),
+            is_data_dir_reachable: data.root().parent().is_none_or(is_public),
+            libraries: shared_libraries(&fs::read_to_string("/proc/self/maps").unwrap_or_default()),
+            program,
+            data,
+            connector,
+        }
+    }
+
+    /// Changes `work` to run as a job with `steps`. `controllers` are the addresses at which the job can call the cluster.
+    ///
+    /// # Errors
+    /// The cluster's CA certificate cannot be read.
+    pub fn prepare(
+        &self,
+        work: &mut Work,
+        assignment: &Assignment,
+        steps: &Steps,
+        controllers: &[String],
+    ) -> anyhow::Result<()> {
+        let Assignment { attempt, spec, node, node_list, .. } = assignment;
+        let mut dir = self.runtime_dir(work, spec.uses_container());
+        dir.ca = self.connector.tls().map(Tls::ca_pem).transpose()?;
+        let is_runnable = work.account.is_none() || self.is_program_public;
+        let mut volumes = BTreeMap::new();
+        let (visible_dir, program) = match &self.program {
+            _ if spec.uses_container() => {
+                volumes = self.share_with_container(&mut dir);
+                (PathBuf::from(CONTAINER_DIR), Path::new(CONTAINER_DIR).join(steps::PROGRAM))
+            }
+            Some(program) if is_runnable => (dir.path.clone(), program.clone()),
+            Some(_) | None => {
+                dir.program = ProgramFile::Copy;
+                (dir.path.clone(), dir.path.join(steps::PROGRAM))
+            }
+        };
+
+        let number = spec.task_number(attempt.task.job, attempt.task.index);
+        let variables = [
+            ("DRIGS_NODE", node.to_string()),
+            ("DRIGS_NODE_LIST", serde_json::to_string(node_list)?),
+            ("DRIGS_TASK_NUMBER", number.to_string()),
+            ("DRIGS_PROGRAM", text(&program)),
+            ("DRIGS_TMPDIR", text(&visible_dir.join(steps::TMP))),
+            (steps::CONTROLLERS, controllers.join(",")),
+        ];
+        let ca = dir.ca.as_ref().map(|_| (steps::TLS_CA, text(&visible_dir.join(steps::CA))));
+        let env = variables.into_iter().chain(ca).map(env_var).collect();
+
+        let is_standby = *node > 0;
+        let mut wrapper = steps.wrapper.clone();
+        if is_standby {
+            wrapper = vec![standby::ARGUMENT.to_owned()];
+            work.argv.clear();
+            work.env.remove(SCRIPT);
+            work.limits.stall = None;
+        }
+        if !wrapper.is_empty() {
+            wrapper.insert(0, text(&program));
+        }
+        let (wrapper_len, signal_steps) = (wrapper.len(), steps.signal_steps);
+        let settings = StepSettings { wrapper_len, signal_steps, is_standby, dir };
+        work.steps = Some(StepSetup { wrapper, env, volumes, settings });
+        Ok(())
+    }
+
+    fn runtime_dir(&self, work: &Work, is_mounted: bool) -> RuntimeDir {
+        let attempt = self.data.attempt(work.attempt);
+        let mut dir = RuntimeDir {
+            path: attempt.path().join("runtime"),
+            owner: work.account.clone(),
+            private_parents: Vec::new(),
+            program: ProgramFile::Unneeded,
+            ca: None,
+        };
+        match (work.account.is_some() && !is_mounted, self.is_data_dir_reachable) {
+            (false, _) => {}
+            (true, true) => {
+                dir.private_parents =
+                    vec![self.data.root().into(), self.data.attempts(), attempt.path().into()];
+            }
+            (true, false) => {
+                dir.path =
+                    format!("/tmp/drigs-{}-{:x}", work.attempt, rand::random::<u64>()).into();
+            }
+        }
+        dir
+    }
+
+    /// Chooses how a container runs the worker's program, and returns the container's bind mounts. The image may have an older C
+    /// library than the program needs, or none, so the program runs with the host's loader and libraries.
+    fn share_with_container(&self, dir: &mut RuntimeDir) -> BTreeMap<String, String> {
+        let mut mounts = vec![
+            (dir.path.join(steps::TMP), steps::TMP.to_owned()),
+            (dir.path.join(steps::CLIENT), format!("{}:ro", steps::CLIENT)),
+        ];
+        let mut names = self.libraries.iter().map(|it| file_name(it));
+        let loader = names.find(|name| name.starts_with(LOADER_PREFIX));
+        dir.program = ProgramFile::Copy;
+        if let Some((loader, program)) = loader.zip(self.program.clone()) {
+            let lib = format!("{CONTAINER_DIR}/lib");
+            dir.program = ProgramFile::Script(format!(
+                "#!/bin/sh\nexec {lib}/{loader} --library-path {lib} --argv0 \"$0\" {lib}/drigs \"$@\"\n"
+            ));
+            mounts.push((program, String::from("lib/drigs:ro")));
+            let mount = |path: &PathBuf| (path.clone(), format!("lib/{}:ro", file_name(path)));
+            mounts.extend(self.libraries.iter().map(mount));
+        }
+        let mounts = mounts.into_iter();
+        mounts.map(|(host, inside)| (text(&host), format!("{CONTAINER_DIR}/{inside}"))).collect()
+    }
+}
+
+/// Returns the files for the job's standard streams on this node, or `None` if there are none. Fails with a message for the user if
+/// a path is malformed.
+pub fn stdio_files(
+    assignment: &Assignment,
+    work: &Work,
+    launch: &Launch,
+) -> Result<Option<Box<JobStdio>>, String> {
+    let Assignment { attempt, spec, node, nodes, .. } = assignment;
+    let files = &spec.batch().stdio;
+    let has_files = files.stdin.is_some() || files.stdout.is_some() || files.stderr.is_some();
+    if !has_files || launch.is_standby() {
+        return Ok(None);
+    }
+    let values = PathValues {
+        job: attempt.task.job.0,
+        task: attempt.task.index,
+        number: spec.task_number(attempt.task.job, attempt.task.index),
+        node: *node,
+        worker: &work.worker,
+    };
+    let expand = |path: &Option<String>| path.as_deref().map(|it| values.expand(it)).transpose();
+    let files = StdioFiles {
+        stdin: expand(&files.stdin)?,
+        stdout: expand(&files.stdout)?,
+        stderr: expand(&files.stderr)?,
+        ..files.clone()
+    };
+    let dirs = match spec.container.as_ref().filter(|_| spec.uses_container()) {
+        None => launch.preferred_dir.iter().chain([&launch.working_dir]).cloned().collect(),
+        Some(container) => {
+            let inside = work.working_dir.clone();
+            let mounted = inside.as_ref().and_then(|it| host_path(it.as_ref(), &container.volumes));
+            let home = work.account.as_ref().map(|it| it.home.clone());
+            let home = home.or_else(|| env::var("HOME").ok());
+            let submitted_from = work.env.get(SUBMIT_DIR).cloned();
+            [mounted.as_deref().map(text), inside, submitted_from, home]
+                .into_iter()
+                .flatten()
+                .collect()
+        }
+    };
+    let is_shared = launch.steps.is_none() && (*nodes > 1 || launch.ranks.len() > 1);
+    Ok(Some(Box::new(JobStdio { files, dirs, account: work.account.clone(), is_shared })))
+}
+
+/// Whether all users have the execute permission on `path` and on every directory above it.
+fn is_public(path: &Path) -> bool {
+    let mode = |path: &Path| fs::metadata(path).map_or(0, |it| it.permissions().mode());
+    path.ancestors().all(|path| mode(path) & 0o011 == 0o011)
+}
+
+/// Returns the shared libraries in `maps`, the text of `/proc/PID/maps`.
+fn shared_libraries(maps: &str) -> BTreeSet<PathBuf> {
+    let paths = maps.lines().filter_map(|line| Some(PathBuf::from(&line[line.find('/')?..])));
+    paths.filter(|path| file_name(path).contains(".so.") && path.exists()).collect()
+}
+
+fn file_name(path: &Path) -> String {
+    text(path.file_name().unwrap_or_default().as_ref())
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}

@@ -1,0 +1,79 @@
+//! Reads one pipe of a job's output, masks secrets in it, and copies it to the file that the job names for it.
+
+use std::{fs::File, io::Read as _, time::Instant};
+
+use rustix::event::{PollFd, PollFlags};
+
+use super::{mask::Masker, stdio::OutputFile};
+
+/// Maximum number of bytes read from the job's output pipe before checking for signals again. Equals the largest pipe buffer that
+/// a user can request.
+const MAX_READ_BYTES: u64 = 1 << 20;
+
+/// The shim's end of a job's stdout, its stderr, or both.
+#[derive(Debug)]
+pub struct Capture {
+    /// The non-blocking read end of the pipe.
+    pub pipe: File,
+    /// Hides the values of the job's secrets.
+    pub masker: Option<Masker>,
+    pub file: Option<OutputFile>,
+}
+
+impl Capture {
+    pub fn new(pipe: File) -> Capture {
+        Capture { pipe, masker: None, file: None }
+    }
+
+    /// Appends the job's pending output to `log`, and returns whether there was any. Reads nothing while the output file is too
+    /// far behind.
+    pub fn read_into(&mut self, log: &mut Vec<u8>) -> bool {
+        let limit = if self.is_backlogged() { 0 } else { MAX_READ_BYTES };
+        self.read_up_to(limit, log)
+    }
+
+    /// Appends the rest of the output to `log`, and waits until the output file is complete or `deadline` has passed.
+    pub fn finish(&mut self, log: &mut Vec<u8>, deadline: Instant) {
+        if self.file.is_some() {
+            self.read_up_to(MAX_READ_BYTES, log);
+        }
+        let held_back = self.masker.as_mut().map(Masker::finish).unwrap_or_default();
+        log.extend(&held_back);
+        if let Some(mut file) = self.file.take() {
+            file.write(&held_back);
+            append_notices(log, file.close(deadline));
+        }
+    }
+
+    /// Returns the events after which [`read_into`](Self::read_into) can make progress.
+    pub fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
+        let pipe = (!self.is_backlogged()).then(|| PollFd::new(&self.pipe, PollFlags::IN));
+        pipe.into_iter().chain(self.file.as_ref().and_then(OutputFile::poll_fd))
+    }
+
+    fn is_backlogged(&self) -> bool {
+        self.file.as_ref().is_some_and(OutputFile::is_backlogged)
+    }
+
+    fn read_up_to(&mut self, limit: u64, log: &mut Vec<u8>) -> bool {
+        let before = log.len();
+        // Ends with `WouldBlock` when the pipe is empty.
+        let _ = (&self.pipe).take(limit).read_to_end(log);
+        let has_output = log.len() > before;
+        if let Some(masker) = &mut self.masker {
+            let masked = masker.push(&log[before..]);
+            log.splice(before.., masked);
+        }
+        if let Some(file) = &mut self.file {
+            file.write(&log[before..]);
+            append_notices(log, file.take_problems());
+        }
+        has_output
+    }
+}
+
+fn append_notices(log: &mut Vec<u8>, notices: Vec<String>) {
+    for notice in notices {
+        log.extend(format!("drigs: {notice}\n").as_bytes());
+    }
+}

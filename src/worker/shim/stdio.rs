@@ -1,0 +1,263 @@
+//! The files that a job names for its standard streams.
+//!
+//! Each file is opened and written by a helper process that runs as the job's user, so the shim never follows a user's path with its
+//! own privileges and never waits for a slow file system. The shim sends the output through a socket. The helper answers with an
+//! empty line when the file is open, and with one line for each problem.
+
+use std::{
+    collections::VecDeque,
+    fs::{File, OpenOptions},
+    io::{self, ErrorKind, Read as _, Write as _},
+    net::Shutdown,
+    os::fd::AsFd as _,
+    os::unix::{fs::OpenOptionsExt as _, net::UnixStream},
+    time::{Duration, Instant},
+};
+
+use rustix::{
+    event::{PollFd, PollFlags},
+    fs::Mode,
+    process::{Signal, chdir, umask},
+    thread::set_name,
+};
+
+use super::start::{StartError, switch_user};
+use crate::worker::{
+    attempt_dir::JobStdio,
+    launcher::descriptors,
+    process::Process,
+    sys::{self, Fork, SingleThreaded, error_text},
+};
+
+/// Maximum wait for a file to open. A job then starts without knowing whether its output file can be opened.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The amount of unwritten output for one file at which the shim stops reading the job's output, so that the job waits.
+const MAX_BACKLOG_BYTES: usize = 4 << 20;
+const COPY_BYTES: usize = 256 << 10;
+/// A file that several processes of a job open is not truncated if it was modified this recently, because the file may already have
+/// the output of another of those processes.
+const SHARED_FILE_WINDOW: Duration = Duration::from_secs(60);
+
+/// A file that receives a copy of a job's output. No method but [`open`](Self::open) and [`close`](Self::close) blocks.
+#[derive(Debug)]
+pub struct OutputFile {
+    path: String,
+    helper: Helper,
+    /// Output that the helper has not received yet.
+    backlog: VecDeque<u8>,
+    /// Text from the helper that has not been returned as a problem yet.
+    replies: Vec<u8>,
+    /// Whether the helper has closed its socket, which the helper does only by exiting.
+    has_exited: bool,
+}
+
+/// A process that accesses one file as the job's user. Dropping this value kills the process.
+#[derive(Debug)]
+struct Helper {
+    process: Option<Process>,
+    socket: UnixStream,
+}
+
+/// Opens the file `path` for use as a job's standard input.
+pub fn open_input(
+    proof: &SingleThreaded,
+    stdio: &JobStdio,
+    path: &str,
+) -> Result<File, StartError> {
+    let failed = |cause: &str| format!("cannot open the input file `{path}`: {cause}");
+    let helper = Helper::start(proof, stdio, |socket| {
+        let file = File::open(path).map_err(|error| failed(&error_text(&error)))?;
+        let sent = descriptors::send(socket.as_fd(), b"\n", file.as_fd());
+        sent.map(drop).map_err(|error| failed(&error_text(&error)))
+    })?;
+    helper.socket.set_read_timeout(Some(OPEN_TIMEOUT))?;
+    let mut reader = descriptors::Reader { socket: &helper.socket, descriptors: VecDeque::new() };
+    let mut reply = String::new();
+    let _ = reader.read_to_string(&mut reply);
+    match reader.descriptors.pop_front() {
+        Some(file) => Ok(file.into()),
+        None if reply.is_empty() => Err(StartError::new(failed("the file does not respond"))),
+        None => Err(StartError::new(reply.trim_end())),
+    }
+}
+
+impl OutputFile {
+    /// Opens the file `path`, and creates the file with the job's `umask` if necessary.
+    pub fn open(
+        proof: &SingleThreaded,
+        stdio: &JobStdio,
+        path: &str,
+        job_umask: u32,
+    ) -> Result<OutputFile, StartError> {
+        let helper = Helper::start(proof, stdio, |socket| {
+            umask(Mode::from_bits_truncate(job_umask));
+            let file = create(path, stdio).map_err(|error| {
+                let hint = match error.kind() {
+                    ErrorKind::NotFound => "; create its directory before submitting the job",
+                    _ => "",
+                };
+                format!("cannot open the output file `{path}`: {}{hint}", error_text(&error))
+            })?;
+            reply(socket, "");
+            copy(socket, file, path);
+            Ok(())
+        })?;
+        helper.socket.set_nonblocking(true)?;
+        sys::wait_readable(helper.socket.as_fd(), OPEN_TIMEOUT)?;
+        let (backlog, replies) = Default::default();
+        let mut file =
+            OutputFile { path: path.into(), helper, backlog, replies, has_exited: false };
+        match file.take_problems().into_iter().next() {
+            Some(problem) => Err(StartError::new(problem)),
+            None => Ok(file),
+        }
+    }
+
+    /// Queues `bytes`, and passes as much queued output to the helper as the helper accepts.
+    pub fn write(&mut self, bytes: &[u8]) {
+        self.backlog.extend(bytes);
+        while !self.backlog.is_empty() {
+            match (&self.helper.socket).write(self.backlog.as_slices().0) {
+                Ok(count) => drop(self.backlog.drain(..count)),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+                Err(_) => self.backlog.clear(),
+            }
+        }
+    }
+
+    /// Whether so much output is waiting for the file that the job must wait.
+    pub fn is_backlogged(&self) -> bool {
+        self.backlog.len() >= MAX_BACKLOG_BYTES
+    }
+
+    /// Returns the event after which [`write`](Self::write) or [`take_problems`](Self::take_problems) can make progress.
+    pub fn poll_fd(&self) -> Option<PollFd<'_>> {
+        let write = if self.backlog.is_empty() { PollFlags::empty() } else { PollFlags::OUT };
+        (!self.has_exited).then(|| PollFd::new(&self.helper.socket, PollFlags::IN | write))
+    }
+
+    /// Returns the messages for the user about failures since the last call.
+    pub fn take_problems(&mut self) -> Vec<String> {
+        let was_running = !self.has_exited;
+        let mut problems = self.receive();
+        if was_running && self.has_exited && problems.is_empty() {
+            problems.push(format!("the process that writes `{}` was killed", self.path));
+        }
+        problems
+    }
+
+    /// Waits until all output is in the file, or until `deadline`. Returns the messages for the user about failures.
+    pub fn close(mut self, deadline: Instant) -> Vec<String> {
+        let mut problems = Vec::new();
+        loop {
+            self.write(&[]);
+            if self.backlog.is_empty() {
+                let _ = self.helper.socket.shutdown(Shutdown::Write);
+            }
+            problems.extend(self.receive());
+            let Some(event) = self.poll_fd() else { return problems };
+            let Some(left) = deadline.checked_duration_since(Instant::now()) else {
+                problems.push(format!(
+                    "`{}` lacks the end of the job's output, because the file accepts data too slowly",
+                    self.path
+                ));
+                return problems;
+            };
+            let _ = sys::poll_events(&mut [event], left);
+        }
+    }
+
+    fn receive(&mut self) -> Vec<String> {
+        let read = (&self.helper.socket).read_to_end(&mut self.replies);
+        self.has_exited = !read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+        let end = self.replies.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        let lines: Vec<u8> = self.replies.drain(..end).collect();
+        let lines = String::from_utf8_lossy(&lines);
+        lines.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
+    }
+}
+
+impl Helper {
+    /// Forks a process that runs `main` as the job's user in the job's working directory, and sends any error as a line of text.
+    ///
+    /// The process is a sibling of the shim, because all descendants of the shim count as the job's processes: they delay the job's
+    /// end, and they are killed with the job.
+    fn start(
+        proof: &SingleThreaded,
+        stdio: &JobStdio,
+        main: impl FnOnce(&UnixStream) -> Result<(), String>,
+    ) -> io::Result<Helper> {
+        let (socket, other_end) = UnixStream::pair()?;
+        if let Fork::Parent(pid) = proof.fork_sibling()? {
+            return Ok(Helper { process: Process::with_pid(pid.as_raw_nonzero().get()), socket });
+        }
+        if let Ok(socket) = isolate(other_end)
+            && let Err(problem) = enter(stdio).and_then(|()| main(&socket))
+        {
+            reply(&socket, &problem);
+        }
+        sys::exit_now(0)
+    }
+}
+
+impl Drop for Helper {
+    fn drop(&mut self) {
+        // Usually the process has already exited.
+        let _ = self.process.map(|process| process.signal(Signal::KILL));
+    }
+}
+
+/// Closes every descriptor of the shim but `socket`, so that a path such as `/proc/self/fd/2` cannot reach the worker's files.
+fn isolate(socket: UnixStream) -> io::Result<UnixStream> {
+    let null = OpenOptions::new().write(true).open("/dev/null")?;
+    sys::duplicate_onto(socket.as_fd(), 0)?;
+    sys::duplicate_onto(null.as_fd(), 1)?;
+    sys::duplicate_onto(null.as_fd(), 2)?;
+    drop((socket, null));
+    sys::close_from(3);
+    set_name(c"drigs-stdio")?;
+    Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
+}
+
+/// Switches to the job's user, and enters the first of the job's possible working directories that the user can access.
+fn enter(stdio: &JobStdio) -> Result<(), String> {
+    switch_user(stdio.account.as_ref())
+        .map_err(|error| format!("cannot switch to the job's user: {}", error_text(&error)))?;
+    let mut problem = String::from("the job has no working directory on this worker");
+    for dir in &stdio.dirs {
+        let Err(errno) = chdir(dir) else { return Ok(()) };
+        problem =
+            format!("cannot enter the working directory `{dir}`: {}", error_text(&errno.into()));
+    }
+    Err(problem)
+}
+
+/// Opens an output file. Writes always append, so that processes that share the file do not overwrite each other's output.
+fn create(path: &str, stdio: &JobStdio) -> io::Result<File> {
+    let is_old = || {
+        let age = std::fs::metadata(path).ok().and_then(|it| it.modified().ok()?.elapsed().ok());
+        age.is_some_and(|age| age > SHARED_FILE_WINDOW)
+    };
+    let truncates = !stdio.files.append && (!stdio.is_shared || is_old());
+    let truncate = if truncates { libc::O_TRUNC } else { 0 };
+    OpenOptions::new().append(true).create(true).custom_flags(truncate | libc::O_NOCTTY).open(path)
+}
+
+/// Copies the job's output from the shim to `file` until the shim closes the socket. Output that the file rejects is skipped, so a
+/// full disk does not stop the job. Only the first failure is reported.
+fn copy(mut socket: &UnixStream, mut file: File, path: &str) {
+    let (mut buffer, mut has_failed) = (vec![0; COPY_BYTES], false);
+    while let Ok(count @ 1..) = socket.read(&mut buffer) {
+        if let Err(error) = file.write_all(&buffer[..count])
+            && !std::mem::replace(&mut has_failed, true)
+        {
+            let cause = error_text(&error);
+            reply(socket, &format!("`{path}` lacks some of the job's output: {cause}"));
+        }
+    }
+}
+
+fn reply(mut socket: &UnixStream, line: &str) {
+    // The write fails only if the shim is gone.
+    let _ = socket.write_all(format!("{}\n", line.replace('\n', " ")).as_bytes());
+}
