@@ -4,9 +4,9 @@ Every difference must be in differential/differences.toml with the value that DR
 """
 
 import os
-import tomllib
 import unittest
 
+import tomllib
 from comparison import DIRECTORY, FIRST_ID, cases, read_recording, run_case
 from harness import FEATURES, TIMEOUT, SlurmCluster
 
