@@ -18,7 +18,24 @@ fn an_exclusive_job_waits_for_an_idle_worker_and_takes_all_of_it() {
          end 1.0.1 ok
          follow
          explain 3",
-        expect![[r#""#]],
+        expect![[r#"
+            feature level 11
+            1.0 -> a
+            1 wait: RESOURCES
+            1 wait: RESERVED
+            a reserved for 2 until some time
+            2: QUEUED RESOURCES
+              1 worker (a): runs other jobs, but this job needs exclusive nodes
+              1.0.1 is using 1 CPU on a; no time limit
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            2.0 -> a gpu 0 gpu 1
+            1 wait: PRIORITY
+            3: QUEUED RESOURCES
+              1 worker (a): insufficient CPUs (1 requested, 0 free)
+              2.0.1 is using 2 GPUs, 4 CPUs on a; no time limit
+        "#]],
     );
 }
 
@@ -30,7 +47,10 @@ fn an_exclusive_job_stays_within_its_gpu_quota() {
          user ann max-gpus 1
          job whole exclusive gpus 1
          follow",
-        expect![[r#""#]],
+        expect![[r#"
+            feature level 11
+            1.0 -> a gpu 0
+        "#]],
     );
 }
 
@@ -45,7 +65,18 @@ fn all_memory_waits_for_jobs_that_hold_memory() {
          explain 2
          end 1.0.1 ok
          follow",
-        expect![[r#""#]],
+        expect![[r#"
+            feature level 11
+            1.0 -> a
+            1 wait: PRIORITY
+            2: QUEUED RESOURCES
+              1 worker (a): insufficient memory (all requested, 15G free)
+              1.0.1 is using 1 CPU on a; no time limit
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            2.0 -> a
+        "#]],
     );
 }
 
@@ -64,7 +95,16 @@ fn a_required_worker_is_awaited_while_others_are_free() {
          follow
          job lost nodes 2 require d
          infeasible 3",
-        expect![[r#""#]],
+        expect![[r#"
+            feature level 11
+            1.0 -> c
+            1 wait: RESOURCES
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            2.0 -> c + a ranks 1..2
+            the required worker `d` cannot run this job: the cluster has no such worker
+        "#]],
     );
 }
 
@@ -79,7 +119,16 @@ fn preemption_frees_the_required_worker() {
          follow
          job high prio 5 nodes 2 cpus 8 require c
          follow",
-        expect![[r#""#]],
+        expect![[r#"
+            feature level 11
+            1.0 -> a
+            1.1 -> b
+            1.2 -> c
+            preempt 1.0.1
+            preempt 1.2.1
+            1 wait: RESOURCES
+            a c reserved for 2 until 12:00:30
+        "#]],
     );
 }
 
@@ -94,6 +143,13 @@ fn features_match_label_keys_and_values() {
          job neither features a100&nvlink
          follow
          explain 3",
-        expect![[r#""#]],
+        expect![[r#"
+            feature level 11
+            1.0 -> b
+            2.0 -> a
+            1 wait: INFEASIBLE
+            3: QUEUED INFEASIBLE
+              no worker can run this job: no worker has the features a100&nvlink; a feature is the key or value of a worker's `--label`
+        "#]],
     );
 }

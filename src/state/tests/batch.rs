@@ -22,7 +22,23 @@ fn a_job_with_steps_has_the_result_of_its_first_node() {
          place 3.0 on a on b
          end 3.0.1 on b NODE_LOST
          end 3.0.1 on a GANG_FAILED",
-        expect![[r#""#]],
+        expect![[r#"
+            feature level 11
+            1.0.1 placed
+            1.0.1 must stop
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            2.0.1 placed
+            2.0.1 must stop
+            2.0.1 ended: EXIT 1
+            task 2.0 finished: EXIT 1
+            job 2 finished: FAILED
+            3.0.1 placed
+            3.0.1 must stop
+            3.0.1 ended: NODE_LOST
+            task 3.0 waits again
+        "#]],
     );
 }
 
@@ -34,7 +50,12 @@ fn numbered_tasks_reserve_job_ids() {
          job next after any 1
          job wrong after any 3
          show",
-        expect![[r#""#]],
+        expect![[r#"
+            feature level 11
+            job wrong after any 3: NO, cannot depend on job 3: no such job
+            job 1 sweep: QUEUED, queued 5,7,9
+            job 4 next: PENDING, queued 0, waits afterany:1
+        "#]],
     );
 }
 
@@ -53,6 +74,21 @@ fn no_requeue_fails_a_started_task_unless_its_user_requeues_it() {
          place 1.0 on a
          start 1.0.3
          end 1.0.3 NODE_LOST",
-        expect![[r#""#]],
+        expect![[r#"
+            feature level 11
+            1.0.1 placed
+            1.0.1 ended: NODE_LOST
+            task 1.0 waits again
+            1.0.2 placed
+            1.0.2 started
+            1.0.2 must stop
+            1.0.2 ended: PREEMPTED
+            task 1.0 waits again
+            1.0.3 placed
+            1.0.3 started
+            1.0.3 ended: NODE_LOST
+            task 1.0 finished: NODE_LOST
+            job 1 finished: FAILED
+        "#]],
     );
 }
