@@ -71,6 +71,29 @@ async fn gpus_of(tasks: &[TaskView], session: &Session<'_>) -> Result<Vec<GpuVie
     }
 }
 
+/// Returns the (label, value) rows of `drigs inspect` for a job's node requirements, output files and annotations. The value is
+/// empty for a setting that the job does not use.
+fn batch_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
+    let batch = spec.batch();
+    let options = [
+        (batch.steps.is_some(), "runs on the first node and starts steps"),
+        (batch.nodes.exclusive, "exclusive nodes"),
+        (batch.nodes.all_memory, "all memory of each node"),
+        (batch.no_requeue, "not requeued"),
+    ];
+    let options = options.into_iter().filter_map(|(is_set, text)| is_set.then_some(text));
+    let annotations = batch.annotations.iter().map(|(key, value)| format!("{key}={value}"));
+    [
+        ("Batch", Vec::from_iter(options).join(", ")),
+        ("Requires", joined(batch.nodes.required.iter())),
+        ("Features", batch.nodes.features_text()),
+        ("Input file", batch.stdio.stdin.clone().unwrap_or_default()),
+        ("Output file", batch.stdio.stdout.clone().unwrap_or_default()),
+        ("Error file", batch.stdio.stderr.clone().unwrap_or_default()),
+        ("Annotations", Vec::from_iter(annotations).join(", ")),
+    ]
+}
+
 fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     let (job, spec) = (&detail.job, &detail.spec);
     let mut text = String::new();
@@ -98,6 +121,7 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Sweep", sweep(spec));
     line("Limits", limits(spec));
     remote_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
+    batch_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
     line("Depends on", joined(spec.dependency_texts()));
     line("Notify", notifications(spec));
     line("Waits for", joined(detail.waits_for.iter()));

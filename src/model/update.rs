@@ -185,6 +185,16 @@ fn update_slurm_variables(old: &JobSpec, new: &mut JobSpec) {
     if !old.env.contains_key("SLURM_JOB_PARTITION") {
         return;
     }
+    // A job with steps derives its other variables from its allocation when it starts.
+    if new.batch().steps.is_some() {
+        for (name, value) in new.slurm_variables() {
+            let is_stored = matches!(name, "SLURM_JOB_PARTITION" | "SLURM_MEM_PER_NODE");
+            if is_stored && new.env.contains_key(name) {
+                new.env.insert(name.to_owned(), value);
+            }
+        }
+        return;
+    }
     for (name, value) in old.slurm_variables() {
         if new.env.get(name) == Some(&value) {
             new.env.remove(name);

@@ -221,6 +221,7 @@ fn samples() -> Vec<(&'static str, Command)> {
     samples.extend(remote_samples(attempt, worker, epoch));
     samples.extend(update_samples(task));
     samples.extend(notify_samples());
+    samples.push(("submit_batch_job", submission(batch_job())));
     samples
 }
 
@@ -329,6 +330,31 @@ fn update_samples(task: TaskId) -> Vec<(&'static str, Command)> {
         ),
         ("delete_queue", Command::DeleteQueue { name: "night".into() }),
     ]
+}
+
+/// Returns a job with every setting for batch scripts.
+fn batch_job() -> JobSpec {
+    use crate::model::{Batch, Features, NodeRequirements, StdioFiles, Steps};
+    let batch = Batch {
+        steps: Some(Steps { wrapper: vec!["wrap".into()], signal_steps: true }),
+        stdio: StdioFiles {
+            stdin: Some("in".into()),
+            stdout: Some("{job}.out".into()),
+            stderr: Some("{job}.err".into()),
+            append: true,
+            optional: true,
+        },
+        nodes: NodeRequirements {
+            exclusive: true,
+            all_memory: true,
+            required: ["a".into()].into(),
+            features: vec![Features { all: ["a100".into()].into() }],
+        },
+        no_requeue: true,
+        numbered_tasks: true,
+        annotations: [("account".into(), "lab".into())].into(),
+    };
+    JobSpec { batch: Some(Box::new(batch)), ..JobSpec::default() }
 }
 
 /// Returns a submission with notifications, and the commands for destinations and the outbox.
