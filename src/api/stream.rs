@@ -327,7 +327,8 @@ impl Drop for End {
     fn drop(&mut self) {
         let has_finished = self.pipe.buffer(self.side).eof;
         if !has_finished {
-            let message = "the other end closed the stream unexpectedly";
+            let message =
+                "the other end closed the stream unexpectedly, before it had finished sending";
             self.pipe.abort(ApiError::new(ErrorKind::Unavailable, message));
         }
         self.pipe.dropped[self.side].cancel();

@@ -145,7 +145,7 @@ fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
         member.pax_extensions().map_err(malformed)?.into_iter().flatten().flatten();
     if extensions.any(|extension| extension.key_bytes().starts_with(b"GNU.sparse.")) {
         return refuse(
-            "a sparse file in pax format, which is not supported; create the archive without --sparse",
+            "stored as a sparse file (pax format), which DRIGS cannot unpack; create the archive without --sparse",
         );
     }
     let kind = match entry_type {
@@ -161,12 +161,12 @@ fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
         }
         EntryType::Link => {
             return refuse(
-                "a hard link, which is not supported; create the archive with --hard-dereference",
+                "stored as a hard link, which DRIGS cannot unpack; create the archive with --hard-dereference",
             );
         }
         _ => {
             return refuse(
-                "not a file, directory or symbolic link; leave it out of the tar archive",
+                "an unsupported kind of entry (not a file, directory or symbolic link); leave it out of the tar archive",
             );
         }
     };

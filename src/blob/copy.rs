@@ -159,7 +159,7 @@ impl Sink for Merger<'_> {
         let below = entry.path.strip_prefix(&self.source_path).ok().filter(|_| !is_top_link);
         let below = below.ok_or_else(|| {
             Error::Refused(format!(
-                "the copy received `{}`, which was not requested: it is outside the source path",
+                "copy aborted: the source sent `{}`, which is outside the requested path",
                 entry.path.display()
             ))
         })?;
@@ -180,7 +180,7 @@ impl Sink for Merger<'_> {
         if !self.seen.insert(self.seen.hasher().hash_one(below)) {
             if entry.kind != Kind::Directory {
                 let message = format!(
-                    "several nodes have `{}`; copied the first node's file. Select another node with --node",
+                    "several nodes of the job have a file at `{}`; copied only the first node's file. Select another node with --node",
                     entry.path.display()
                 );
                 note(&mut self.report.skipped, message);

@@ -175,7 +175,9 @@ pub fn relative_path(path: &Path) -> Result<PathBuf> {
         |problem: &str| Err(Error::Refused(format!("`{:.200}` {problem}", path.to_string_lossy())));
     let bytes = path.as_os_str().as_bytes();
     if bytes.len() > MAX_PATH_LEN || path.components().count() > MAX_DEPTH {
-        return refuse(&format!("exceeds the limit of {MAX_PATH_LEN} bytes or {MAX_DEPTH} levels"));
+        return refuse(&format!(
+            "is too long a path: it exceeds the limit of {MAX_PATH_LEN} bytes or {MAX_DEPTH} levels of directories"
+        ));
     }
     if bytes.contains(&0) {
         return refuse("contains a NUL byte");

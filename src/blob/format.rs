@@ -102,11 +102,17 @@ impl Root {
                 "the files are stored in format {version}, but this program reads format {VERSION}; upgrade DRIGS"
             )));
         }
-        ensure(bytes.len() >= ROOT_FIELDS_LEN, "the root chunk is truncated")?;
+        ensure(
+            bytes.len() >= ROOT_FIELDS_LEN,
+            "the root chunk, which indexes the stored files, is truncated",
+        )?;
         let (entries, stored) = (bytes.get_u64_le(), bytes.get_u64_le());
         let listing_indexes = bytes.get_u32_le() as usize;
         let mut listing = decode_refs(bytes, MAX_INDEX_REFS * MAX_CHUNK_SIZE)?;
-        ensure(listing_indexes <= listing.len(), "the root chunk is truncated")?;
+        ensure(
+            listing_indexes <= listing.len(),
+            "the root chunk, which indexes the stored files, is truncated",
+        )?;
         let contents = listing.split_off(listing_indexes);
         Ok(Root { entries, stored, listing, contents })
     }
@@ -130,7 +136,10 @@ pub fn encode_refs(refs: &[ChunkRef]) -> Vec<u8> {
 pub fn decode_index(bytes: &[u8], size: u64) -> Result<Vec<ChunkRef>> {
     let refs = decode_refs(bytes, MAX_CHUNK_SIZE)?;
     let is_valid = refs.len() <= MAX_INDEX_REFS && total_size(&refs) == size;
-    ensure(is_valid, "an index chunk has the wrong size")?;
+    ensure(
+        is_valid,
+        "an index chunk (a list of data chunks) does not match its recorded size, or has too many entries",
+    )?;
     Ok(refs)
 }
 
@@ -152,7 +161,7 @@ pub fn decode_data(chunk: &Bytes, size: u64) -> Result<Bytes> {
         _ => None,
     };
     data.filter(|data| data.len() as u64 == size)
-        .ok_or_else(|| Error::Corrupt("a chunk does not expand to its declared size".into()))
+        .ok_or_else(|| Error::Corrupt("a chunk cannot be decompressed to its recorded size".into()))
 }
 
 /// Encodes a validated entry as one record of a snapshot's file listing.
@@ -207,7 +216,10 @@ fn decode_refs(mut bytes: &[u8], max_size: usize) -> Result<Vec<ChunkRef>> {
         let mut hash = [0; 32];
         bytes.copy_to_slice(&mut hash);
         let (size, stored) = (bytes.get_u64_le(), bytes.get_u32_le());
-        ensure((1..=max_size as u64).contains(&size), "a chunk's size is out of range")?;
+        ensure(
+            (1..=max_size as u64).contains(&size),
+            "a chunk's recorded size is 0 or above the maximum",
+        )?;
         refs.push(ChunkRef { hash: BlobHash(hash), size, stored });
     }
     Ok(refs)

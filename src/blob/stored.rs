@@ -107,15 +107,18 @@ impl StoredFiles {
             .into_iter()
             .flatten()
             .collect();
-        let (what, when) = match kind == BlobKind::Checkpoint {
+        let (what, upload_hint) = match kind == BlobKind::Checkpoint {
             true => (
                 "synced checkpoint",
-                "with --checkpoint-sync uploads each complete checkpoint that it writes to $DRIGS_CHECKPOINT_DIR",
+                "a job submitted with --checkpoint-sync uploads each complete checkpoint that it writes to $DRIGS_CHECKPOINT_DIR",
             ),
-            false => ("artifacts", "with --artifacts PATH uploads the files at PATH when it ends"),
+            false => (
+                "artifacts",
+                "a job submitted with --artifacts PATH uploads the files at PATH when it ends",
+            ),
         };
         Err(Error::NotFound(format!(
-            "job {job}{task} has no {what}{origin}; a job submitted {when}. Uploaded files also expire after the retention period"
+            "job {job}{task} has no {what}{origin}; {upload_hint}. Uploaded files also expire after the retention period"
         )))
     }
 

@@ -215,7 +215,7 @@ impl Listing {
                 let fits = self.validator.size <= size && self.validator.entries <= entries;
                 ensure(
                     fits,
-                    "the files exceed the total size or file count that their upload declares",
+                    "the uploaded files are larger or more numerous than the upload's header says",
                 )?;
                 return Ok(Some((Listed { entry, offset }, self)));
             }

@@ -218,7 +218,7 @@ fn worker(worker: &WorkerView, screen: &Screen<'_>) -> String {
     line("Labels", workers::labels(&worker.labels).join(" "));
     if let Some(isolation) = &worker.confinement {
         let enforced = match workers::limits(isolation) {
-            "nothing" => "nothing: jobs can exceed their memory and CPU requests".to_owned(),
+            "nothing" => "no limits: jobs can exceed their memory and CPU requests".to_owned(),
             limits => limits.replace(',', ", "),
         };
         line("Enforces", enforced);
@@ -314,8 +314,12 @@ fn limits(spec: &JobSpec) -> String {
         parts.push(tries + &more.unwrap_or_default());
     }
     parts.extend(spec.lost_after.map(|lost| match lost {
-        LostAfter::After(length) => format!("marked lost after {length} without worker contact"),
-        LostAfter::Keep => String::from("keeps running without worker contact"),
+        LostAfter::After(length) => {
+            format!("marked lost after {length} without contact with its worker")
+        }
+        LostAfter::Keep => {
+            String::from("keeps running if its worker loses contact with the controllers")
+        }
     }));
     parts.join(", ")
 }

@@ -79,7 +79,10 @@ impl Handler for RetryingClient {
     fn handle(&self, call: Call) -> Answer<Reply> {
         let hint = match &call {
             Call::Submit { request } => {
-                format!("look for a job named `{}` in `drigs jobs`", request.spec.name)
+                format!(
+                    "look for a job named `{}` in `drigs jobs` to see whether it was submitted",
+                    request.spec.name
+                )
             }
             Call::GetJob { id, .. } => format!("see `drigs inspect {id}`"),
             Call::ListTasks { filter, .. } => format!("see `drigs inspect {}`", filter.job),

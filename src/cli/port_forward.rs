@@ -103,7 +103,7 @@ pub async fn run(args: PortForwardArgs, session: &mut Session<'_>) -> Result<(),
     forwarder.check_access().await?;
     if !args.address.is_loopback() {
         let address = args.address;
-        session.screen.note(format!("warning: anyone who can reach {address} can use these ports"));
+        session.screen.note(format!("warning: anyone who can reach {address} can use the forwarded ports to connect to the job"));
     }
     let line =
         |it: &Forwarding| format!("Forwarding from {} -> {}\n", it.local_address, it.remote_port);

@@ -229,7 +229,7 @@ pub async fn set(args: QueueSetArgs, session: &mut Session<'_>) -> Result<(), Fa
     if let Some(max) = queue.max_gpus.filter(|max| *max < queue.guaranteed_gpus) {
         let guaranteed = counted(queue.guaranteed_gpus, "GPU");
         return Err(Failure::usage(format!(
-            "queue {} cannot be guaranteed {guaranteed} with a limit of {max}; lower --guaranteed-gpus or raise --max-gpus",
+            "queue {} cannot be guaranteed {guaranteed} with a limit of {max}, because the guarantee must not exceed the limit; lower --guaranteed-gpus or raise --max-gpus",
             args.name
         )));
     }

@@ -164,7 +164,10 @@ pub async fn quota(args: QuotaArgs, session: &mut Session<'_>) -> Result<(), Fai
     rule.weight = set.weight.unwrap_or(rule.weight);
     let max = match rule.max_gpus {
         Some(max) => {
-            format!("at most {} (running jobs continue)", counted(max, "GPU"))
+            format!(
+                "at most {} (running jobs continue, even above this limit)",
+                counted(max, "GPU")
+            )
         }
         None => String::from("no GPU limit"),
     };

@@ -36,5 +36,5 @@ impl<'a> Session<'a> {
 }
 
 fn not_connected() -> Failure {
-    Failure::failed("this command needs a connection to a cluster")
+    Failure::failed("this command needs a connection to a cluster, but none was opened")
 }

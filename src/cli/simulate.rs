@@ -218,15 +218,15 @@ impl SimulateArgs {
         }
         let missing = match () {
             () if trace.jobs.is_empty() => {
-                "has no jobs; if this file is a list of machines, pass it with --machines and give a job trace instead"
+                "the trace has no jobs; if this file is a list of machines, pass it with --machines and give a job trace instead"
             }
             () if trace.machines.is_empty() => {
-                "has no machines: pass --machines FILE or --cluster 8x8xV100"
+                "the trace has no machines: pass --machines FILE or --cluster 8x8xV100"
             }
             () => "",
         };
         if !missing.is_empty() {
-            return Err(Failure::usage(format!("{} {missing}", self.trace.display())));
+            return Err(Failure::usage(format!("{}: {missing}", self.trace.display())));
         }
         self.set_weights(&mut trace)?;
         trace.prepare(self.scale_load);

@@ -70,7 +70,9 @@ The job gets your umask and your active venv or conda environment. Pass other va
 
 fn key(text: &str) -> Result<String, String> {
     match text.is_empty() || text.len() > 200 || text.chars().any(char::is_control) {
-        true => Err(String::from("must be 1 to 200 characters, without line breaks")),
+        true => Err(String::from(
+            "the idempotency key must be 1 to 200 characters, without line breaks",
+        )),
         false => Ok(text.to_owned()),
     }
 }
@@ -284,7 +286,7 @@ fn read_source(
     }
     if !is_spec_file(file) && file != "-" {
         return Err(Span::new(file).error(
-            "not a job file (.yaml, .json), and has no `#!` line; add one, or give the whole command, as in `drigs submit -- python3 train.py`",
+            "this file is not a job file (.yaml, .json), and has no `#!` line to run it as a script; add that line, or give the whole command, as in `drigs submit -- python3 train.py`",
         ));
     }
     if let Some(extra) = args.first() {
@@ -315,7 +317,7 @@ fn read_text(name: &str, source: &mut dyn std::io::Read) -> Result<String, Input
         .read_to_end(&mut bytes)
         .map_err(|error| place.error(format!("cannot be read: {error}")))?;
     if bytes.len() as u64 > limit {
-        return Err(place.error("is larger than the limit of 1 MiB"));
+        return Err(place.error("the file is larger than the limit of 1 MiB"));
     }
     text::decode(&bytes)
         .map_err(|error| Span::new(format!("{name}:{}", error.line)).error(error.to_string()))

@@ -125,7 +125,7 @@ fn notes(report: &UsageReport, session: &mut Session<'_>) {
         let ids: Vec<String> = report.unheard.iter().map(u64::to_string).collect();
         let ids = ids.join(", ");
         screen.note(format!(
-            "(the USED column has no measurements from unreachable controller {ids})"
+            "(the USED column has no measurements from unreachable controller {ids}, so it may be too low)"
         ));
     }
 }

@@ -141,7 +141,9 @@ impl Access {
             Caller::LocalUser { .. } | Caller::Cluster => format!("you are the local user {user}"),
         };
         let needed = Role::Admin;
-        denied(format!("{identity}: the role {needed} is required to {action} for {named}"))
+        denied(format!(
+            "{identity}: the role {needed} is required to {action} for {named}, who is another user"
+        ))
     }
 
     /// Removes the parts of `reply` that only admins or a job's owner may see.

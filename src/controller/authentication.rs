@@ -44,7 +44,9 @@ impl Authentication {
         }
         let Some(role) = config.local_user_role else {
             let (grpc, http) = (config.listen, config.http);
-            warn!("--insecure: anyone who can reach {grpc} or {http} can run commands");
+            warn!(
+                "--insecure: anyone who can reach {grpc} or {http} can run commands on this cluster without a token"
+            );
             return Ok(Authentication::Disabled);
         };
         if is_loopback(config.http) {

@@ -170,7 +170,7 @@ impl ControllerArgs {
         );
         ensure!(
             token.as_deref().and_then(TokenName::of).is_none(),
-            "a controller needs the cluster secret, but was given an access token from `drigs token create`"
+            "a controller needs the cluster secret, but was given an access token from `drigs token create`; give all controllers the same secret with --token-file"
         );
         ensure!(self.id > 0, "--id 0 is invalid: controllers are numbered from 1");
         ensure!(

@@ -89,7 +89,7 @@ impl Fencer {
         term.observe(|seen| {
             seen.record_machine(controller, reply.machine);
             for ((worker, lease), age) in workers.iter().zip(reply.ages) {
-                info!(%worker, controller, "a controller stopped renewing the lease that lets an unreachable worker run jobs");
+                info!(%worker, controller, "a controller confirmed that it no longer renews an unreachable worker's lease, a precondition for requeueing that worker's jobs");
                 let renewed = Timestamp(now.0.saturating_sub(age.0));
                 seen.record_fence(*worker, controller, lease.version, renewed);
             }

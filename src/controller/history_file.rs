@@ -64,7 +64,10 @@ impl HistoryFile {
         &self,
         work: impl FnOnce(&mut HistoryDb) -> Result<T, store::Error> + Send + 'static,
     ) -> anyhow::Result<T> {
-        let requests = self.requests.get().context("this controller stores no history")?;
+        let requests = self
+            .requests
+            .get()
+            .context("this controller stores no history: its history.db is not open")?;
         let (sender, answer) = oneshot::channel();
         let request: Request = Box::new(move |owner: &mut Owner| {
             // The caller may have timed out while the request waited.

@@ -89,7 +89,11 @@ impl Notifications {
         let recipient = to.or_else(|| destination.settings.admins.first().cloned());
         match (&recipient, destination.settings.is_mail()) {
             (Some(address), true) => check_address("to", address).map_err(invalid)?,
-            (Some(_), false) => return Err(invalid("a webhook has no recipient; leave out --to")),
+            (Some(_), false) => {
+                return Err(invalid(
+                    "--to is only for mail destinations, and a webhook has no recipient; leave out --to",
+                ));
+            }
             (None, true) => return Err(invalid("give the test message's recipient with --to")),
             (None, false) => {}
         }

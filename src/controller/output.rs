@@ -339,7 +339,9 @@ fn not_started(task: TaskId) -> ApiError {
 fn unfinished_note(error: &ApiError, tail: Option<&Tail>, request: &LogRequest) -> String {
     let note = format!("drigs: {}; any later output was not uploaded", error.message);
     match tail.filter(|tail| tail.rank.is_none() || tail.rank == request.rank) {
-        Some(tail) => format!("{note}, except for these last lines\n{}", tail.text),
+        Some(tail) => {
+            format!("{note}, except for these last lines of the job's output\n{}", tail.text)
+        }
         None => note + "\n",
     }
 }

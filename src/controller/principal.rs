@@ -83,7 +83,7 @@ impl Principal {
         if self.caller()?.restricted_to().is_some_and(|user| user != owner) {
             let needed = Role::Admin;
             return Err(denied(format!(
-                "the role {needed} is required to {action} of other users, and the owner is {owner}"
+                "the role {needed} is required to {action} of other users, and the owner is {owner}, not you"
             )));
         }
         Ok(())
@@ -94,7 +94,9 @@ impl Principal {
         if self.is_cluster() || self.worker().is_some() {
             return Ok(());
         }
-        Err(denied(format!("this call is for workers, and {self} did not present a worker token")))
+        Err(denied(format!(
+            "this call is for workers, and the caller ({self}) did not present a worker token"
+        )))
     }
 
     /// Checks that the caller is the given worker or holds the cluster secret.
@@ -102,7 +104,7 @@ impl Principal {
         if self.is_cluster() || self.worker() == Some(worker) {
             return Ok(());
         }
-        Err(denied(format!("{self} may not act for another worker")))
+        Err(denied(format!("the caller ({self}) may not act for another worker")))
     }
 
     /// Checks that the caller is a worker on which the attempt `id` is assigned and has not ended.

@@ -86,8 +86,7 @@ impl Renewer {
         if to.controller == self.0.raft.id() && to.cluster_id == self.0.raft.cluster_id() {
             return Ok(());
         }
-        let message =
-            "the request is meant for another controller, which is no longer at this address";
+        let message = "lease request refused: it is meant for another controller than the one that now has this address";
         Err(ApiError::new(ErrorKind::Conflict, message))
     }
 }

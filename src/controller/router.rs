@@ -265,7 +265,7 @@ impl Forwarder {
                 Ok(result) => return result,
                 Err(_) => format!("the leader at {address} does not answer"),
             },
-            () = deposed(leadership, &address) => format!("{address} lost its leadership before it answered"),
+            () = deposed(leadership, &address) => format!("the controller at {address} lost its leadership before it answered the forwarded request"),
         };
         Err(unavailable(message))
     }

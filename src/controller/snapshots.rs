@@ -36,7 +36,7 @@ pub async fn run(
             Ok(Some(file)) => info!(file = %file.display(), "saved an automatic state backup"),
             Ok(None) => {}
             Err(error) => {
-                warn!(%error, "automatic state backup failed: no snapshot was taken; will retry")
+                warn!(%error, "automatic state backup failed, so no snapshot was taken of the cluster state; will retry")
             }
         }
         // Wait at least half an interval, so that a clock adjustment cannot repeat the same slot.

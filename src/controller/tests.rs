@@ -483,8 +483,7 @@ async fn a_worker_cannot_be_forgotten_during_its_lease() {
     let refused = node.local.act_on_worker(String::from("a"), WorkerAction::Forget).await;
     let refused = refused.unwrap_err();
     assert_eq!(refused.kind, ErrorKind::Conflict);
-    let expected =
-        "worker a is disconnected but its lease has not expired: it can be forgotten in ";
+    let expected = "worker a is disconnected but its lease has not expired, so it may still be running jobs: it can be forgotten in ";
     assert!(refused.message.starts_with(expected), "{refused}");
     stopping.cancel();
     leading.await.unwrap();

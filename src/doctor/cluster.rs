@@ -56,7 +56,7 @@ fn controllers(view: &ClusterView) -> Check {
     match view.leader {
         None => Check::error(
             CONTROLLERS,
-            format!("{reachable}, and there is no leader"),
+            format!("{reachable}, and there is no leader, so the cluster cannot start jobs"),
             "start a majority of the controllers; `drigs cluster status` lists them",
         ),
         Some(leader) if down.is_empty() => {
@@ -65,7 +65,10 @@ fn controllers(view: &ClusterView) -> Check {
         Some(_) => Check::warning(
             CONTROLLERS,
             reachable,
-            format!("start drigs-controller at {}, or use `drigs cluster remove`", down.join(", ")),
+            format!(
+                "start drigs-controller at {}, or use `drigs cluster remove` if that controller is permanently gone",
+                down.join(", ")
+            ),
         ),
     }
 }

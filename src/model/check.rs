@@ -20,7 +20,7 @@ pub struct SpecError {
 
 pub(super) type Check = Result<(), SpecError>;
 
-pub(super) const FILES_WITH_WORKING_DIR: &str = "cannot be combined with `working_dir` (-C, --chdir); the job runs in a copy of the uploaded files";
+pub(super) const FILES_WITH_WORKING_DIR: &str = "uploaded files cannot be combined with `working_dir` (-C, --chdir); the job runs in a copy of the uploaded files";
 
 impl JobSpec {
     /// Maximum combined size of a spec's command, environment, labels and volumes, in bytes.
@@ -88,7 +88,10 @@ impl JobSpec {
     fn check_request(&self) -> Check {
         let request = &self.request;
         if request.cpus == MilliCpus(0) {
-            return invalid("cpus", "must be greater than 0; fractions such as 0.5 are allowed");
+            return invalid(
+                "cpus",
+                "the number of CPUs must be greater than 0; fractions such as 0.5 are allowed",
+            );
         }
         at_most("cpus", request.cpus, Self::MAX_CPUS)?;
         at_most("memory", request.memory, Self::MAX_MEMORY)?;
@@ -100,7 +103,7 @@ impl JobSpec {
             Layout::Nodes(0) => invalid("nodes", "must be at least 1"),
             Layout::Nodes(nodes) => at_most("nodes", nodes, Self::MAX_NODES),
             Layout::Anywhere if self.request.gpus.count == 0 => {
-                invalid("nodes", "`any` is only valid for jobs that request GPUs")
+                invalid("nodes", "a node count of `any` is only valid for jobs that request GPUs")
             }
             Layout::Single | Layout::Anywhere => Ok(()),
         }
@@ -158,9 +161,10 @@ impl JobSpec {
                 invalid("container", "the docker backend requires a container image")
             }
             (None, Backend::Native | Backend::Distributed) => Ok(()),
-            (Some(_), Backend::Distributed) if self.launcher() == Launcher::Drigs => {
-                invalid("launcher", "must be `torchrun` for a distributed job in a container")
-            }
+            (Some(_), Backend::Distributed) if self.launcher() == Launcher::Drigs => invalid(
+                "launcher",
+                "the launcher must be `torchrun` for a distributed job in a container",
+            ),
             (Some(Container { image, volumes, shm_size, ulimits, .. }), _) => {
                 check_name("container", "the image's name", image)?;
                 if image.contains(' ') {
@@ -220,11 +224,16 @@ impl JobSpec {
         match self.backend {
             Backend::Distributed if self.layout == Layout::Anywhere && size != gpus => invalid(
                 "world_size",
-                format!("must be {gpus}, not {size}: with `nodes: any` there is one rank per GPU"),
+                format!(
+                    "the number of ranks must be {gpus}, not {size}: with `nodes: any` there is one rank per GPU"
+                ),
             ),
             Backend::Distributed if size < self.nodes() => invalid(
                 "world_size",
-                format!("must be at least {} (one rank per node), not {size}", self.nodes()),
+                format!(
+                    "the number of ranks must be at least {} (one rank per node), not {size}",
+                    self.nodes()
+                ),
             ),
             Backend::Distributed if size / self.nodes().max(1) > Self::MAX_RANKS => invalid(
                 "world_size",
@@ -295,7 +304,10 @@ impl JobSpec {
         }
         match self.retry.vram_percent {
             Some(_) if self.request.gpus.count == 0 => {
-                return invalid("retry_gpu_memory", "is only valid for jobs that request GPUs");
+                return invalid(
+                    "retry_gpu_memory",
+                    "retrying with more VRAM is only valid for jobs that request GPUs",
+                );
             }
             Some(_) if self.retry.max == 0 => {
                 return invalid("retry_gpu_memory", "requires a retry count (`retry`)");
@@ -304,7 +316,7 @@ impl JobSpec {
                 return invalid(
                     "retry_gpu_memory",
                     format!(
-                        "must be 101-10000% of the previous attempt's VRAM request, not {percent}%"
+                        "the VRAM for a retry must be 101-10000% of the previous attempt's VRAM request, not {percent}%"
                     ),
                 );
             }
@@ -333,7 +345,7 @@ impl JobSpec {
             return invalid(
                 "array",
                 format!(
-                    "the indices form {ranges} separate ranges; the limit is {} (0-9 is one range, 0-9:2 is five)",
+                    "the array's indices form {ranges} separate ranges; the limit is {} (0-9 is one range, 0-9:2 is five)",
                     Self::MAX_RANGES
                 ),
             );
@@ -370,14 +382,17 @@ fn check_gpus(gpus: &GpuRequest) -> Check {
         if memory == Bytes(0) || memory > JobSpec::MAX_MEMORY {
             return invalid(
                 "gpu_memory",
-                format!("must be greater than 0 and at most {}, not {memory}", JobSpec::MAX_MEMORY),
+                format!(
+                    "the GPU memory must be greater than 0 and at most {}, not {memory}",
+                    JobSpec::MAX_MEMORY
+                ),
             );
         }
     }
     if gpus.sharing && gpus.memory.is_none() {
         return invalid(
             "gpu_sharing",
-            "requires `gpu_memory` (--gpu-mem), the amount of VRAM to allocate on each shared GPU",
+            "GPU sharing requires `gpu_memory` (--gpu-mem), the amount of VRAM to allocate on each shared GPU",
         );
     }
     match &gpus.model {
@@ -450,7 +465,7 @@ pub fn check_token(name: &TokenName, grant: &Grant) -> Check {
         Grant::Join { .. } => Ok(()),
         Grant::Worker { .. } => invalid(
             "role",
-            "a worker gets its own token when it joins; create a join token instead",
+            "a worker's token cannot be created directly, because a worker gets its own token when it joins; create a join token instead",
         ),
     }
 }
@@ -507,7 +522,12 @@ fn check_setting(setting: &Setting) -> Check {
         Setting::Failover { timeout: Some(timeout) }
             if !(MIN_FAILOVER..=MAX_FAILOVER).contains(timeout) =>
         {
-            invalid("failover", format!("must be from {MIN_FAILOVER} to {MAX_FAILOVER}, or off"))
+            invalid(
+                "failover",
+                format!(
+                    "the failover timeout must be from {MIN_FAILOVER} to {MAX_FAILOVER}, or off"
+                ),
+            )
         }
         Setting::Retention(_)
         | Setting::MaxFilesSize(_)
@@ -647,7 +667,9 @@ mod tests {
     fn quantities() {
         check(
             |spec| spec.request.cpus = MilliCpus(0),
-            expect!["cpus: must be greater than 0; fractions such as 0.5 are allowed"],
+            expect![
+                "cpus: the number of CPUs must be greater than 0; fractions such as 0.5 are allowed"
+            ],
         );
         check(
             |spec| spec.request.cpus = MilliCpus::from_cores(1_000_000),
@@ -671,7 +693,7 @@ mod tests {
                 spec.request.gpus.sharing = true;
             },
             expect![
-                "gpu_sharing: requires `gpu_memory` (--gpu-mem), the amount of VRAM to allocate on each shared GPU"
+                "gpu_sharing: GPU sharing requires `gpu_memory` (--gpu-mem), the amount of VRAM to allocate on each shared GPU"
             ],
         );
         check(|spec| spec.layout = Layout::Nodes(0), expect!["nodes: must be at least 1"]);
@@ -750,7 +772,7 @@ mod tests {
         check(
             |spec| array(spec, "0-999999:2".parse().unwrap(), None),
             expect![
-                "array: the indices form 500000 separate ranges; the limit is 1000 (0-9 is one range, 0-9:2 is five)"
+                "array: the array's indices form 500000 separate ranges; the limit is 1000 (0-9 is one range, 0-9:2 is five)"
             ],
         );
         check(

@@ -69,7 +69,7 @@ impl JobSpec {
             Some(last) if u64::from(last) >= count => invalid(
                 "array",
                 format!(
-                    "the sweep has the tasks 0-{}, but no task {last}; leave out the indices of --array",
+                    "the array index {last} is too high: the sweep has the tasks 0-{}, but no task {last}; leave out the indices of --array",
                     count - 1
                 ),
             ),

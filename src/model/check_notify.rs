@@ -37,8 +37,7 @@ impl DestinationSettings {
     /// Reports the first invalid setting, or that the destination would receive nothing.
     pub fn check(&self, name: &str) -> Check {
         if !Destination::is_name(name) {
-            let message =
-                "use up to 63 letters, digits, `-` and `_`, starting with a letter or digit";
+            let message = "invalid destination name; use up to 63 letters, digits, `-` and `_`, starting with a letter or digit";
             return invalid("name", message);
         }
         check_count("users", self.users.len(), MAX_USERS)?;
@@ -67,7 +66,10 @@ impl DestinationSettings {
             return invalid("domains", format!("{domain:?} is not a domain such as example.org"));
         }
         if takes_jobs && self.domains.is_empty() {
-            return invalid("domains", "list the domains that jobs may send mail to (--domains)");
+            return invalid(
+                "domains",
+                "no mail domain is allowed yet; list the domains that jobs may send mail to (--domains)",
+            );
         }
         match self.alerts == self.admins.is_empty() {
             true => invalid("admins", "a mail server needs both --alerts and --admins, or neither"),

@@ -18,13 +18,19 @@ impl JobSpec {
     pub(super) fn check_remote(&self) -> Check {
         let Some(remote) = &self.remote else { return Ok(()) };
         if remote.files.is_some() && self.files.is_some() {
-            return invalid("files_handle", "cannot be combined with `files`; keep one");
+            return invalid(
+                "files_handle",
+                "`files_handle` cannot be combined with `files`; keep one",
+            );
         }
         if remote.files.is_some() && self.working_dir.is_some() {
             return invalid("files", FILES_WITH_WORKING_DIR);
         }
         if remote.checkpoint_sync && self.checkpoint.is_none() {
-            return invalid("checkpoint_sync", "requires checkpoints to be enabled");
+            return invalid(
+                "checkpoint_sync",
+                "checkpoint sync requires checkpoints to be enabled",
+            );
         }
         check_list("artifacts", &remote.artifacts, MAX_ENTRIES)?;
         remote.artifacts.iter().try_for_each(|path| check_relative_path("artifacts", path))?;
@@ -119,7 +125,9 @@ fn check_service(Service { name, ready_path, .. }: &Service) -> Check {
         true => Ok(()),
         false => invalid(
             "ready_path",
-            format!("must be a URL path such as /health, of at most {MAX_PATH_LEN} characters"),
+            format!(
+                "the readiness check must be a URL path such as /health, of at most {MAX_PATH_LEN} characters"
+            ),
         ),
     }
 }

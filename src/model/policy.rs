@@ -73,7 +73,7 @@ named_enum! {
 
 /// An error from parsing a scheduling policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is not {expected}")]
+#[error("`{text}` is invalid: {expected}")]
 pub struct ParsePolicyError {
     pub text: String,
     pub expected: String,
@@ -122,7 +122,9 @@ impl Policy {
                 _ => return Err(error(all_names())),
             };
             if let Some(kind) = earlier {
-                return Err(error(format!("a valid policy: it contains two {kind}")));
+                return Err(error(format!(
+                    "expected at most one queue order and one placement rule, but found two {kind}"
+                )));
             }
         }
         Ok(Policy {
@@ -155,7 +157,7 @@ fn normalize(word: &str) -> String {
 fn all_names() -> String {
     let orders = QueueOrder::ALL.map(QueueOrder::as_str).join(", ");
     let rules = PlacementRule::ALL.map(PlacementRule::as_str).join(", ");
-    format!("a queue order ({orders}) or a placement rule ({rules})")
+    format!("expected a queue order ({orders}) or a placement rule ({rules})")
 }
 
 impl FromStr for QueueOrder {
@@ -165,7 +167,7 @@ impl FromStr for QueueOrder {
         let found =
             QueueOrder::ALL.into_iter().find(|it| normalize(it.as_str()) == normalize(text));
         let names = QueueOrder::ALL.map(QueueOrder::as_str).join(", ");
-        let expected = format!("a queue order ({names})");
+        let expected = format!("expected a queue order ({names})");
         found.ok_or_else(|| ParsePolicyError { text: text.to_owned(), expected })
     }
 }
@@ -179,7 +181,7 @@ impl FromStr for PlacementRule {
         // DRIGS 0.1 calls `spread` worst-fit.
         let found = found.or((normalize(text) == "worstfit").then_some(PlacementRule::Spread));
         let names = PlacementRule::ALL.map(PlacementRule::as_str).join(", ");
-        let expected = format!("a placement rule ({names})");
+        let expected = format!("expected a placement rule ({names})");
         found.ok_or_else(|| ParsePolicyError { text: text.to_owned(), expected })
     }
 }
@@ -232,11 +234,16 @@ mod tests {
         check("FIRST_FIT", &expect!["priority first-fit"]);
         check("WORST_FIT", &expect!["priority spread"]);
         check("FIFOScheduler", &expect!["fifo best-fit"]);
-        check("fifo drf", &expect!["`fifo drf` is not a valid policy: it contains two orders"]);
+        check(
+            "fifo drf",
+            &expect![
+                "`fifo drf` is invalid: expected at most one queue order and one placement rule, but found two orders"
+            ],
+        );
         check(
             "quickest",
             &expect![[
-                r#"`quickest` is not a queue order (fifo, priority, drf, srsf, las, fair-share) or a placement rule (first-fit, best-fit, bin-pack, spread, memory-aware, topology-aware, fragmentation)"#
+                r#"`quickest` is invalid: expected a queue order (fifo, priority, drf, srsf, las, fair-share) or a placement rule (first-fit, best-fit, bin-pack, spread, memory-aware, topology-aware, fragmentation)"#
             ]],
         );
     }

@@ -249,7 +249,7 @@ fn override_reason(spec: &JobSpec, name: &str) -> Option<&'static str> {
             "`distribution.master_port` takes precedence"
         }
         "MASTER_PORT" if is_gang && master_port(spec).is_none() => {
-            "to choose the port, pass -e MASTER_PORT=N with N from 1 to 65535"
+            "the value is not a valid port; to choose the port, pass -e MASTER_PORT=N with N from 1 to 65535"
         }
         _ if GPU_VARIABLES.contains(&name) => {
             "DRIGS sets this variable for the allocated GPUs; request GPUs with --gpus"

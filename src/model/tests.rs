@@ -28,10 +28,10 @@ fn parses_durations() {
             1-12 = 129600000 ms, shown 1d12h
             2-04:00 = 187200000 ms, shown 2d4h
             0 = 0 ms, shown 0s
-            `-5` is not a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
-            `4x` is not a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
-            `1e9d` is not a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
-            `99999999999d` is not a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
+            `-5` is invalid: expected a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
+            `4x` is invalid: expected a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
+            `1e9d` is invalid: expected a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
+            `99999999999d` is invalid: expected a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)
         "#]],
     );
 }
@@ -52,9 +52,9 @@ fn amounts_of_memory_are_1024_based() {
         512 = 536870912, shown 512M
         10B = 10, shown 10B
         7 GiB = 7516192768, shown 7G
-        `-1G` is not an amount of memory (such as 512M, 16GB or 1.5T)
-        `3 apples` is not an amount of memory (such as 512M, 16GB or 1.5T)
-        `9999999T` is not an amount of memory (such as 512M, 16GB or 1.5T)
+        `-1G` is invalid: expected an amount of memory (such as 512M, 16GB or 1.5T)
+        `3 apples` is invalid: expected an amount of memory (such as 512M, 16GB or 1.5T)
+        `9999999T` is invalid: expected an amount of memory (such as 512M, 16GB or 1.5T)
     "#]]
     .assert_eq(&all);
 }
@@ -69,7 +69,7 @@ fn ids_round_trip() {
     assert_eq!("12.3.2".parse(), Ok(attempt));
     assert_eq!("w7".parse(), Ok(WorkerId(7)));
     let error = "twelve".parse::<JobId>().unwrap_err().to_string();
-    assert_eq!(error, "`twelve` is not a job id (a number such as 12)");
+    assert_eq!(error, "`twelve` is invalid: expected a job id (a number such as 12)");
 }
 
 #[test]

@@ -96,9 +96,10 @@ impl JobUpdate {
         replace(&mut spec.time_limit, &self.time_limit);
         match &mut spec.array {
             Some(array) => replace(&mut array.max_running, &self.max_running),
-            None if self.max_running.is_some() => {
-                invalid("max_running", "the job is not an array")?
-            }
+            None if self.max_running.is_some() => invalid(
+                "max_running",
+                "the job is not an array, so it cannot have a limit on concurrent tasks",
+            )?,
             None => {}
         }
         let mut constraints = old.constraints().clone();

@@ -127,7 +127,7 @@ impl Evictor {
                  Stop the duplicate, and restart it with an empty directory and a new ID"
             ),
             Eviction::LostEntries { acknowledged, last } => format!(
-                "controller {id} had acknowledged entry {acknowledged}, but its log ends at entry {last}: {dir} is an old copy, or the disk lost data. {REPLACE_HINT}"
+                "controller {id} had acknowledged entry {acknowledged}, but its log ends at entry {last}: its data directory {dir} is an old copy, or the disk lost data. {REPLACE_HINT}"
             ),
             Eviction::Diverged { entry } => format!(
                 "the state of controller {id} differs from the majority after log entry {entry}; keep {dir} for diagnosis. {REPLACE_HINT}"

@@ -268,23 +268,23 @@ impl Members {
         let same_cluster = found.cluster_id == cluster_id;
         anyhow::ensure!(
             found.cluster_id.is_empty() || same_cluster,
-            "the controller belongs to cluster {}. Start it with an empty data directory, and list both this cluster's controllers and the new controller in --peers",
+            "the controller to add already belongs to cluster {}, a different cluster. Restart it with an empty data directory, and with --peers listing its own address and those of the controllers that it should join",
             found.cluster_id
         );
         // A controller stores the cluster ID before it becomes a member, so a member without the ID has lost data.
         anyhow::ensure!(
             same_cluster || !is_member,
-            "the controller has lost its data since it was added. Run `drigs cluster remove {id}`, start it with an empty data directory and a new ID, then run `drigs cluster add`"
+            "controller {id} has lost its data since it was added. Run `drigs cluster remove {id}`, start it with an empty data directory and a new ID, then run `drigs cluster add`"
         );
         anyhow::ensure!(
             found.empty || is_member,
-            "the controller already has data: start it with an empty data directory"
+            "the controller to add already has data: start it with an empty data directory"
         );
         let level = self.shared.state().counters.feature_level;
         // Versions that do not report a feature level support level 1.
         anyhow::ensure!(
             found.feature_level.max(1) >= level,
-            "the controller runs version {}, which is too old for this cluster (it supports feature level {}, but the cluster is at level {level}): upgrade it first",
+            "the controller to add runs version {}, which is too old for this cluster (it supports feature level {}, but the cluster is at level {level}): upgrade it first",
             found.version,
             found.feature_level
         );
@@ -298,11 +298,11 @@ impl Members {
         let found = peer.probe_with_retry(PEER_TIMEOUT).await?;
         anyhow::ensure!(
             found.cluster_id == self.peers.network.dir.cluster_id().unwrap_or_default(),
-            "the controller at that address does not belong to this cluster"
+            "the controller at the new address does not belong to this cluster"
         );
         anyhow::ensure!(
             !found.empty,
-            "the controller at that address has an empty data directory; start it with the data directory that it used before the move"
+            "the controller at the new address has an empty data directory; start it with the data directory that it used before the move"
         );
         Ok(())
     }

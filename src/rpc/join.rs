@@ -61,7 +61,7 @@ impl JoinString {
     pub fn reject_as_token(token: Option<&str>) -> anyhow::Result<()> {
         match token.and_then(|token| decode(token.trim().strip_prefix(PREFIX)?)) {
             Some(join) => anyhow::bail!(
-                "the token is a join string: pass it to `{}` instead of DRIGS_TOKEN or --token-file",
+                "the token is a join string (a token bundled with the cluster's addresses): pass it to `{}` instead of DRIGS_TOKEN or --token-file",
                 join.audience.command()
             ),
             None => Ok(()),

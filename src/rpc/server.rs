@@ -107,7 +107,9 @@ async fn controllers_only(request: Call, next: Next) -> Response {
     let trust = request.extensions().get().map_or(Trust::Plain, Caller::trust);
     match trust {
         Trust::Plain | Trust::Controller => next.run(request).await,
-        Trust::Encrypted => deny("this call requires a controller certificate"),
+        Trust::Encrypted => {
+            deny("this call requires a controller certificate, and the caller did not present one")
+        }
     }
 }
 
@@ -118,7 +120,7 @@ async fn root_or_self_only(request: Call, next: Next) -> Response {
         return next.run(request).await;
     }
     deny(
-        "controllers without a shared token must run as the same user on one machine: give all controllers the same --token-file",
+        "request refused: controllers without a shared token must run as the same user on one machine: give all controllers the same --token-file",
     )
 }
 

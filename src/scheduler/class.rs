@@ -145,7 +145,7 @@ impl JobClass {
     /// Returns the reason why the job's queue, its list of required workers or its `--exclude` rules out the worker, if one does.
     pub fn exclusion(&self, worker: &Worker) -> Option<&'static str> {
         if !self.queue_workers.is_empty() && !self.queue_workers.contains(&worker.name) {
-            return Some("outside the set of workers that the job's queue may use");
+            return Some("excluded by the worker list of the job's queue");
         }
         if self.requirements.required.len() == self.nodes() && !self.requires(worker) {
             return Some("missing from the job's list of required nodes");

@@ -49,7 +49,7 @@ impl Draft {
             }
         }
         if self.retry_on.is_some() && self.retry_max.is_none() {
-            let message = "requires a retry count; add `--retry 3`, or `max: 3` in a job file";
+            let message = "a retry condition requires a retry count; add `--retry 3`, or `max: 3` in a job file";
             return Err(self.error("retry_on", message));
         }
         spec.request.gpus.count = self.resolve_gpu_count(&spec)?;
@@ -86,9 +86,10 @@ impl Draft {
         }
         match (&mut spec.array, self.max_running) {
             (None, Some(_)) => {
-                return Err(
-                    self.error("max_running", "requires an array (--array) or a sweep (--sweep)")
-                );
+                return Err(self.error(
+                    "max_running",
+                    "a limit on concurrent tasks requires an array (--array) or a sweep (--sweep)",
+                ));
             }
             (Some(array), max) => array.max_running = max.or(array.max_running),
             (None, None) => {}
@@ -105,7 +106,7 @@ impl Draft {
             || gpus.sharing;
         match (self.gpus_per_node, self.gpus) {
             (Some(_), _) if spec.layout == Layout::Anywhere => {
-                let message = "cannot be combined with `nodes: any`; set the total number of GPUs";
+                let message = "a GPU count per node cannot be combined with `nodes: any`; set the total number of GPUs";
                 Err(self.error("gpus_per_node", message))
             }
             (Some(each), Some(total)) if each.checked_mul(nodes) != Some(total) => Err(self.error(

@@ -18,7 +18,9 @@ use crate::spec::{
 /// Reports the line and column of the first error, with a suggestion for an unknown key.
 pub fn read_file(file: &str, text: &str) -> Result<Draft, InputError> {
     let read = |root: Node| match root.value {
-        Value::Null => Err(Span::new(file).error("is empty; a job needs `execution.entrypoint`")),
+        Value::Null => {
+            Err(Span::new(file).error("the job file is empty; a job needs `execution.entrypoint`"))
+        }
         _ => read_job(&root, &Span::new(file)),
     };
     let draft = node::parse(file, text).and_then(read);
@@ -90,11 +92,11 @@ fn read_section(
 /// Returns the hint that follows "unknown key": the right section, a similar key, or all valid keys.
 fn suggestion(name: &str, known: &[&str]) -> String {
     if names_under("").contains(&name) {
-        return String::from(" here; it belongs at the top level of the job file");
+        return String::from(" in this section; the key belongs at the top level of the job file");
     }
     let mut nested = keys().filter_map(|(_, key)| key.path.split_once('.'));
     match (nested.find(|(_, key)| *key == name), nearest(&name.to_lowercase(), known)) {
-        (Some((section, _)), _) => format!(" here; it belongs under `{section}`"),
+        (Some((section, _)), _) => format!(" in this section; the key belongs under `{section}`"),
         (None, Some(nearest)) => format!("; did you mean `{nearest}`?"),
         (None, None) => format!("; valid keys: {}", known.join(", ")),
     }

@@ -139,7 +139,7 @@ fn list(
     let (ignore, from_git) = (Ignore::read(top)?, git_files(root));
     if ignore.is_none() && from_git.is_none() && root.join(".gitignore").is_file() {
         warnings.push(format!(
-            "`{}` is not applied, because Git lists no files in that directory; copy its patterns to `{}`",
+            "`{}` is not applied to the upload, because Git lists no files in that directory; to leave files out, copy its patterns to `{}`",
             root.join(".gitignore").display(),
             top.join(".drigsignore").display()
         ));

@@ -171,7 +171,9 @@ fn or_none<T: Default>(text: &str, parse: fn(&str) -> Parsed<T>) -> Parsed<T> {
 /// The text is not such a duration.
 pub fn time_limit(text: &str) -> Parsed<Millis> {
     match value::time_limit(text)? {
-        Millis(0) => Err(String::from("must be longer than 0, or `none` for no limit")),
+        Millis(0) => {
+            Err(String::from("the time limit must be longer than 0, or `none` for no limit"))
+        }
         limit => Ok(limit),
     }
 }

@@ -84,14 +84,14 @@ pub enum Rejection {
     #[error("task {0} is being cancelled; requeue it after it has stopped")]
     BeingCancelled(TaskId),
     #[error(
-        "the request is for a stale epoch of worker {0}; a worker gets a new epoch when it reboots"
+        "the request is out of date: it names a stale epoch of worker {0}, which has since rebooted or lost its jobs"
     )]
     StaleEpoch(WorkerId),
     #[error("attempt {0} has ended or was replaced")]
     StaleAttempt(AttemptId),
     #[error("attempt {0} is not active on worker {1}")]
     NoSuchPart(AttemptId, WorkerId),
-    #[error("task {0} is not waiting for a placement")]
+    #[error("task {0} cannot be assigned to a worker, because it is not waiting to be scheduled")]
     TaskNotQueued(TaskId),
     #[error("worker {worker} does not have enough free resources for task {task}")]
     NoRoom { task: TaskId, worker: WorkerId },
@@ -115,7 +115,7 @@ pub enum Rejection {
         "job {0} may already be running on a worker that has not reconnected since the cluster was recovered or restored"
     )]
     InDoubt(JobId),
-    #[error("GPU {0} is claimed by two workers")]
+    #[error("GPU {0} is claimed by two workers; only one worker may manage a GPU")]
     GpuClaimed(String),
     #[error("attempt {0} cannot be preempted")]
     NotPreemptible(AttemptId),
@@ -137,9 +137,7 @@ pub enum Rejection {
     TokenSpent(TokenName),
     #[error("the limit of {0} tokens is reached; revoke unused tokens")]
     TooManyTokens(usize),
-    #[error(
-        "feature level {0} is not above the current level of the cluster, which can only be raised"
-    )]
+    #[error("cannot raise the cluster to feature level {0}: it is already at that level or higher")]
     StaleFeatureLevel(u32),
     #[error("garbage collection started while the upload was being verified; retry")]
     StaleGcEpoch,

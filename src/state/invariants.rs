@@ -95,7 +95,10 @@ impl State {
                 "job {id} has no queue"
             );
             for (condition, blocker) in job.blockers.iter().flat_map(|it| it.iter()) {
-                assert!(!job.is_finished(), "job {id} ended while waiting for {condition}");
+                assert!(
+                    !job.is_finished(),
+                    "job {id} has finished, but is still recorded as waiting for the dependency {condition}"
+                );
                 let is_live = self.jobs.get(&blocker.job).is_some_and(|it| !it.is_finished());
                 assert!(
                     is_live || self.pending().all(|it| it != *id),

@@ -16,7 +16,7 @@ pub enum InvalidValue {
     )]
     PriorityAboveMax { queue: QueueName, max: u32 },
     #[error(
-        "queue `{queue}` gives jobs a time limit of {limit}, so the checkpoint signal would be due before the job starts; set a longer --time, or a shorter time after `@` in --checkpoint-signal"
+        "queue `{queue}` gives jobs a time limit of {limit}, but the job asks for its checkpoint signal at least that long before the limit; set a longer --time, or a shorter time after `@` in --checkpoint-signal"
     )]
     LeadTimeAboveDefault { queue: QueueName, limit: Millis },
     #[error("cannot depend on {condition}: job {} has no task {}", task.job, task.index)]
@@ -62,7 +62,9 @@ pub enum Conflict {
         "the dependency {0} can no longer be satisfied; first requeue the tasks that the dependency names, or leave the dependency out"
     )]
     DependencyFailed(String),
-    #[error("job {0} was updated after this placement was planned")]
+    #[error(
+        "job {0} was updated after the scheduler chose workers for it, so that choice is discarded"
+    )]
     StalePlacement(JobId),
     #[error("job {job} has no tasks in state {states} to requeue")]
     NoTasksInState { job: JobId, states: String },

@@ -219,7 +219,7 @@ impl HistoryDb {
         change: impl FnOnce(&Connection) -> rusqlite::Result<()>,
     ) -> Result<(), Error> {
         if disk::check_free_space(&self.path, 0).is_err() {
-            let cause = "the remaining disk space is reserved for the Raft log";
+            let cause = "the disk is nearly full, and the remaining disk space is reserved for the Raft log";
             let fault = io::Error::new(io::ErrorKind::StorageFull, cause);
             return Err(Error::io("write", &self.path)(fault));
         }

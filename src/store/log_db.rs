@@ -384,7 +384,7 @@ fn read_head(connection: &Connection, path: &Path) -> Result<LogHead, Error> {
         Some((head, checksum)) if head.checksum() == checksum => Ok(head),
         Some(_) => Err(Error::corrupt(
             path,
-            "the vote does not match its checksum, so this controller cannot tell how it voted in the last Raft election",
+            "the stored Raft vote does not match its checksum, so this controller cannot tell how it voted in the last Raft election",
         )),
     }
 }

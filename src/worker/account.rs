@@ -124,15 +124,14 @@ impl Accounts {
             (RunAs::User(name), _) => name.clone(),
             (RunAs::SameName, Some(user)) => user.to_string(),
             (RunAs::SameName, None) => {
-                let reason =
-                    "the controllers are too old to send the job's submitter; upgrade them";
+                let reason = "the controllers are too old to tell this worker which user submitted the job; upgrade them";
                 return Err(Refusal::NotNow(reason.to_owned()));
             }
         };
         let account = self.find(&name).await?;
         if account.uid == 0 && self.run_as == RunAs::SameName {
             return Err(Refusal::Never(format!(
-                "{} does not run jobs as `{name}`: submit as another user, or start the worker with --run-as agent",
+                "{} does not run jobs as `{name}`, which has root privileges: submit as another user, or start the worker with --run-as agent",
                 self.worker
             )));
         }
@@ -196,7 +195,7 @@ mod tests {
         assert_eq!(
             resolve(RunAs::SameName, Some("root")).await,
             never(
-                "gpu1 does not run jobs as `root`: submit as another user, or start the worker with --run-as agent"
+                "gpu1 does not run jobs as `root`, which has root privileges: submit as another user, or start the worker with --run-as agent"
             )
         );
     }

@@ -157,7 +157,11 @@ impl Agent {
                 }
                 SessionEnd::Failed(reason) => {
                     if logged.get(&controller) != Some(&reason) {
-                        warn!(controller, reason, "no session with a controller; retrying");
+                        warn!(
+                            controller,
+                            reason,
+                            "no session with a controller: the connection failed or was lost; retrying"
+                        );
                         logged.insert(controller, reason);
                     }
                     picker.failed();

@@ -95,9 +95,11 @@ fn explain(error: &io::Error, request: &ExecRequest) -> ApiError {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, NotFound, UnexpectedEof};
 
     let cause = match error.kind() {
-        NotFound if request.attach => "the job was not started by `drigs shell`",
+        NotFound if request.attach => {
+            "there is no shell to attach to, because the job was not started by `drigs shell`"
+        }
         NotFound => {
-            "the job started before its worker was upgraded, or while the worker's disk was full; restart the job with `drigs requeue`"
+            "the job has no socket for `drigs exec`, because it started before its worker was upgraded, or while the worker's disk was full; restart the job with `drigs requeue`"
         }
         ConnectionRefused | ConnectionReset | UnexpectedEof => "it has finished",
         _ => &error.to_string(),

@@ -79,7 +79,9 @@ impl Link<'_> {
         let failed = SessionEnd::Failed;
         let hop = credential.connector().next_hop(address);
         if dns::resolve(hop, LOOKUP_TIMEOUT).await == Err(LookupError::Pending) {
-            return Err(failed(format!("the DNS lookup of {hop} has not returned an answer yet")));
+            return Err(failed(format!(
+                "cannot connect yet: the DNS lookup of {hop} has not returned an answer"
+            )));
         }
         let opened = credential.open(address).await;
         let (hub, mut stream) = opened.map_err(|error| failed(error.to_string()))?;

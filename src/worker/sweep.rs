@@ -64,7 +64,7 @@ pub async fn run(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
     let left = tokio::task::spawn_blocking(move || terminate(&leftovers)).await?;
     ensure!(
         left == 0,
-        "{} survived SIGKILL, probably blocked in the kernel",
+        "{} survived SIGKILL, probably blocked in the kernel (for example in the GPU driver)",
         counted(left, "process")
     );
     print(format_args!("killed all leftover processes"));

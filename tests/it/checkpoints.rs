@@ -55,7 +55,10 @@ fn a_terminating_worker_checkpoints_and_requeues_its_jobs() {
     let first = lab.task(job, 0).worker_names[0].clone();
     signal(lab.pid(&first), "USR1");
     wait_until("the worker is unhealthy", || lab.worker(&first).status == "UNWELL");
-    assert_eq!(lab.worker(&first).reason.as_deref(), Some("the machine is about to terminate"));
+    assert_eq!(
+        lab.worker(&first).reason.as_deref(),
+        Some("the machine is about to terminate (it received a termination notice)")
+    );
     wait_until("the job runs on another worker", || {
         lab.task(job, 0).worker_names.first().is_some_and(|name| *name != first)
     });

@@ -37,8 +37,7 @@ fn a_user_who_just_had_all_gpus_waits_for_one_who_had_none() {
 
     assert_eq!(ranks(&lab), ["1 bob", "2 ann"]);
     let explanation = lab.run_ok(&["explain", &anns[1].to_string()]);
-    for part in
-        ["`ann` has rank 2 of 2 users", "higher and with waiting jobs: bob", "half-life of 3d"]
+    for part in ["`ann` has rank 2 of 2 users", "a better fair-share rank: bob", "half-life of 3d"]
     {
         assert!(explanation.contains(part), "{explanation}");
     }

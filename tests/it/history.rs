@@ -191,7 +191,7 @@ fn utilization_survives_the_leader_and_a_restart() {
 
     for (arguments, problem) in [
         (["--step", "90s"], "use whole minutes"),
-        (["--step", "soon"], "is not a duration"),
+        (["--step", "soon"], "expected a duration"),
         (["--until", "2d"], "the period is empty"),
         (["--since=30d", "--step=1m"], "the limit is 10000"),
     ] {

@@ -270,9 +270,9 @@ fn errors_have_a_one_line_detail() {
             GET /v1/jobs/7
                 404 no job 7; `drigs jobs -a` lists them
             GET /v1/jobs/seven
-                404 `seven` is not a job (such as 12) or a task (such as 12.3)
+                404 `seven` is invalid: expected a job (such as 12) or a task (such as 12.3)
             GET /v1/jobs?status=walking
-                400 status: `walking` is not a state: pending, queued, scheduled, running, recovering, completed, failed or cancelled; waiting selects the first three
+                400 status: `walking` is invalid: expected one of the states pending, queued, scheduled, running, recovering, completed, failed or cancelled; or waiting, which selects the first three
             GET /v1/jobs?limit=many
                 400 invalid query string: limit: is not a whole number of 0 or more
             GET /v1/jobs?limit=0
@@ -388,7 +388,7 @@ fn roles_apply_to_http_requests() {
     assert_eq!(status, 201, "{job}");
     let (status, refused) = call(&user, "POST", "/v1/jobs?user=bob", &new);
     assert_eq!(status, 403);
-    let why = "ann: the role admin is required to submit jobs for bob";
+    let why = "ann: the role admin is required to submit jobs for bob, who is another user";
     assert!(refused["detail"].as_str().is_some_and(|detail| detail.ends_with(why)), "{refused}");
     let own = job["job_id"].as_str().expect("an id");
     assert_eq!(call(&user, "GET", &format!("/v1/jobs/{own}"), "").1["user"], "ann");

@@ -126,7 +126,7 @@ fn a_waiting_job_can_be_corrected() {
     lab.wait_for_state(submit(&lab, "", &["true"]), TaskState::Completed);
     let job = submit(&lab, "-G 2 -d afterok:1 -x worker-2", &["true"]);
     refuse(&lab, "update 1 -d afterok:3", "(1 -> 3 -> 1)");
-    refuse(&lab, "update 3 --cpus 0", "cpus: must be greater than 0");
+    refuse(&lab, "update 3 --cpus 0", "cpus: the number of CPUs must be greater than 0");
     refuse(&lab, "update 3 --nodes 0", "--nodes: must be at least 1");
     refuse(&lab, "update 3 --max-running 2", "the job is not an array");
     refuse(&lab, "update 3 --queue nigth", "no queue `nigth`");

@@ -176,7 +176,7 @@ class Files(ClusterTest):
         for job in self.start(script, "--nodes", 2), self.finish(script, "--nodes", 2, "--artifacts", "out"):
             self.setUp()
             wait_for("node 1", lambda job=job: self.drigs("cp", f"{job}:out/shard1", "-", check=False).stdout == "1\n")
-            self.assertIn("several nodes have `out/rank`", self.drigs("cp", f"{job}:out", ".").stderr)
+            self.assertIn("several nodes of the job have a file at `out/rank`", self.drigs("cp", f"{job}:out", ".").stderr)
             self.assertEqual({it.name: it.read_text() for it in self.dir.glob("out/*")}, {"rank": "0\n", "shard0": "0\n", "shard1": "1\n"})
             self.assertEqual(self.drigs("cp", "--node", 1, f"{job}:out/rank", "-").stdout, "1\n")
 

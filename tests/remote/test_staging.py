@@ -40,7 +40,7 @@ class Artifacts(StagingTest):
         for script, message in [("true", "`bad` does not exist"), ("ln -s .. bad", "points outside the directory")]:
             job = self.finish("FAILED", f"echo ok >good; head -c 2M /dev/zero >big; {script}", "--artifacts", "bad", "--artifacts", "good")
             self.assertIn(message, self.explain(job))
-            self.assertIn(f"remain on worker-1 in {worker.data}/finished/{job}.0.1/files", self.explain(job))
+            self.assertIn(f"remain on worker worker-1 in {worker.data}/finished/{job}.0.1/files", self.explain(job))
             self.assertEqual(self.read(job, "good"), "ok\n")
             jobs.append(job)
         stored = worker.data / f"finished/{self.finish('COMPLETED', 'head -c 2M /dev/zero >big', '--artifacts', 'big')}.0.1"
@@ -55,7 +55,7 @@ class Artifacts(StagingTest):
         token = self.cluster.token("ann")
         self.cluster.drigs("storage", "settings", "--user", "ann", "--quota", "1M")
         job = self.finish("FAILED", "head -c 3M /dev/urandom >out", "--artifacts", "out", token=token)
-        self.assertRegex(self.explain(job), "cannot upload the artifacts.*quota.*remain on worker-1")
+        self.assertRegex(self.explain(job), "cannot upload the artifacts.*quota.*remain on worker worker-1")
         self.finish("COMPLETED", "head -c 3M /dev/urandom", token=token)
 
     def test_a_job_reads_the_artifacts_of_an_array(self):

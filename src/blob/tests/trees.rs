@@ -164,9 +164,9 @@ async fn forged_trees_are_refused() {
     for (entry, data, expected) in [
         (file("../a", "x"), vec![0, 7], "points outside the directory"),
         (link("a", "/outside"), vec![0, 7], "points outside the directory"),
-        (file("a", "longer"), vec![0, 7], "exceed the total size or file count"),
+        (file("a", "longer"), vec![0, 7], "are larger or more numerous"),
         (file("a", ""), vec![0, 7], "truncated"),
-        (file("a", "x"), bomb, "does not expand to its declared size"),
+        (file("a", "x"), bomb, "cannot be decompressed to its recorded size"),
     ] {
         assert_fails(get(&forge(&store, &entry, data, 1).await, "").await, expected);
     }

@@ -258,7 +258,7 @@ fn text(view: &BackupView, screen: &Screen<'_>) -> String {
     let missing = match view.entries_beyond {
         0 => String::new(),
         count => format!(
-            "\nMissing      {} that this controller had not applied; start the controller and repeat the backup",
+            "\nMissing      {} that this controller had not applied, so the backup lacks the newest changes; start the controller and repeat the backup",
             match count {
                 1 => String::from("1 log entry"),
                 many => format!("{many} log entries"),

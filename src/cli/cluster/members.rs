@@ -109,7 +109,7 @@ pub async fn replace(
     let is_member = |id: u64| members.iter().any(|member| member.id == id);
     if old == new.id {
         return Err(Failure::usage(format!(
-            "the new controller needs an ID other than {old}; to change a controller's address, use `drigs cluster move`"
+            "controller {old} cannot replace itself: the new controller needs an ID other than {old}; to change a controller's address, use `drigs cluster move`"
         )));
     }
     if !is_member(old) && !is_member(new.id) {

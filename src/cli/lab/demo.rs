@@ -43,7 +43,7 @@ pub async fn run(
     demo.wait_for_ticks(long, 3).await?;
     let before = demo.only_task(long).await?;
     step(&format!(
-        "Job {long} is running on {} and has printed the progress line tick 3 of {TICKS}.",
+        "Job {long} is running on {} and has printed 3 of its {TICKS} progress lines.",
         before.worker_names.join(", ")
     ));
 
@@ -79,7 +79,7 @@ pub async fn run(
     let ticks = demo.ticks(long).await?;
     demo.wait_for_ticks(long, (ticks + 2).min(TICKS as usize)).await?;
     step(&format!(
-        "The long job was not interrupted: its output continued past the progress line tick {ticks}."
+        "The long job was not interrupted: its output continued past progress line {ticks}."
     ));
     let ports = layout.controllers.iter().find(|it| it.id == leader).context(
         "cannot restart the killed leader: it is not one of this test cluster's controllers",

@@ -52,7 +52,9 @@ pub async fn show(
         }
     }
     if waiting > 0 {
-        screen.note(format!("(tasks without output because they have not started: {waiting})"));
+        screen.note(format!(
+            "(number of tasks without output because they have not started: {waiting})"
+        ));
     }
     match missing {
         0 => Ok(()),

@@ -20,7 +20,7 @@ pub async fn show(
     if count > MAX_PARTS {
         let (task, name) = (request.task, part.name());
         screen.note(format!(
-            "(the first {MAX_PARTS} of {count} {name}s; `drigs logs {task} --{name} N` shows another one)"
+            "(showing the output of the first {MAX_PARTS} of {count} {name}s; `drigs logs {task} --{name} N` shows another one)"
         ));
     }
     prefixed::print(all_parts(api, &request, part, count), &request, screen).await

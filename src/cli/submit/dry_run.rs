@@ -77,7 +77,11 @@ impl<'a> DryRun<'a> {
             ("Name", Some(spec.name.clone())),
             ("Command", Some(command)),
             ("Arguments", arguments),
-            ("Shell", entrypoint.map(|_| String::from("exits at the first failing command"))),
+            (
+                "Shell",
+                entrypoint
+                    .map(|_| String::from("the job's shell exits at the first failing command")),
+            ),
             ("Image", spec.container.as_ref().map(|container| container.image.clone())),
             ("Resources", Some(self.resources.clone())),
             ("Time limit", spec.time_limit.map(|limit| limit.to_string())),

@@ -271,7 +271,7 @@ fn cluster_policy_and_queue_commands() {
     check_calls(
         "cluster replace 3 3=10.0.0.4:7070",
         expect![[r#"
-            ! drigs: the new controller needs an ID other than 3; to change a controller's address, use `drigs cluster move`
+            ! drigs: controller 3 cannot replace itself: the new controller needs an ID other than 3; to change a controller's address, use `drigs cluster move`
             exit 2
             ? cluster
         "#]],
@@ -336,7 +336,7 @@ fn cluster_policy_and_queue_commands() {
               "done": "changed",
               "user": "ann"
             }
-            ! changed the quota of ann: at most 4 GPUs (running jobs continue), weight 1
+            ! changed the quota of ann: at most 4 GPUs (running jobs continue, even above this limit), weight 1
         "#]],
     );
     check(
@@ -413,7 +413,7 @@ fn backup_restore_and_recover() {
             Taken        11:00:00 (1h ago) by controller 2, version 0.2.0
             State        entry 100 of term 7, hash 5f3759df00, feature level 1
             Jobs         16 submitted; 3 tasks running; 2 workers registered
-            Missing      5 log entries that this controller had not applied; start the controller and repeat the backup
+            Missing      5 log entries that this controller had not applied, so the backup lacks the newest changes; start the controller and repeat the backup
         "#]],
     );
     check(
@@ -551,7 +551,7 @@ fn recover_reports_that_a_removed_controller_cannot_rejoin() {
     };
     let fake = Fake { peers_up: true, cluster: Some(recovered), ..Fake::default() };
     let refused = run_on(&fake, "cluster recover --data-dir /d --yes");
-    let reason = "was already recovered without controller 1, so this controller cannot rejoin";
+    let reason = "was already recovered without controller 1, so controller 1 cannot rejoin";
     assert!(refused.contains(reason) && refused.ends_with("exit 1\n"), "{refused}");
     assert!(!refused.contains("will rejoin"), "{refused}");
 }

@@ -166,7 +166,7 @@ fn job_listings() {
     check(
         "jobs -s gone",
         expect![[r#"
-        usage: --state: `gone` is not a state: pending, queued, scheduled, running, recovering, completed, failed or cancelled; waiting selects the first three
+        usage: --state: `gone` is invalid: expected one of the states pending, queued, scheduled, running, recovering, completed, failed or cancelled; or waiting, which selects the first three
     "#]],
     );
     check(
@@ -178,7 +178,7 @@ fn job_listings() {
     check(
         "jobs twelve",
         expect![[r#"
-            usage: ID: `twelve` is not a job id (a number such as 12)
+            usage: ID: `twelve` is invalid: expected a job id (a number such as 12)
         "#]],
     );
 }
@@ -466,7 +466,7 @@ fn submissions() {
     check(
         "submit --key '' -- true",
         expect![[r#"
-            usage: --key: must be 1 to 200 characters, without line breaks
+            usage: --key: the idempotency key must be 1 to 200 characters, without line breaks
         "#]],
     );
     check(

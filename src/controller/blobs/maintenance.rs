@@ -240,7 +240,7 @@ impl Collector {
             peers.catch_up().await?;
             if members != BTreeSet::from_iter(peers.members()) {
                 return Err(unavailable(
-                    "the set of controllers changed during garbage collection",
+                    "the set of controllers changed during garbage collection, so the collection was aborted; retry",
                 ));
             }
         }

@@ -157,7 +157,7 @@ async fn check_reachable(node: &Node, voters: &BTreeSet<NodeId>) -> Result<(), A
         return Ok(());
     }
     let message = format!(
-        "after this change, only {reachable} of {all} voters would be reachable, leaving no majority"
+        "membership change refused: after this change, only {reachable} of {all} voters would be reachable, leaving no majority"
     );
     Err(ApiError::new(ErrorKind::Conflict, message))
 }

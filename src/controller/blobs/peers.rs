@@ -110,7 +110,7 @@ impl Peers {
     pub async fn advance_epoch_between_commits(&self) -> Result<u64, ApiError> {
         let guard = timeout(COMMITS_TIMEOUT, self.commits.write()).await;
         let _guard =
-            guard.map_err(|_| unavailable("the leader is verifying an upload; retry later"))?;
+            guard.map_err(|_| unavailable("garbage collection cannot start while the leader is verifying an upload; retry later"))?;
         self.advance_epoch().await
     }
 

@@ -271,7 +271,7 @@ impl Repository {
             format!("the upload exceeds the cluster's limit of {} (--storage-max-size)", Bytes(max))
         } else if space.is_some_and(|space| in_flight + needed > space.usable) {
             String::from(
-                "the controller's remaining disk space is reserved for the Raft log (--storage-reserve)",
+                "there is no space for the upload: the controller's remaining disk space is reserved for the Raft log (--storage-reserve)",
             )
         } else {
             self.admitted.fetch_add(needed, Ordering::SeqCst);

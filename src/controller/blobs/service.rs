@@ -109,7 +109,7 @@ impl Storage {
         if verified.tree != tree {
             let (actual, stated) = (verified.tree.size.0, tree.size.0);
             return Err(invalid(format!(
-                "the uploaded files have {actual} bytes, but the size in the upload handle (HASH:SIZE) is {stated}; use the handle that the upload returned"
+                "the uploaded files have {actual} bytes, but the request's HASH:SIZE reference to them says {stated}; use the HASH:SIZE value that the upload returned"
             )));
         }
         Ok(verified)
@@ -355,7 +355,7 @@ fn check_limits(request: &Request) -> Result<(), ApiError> {
     };
     fits.then_some(()).ok_or_else(|| {
         invalid(format!(
-            "a request may have {MAX_BATCH_CHUNKS} chunks of 1 to {MAX_CHUNK_SIZE} bytes each, and {MAX_BATCH_BYTES} bytes in all"
+            "the storage request is outside the limits: a request may have {MAX_BATCH_CHUNKS} chunks of 1 to {MAX_CHUNK_SIZE} bytes each, and {MAX_BATCH_BYTES} bytes in all"
         ))
     })
 }

@@ -46,7 +46,7 @@ impl Authenticator {
     pub async fn authenticate(&self, request: &Parts) -> Result<Client, Problem> {
         if let Some(session) = self.sessions.find(&request.headers) {
             if is_from_other_origin(&request.headers) {
-                let detail = "a browser session is valid only on the service's own pages; send a token instead of the cookie";
+                let detail = "cross-origin request refused: a browser session is valid only on the service's own pages; send a token instead of the cookie";
                 return Err(Problem::new(ErrorKind::Denied, detail));
             }
             session.principal.check().map_err(|error| Problem::unauthorized(error.message))?;
@@ -75,7 +75,7 @@ impl Authenticator {
         let gateway = url.split_once("://").map_or("", |(_, authority)| authority);
         if without_port(gateway) != host || gateway == dashboard {
             let message = format!(
-                "a browser can open services only if the dashboard ({dashboard}) has the same host name as the service gateway ({url}) but a different port"
+                "cannot sign in to the service: a browser can open services only if the dashboard ({dashboard}) has the same host name as the service gateway ({url}) but a different port"
             );
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }

@@ -78,7 +78,7 @@ impl Proxy {
         let (mut parts, body) = request.into_parts();
         let host = headers::text(&parts.headers, "host").to_owned();
         if parts.method == Method::CONNECT || host.parse::<Authority>().is_err() {
-            let detail = "expected a request for /USER/NAME/ with a valid `Host` header";
+            let detail = "the request uses CONNECT or has no valid `Host` header; send an ordinary HTTP request for /USER/NAME/";
             return Err(Problem::new(ErrorKind::Invalid, detail));
         }
         parts.extensions.insert(ConnectInfo(self.peer));

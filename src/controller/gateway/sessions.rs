@@ -59,7 +59,7 @@ impl Sessions {
         let start = format!("{}{}:", self.cookie_start, percent_encode(owner.as_str()));
         if self.cookies(headers).any(|pair| !pair.starts_with(start.as_bytes())) {
             let message = format!(
-                "this browser has opened another user's service, whose pages could access the services of {owner} if you signed in to {owner}'s services in the same browser; use a private window, or restart the browser"
+                "cannot sign in to the services of {owner}: this browser has opened another user's service, whose pages could misuse the new session; use a private window, or restart the browser"
             );
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }

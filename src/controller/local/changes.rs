@@ -143,7 +143,7 @@ impl Changes {
         let left =
             Millis::from_secs(term.leases().left(worker, self.replica.clock.now()).0 / 1000 + 1);
         let message = format!(
-            "worker {name} is disconnected but its lease has not expired: it can be forgotten in {left}"
+            "worker {name} is disconnected but its lease has not expired, so it may still be running jobs: it can be forgotten in {left}"
         );
         Err(ApiError::new(ErrorKind::Conflict, message))
     }

@@ -54,6 +54,6 @@ pub(super) fn sweep_warning(spec: &JobSpec) -> Option<String> {
     let name = spec.sweep.as_ref()?.ignored_placeholder(&spec.command)?;
     // In a script, such text is more likely a format string.
     (!spec.env.contains_key(submit_context::SCRIPT)).then(|| {
-        format!("the sweep placeholder {{{name}}} is not replaced in a shell command or other text with spaces; use the environment variable, as in \"${name}\"")
+        format!("the sweep placeholder {{{name}}} is not replaced in a shell command or other text with spaces, so the job gets it literally; use the environment variable, as in \"${name}\"")
     })
 }

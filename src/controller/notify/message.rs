@@ -31,8 +31,12 @@ pub fn webhook(id: &str, notification: &Notification) -> Value {
 /// The sender or the recipient is not a valid address.
 pub fn mail(id: &str, from: &str, notification: &Notification) -> anyhow::Result<Message> {
     let (headline, details) = describe(notification, mail_literal);
-    let domain = mail_domain(from).context("the sender's address is invalid")?;
-    let to = notification.recipient.as_ref().context("the mail has no recipient")?;
+    let domain =
+        mail_domain(from).context("the mail destination's sender address (--from) is invalid")?;
+    let to = notification
+        .recipient
+        .as_ref()
+        .context("cannot send the notification mail: it has no recipient")?;
     let time = format!("Time: {}", json::rfc3339(notification.at.0));
     // This header stops automatic replies (RFC 3834).
     let automatic = HeaderName::new_from_ascii_str("Auto-Submitted");

@@ -51,11 +51,13 @@ pub fn check_url(url: &SecretValue, settings: &DestinationSettings) -> Result<St
     let url = parse(url)?;
     let query = url.query().unwrap_or_default();
     let problem = match (url.scheme(), settings.is_mail()) {
-        ("http" | "https", true) => "a webhook has no sender; leave out --from",
+        ("http" | "https", true) => {
+            "--from is only for mail destinations, and a webhook has no sender; leave out --from"
+        }
         ("smtp" | "smtps", false) => "a mail server needs the sender's address; add --from",
         ("smtp" | "smtps", true) if url.fragment().is_some() => "write `#` in the URL as %23",
         ("smtp" | "smtps", true) if !matches!(query, "" | "tls=required") => {
-            "the only parameter of a mail server's URL is `?tls=required`"
+            "unsupported URL parameter: the only parameter of a mail server's URL is `?tls=required`"
         }
         ("smtp" | "smtps", true) if url.username().is_empty() != url.password().is_none() => {
             "give both a user name and a password in the URL, or neither"

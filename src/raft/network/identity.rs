@@ -48,7 +48,7 @@ impl Identity {
             // Hashes are compared in constant time.
             if blake3::hash(header(metadata, TOKEN).as_bytes()) != expected {
                 return Err(Status::unauthenticated(format!(
-                    "controller {sender} does not present this cluster's token: give all controllers the same token"
+                    "controller {sender} does not present this cluster's token, so its request is rejected: give all controllers the same token"
                 )));
             }
         }

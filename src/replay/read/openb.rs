@@ -60,7 +60,7 @@ fn pod(row: &Row<'_>) -> Result<Job, ReadError> {
     let count: u32 = row.number("num_gpu", "a number of GPUs")?;
     let share = match count {
         0 => WHOLE,
-        _ => row.number("gpu_milli", "a number of thousandths of a GPU (1 to 1000)")?,
+        _ => row.number("gpu_milli", "a GPU share from 1 to 1000, where 1000 is a whole GPU")?,
     };
     if share == 0 || share > WHOLE {
         return Err(row.error(format!(

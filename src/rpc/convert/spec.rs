@@ -117,10 +117,13 @@ convert!(
         let mut set = IndexSet::new();
         for range in bounds.chunks(2) {
             let [first, last] = *range else {
-                return invalid(field, "a list of index ranges whose last range has no end");
+                return invalid(
+                    field,
+                    "invalid: the last range in its list of array indices has no end",
+                );
             };
             if first > last {
-                return invalid(field, "an index range that ends before it begins");
+                return invalid(field, "invalid: a range of array indices ends before it begins");
             }
             set.insert_range(first, last);
         }

@@ -11,7 +11,8 @@ use crate::rpc::proto;
 
 message!(Constraints <=> Constraints in "constraints." { conditions, exclude });
 convert!(Condition, String, |condition| condition.to_string(), |text, field| {
-    text.parse().or(invalid(field, "not a dependency that this version knows"))
+    text.parse()
+        .or(invalid(field, "invalid: this DRIGS version does not know that kind of job dependency"))
 });
 convert!(
     Sweep,

@@ -119,7 +119,7 @@ impl proto::hub_server::Hub for HubService {
             }
             (WorkerPrincipal::Joining(_), Err(malformed)) => Err(malformed),
             (WorkerPrincipal::Any | WorkerPrincipal::Worker(_), _) => {
-                let message = "this token is not a join token, so it need not be exchanged for a worker token: a worker can use it directly";
+                let message = "cannot issue a worker token: the given token is not a join token, and a worker can use it directly";
                 Err(ApiError::new(ErrorKind::Invalid, message))
             }
         };

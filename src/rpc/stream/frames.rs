@@ -131,7 +131,8 @@ async fn receive(
             Some(Kind::Abort(failure)) => return Err(ApiError::from_proto(failure, "abort")?),
             Some(Kind::Opened(_)) => {}
             Some(Kind::Request(_) | Kind::Answer(_)) => {
-                let problem = "a frame type that is not allowed on an open stream";
+                let problem =
+                    "invalid: a request or answer frame arrived after the stream was already open";
                 return Err(Malformed::Invalid { field: "frame.kind", problem }.into());
             }
             None => return Ok(()),

@@ -133,7 +133,9 @@ async fn first_frame(inbound: &mut Streaming<StreamFrame>) -> Result<Option<Kind
     let cause = match tokio::time::timeout(FIRST_FRAME_TIMEOUT, frames::next(inbound)).await {
         Ok(Ok(frame)) => return Ok(frame),
         Ok(Err(status)) => root_cause(&status),
-        Err(_) => format!("the frame did not arrive within {FIRST_FRAME_TIMEOUT:?}"),
+        Err(_) => {
+            format!("the stream's opening frame did not arrive within {FIRST_FRAME_TIMEOUT:?}")
+        }
     };
     Err(ApiError::new(ErrorKind::Invalid, format!("cannot read the stream's first frame: {cause}")))
 }

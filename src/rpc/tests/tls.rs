@@ -78,7 +78,7 @@ async fn peer_routes_require_a_controller_certificate() {
 
     let routes = services(Arc::new(Fake::default())).into_routes();
     let (inner, serving) = start(Services::default().merge(routes), load(dir, "own")).await;
-    let no_cert = "this call requires a controller certificate";
+    let no_cert = "this call requires a controller certificate, and the caller did not present one";
     assert_eq!(call(&inner, Some(client())).await, denied(no_cert));
     assert_eq!(call(&inner, Some(load(dir, "other"))).await, denied(no_cert));
     assert_eq!(call(&inner, Some(load(dir, "own"))).await, Ok(()));

@@ -80,14 +80,16 @@ impl Active<'_> {
         let downtime = view.now.since(last_heartbeat);
         let expiry = match self.job.spec.lost_after.unwrap_or_else(|| worker.default_lost_after()) {
             _ if worker.estranged => String::from(
-                "is never marked lost automatically after a cluster recovery or restore",
+                "the attempt is never marked lost automatically, because the cluster was recovered or restored",
             ),
-            LostAfter::Keep => String::from("is never marked lost automatically (lost_after keep)"),
+            LostAfter::Keep => String::from(
+                "the attempt is never marked lost automatically, because lost_after is `keep`",
+            ),
             LostAfter::After(length) => 'expiry: {
                 // The worker counts `lost_after` from its last contact with a leader.
                 let at = last_heartbeat.max(view.leading_since) + length + view.lease;
                 let at = expected_time(at, view.now);
-                let expiry = format!("will otherwise be marked lost {at} (lost_after {length})");
+                let expiry = format!("the attempt will be marked lost {at} (lost_after {length})");
                 let Some(run_lease) = run_lease else { break 'expiry expiry };
                 let ids = worker.renewers.all().map(|id| id.to_string()).collect::<Vec<_>>();
                 format!(
@@ -100,8 +102,7 @@ impl Active<'_> {
         let action = if attempt.stop.is_some() { "stops" } else { "continues" };
         let name = &worker.name;
         Some(format!(
-            "{id} may still be running on {name} (unreachable for {downtime}). The attempt {action} if the worker reconnects, \
-             and {expiry}. To mark it lost now, run `drigs worker forget {name}`"
+            "{id} may still be running on {name} (unreachable for {downtime}). The attempt {action} if the worker reconnects. Otherwise {expiry}. To mark it lost now, run `drigs worker forget {name}`"
         ))
     }
 

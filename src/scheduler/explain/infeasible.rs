@@ -57,7 +57,7 @@ pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) ->
         (1, _) => format!("no worker can run this job: {shortage}"),
         (_, 0) => format!("no worker can run a node of this {nodes}-node job: {shortage}"),
         (_, suitable) if suitable >= nodes => format!(
-            "{nodes} nodes requested, but no {nodes} suitable workers share a network (label `network`)"
+            "{nodes} nodes requested, but no {nodes} suitable workers share a network (have the same value of the label `network`)"
         ),
         (_, suitable) => format!(
             "{nodes} nodes requested, but the cluster has only {}{restriction}",
@@ -185,5 +185,5 @@ fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
     }
     let labels: Vec<String> =
         class.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    format!("no eligible worker is labelled {}", labels.join(", "))
+    format!("no eligible worker is labelled {}, as the job requires", labels.join(", "))
 }

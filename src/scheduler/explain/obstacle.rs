@@ -70,7 +70,7 @@ pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String>
         return Some(format!("no labels for the features {}", class.requirements.features_text()));
     }
     if let Some(taint) = class.taint(worker) {
-        return Some(format!("requires the job label taint={taint}"));
+        return Some(format!("tainted, so usable only by jobs with the label taint={taint}"));
     }
     if !worker.capabilities.contains(class.capabilities) {
         let missing = class.capabilities.without(worker.capabilities);

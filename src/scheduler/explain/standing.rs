@@ -47,7 +47,10 @@ fn line(own: &Standing, competitors: &[&Standing], group: String) -> String {
         names.push(format!("and {more} more"));
     }
     if !names.is_empty() {
-        text += &format!("; ranked higher and with waiting jobs: {}", names.join(", "));
+        text += &format!(
+            "; these have waiting jobs and a better fair-share rank: {}",
+            names.join(", ")
+        );
     }
     text
 }

@@ -24,7 +24,10 @@ pub(super) fn unavailable_gpus(
     let mut lines: Vec<String> = causes.by_ref().take(MAX_LISTED).map(|(line, _)| line).collect();
     let more: usize = causes.map(|(_, gpus)| gpus).sum();
     if more > 0 {
-        lines.push(format!("and {}, quarantined or with VRAM in use", counted(more, "more GPU")));
+        lines.push(format!(
+            "and {} unavailable because of quarantine or VRAM in use",
+            counted(more, "more GPU")
+        ));
     }
     lines
 }

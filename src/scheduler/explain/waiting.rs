@@ -59,7 +59,9 @@ impl Waiting<'_> {
                     .concat()
             }
             WaitReason::Priority => {
-                let summary = String::from("the free resources go to jobs ahead in the queue");
+                let summary = String::from(
+                    "the job is waiting because the free resources go to jobs ahead in the queue",
+                );
                 [vec![summary], self.obstacles()].concat()
             }
             WaitReason::Reserved => {
@@ -145,7 +147,9 @@ impl Waiting<'_> {
             None => format!("job {job}"),
         };
         match condition {
-            Condition::Started { .. } => format!("waiting for {awaited} to start (after)"),
+            Condition::Started { .. } => {
+                format!("waiting for {awaited} to start (dependency type `after`)")
+            }
             Condition::Task { kind, .. } => format!("waiting for {awaited} to finish ({kind})"),
             Condition::Corresponding(_) => format!(
                 "waiting for {} of {awaited} to succeed (aftercorr); each task of this job can start when the task with the same index has succeeded",
@@ -236,7 +240,10 @@ impl Waiting<'_> {
             let leaves_at = worker.leaves_at.filter(|at| *at > now && is_eligible)?;
             let limit = self.job.spec.time_limit.filter(|_| !self.window().may_start(id, now))?;
             let at = relative_time(leaves_at, now);
-            Some(format!("{} shuts down {at}, but the job's time limit is {limit}", worker.name))
+            Some(format!(
+                "{} shuts down {at}, but the job's time limit is {limit}, so the job might not finish there in time",
+                worker.name
+            ))
         };
         let leaving = self.worker_obstacles().into_iter().filter_map(leaves).take(MAX_LISTED);
         self.reservations().map(describe).chain(leaving).collect()
@@ -288,7 +295,7 @@ impl Waiting<'_> {
             .collect();
         holders.sort_unstable_by_key(|(end, worker, held)| (*end, held.attempt, *worker));
         let lines = holders.iter().take(MAX_LISTED).map(|holder| self.holder(holder));
-        lines.chain(more(holders.len(), "using resources that this job needs")).collect()
+        lines.chain(more(holders.len(), "task(s) using resources that this job needs")).collect()
     }
 
     fn holder(&self, (end, worker, held): &(Timestamp, WorkerId, Allocation)) -> String {

@@ -72,7 +72,7 @@ fn insufficient_resources() {
             3: QUEUED STARTING, 1 ahead
               the job will be placed in the next scheduling round
             4: QUEUED PRIORITY, 2 ahead
-              the free resources go to jobs ahead in the queue
+              the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (a): insufficient GPUs (2 requested, 0 free)
               1 worker (c): insufficient GPUs (2 requested, 1 free, 1 quarantined)
               1 worker (e): drained (new disk)
@@ -145,7 +145,7 @@ fn jobs_ahead_in_the_queue() {
               1.0.1 is using 4 CPUs on a; ends in 1h at the latest
             job 2 finished: CANCELLED
             3: QUEUED PRIORITY, 1 ahead
-              the free resources go to jobs ahead in the queue
+              the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (a): resources available
             4: QUEUED STARTING
               the job will be placed in the next scheduling round
@@ -230,7 +230,7 @@ fn infeasible_requests() {
             no worker can run this job: 3 GPUs with 8G of VRAM requested, but the largest worker has 2
             no worker can run this job: 40G of VRAM requested, but the largest t4 GPU has 16G
             no worker can run this job: no single worker has all of the requested CPUs, memory and GPUs
-            no worker can run this job: no eligible worker is labelled rack=1
+            no worker can run this job: no eligible worker is labelled rack=1, as the job requires
             3 nodes requested, but the cluster has only 2 suitable workers
             2 nodes requested, but the cluster has only 1 suitable worker
             feasible
@@ -256,7 +256,7 @@ fn infeasible_requests() {
         expect![[r#"
             no worker can run this job: no worker supports docker jobs
             2: QUEUED INFEASIBLE
-              no worker can run this job: no eligible worker is labelled rack=1
+              no worker can run this job: no eligible worker is labelled rack=1, as the job requires
             3: QUEUED NO_WORKERS, 2 ahead
               1 worker (a): not connected to the leader
         "#]],
@@ -338,19 +338,19 @@ fn retries_and_lost_attempts() {
             worker b is unreachable
             2: RUNNING PRIORITY, 1 ahead
               4 tasks: 1 running, 1 recovering, 2 queued
-              the free resources go to jobs ahead in the queue
+              the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (b): unreachable for 5m
               1 worker (a): resources available
               2.0.1 is running on a, started 5m ago
-              2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects, and will otherwise be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker forget b`
+              2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt will be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker forget b`
             2.1: RECOVERING RECOVERING
-              2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects, and will otherwise be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker forget b`
+              2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt will be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker forget b`
             2.2: QUEUED PRIORITY, 1 ahead
-              the free resources go to jobs ahead in the queue
+              the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (b): unreachable for 5m
               1 worker (a): resources available
             3: RECOVERING RECOVERING
-              3.0.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects, and is never marked lost automatically (lost_after keep). To mark it lost now, run `drigs worker forget b`
+              3.0.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt is never marked lost automatically, because lost_after is `keep`. To mark it lost now, run `drigs worker forget b`
             1 flaky: STARTING
             2 sweep: PRIORITY
             3 keep: RECOVERING
@@ -358,7 +358,7 @@ fn retries_and_lost_attempts() {
             task 2.1 waits again
             2: RUNNING PRIORITY, 1 ahead
               4 tasks: 1 running, 1 recovering, 2 queued
-              the free resources go to jobs ahead in the queue
+              the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (b): unreachable for 11m
               1 worker (a): resources available
               1 task requeued after a cluster failure
@@ -367,7 +367,7 @@ fn retries_and_lost_attempts() {
             task 2.0 waits again
             2: RECOVERING PRIORITY, 1 ahead
               4 tasks: 2 recovering, 2 queued
-              the free resources go to jobs ahead in the queue
+              the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (b): unreachable for 11m
               1 worker (a): resources available
               2 tasks requeued after a cluster failure

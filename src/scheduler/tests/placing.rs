@@ -212,13 +212,13 @@ fn a_tainted_worker_accepts_only_jobs_with_the_label() {
             1 wait: PRIORITY
             1 wait: INFEASIBLE
             4: QUEUED PRIORITY, 3 ahead
-              the free resources go to jobs ahead in the queue
-              1 worker (a): requires the job label taint=interactive
+              the job is waiting because the free resources go to jobs ahead in the queue
+              1 worker (a): tainted, so usable only by jobs with the label taint=interactive
               1 worker (b): resources available
             worker b drains
             4: QUEUED NO_WORKERS, 3 ahead
               1 worker (b): drained (x)
-              1 worker (a): requires the job label taint=interactive
+              1 worker (a): tainted, so usable only by jobs with the label taint=interactive
         "#]],
     );
     check(

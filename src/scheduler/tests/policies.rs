@@ -185,7 +185,7 @@ fn report_49_gangs_only_form_where_workers_reach_each_other() {
             1.0 -> b + c ranks 1..2
             1 wait: INFEASIBLE
             2: QUEUED INFEASIBLE
-              3 nodes requested, but no 3 suitable workers share a network (label `network`)
+              3 nodes requested, but no 3 suitable workers share a network (have the same value of the label `network`)
         "#]],
     );
 }
@@ -576,7 +576,7 @@ fn no_preemption_on_workers_that_the_job_cannot_use() {
             2 wait: RESOURCES
             3: QUEUED RESOURCES
               b: reserved for other users (demo: ends in 2h)
-              a shuts down in 30m, but the job's time limit is 1h
+              a shuts down in 30m, but the job's time limit is 1h, so the job might not finish there in time
               2 workers (a, b): insufficient CPUs (2 requested, 0 free)
               1.0.1 is using 2 CPUs on a; ends in 10m at the latest
               2.0.1 is using 2 CPUs on b; no time limit
@@ -596,7 +596,7 @@ fn no_backfill_reservation_on_a_worker_that_shuts_down() {
             2.0 -> notebook gpu 0
             1 wait: RESERVED
             1: QUEUED RESOURCES
-              notebook shuts down in 5m, but the job's time limit is 1h
+              notebook shuts down in 5m, but the job's time limit is 1h, so the job might not finish there in time
               1 worker (notebook): insufficient GPUs (8 requested, 7 free)
               2.0.1 is using 1 GPU, 1 CPU on notebook; ends in 10s at the latest
         "#]],

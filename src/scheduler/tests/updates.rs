@@ -63,10 +63,10 @@ fn jobs_run_only_on_their_queues_workers_that_they_do_not_exclude() {
             1.1: QUEUED RESOURCES
               1 worker (b): insufficient CPUs (1 requested, 0 free)
               1 worker (a): excluded by the job (--exclude)
-              1 worker (c): outside the set of workers that the job's queue may use
+              1 worker (c): excluded by the worker list of the job's queue
               1.0.1 is using 1 CPU on b; no time limit
             2: QUEUED INFEASIBLE
-              no worker can run this job: every worker is excluded by the job (--exclude) or outside the set of workers that the job's queue may use
+              no worker can run this job: every worker is excluded by the job (--exclude) or excluded by the worker list of the job's queue
             3: QUEUED INFEASIBLE
               no worker can run this job: 2 CPUs requested, but the largest worker has 1 (the job's queue and --exclude allow 2 of 3 workers)
             1.1 -> c
@@ -99,8 +99,8 @@ fn explain_names_each_condition() {
         expect![[r#"
             feature level 10
             2: PENDING DEPENDENCY
-              waiting for job 1 to start (after)
-              waiting for task 1.2 to start (after)
+              waiting for job 1 to start (dependency type `after`)
+              waiting for task 1.2 to start (dependency type `after`)
               waiting for task 1.1 to finish (afterany)
               waiting for job 1, which has the same name and user, to finish (singleton)
             3: PENDING DEPENDENCY

@@ -168,7 +168,7 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
               gpu-0 on w2 is quarantined: Xid 79
               gpu-0 on w3 is quarantined: Xid 79
               gpu-0 on w4 is quarantined: Xid 79
-              and 3 more GPUs, quarantined or with VRAM in use
+              and 3 more GPUs unavailable because of quarantine or VRAM in use
         "#]],
     );
 }

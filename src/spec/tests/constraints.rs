@@ -81,8 +81,8 @@ fn invalid_values_are_explained() {
         --sweep: "l-r" is not a parameter name; use letters, digits and `_`, not starting with a digit or DRIGS_
         --sweep: `a` is given twice; list all its values at once
         --sweep: `a` is also an environment variable or secret of the job; rename one
-        --array: the sweep has the tasks 0-1, but no task 2; leave out the indices of --array
-        --max-running: requires an array (--array) or a sweep (--sweep)
+        --array: the array index 2 is too high: the sweep has the tasks 0-1, but no task 2; leave out the indices of --array
+        --max-running: a limit on concurrent tasks requires an array (--array) or a sweep (--sweep)
         --sweep: the sweep's 1002001 combinations of parameter values exceed the limit of 1000000 tasks (one task per combination)
         --sweep: 68.3K exceeds the limit of 64K
     "#]].assert_eq(&errors.concat());

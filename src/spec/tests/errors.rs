@@ -9,15 +9,22 @@ fn job_file_errors_have_locations() {
         expect!["job.yaml:3:3: unknown key `gpuz`; did you mean `gpus`?"],
     );
     file("nmae: x", expect!["job.yaml:1:1: unknown key `nmae`; did you mean `name`?"]);
-    file("gpus: 2", expect!["job.yaml:1:1: unknown key `gpus` here; it belongs under `resources`"]);
+    file(
+        "gpus: 2",
+        expect![
+            "job.yaml:1:1: unknown key `gpus` in this section; the key belongs under `resources`"
+        ],
+    );
     file(
         "entrypoint: ls",
-        expect!["job.yaml:1:1: unknown key `entrypoint` here; it belongs under `execution`"],
+        expect![
+            "job.yaml:1:1: unknown key `entrypoint` in this section; the key belongs under `execution`"
+        ],
     );
     file(
         "resources: {queue: x}",
         expect![
-            "job.yaml:1:13: unknown key `queue` here; it belongs at the top level of the job file"
+            "job.yaml:1:13: unknown key `queue` in this section; the key belongs at the top level of the job file"
         ],
     );
     file(
@@ -39,7 +46,7 @@ fn job_file_errors_have_locations() {
     file(
         "resources: {memory: 5 apples}",
         expect![[
-            r#"job.yaml:1:21: `5 apples` is not an amount of memory (such as 512M, 16GB or 1.5T)"#
+            r#"job.yaml:1:21: `5 apples` is invalid: expected an amount of memory (such as 512M, 16GB or 1.5T)"#
         ]],
     );
     file(
@@ -102,7 +109,7 @@ fn job_file_errors_have_locations() {
             r#"job.yaml: nothing to run: give the command after `--`, a script, or a file with `execution.entrypoint`"#
         ]],
     );
-    file("", expect!["job.yaml: is empty; a job needs `execution.entrypoint`"]);
+    file("", expect!["job.yaml: the job file is empty; a job needs `execution.entrypoint`"]);
     file("- a", expect!["job.yaml:1:1: expected a mapping, found a list"]);
     file("name: x\nname: y", expect!["job.yaml:2:1: duplicate mapping key: name"]);
     file("name: 'x", expect!["job.yaml:1:7: unclosed quote"]);
@@ -239,7 +246,7 @@ fn scripts() {
     script(
         "#!/bin/sh\n#DRIGS --mem 3x\nls",
         expect![[
-            r#"bin/job.sh:2: --mem: `3x` is not an amount of memory (such as 512M, 16GB or 1.5T)"#
+            r#"bin/job.sh:2: --mem: `3x` is invalid: expected an amount of memory (such as 512M, 16GB or 1.5T)"#
         ]],
     );
     script(
@@ -253,7 +260,7 @@ fn scripts() {
     script(
         "#!/bin/sh\n#SBATCH -t soon\nls",
         expect![[
-            r#"bin/job.sh:2: --time: `soon` is not a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)"#
+            r#"bin/job.sh:2: --time: `soon` is invalid: expected a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)"#
         ]],
     );
     script(

@@ -267,19 +267,21 @@ fn flags_for_resources() {
     flags(
         "-N any --gpus-per-node 2",
         expect![
-            "--gpus-per-node: cannot be combined with `nodes: any`; set the total number of GPUs"
+            "--gpus-per-node: a GPU count per node cannot be combined with `nodes: any`; set the total number of GPUs"
         ],
     );
     flags(
         "-G 1 --gpu-sharing",
         expect![
-            "--gpu-sharing: requires `gpu_memory` (--gpu-mem), the amount of VRAM to allocate on each shared GPU"
+            "--gpu-sharing: GPU sharing requires `gpu_memory` (--gpu-mem), the amount of VRAM to allocate on each shared GPU"
         ],
     );
     flags("-G 0 --gpu-mem 1G", expect!["--gpu-mem: GPU memory is requested, but `gpus` is 0"]);
     flags(
         "--mem 9999999T",
-        expect!["line: --mem: `9999999T` is not an amount of memory (such as 512M, 16GB or 1.5T)"],
+        expect![
+            "line: --mem: `9999999T` is invalid: expected an amount of memory (such as 512M, 16GB or 1.5T)"
+        ],
     );
     flags(
         "-c nan",
@@ -494,7 +496,9 @@ fn flags_for_running_and_ending() {
     );
     flags(
         "--retry-on signal",
-        expect!["--retry-on: requires a retry count; add `--retry 3`, or `max: 3` in a job file"],
+        expect![
+            "--retry-on: a retry condition requires a retry count; add `--retry 3`, or `max: 3` in a job file"
+        ],
     );
     flags("-t 0", expect!["--time: must be longer than 0"]);
     flags("--lost-after 0", expect!["--lost-after: must be at least 1s"]);
@@ -676,12 +680,17 @@ fn distributed_jobs() {
     );
     flags(
         "-G 2 --backend distributed --container cuda --launcher drigs",
-        expect!["--launcher: must be `torchrun` for a distributed job in a container"],
+        expect!["--launcher: the launcher must be `torchrun` for a distributed job in a container"],
     );
-    flags("-N 4 --ranks 2", expect!["--ranks: must be at least 4 (one rank per node), not 2"]);
+    flags(
+        "-N 4 --ranks 2",
+        expect!["--ranks: the number of ranks must be at least 4 (one rank per node), not 2"],
+    );
     flags(
         "-N any -G 4 --ranks 2",
-        expect!["--ranks: must be 4, not 2: with `nodes: any` there is one rank per GPU"],
+        expect![
+            "--ranks: the number of ranks must be 4, not 2: with `nodes: any` there is one rank per GPU"
+        ],
     );
     flags(
         "--launcher slurm",

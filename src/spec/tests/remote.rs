@@ -142,7 +142,9 @@ fn invalid_flags_are_reported() {
     flags("--ready-path /health", expect!["--ready-path: requires a service name (--service)"]);
     flags(
         "--service chat --ready-path health",
-        expect!["--ready-path: must be a URL path such as /health, of at most 1024 characters"],
+        expect![
+            "--ready-path: the readiness check must be a URL path such as /health, of at most 1024 characters"
+        ],
     );
     flags(
         "--checkpoint-sync --checkpoint-dir ../saved",
@@ -156,11 +158,13 @@ fn invalid_flags_are_reported() {
 fn invalid_keys_are_reported() {
     file(
         "{execution: {entrypoint: job}, files_handle: abc}",
-        expect!["job.yaml:1:46: `abc` is not the handle of an upload (HASH:SIZE)"],
+        expect![
+            "job.yaml:1:46: `abc` is invalid: expected HASH:SIZE, as returned by a file upload (POST /v1/files)"
+        ],
     );
     file(
         "{execution: {entrypoint: job}, checkpoint: {sync: true, enabled: false}}",
-        expect!["job.yaml:1:51: requires checkpoints to be enabled"],
+        expect!["job.yaml:1:51: checkpoint sync requires checkpoints to be enabled"],
     );
 }
 

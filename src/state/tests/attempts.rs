@@ -76,17 +76,17 @@ fn a_placement_that_no_longer_fits_is_refused() {
          show",
         expect![[r#"
             place 9.0 on a: NO, no job 9; `drigs jobs -a` lists them
-            place 1.1 on a: NO, task 1.1 is not waiting for a placement
-            place 1.0: NO, task 1.0 is not waiting for a placement
+            place 1.1 on a: NO, task 1.1 cannot be assigned to a worker, because it is not waiting to be scheduled
+            place 1.0: NO, task 1.0 cannot be assigned to a worker, because it is not waiting to be scheduled
             place 1.0 on w9: NO, no worker w9; `drigs workers` lists them
-            place 1.0 on b epoch 1: NO, the request is for a stale epoch of worker w2; a worker gets a new epoch when it reboots
+            place 1.0 on b epoch 1: NO, the request is out of date: it names a stale epoch of worker w2, which has since rebooted or lost its jobs
             place 1.0 on a cpus 5: NO, worker w1 does not have enough free resources for task 1.0
             place 1.0 on a mem 9G: NO, worker w1 does not have enough free resources for task 1.0
             place 1.0 on a cpus 2 on a cpus 1: NO, worker w1 does not have enough free resources for task 1.0
-            place 3.0 on a: NO, task 3.0 is not waiting for a placement
-            place 4.0 on a: NO, task 4.0 is not waiting for a placement
+            place 3.0 on a: NO, task 3.0 cannot be assigned to a worker, because it is not waiting to be scheduled
+            place 4.0 on a: NO, task 4.0 cannot be assigned to a worker, because it is not waiting to be scheduled
             1.0.1 placed
-            place 1.0 on a gpu 1: NO, task 1.0 is not waiting for a placement
+            place 1.0 on a gpu 1: NO, task 1.0 cannot be assigned to a worker, because it is not waiting to be scheduled
             place 2.0 on a gpu 0: NO, worker w1 does not have enough free resources for task 2.0
             place 2.0 on a gpu 1,1: NO, worker w1 does not have enough free resources for task 2.0
             place 2.0 on a gpu 1 share 0B: NO, worker w1 does not have enough free resources for task 2.0
@@ -213,7 +213,7 @@ fn stale_reports_are_rejected() {
             1.0.1 placed
             start 1.0.2 on a: NO, attempt 1.0.2 has ended or was replaced
             start 1.0.1 on b: NO, attempt 1.0.1 is not active on worker w2
-            start 1.0.1 on a epoch 2: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
+            start 1.0.1 on a epoch 2: NO, the request is out of date: it names a stale epoch of worker w1, which has since rebooted or lost its jobs
             end 1.0.1 on b ok: NO, attempt 1.0.1 is not active on worker w2
             1.0.1 ended: EXIT 1
             task 1.0 waits again

@@ -24,7 +24,7 @@ fn after_waits_for_a_start_or_an_end() {
         expect![[r#"
             feature level 10
             1.0.1 placed
-            place 2.0 on a: NO, task 2.0 is not waiting for a placement
+            place 2.0 on a: NO, task 2.0 cannot be assigned to a worker, because it is not waiting to be scheduled
             1.0.1 started
             job 2 unblocked
             1.1.1 placed
@@ -103,7 +103,7 @@ fn aftercorr_releases_and_fails_single_tasks() {
             task 1.0 finished: SUCCESS
             1.1.1 ended: EXIT 1
             task 1.1 finished: EXIT 1
-            place 2.2 on a: NO, task 2.2 is not waiting for a placement
+            place 2.2 on a: NO, task 2.2 cannot be assigned to a worker, because it is not waiting to be scheduled
             2.0.1 placed
             requeue-in 2 failed: NO, job 2 depends on aftercorr:1, which can no longer be satisfied; first requeue the tasks that the dependency names, or submit the job again without the dependency
             tasks 1.1 are queued again

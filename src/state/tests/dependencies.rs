@@ -26,7 +26,7 @@ fn each_kind_of_dependency_waits_for_its_end() {
          end 2.0.1 exit 1
          show",
         expect![[r#"
-            place 3.0 on a: NO, task 3.0 is not waiting for a placement
+            place 3.0 on a: NO, task 3.0 cannot be assigned to a worker, because it is not waiting to be scheduled
             1.0.1 placed
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
@@ -169,7 +169,7 @@ fn a_dependent_may_be_cancelled_or_held_meanwhile() {
             task 1.0 finished: SUCCESS
             job 1 finished: COMPLETED
             job 3 unblocked
-            place 3.0 on a: NO, task 3.0 is not waiting for a placement
+            place 3.0 on a: NO, task 3.0 cannot be assigned to a worker, because it is not waiting to be scheduled
             job 3 released
             3.0.1 placed
             tasks 2.0 are queued again

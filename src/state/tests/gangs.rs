@@ -45,7 +45,7 @@ fn a_gang_is_placed_whole_or_not_at_all() {
             task 2.0 finished: SUCCESS
             job 2 finished: COMPLETED
             1.0.1 placed
-            place 1.0 on a on b: NO, task 1.0 is not waiting for a placement
+            place 1.0 on a on b: NO, task 1.0 cannot be assigned to a worker, because it is not waiting to be scheduled
             job 1 gang: SCHEDULED
             job 2 small: COMPLETED, completed 0
             task 1.0: SCHEDULED as 1 on a on b ranks 1..2

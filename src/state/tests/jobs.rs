@@ -96,11 +96,11 @@ fn a_held_job_waits_for_its_release() {
          prio 2 5
          show",
         expect![[r#"
-            place 1.0 on a: NO, task 1.0 is not waiting for a placement
+            place 1.0 on a: NO, task 1.0 cannot be assigned to a worker, because it is not waiting to be scheduled
             job 1 released
             1.0.1 placed
             job 2 held
-            place 2.0 on a: NO, task 2.0 is not waiting for a placement
+            place 2.0 on a: NO, task 2.0 cannot be assigned to a worker, because it is not waiting to be scheduled
             hold 9: NO, no job 9; `drigs jobs -a` lists them
             release 9: NO, no job 9; `drigs jobs -a` lists them
             1.0.1 ended: SUCCESS
@@ -394,9 +394,9 @@ fn the_feature_level_only_rises() {
          level 2
          level 2",
         expect![[r#"
-            level 1: NO, feature level 1 is not above the current level of the cluster, which can only be raised
+            level 1: NO, cannot raise the cluster to feature level 1: it is already at that level or higher
             feature level 2
-            level 2: NO, feature level 2 is not above the current level of the cluster, which can only be raised
+            level 2: NO, cannot raise the cluster to feature level 2: it is already at that level or higher
         "#]],
     );
 }

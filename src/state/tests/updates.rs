@@ -142,7 +142,7 @@ fn either_the_update_or_the_start_wins() {
         expect![[r#"
             feature level 10
             job 1 updated
-            place 1.0 on a cpus 1 revision 0: NO, job 1 was updated after this placement was planned
+            place 1.0 on a cpus 1 revision 0: NO, job 1 was updated after the scheduler chose workers for it, so that choice is discarded
             1.0.1 placed
             update 1 cpus 3: NO, job 1 has started, so its resources cannot be changed; to restart it with other settings, run `drigs hold 1` and `drigs requeue 1`, then update and release it
             job 1 updated

@@ -33,7 +33,7 @@ fn an_unreachable_worker_keeps_its_attempts_until_timeout() {
             1.0.1 placed
             2.0.1 placed
             giveup 1.0.1: NO, worker w1 is connected, so its attempts cannot be marked as lost
-            silence a epoch 2: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
+            silence a epoch 2: NO, the request is out of date: it names a stale epoch of worker w1, which has since rebooted or lost its jobs
             worker a is unreachable
             silence a: nothing
             job 1 one: RECOVERING
@@ -87,14 +87,14 @@ fn a_new_epoch_ends_old_attempts() {
             job 1 one: RUNNING
             task 1.0: RUNNING as 1 on a running
             worker a w1 e3: 15/16 CPUs, 16G/16G memory
-            worker a epoch 2: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
+            worker a epoch 2: NO, the request is out of date: it names a stale epoch of worker w1, which has since rebooted or lost its jobs
             job 1 one: RECOVERING
             task 1.0: RECOVERING, 0 own failures, 1 others, avoids a
             worker a w1 e4: 8/8 CPUs, 16G/16G memory
             end 1.0.1 on a epoch 3 ok: NO, attempt 1.0.1 has ended or was replaced
-            silence a epoch 3: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
-            back a epoch 3: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
-            gpus a 1xT4:16G epoch 3: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
+            silence a epoch 3: NO, the request is out of date: it names a stale epoch of worker w1, which has since rebooted or lost its jobs
+            back a epoch 3: NO, the request is out of date: it names a stale epoch of worker w1, which has since rebooted or lost its jobs
+            gpus a 1xT4:16G epoch 3: NO, the request is out of date: it names a stale epoch of worker w1, which has since rebooted or lost its jobs
             worker a drains
             job 1 one: RECOVERING
             task 1.0: RECOVERING, 0 own failures, 1 others, avoids a
@@ -138,7 +138,7 @@ fn one_uuid_is_one_worker() {
          worker b uuid 1 epoch 2
          show",
         expect![[r#"
-            worker b uuid 1 epoch 1: NO, the request is for a stale epoch of worker w1; a worker gets a new epoch when it reboots
+            worker b uuid 1 epoch 1: NO, the request is out of date: it names a stale epoch of worker w1, which has since rebooted or lost its jobs
             worker b w1 e2: 8/8 CPUs, 16G/16G memory
         "#]],
     );
@@ -159,13 +159,13 @@ fn a_gpu_has_one_machine() {
          worker a gpus 1xA100:80G
          show",
         expect![[r#"
-            worker b gpus 1xT4:16G of a: NO, GPU GPU-a-T4-0 is claimed by two workers
-            worker b gpus 1xT4:16G gpus 1xT4:16G: NO, GPU GPU-b-T4-0 is claimed by two workers
-            gpus b 1xT4:16G of a: NO, GPU GPU-a-T4-0 is claimed by two workers
+            worker b gpus 1xT4:16G of a: NO, GPU GPU-a-T4-0 is claimed by two workers; only one worker may manage a GPU
+            worker b gpus 1xT4:16G gpus 1xT4:16G: NO, GPU GPU-b-T4-0 is claimed by two workers; only one worker may manage a GPU
+            gpus b 1xT4:16G of a: NO, GPU GPU-a-T4-0 is claimed by two workers; only one worker may manage a GPU
             worker a is unreachable
             GPUs of b updated
-            back a: NO, GPU GPU-a-T4-0 is claimed by two workers
-            worker a gpus 2xT4:16G: NO, GPU GPU-a-T4-0 is claimed by two workers
+            back a: NO, GPU GPU-a-T4-0 is claimed by two workers; only one worker may manage a GPU
+            worker a gpus 2xT4:16G: NO, GPU GPU-a-T4-0 is claimed by two workers; only one worker may manage a GPU
             worker a w1 e1: 8/8 CPUs, 16G/16G memory, gpu 0 80G/80G
             worker b w2 e1: 8/8 CPUs, 16G/16G memory, gpu 0 16G/16G
         "#]],
@@ -185,13 +185,13 @@ fn a_gpu_has_one_machine() {
         expect![[r#"
             1.0.1 placed
             worker a is unreachable
-            worker b gpus 1xT4:16G of a: NO, GPU GPU-a-T4-0 is claimed by two workers
+            worker b gpus 1xT4:16G of a: NO, GPU GPU-a-T4-0 is claimed by two workers; only one worker may manage a GPU
             1.0.1 ended: NODE_LOST (its worker was out of touch for too long)
             task 1.0 waits again
-            back a: NO, GPU GPU-a-T4-0 is claimed by two workers
+            back a: NO, GPU GPU-a-T4-0 is claimed by two workers; only one worker may manage a GPU
             worker b is unreachable
             worker a is back
-            back b: NO, GPU GPU-a-T4-0 is claimed by two workers
+            back b: NO, GPU GPU-a-T4-0 is claimed by two workers; only one worker may manage a GPU
         "#]],
     );
 }

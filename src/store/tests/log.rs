@@ -98,7 +98,7 @@ fn corruption_is_detected() {
         ),
         ("DELETE FROM entries WHERE idx = 5", "entry 5 is missing"),
         ("DELETE FROM entries WHERE idx = 0", "entry 0 is missing"),
-        ("UPDATE head SET vote_node = 3", "the vote does not match its checksum"),
+        ("UPDATE head SET vote_node = 3", "the stored Raft vote does not match its checksum"),
         ("PRAGMA application_id = 5", "not a DRIGS database"),
         ("PRAGMA user_version = 99", "newer DRIGS"),
     ];

@@ -32,7 +32,7 @@ impl Membership {
             Some(Relation::Same) => return Ok(false),
             None | Some(Relation::Newer) => {}
             Some(Relation::Older | Relation::Rival) => anyhow::bail!(
-                "cannot join cluster {cluster}: this worker has already joined a later or conflicting restore of that cluster; check --join"
+                "cannot join cluster {cluster}: this worker already belongs to a newer or conflicting copy of that cluster, made by a recovery or restore; check --join"
             ),
             // An operator has declared the previous cluster gone, and the new cluster's terms are unrelated.
             Some(Relation::Stranger) => identity.stamp = AssignmentStamp::default(),

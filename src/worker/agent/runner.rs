@@ -196,8 +196,10 @@ impl Runner {
     /// Returns why this worker currently cannot start jobs (it is unhealthy, or its machine is about to terminate), or `None` if it
     /// can.
     fn start_blocker(&self) -> Option<String> {
-        let terminating =
-            self.termination.is_announced().then_some("the machine is about to terminate");
+        let terminating = self
+            .termination
+            .is_announced()
+            .then_some("the machine is about to terminate (it received a termination notice)");
         terminating.or(self.health.problem()).map(str::to_owned)
     }
 

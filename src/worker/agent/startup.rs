@@ -24,7 +24,10 @@ pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
         let shims = orphans::shims_of(&root);
         if !shims.is_empty() {
             let jobs = shims.len();
-            warn!(jobs, "killing jobs left over from a deleted data directory");
+            warn!(
+                jobs,
+                "killing jobs left over from an earlier worker whose data directory was deleted"
+            );
         }
         orphans::terminate(Proof { prepared: None, known: &shims })
     });

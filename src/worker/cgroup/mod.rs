@@ -176,7 +176,7 @@ impl Groups {
             None => {
                 let reason =
                     self.problems.first().map(|reason| format!(" ({reason})")).unwrap_or_default();
-                format!("process tree; cgroups are unavailable{reason}")
+                format!("process tree tracking only, because cgroups are unavailable{reason}")
             }
         };
         let has = |feature: fn(&ParentCgroup) -> bool| self.parents.iter().any(feature);

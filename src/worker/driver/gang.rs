@@ -195,9 +195,10 @@ pub fn obstacle(assignment: &Assignment, gang: Option<&Gang>) -> Option<Ending> 
     match gang {
         _ if spec.backend != Backend::Distributed => None,
         // Older controllers accept this combination.
-        _ if spec.container.is_some() && spec.launcher() == Launcher::Drigs => {
-            end(EndReason::StartFailed, "ranks in containers need the launcher `torchrun`".into())
-        }
+        _ if spec.container.is_some() && spec.launcher() == Launcher::Drigs => end(
+            EndReason::StartFailed,
+            "a distributed job's ranks in containers need the launcher `torchrun`".into(),
+        ),
         None => end(
             EndReason::NodeLost,
             "the controllers are too old to send a rendezvous address; upgrade them".into(),

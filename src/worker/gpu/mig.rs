@@ -15,7 +15,7 @@ pub fn quarantine_repartitioned<'a>(
             continue;
         }
         let reason = format!(
-            "the MIG layout changed while {attempt} was running; waiting for that attempt to end"
+            "the MIG layout changed while {attempt} was running; the GPU is unavailable until that attempt ends"
         );
         let GpuSnapshot { gpus, cards, .. } = snapshot;
         let is_same_card = |uuid: &GpuUuid| cards.get(uuid) == cards.get(old);

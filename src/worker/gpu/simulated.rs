@@ -206,7 +206,7 @@ mod tests {
         check(
             "2xFoo-lots",
             expect![[r#"
-            `lots` is not an amount of memory (such as 512M, 16GB or 1.5T)
+            `lots` is invalid: expected an amount of memory (such as 512M, 16GB or 1.5T)
         "#]],
         );
     }

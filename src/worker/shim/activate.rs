@@ -111,5 +111,5 @@ fn merge(env: &mut Variables, name: &str, value: &str) -> Option<String> {
     if env.get(name).is_none_or(|old| name.ends_with("PATH") && value.contains(old)) {
         env.insert(name.to_owned(), value.to_owned());
     }
-    (env[name] != value).then(|| format!("conda's {name} is not used, because the job already sets that variable; submit with `-e {name}` to use the value from your shell"))
+    (env[name] != value).then(|| format!("the conda environment's value of {name} is not used, because the job already sets that variable; submit with `-e {name}` to use the value from your shell"))
 }

@@ -162,7 +162,7 @@ impl Download {
         })?;
         let token = values.remove(JOB_TOKEN);
         let variables = values.iter().map(|(name, value)| (name.as_str(), value.0.as_slice()));
-        let context = String::from("cannot keep the secrets in memory");
+        let context = String::from("cannot prepare the job's secrets as environment variables");
         let store = || {
             let env = SecretEnv::new(variables)?;
             token.iter().try_for_each(|token| env.add(steps::TOKEN, &token.0))?;

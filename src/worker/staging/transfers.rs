@@ -155,7 +155,7 @@ impl Transfers {
             upload::fail(
                 &mut outcome,
                 true,
-                "the worker rebooted or lost the job before the artifacts were uploaded",
+                "the worker rebooted or lost track of the job before the artifacts were uploaded",
             );
         }
         outcome

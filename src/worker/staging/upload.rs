@@ -115,7 +115,7 @@ impl Upload {
                 .map(|it| self.data_dir.finished().join(it));
             let path = archived.unwrap_or(path);
             outcome.append_message(&format!(
-                "the job's files remain on {} in {}",
+                "the job's files remain on worker {} in {}",
                 self.worker,
                 path.display()
             ));
@@ -172,7 +172,8 @@ fn describe_omissions(walked: Walked, expects_all: bool) -> Option<String> {
     let mut problems: Vec<String> = missing.chain(walked.refused).collect();
     if problems.len() > MAX_PATHS_LISTED {
         problems.truncate(MAX_PATHS_LISTED);
-        problems.push(String::from("more paths, not listed here, were not uploaded"));
+        problems
+            .push(String::from("further artifact paths were also not uploaded (list truncated)"));
     }
     if !problems.is_empty() && walked.entries > 0 {
         problems.push(String::from("the other artifacts were uploaded"));

@@ -142,7 +142,7 @@ impl Owner {
                 "a worker that does not run as root cannot reach a container's loopback address; make the job listen on 0.0.0.0"
             }
             (false, None) => {
-                "the job shares the port with another process, or listens on an address that the worker does not have; use another port on 127.0.0.1"
+                "the job shares the port with another process, or listens on an address that the worker does not have; make the job listen on 127.0.0.1 with another port"
             }
         });
         let addresses = match only {

@@ -34,7 +34,7 @@ fn conda_activation_does_not_replace_the_users_variables() {
     project.write("ml/conda-meta/state", r#"{"env_vars": {"DATA": "/data"}}"#);
     project.write("ml/bin/tool", "#!/bin/sh\necho $CONDA_DEFAULT_ENV $CUDA_HOME $CC $DATA\n");
     let output = project.run("chmod +x ml/bin/tool; CONDA_PREFIX=$PWD/ml job -e CC=cc -- tool");
-    let notice = "drigs: conda's CC is not used, because the job already sets that variable; submit with `-e CC` to use the value from your shell";
+    let notice = "drigs: the conda environment's value of CC is not used, because the job already sets that variable; submit with `-e CC` to use the value from your shell";
     assert_eq!(output, format!("{notice}\nml ~/ml cc /data\n"));
 }
 

@@ -275,7 +275,9 @@ impl Watcher {
         let blind = if part.holders.is_none() {
             Some("the driver does not list the processes that use VRAM")
         } else if !self.owners.knows_pids {
-            Some("the worker runs in a container, and the driver reports host pids")
+            Some(
+                "the worker runs in a container, and the driver reports host pids, which the worker cannot match to jobs",
+            )
         } else if users.iter().any(|user| user.memory.is_none()) {
             Some("the driver does not report VRAM usage per process")
         } else {

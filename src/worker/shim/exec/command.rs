@@ -171,7 +171,9 @@ impl Pipes {
     /// Buffers input for the command. Fails if the client ignores flow control.
     pub fn queue_input(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.consumed + self.input.len() + bytes.len() > STDIN_WINDOW {
-            return Err(io::Error::other("the client sent too much unacknowledged input"));
+            return Err(io::Error::other(
+                "the `drigs exec` client ignored flow control and sent too much unacknowledged input",
+            ));
         }
         self.input.extend_from_slice(bytes);
         Ok(())

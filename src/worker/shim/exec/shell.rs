@@ -62,8 +62,8 @@ fn serve(
     let notice = job.checkpoints.as_ref().and_then(|checkpoints| checkpoints.notice);
     session.checkpoint_signal = notice.and_then(|notice| Signal::from_named_raw(notice.signal));
     let request = session.wait_for_client(ATTACH_TIMEOUT);
-    let request =
-        request.ok_or_else(|| io::Error::other("`drigs shell` did not connect to this job"))?;
+    let request = request
+        .ok_or_else(|| io::Error::other("`drigs shell` did not connect to this job in time"))?;
 
     let mut launch = job.clone();
     if let Some(container) = &job.container {

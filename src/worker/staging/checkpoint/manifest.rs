@@ -26,7 +26,9 @@ pub struct Manifest {
 
 impl Manifest {
     pub async fn read(tree: &Tree) -> blob::Result<Manifest> {
-        let corrupt = || blob::Error::Corrupt(format!("the checkpoint has no valid {FILE}"));
+        let corrupt = || {
+            blob::Error::Corrupt(format!("the checkpoint has no valid {FILE} (its manifest file)"))
+        };
         let range = tree.select(Path::new(FILE)).await?.range;
         let pieces: Vec<_> =
             tree.read(range.start..range.end.min(range.start + MAX_BYTES)).try_collect().await?;
