@@ -60,8 +60,8 @@ struct Pending {
 }
 
 impl NameState {
-    /// Decides whether a new DNS lookup of this name may start, and if so records its start. Returns `false` if a recent lookup
-    /// is still pending or too many are running.
+    /// Registers the start of a DNS lookup of this host name. Returns `false`, and changes nothing, if the caller must not start
+    /// one because a recent lookup is still pending or too many are running.
     fn begin(&mut self, now: Instant) -> bool {
         let is_recent = self.pending.is_some_and(|pending| now < pending.latest + RETRY_INTERVAL);
         if is_recent || self.threads >= MAX_THREADS_PER_NAME {
@@ -121,9 +121,11 @@ fn start_lookup(name: &str) -> watch::Receiver<NameState> {
     state.subscribe()
 }
 
-/// Resolves `host:port` to socket addresses, waiting at most until the DNS lookup has been running for `timeout`. Calls for the
-/// same name share a pending lookup, so during a DNS outage they do not each wait the full time. If the name has cached addresses,
-/// or `timeout` is zero, a new lookup still gets a short wait ([`HEAD_START`]), but no more.
+/// Resolves `host:port` to socket addresses.
+///
+/// Calls for the same name share a pending DNS lookup, and `timeout` counts from the start of that lookup. So during a DNS outage,
+/// only the first call waits the full time. A newly started lookup always gets a short wait ([`HEAD_START`]). If the name has
+/// cached addresses, they are returned when that short wait ends.
 pub async fn resolve(name: &str, timeout: Duration) -> Resolved {
     if let Ok(address) = name.parse() {
         return Ok(vec![address]);
@@ -135,7 +137,8 @@ pub async fn resolve(name: &str, timeout: Duration) -> Resolved {
     state.borrow().result()
 }
 
-/// Whether `name` is an IP address or has a cached DNS result, even a failed one. If not, starts a lookup in the background.
+/// Whether resolving `name` would give an answer without waiting for DNS: it is an IP address, or an earlier lookup has succeeded
+/// or failed. Otherwise starts a lookup in the background and returns `false`.
 pub fn is_answered(name: &str) -> bool {
     let state = NAMES.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
     let answered = name.parse::<SocketAddr>().is_ok()

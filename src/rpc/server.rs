@@ -52,8 +52,9 @@ impl Services {
         Services { routes: Routes::default(), look_up_uids }
     }
 
-    /// Adds the gRPC service for clients. It takes two authenticators: one for calls that come directly from clients, and one for
-    /// calls that another controller has authorized and forwarded. A forwarded call is never forwarded again, so it cannot loop.
+    /// Adds the gRPC service for the client API. `clients` authenticates calls that come directly from clients. `forwarded`
+    /// authenticates calls that another controller has authorized and passed on. Those are never passed on again, so they cannot
+    /// loop.
     pub fn api(self, clients: Arc<dyn Admit>, forwarded: Arc<dyn Admit>) -> Services {
         let routes = api::mount(self.routes.into_axum_router(), clients, forwarded).into();
         Services { routes, ..self }

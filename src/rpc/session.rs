@@ -32,8 +32,8 @@ pub struct Hello {
     pub incarnation: Uuid,
     /// The cluster that the worker has joined, if any.
     pub cluster_id: Option<String>,
-    /// Results of attempts that the worker could not deliver before it restarted. The leader must record them before it registers
-    /// the worker again; afterwards they would be rejected as stale.
+    /// The results of attempts that ended without the leader learning of it before this worker restarted. The leader records them
+    /// before it registers the worker again, because it would reject them as outdated afterwards.
     pub owed: Vec<AttemptReport>,
     /// Milliseconds since the Unix epoch by the worker's clock: used to convert reported end times, and to warn of a wrong clock.
     pub clock: u64,
@@ -47,8 +47,8 @@ pub struct Report {
     pub attempts: Vec<AttemptReport>,
     /// All of the worker's GPUs, or `None` if they have not changed since the worker registered at the start of this session.
     pub gpus: Option<Vec<Gpu>>,
-    /// Whether all attempts that the worker runs were assigned by the current leader. After the cluster is restored from a backup,
-    /// this confirms that the worker runs nothing that the restored cluster does not know of.
+    /// Whether the worker runs only attempts that the current leader has assigned to it. A cluster that was restored from a backup
+    /// waits for this confirmation, because the backup may lack attempts that are still running.
     pub settled: bool,
     /// The reason why the worker is unhealthy and cannot start jobs, such as a full disk.
     pub unwell: Option<String>,
@@ -59,9 +59,8 @@ pub struct Report {
     /// The GPU driver's error, if any. When it is set, the worker's list of GPUs may be incomplete.
     pub gpu_trouble: Option<String>,
     pub confinement: Option<Isolation>,
-    /// Data for fast failover, with which the leader chooses the controllers that may renew this worker's lease (its time-limited
-    /// permission to run jobs). Holds the machine's boot id, and the version of the list of those controllers that the worker last
-    /// saved. `None` if the worker is too old for fast failover.
+    /// The worker's boot id, and the version of its saved list of controllers that may extend its permission to run jobs (its run
+    /// lease). The leader uses both to keep that list up to date. `None` if the worker is too old to support run leases.
     pub renewal: Option<RenewalReport>,
     /// Resource usage metrics of running attempts. An attempt is included only when its next update is due.
     pub metrics: BTreeMap<AttemptId, Metrics>,
@@ -76,8 +75,8 @@ pub enum ControllerMessage {
     Redirect { leader: Option<String> },
     /// Rejects the worker with a one-line reason. `retry` is set if a later try may succeed.
     Refused { reason: String, retry: bool },
-    /// The complete list of attempts that the worker should run. `answers` is the sequence number of the latest worker report
-    /// that the leader has processed.
+    /// Tells the worker all the attempts that it should run. Also acknowledges the worker's status reports, up to the one with the
+    /// sequence number `answers`.
     Orders { answers: u64, orders: Assignments },
     /// Asks the worker for a task's output. The worker sends it to the controller on a separate stream, labelled with the id
     /// `stream`.

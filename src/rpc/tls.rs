@@ -151,8 +151,8 @@ impl Tls {
         Ok(Tls(Source::Pinned(verifier, Configs { client, server: None })))
     }
 
-    /// Loads the CA certificate from `file` for a client that knows only its fingerprint. This is needed for older controllers,
-    /// which do not send the certificate in the handshake. Certificates with other fingerprints are ignored.
+    /// Gives a client that trusts the CA by fingerprint the matching CA certificate from `file`. The client normally gets that
+    /// certificate in the TLS handshake, but older controllers do not send it. Other certificates in the file are ignored.
     pub(crate) fn preload_pinned(&self, file: &Path) -> anyhow::Result<()> {
         if let Source::Pinned(verifier, _) = &self.0 {
             verifier.learn(&certificates(file)?);

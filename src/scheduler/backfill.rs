@@ -41,17 +41,19 @@ pub(super) struct StartEstimate {
 impl Reservation {
     /// Reserves the workers on which a waiting job can start soonest. The workers of a multi-node job must share a network.
     ///
-    /// Under the `fair-share` order, prefers not to reserve resources held by the same user's attempts that are at least as large
-    /// as the job. The job can take over from those without a reservation. Reserving them would only swap one of the user's jobs
-    /// for another, so a user with large jobs could never increase their share.
+    /// Under the `fair-share` order, the reservation avoids, if it can, the resources of the user's own running attempts that are
+    /// at least as large as the job. Reserving those would only replace one of the user's jobs with another, so a user with large
+    /// jobs could never get a larger share of the cluster.
     pub fn backfill<'a>(cx: &mut Context<'a>, candidate: &Candidate<'a>) -> Option<Self> {
         let is_shared = cx.recent_usage.is_some();
         let from_others = is_shared.then(|| Self::soonest(cx, candidate, Some(candidate.job)));
         from_others.flatten().or_else(|| Self::soonest(cx, candidate, None))
     }
 
-    /// Reserves the workers on which a waiting job can start soonest. If a job is passed as `kept`, running attempts with the same
-    /// user and queue and at least its resources are assumed never to free their resources.
+    /// Reserves the workers on which a waiting job can start soonest.
+    ///
+    /// Pass the waiting job as `kept` to avoid reserving what its user already holds. The search then ignores the end of any
+    /// running attempt that has the same user and queue and is at least as large as the job.
     fn soonest<'a>(
         cx: &mut Context<'a>,
         candidate: &Candidate<'a>,
@@ -133,8 +135,8 @@ impl Reservation {
         })
     }
 
-    /// Records that a later task was backfilled onto a reserved worker. If the task may still be running when the waiting job
-    /// starts, its resources are subtracted from what will be free then, so that further tasks cannot count on them.
+    /// Updates the reservation after another task was placed on one of the reserved workers. Unless that task is sure to end before
+    /// the waiting job starts, its resources no longer count as free at that start time.
     pub fn allocate(&mut self, slot: Slot, resources: &Resources, until: Option<Timestamp>) {
         if !self.starts_after(until) {
             self.estimates.entry(slot).and_modify(|it| it.future.allocate(resources));

@@ -68,8 +68,8 @@ pub(super) struct Allocation {
 pub(super) enum Deadline {
     Unknown,
     At(Timestamp),
-    /// The attempt ends at most this long from now. The value is its time limit if it has not started, or its grace period if it
-    /// is being stopped.
+    /// The attempt has no fixed end time, but will take at most this long. That is its time limit if it has not started yet, or its
+    /// grace period if it is being stopped.
     In(Millis),
 }
 

@@ -83,8 +83,8 @@ impl<'a> Context<'a> {
         SortKey { over_guarantee, queue_priority, shares, position }
     }
 
-    /// Returns a waiting job's scheduling sort key, ignoring fair-share usage. Preemption uses it to check whether this job would
-    /// be scheduled before a preempted job that returns to the queue.
+    /// Returns the key that gives a waiting job's place in the scheduling order, with the fair-share part set to zero. The
+    /// scheduler compares it with the keys of preempted jobs, so that a job behind them cannot take the resources that they free.
     pub fn priority_key(&self, candidate: &Candidate) -> SortKey {
         SortKey { shares: (0, 0), ..self.sort_key(&candidate.subqueue, candidate.position) }
     }
@@ -136,9 +136,11 @@ impl<'a> Context<'a> {
         if others.count() >= hosts.class.nodes() { avoid } else { &NONE }
     }
 
-    /// Returns the resources held on a worker, including those placed in this round, each with the time by which it will be freed.
-    /// If a job is passed as `except`, leaves out the attempts that it could directly replace: those placed before this round that
-    /// have its user and queue and at least its resources.
+    /// Returns the resources of each attempt on a worker, with the time by which they will be free, if known. Includes the tasks
+    /// placed in this scheduling round.
+    ///
+    /// If `except` names a job, omits the attempts from earlier rounds that have the same user and queue and are at least as large
+    /// as that job.
     pub fn held_on(&self, slot: Slot, except: Option<&Job>) -> Vec<(Option<Timestamp>, Resources)> {
         let now = self.view.now;
         let planned = self.planned.get(&slot).into_iter().flatten();

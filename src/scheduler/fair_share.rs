@@ -16,8 +16,8 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct RecentUsage<'a> {
     state: &'a State,
-    /// The total GPUs, CPUs and memory of all registered workers, expressed as the usage that the full cluster accumulates in one
-    /// millisecond.
+    /// The total GPUs, CPUs and memory of all registered workers. Each is multiplied by one millisecond, so that it has the same
+    /// unit as usage.
     capacity: ResourceTime,
     queues: BTreeMap<&'a QueueName, QueueUsage<'a>>,
 }
@@ -34,8 +34,8 @@ struct Competitor {
     dominant_share: u64,
 }
 
-/// Extra time for which current allocations are charged in advance to their user's fair-share usage. A new placement thus raises
-/// the usage at once, so users with equal usage take turns within one scheduling round.
+/// Fair-share usage counts each running attempt as if it had run this much longer. Placing a task therefore raises its user's usage
+/// at once, so that users with equal usage take turns within one scheduling round.
 const LOOKAHEAD: Millis = Millis::from_secs(1);
 /// Number of fractional bits in the fixed-point value of a dominant share (a queue's or user's usage of its most-used resource).
 const SHARE_BITS: u32 = 24;
@@ -118,9 +118,9 @@ impl<'a> RecentUsage<'a> {
         *queue.users.entry(user).or_default() += usage;
     }
 
-    /// Returns the dominant share of some past usage: its GPU, CPU and memory time are each divided by the cluster's capacity of
-    /// that resource, and the largest result is taken. The value is a fixed-point number of milliseconds for which the whole
-    /// cluster would have been occupied.
+    /// Reduces past GPU, CPU and memory usage to one comparable number, the dominant share. Divides each usage by the cluster's
+    /// capacity for that resource, and returns the largest result in fixed-point milliseconds. For example, using half of all GPUs
+    /// for 10 ms gives 5 ms.
     fn dominant_share(&self, usage: ResourceTime) -> u64 {
         let pairs = [
             (usage.milli_gpus, self.capacity.milli_gpus),

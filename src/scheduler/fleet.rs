@@ -18,8 +18,8 @@ use crate::{
 
 /// Index of a worker in the scheduler's cached list of workers, which is in registration order.
 pub(super) type Slot = usize;
-/// Identifies a group of workers with the same GPUs and labels. The scheduler predicts future jobs separately for each group, to
-/// avoid leaving free resources that those jobs could not use.
+/// Identifies a group of workers with the same GPUs and labels. The scheduler keeps one forecast of future jobs per group, and uses
+/// it to place tasks where they waste the least GPU capacity.
 pub(super) type WorkerType = usize;
 
 #[derive(Debug, Default)]
@@ -32,15 +32,16 @@ pub(super) struct Fleet {
     dropped: usize,
     /// Incremented when a worker's configuration or schedulability changes, but not when only its free capacity does.
     pub config_version: u64,
-    /// The free capacity that workers had before this scheduling round placed tasks on them. Used to tell whether a job waits only
-    /// because jobs ahead of it took that capacity in this round.
+    /// Each changed worker's free capacity at the start of this scheduling round. It shows whether a waiting job would have fit if
+    /// the jobs ahead of it had not been placed in this round.
     round_start: BTreeMap<Slot, Capacity>,
     /// The workers' connectivity, health and measured VRAM at the last refresh, kept to detect which workers changed.
     last_view: View,
     rings: BTreeMap<Topology, Arc<Rings>>,
-    /// Whether placing a multi-node job must consider networks and racks. Becomes true, and stays true, once any worker has a
-    /// `network` or `rack` label or is ephemeral (and so may be behind NAT). While it is false, placement takes the first workers
-    /// that fit.
+    /// Whether the scheduler must compare networks and racks when it chooses the workers for a multi-node job. If false, it takes
+    /// the first workers that fit.
+    ///
+    /// Set permanently once any worker has a `network` or `rack` label, or is ephemeral and so may be unreachable behind NAT.
     pub has_network_constraints: bool,
 }
 
@@ -62,8 +63,8 @@ pub(super) struct Node {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// A change in which different attempts may now hold the worker's resources, but the free capacity is the same. For example,
-    /// one attempt replaced another of the same size.
+    /// The attempts on the worker may have changed, but its free capacity has not. This happens, for example, when one attempt
+    /// replaces another of the same size.
     Allocations,
     /// The worker's free capacity changed.
     Capacity,

@@ -24,16 +24,16 @@ use crate::{
     state::State,
 };
 
-/// To estimate how much GPU capacity a placement would waste, the scheduler simulates filling the worker with randomly sampled
-/// jobs. This is the number of such simulations (rollouts) per estimate; more of them reduce the noise.
+/// Number of simulations (rollouts) behind each estimate of wasted GPU capacity. Each simulation fills a worker with a different
+/// sample of jobs, so more of them give a less noisy estimate.
 const ROLLOUTS: usize = 16;
 /// Maximum number of sampled jobs that are tried when simulating how a worker fills up. It exceeds the number of jobs that a worker
 /// can hold, because many of them do not fit once the worker is nearly full.
 const ROLLOUT_LEN: usize = 40;
-/// Controls how strongly placement prefers fuller workers; a smaller value packs jobs more tightly. The GPU capacity that would
-/// stay free on a worker is divided by this number and added to the cost of placing a task there.
+/// Makes the scheduler prefer fuller workers. The cost of placing a task on a worker includes the GPU capacity left free there,
+/// divided by this number, so a smaller number packs jobs more tightly.
 ///
-/// The rest of that cost is a noisy estimate, which alone would scatter jobs over empty workers that multi-GPU jobs need later.
+/// Without this term, noise in the estimate of wasted capacity would scatter jobs over empty workers, which multi-GPU jobs need.
 const PACKING_DIVISOR: i64 = 16;
 /// Maximum number of cached results of simulating how a worker fills up. A full cache is cleared.
 const MAX_CACHED: usize = 1 << 17;
@@ -127,9 +127,10 @@ impl Forecast {
         self.types.get(&Attributes::new(worker)).copied()
     }
 
-    /// Returns the cost of placing a task on a worker; lower is better. The cost is how much more of the worker's GPU capacity
-    /// future jobs would be unable to use, in thousandths of a GPU, summed over several simulations of filling the worker. A small
-    /// penalty for the GPU capacity left free favours fuller workers.
+    /// Returns the cost of placing a task on a worker, in thousandths of a GPU; lower is better. The cost is the sum of:
+    ///
+    /// - the increase in GPU capacity that future jobs could not use, added up over several simulations of filling the worker;
+    /// - a small penalty for the GPU capacity left free, which favours fuller workers.
     pub fn cost(&self, worker_type: WorkerType, capacity: &Capacity, resources: &Resources) -> i64 {
         let mut after = capacity.clone();
         after.allocate(resources);

@@ -33,8 +33,9 @@ pub(super) struct Hosts {
     pub class: Arc<JobClass>,
     /// For each worker, the GPUs that meet this job class's requirements, or `None` if the worker cannot run such jobs at all.
     eligible: Vec<Option<GpuSet>>,
-    /// Heap of the workers with enough free capacity, best first, as (score, worker index, worker version). A worker's version
-    /// increases when a change requires scoring it again. Entries with an older version are ignored.
+    /// The workers that have enough free capacity, in a heap with the best placement score on top. An entry is (score, worker
+    /// index, the worker's change counter when it was scored). Entries are not removed when a worker changes, but skipped if their
+    /// counter is outdated.
     best: BinaryHeap<Reverse<(Score, Slot, u32)>>,
     /// For each worker, the value of its change counter when its placement score was last computed. The score is recomputed only if
     /// the counter has increased since.
@@ -183,11 +184,11 @@ impl Hosts {
         feasible
     }
 
-    /// Chooses workers that together supply the GPUs of a job that may use any number of nodes (`--nodes any`), and returns what
-    /// each worker supplies. Returns `None` for other jobs, or if the job does not fit.
+    /// Splits a `--nodes any` job, which may use any number of nodes, across workers. Returns the resources to take from each
+    /// worker, or `None` if the job does not fit or is of another kind.
     ///
-    /// A callback returns the capacity to treat as free on each worker, such as its capacity once all jobs have ended, or `None` to
-    /// skip the worker.
+    /// The callback maps a worker's current capacity to the capacity to assume, for example with all its jobs ended. It returns
+    /// `None` to exclude the worker.
     pub fn spread(
         &self,
         state: &State,

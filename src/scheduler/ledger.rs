@@ -31,8 +31,8 @@ pub(super) struct Ledger {
     /// Each worker's contribution to the per-queue and per-user totals, kept so that it can be subtracted when the worker is
     /// recounted.
     counted: Vec<Vec<(Owner, Amounts)>>,
-    /// Resources of the tasks that the latest scheduling round placed. They count toward the queue and user totals before Raft
-    /// commits the placements. The next round subtracts them, and counts the committed allocations instead.
+    /// The resources of the tasks placed in the latest scheduling round, which were added to the queue and user totals before Raft
+    /// committed them. The next round subtracts them again, so that committed placements are not counted twice.
     planned: Vec<(Owner, Amounts)>,
     cursor: Option<Cursor>,
     /// The total resources of all schedulable workers, cached with the version number of the workers' configuration. The total is

@@ -8,16 +8,16 @@ use crate::{
     state::State,
 };
 
-/// A waiting job's sort value under the scheduling policy; lower goes first. It orders the jobs of one queue or, with fair
-/// sharing, of one user in that queue, and does not change while the job waits.
+/// The value by which the scheduling policy sorts waiting jobs; lower goes first. It stays constant while a job waits. It is
+/// compared among the jobs of one queue or, with fair sharing, among one user's jobs in that queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank(i64);
 
 /// The key that orders waiting jobs across all queues. The smallest key is scheduled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SortKey {
-    /// Whether the job is outside its queue's GPU guarantee: false only if it fits in the guaranteed GPUs that the queue is not
-    /// using. Jobs within the guarantee sort first.
+    /// False if the job fits into the GPUs that are guaranteed to its queue and still unused, and true otherwise. Jobs that fit are
+    /// scheduled first.
     pub over_guarantee: bool,
     pub queue_priority: Reverse<u32>,
     /// The dominant shares (largest fraction held of any cluster resource) of the job's queue and of its user in that queue. The
@@ -26,14 +26,14 @@ pub(super) struct SortKey {
     pub position: (Rank, JobId),
 }
 
-/// A score that the scheduler compares to decide whether one job should preempt another. It is 1 divided by the job's expected
-/// remaining run time in milliseconds, so shorter jobs score higher.
+/// A job's urgency under shortest-job-first scheduling, used to decide whether one job should preempt another. It is the reciprocal
+/// of the expected remaining run time in milliseconds, so a job that will finish sooner is more urgent.
 pub(super) type Utility = f64;
 
-/// How fast a waiting job moves up under shortest-job-first scheduling, so that long jobs do not starve. For every sixteen hours
-/// of waiting, a job is sorted as if it needed one GPU-hour less.
+/// Keeps long jobs from starving under shortest-job-first scheduling. After sixteen hours of waiting, a job is sorted as if it
+/// needed one GPU-hour less. This value is that rate, in thousandths of a GPU-hour per hour.
 ///
-/// The unit is thousandths of a GPU-hour per hour waited. All jobs age at this rate, so ageing never reorders waiting jobs.
+/// The rate is the same for all jobs, so the order of jobs that are already waiting does not change over time.
 const AGE_CREDIT_RATE: u64 = 1000 / 16;
 
 pub(super) fn rank(
@@ -78,9 +78,8 @@ pub(super) fn rank_by_service(
 }
 
 impl Rank {
-    /// Returns the score by which shortest-job-first scheduling decides whether one job should preempt another; higher is more
-    /// urgent. It is 1 divided by the job's expected remaining run time. That time is reduced as the job gets older, so that long
-    /// jobs do not starve.
+    /// Returns a job's urgency, which decides preemption under shortest-job-first scheduling. It is the reciprocal of the job's
+    /// expected remaining run time. Older jobs are treated as having less time left, so that long jobs do not starve.
     pub fn utility(self, spec: &JobSpec, now: Timestamp) -> Utility {
         let second = size(spec) as i64 * 1000;
         let service = (self.0 - age_credit(now) as i64).max(second);

@@ -35,8 +35,8 @@ pub struct Planner {
     /// Estimates of the jobs' remaining run times. Present only if the policy orders jobs by remaining GPU time.
     estimator: Option<RuntimeEstimator>,
     scorer: Scorer,
-    /// Waiting jobs that have preempted other jobs. They are scheduled first until they are placed, so that no other job takes the
-    /// freed capacity. This set is not replicated: a new leader uses the normal order.
+    /// The waiting jobs for which running attempts were preempted. Each round schedules them first, so that no other job takes the
+    /// freed resources. A new leader starts with an empty set, and schedules these jobs in the normal order.
     preemptors: BTreeSet<JobId>,
 }
 

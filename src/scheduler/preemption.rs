@@ -53,20 +53,20 @@ const LOOKAHEAD: usize = 16;
 pub(super) struct Preemptions {
     /// Resources that stopping attempts will free, and that are already reserved for specific waiting jobs.
     pub reserved: Vec<Reservation>,
-    /// The scheduling sort keys that preempted jobs will have once they have stopped and are requeued. A waiting job that sorts
-    /// after one of them may not reserve the resources being freed, because it would overtake that job.
+    /// The place in the scheduling order to which each preempted job will return once it has stopped. Only a waiting job that is
+    /// ahead of all of them may reserve the resources that are being freed.
     victim_keys: BTreeSet<SortKey>,
-    /// Workers held for a preempted multi-node job, each with the queue position to which that job will return.
+    /// The workers on which a preempted multi-node job has already stopped, each with that job's place in the scheduling order.
+    /// Only jobs ahead of that place may use these workers.
     ///
-    /// The job is requeued only once it has stopped on all its workers. Without this hold, jobs further back in the queue could
-    /// take the workers on which it stops first.
+    /// The job is not requeued until it has stopped on all its workers, and jobs behind it could otherwise take them meanwhile.
     pub vacated: BTreeMap<Slot, SortKey>,
     /// Groups of equivalent jobs for which this round found nothing to preempt, so that the search is not repeated.
     no_victims: BTreeSet<(ClassId, Option<Subqueue>)>,
     /// The earliest time at which an attempt that is too new to preempt will have run long enough. The scheduler retries then.
     next_preemptible: Cell<Option<Timestamp>>,
-    /// The lowest (queue priority, job priority) among preemptible jobs. Used to skip the search for victims when a waiting job
-    /// outranks none of them.
+    /// The lowest priority of any preemptible job, as (queue priority, job priority). A waiting job whose priority is not higher
+    /// cannot preempt on priority, so the scheduler can skip that search.
     min_priority: OnceCell<Option<(u32, u32)>>,
 }
 
@@ -294,8 +294,8 @@ impl Search<'_> {
         victims
     }
 
-    /// Simulates preempting one attempt, or undoes that, on temporary copies of the workers' free capacity. Pass
-    /// `Capacity::release` to free the attempt's resources, or `Capacity::allocate` to take them again.
+    /// Applies `change` to temporary copies of the workers' capacities, with the resources that one attempt holds on each.
+    /// `Capacity::release` simulates preempting the attempt, and `Capacity::allocate` undoes that.
     fn adjust(
         &self,
         workers: &mut Capacities,
@@ -396,7 +396,8 @@ impl Search<'_> {
         gain
     }
 
-    /// Returns a worker's free capacity once stopping attempts have ended and the jobs that preempted them have started.
+    /// Predicts a worker's free capacity after the preemptions in progress. Adds the resources of the attempts that are stopping,
+    /// and subtracts those reserved for the waiting jobs that will replace them.
     fn future_capacity(&self, slot: Slot) -> Capacity {
         let mut capacity = self.cx.fleet.capacity(slot).clone();
         let stopping = self.allocations(slot).filter(|it| self.cx.stopping.contains(&it.attempt));

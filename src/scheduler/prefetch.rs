@@ -28,11 +28,11 @@ const MIN_FINISHED: u64 = 8;
 /// it back if another worker has free capacity.
 const STALL_TIMEOUT: Millis = Millis(2_000);
 
-/// Sends an array job's waiting tasks to busy workers in advance, to start when the job's running tasks there finish. Skips
-/// workers that jobs ahead in the queue (`blocked`) are waiting for.
+/// Queues more of an array job's tasks on workers that are already running its tasks, so that each starts as soon as an earlier one
+/// ends. Call it once the job has taken all the free capacity that it can use.
 ///
-/// This runs only once the job has used all the free capacity that suits it. Of several waiting jobs with identical requirements,
-/// only the first has tasks sent in advance.
+/// `blocked` lists the requirements of the jobs that wait ahead of this one; workers that could run those jobs are skipped. Among
+/// waiting jobs with identical requirements, only the first gets tasks queued this way.
 pub(super) fn prefetch(
     cx: &mut Context,
     candidate: &Candidate,
@@ -88,11 +88,11 @@ fn depth(cx: &Context, id: JobId, job: &Job) -> Option<u64> {
     (depth > 0).then_some(depth)
 }
 
-/// Counts the job's tasks that were just placed on the worker or started there recently. They should finish soon, so further tasks
-/// can be sent to the worker in advance to follow them.
+/// Counts the job's tasks on a worker that are expected to finish soon, because they were just placed or started recently. The
+/// caller queues a fixed number of further tasks on the worker for each of them.
 ///
-/// As a shortcut, returns 0 if the job has at most `enough` tasks running or placed there. The caller passes the number of running
-/// tasks that the worker's backlog is already long enough for.
+/// `enough` is how many running tasks already have their followers queued. If the job has no more tasks there than that, nothing
+/// needs queueing, so this returns 0 without checking start times.
 fn fresh_slots(cx: &Context, id: JobId, worker: WorkerId, enough: usize) -> usize {
     let planned = cx.plan.placements.iter().filter(|it| it.task.job == id && !it.prefetch);
     let planned = planned.filter(|it| it.slices[0].worker == worker).count();

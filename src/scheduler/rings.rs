@@ -61,10 +61,10 @@ impl Rings {
         Rings { all: Bits::MAX >> (Bits::BITS as usize - topology.gpus()), scores }
     }
 
-    /// Selects the best-connected `count` GPUs among the free ones. Returns `None` if too few are free.
+    /// Selects the `count` free GPUs that have the fastest links between them. Returns `None` if too few are free.
     ///
-    /// `held` lists the GPUs of each running job, which will become free later. It only breaks ties between equally fast choices,
-    /// in favour of the one that leaves well-connected GPUs for later jobs.
+    /// `held` lists the GPUs of each running job. If several choices are equally fast, the one that leaves the best-connected GPUs
+    /// for later jobs wins, counting the GPUs that running jobs will release.
     pub fn choose(&self, free: GpuSet, held: &[GpuSet], count: u32) -> Option<GpuSet> {
         let free = free.0 & self.all;
         if free.count_ones() < count {
@@ -108,11 +108,11 @@ impl Table {
             .min_by_key(|set| Reverse(self.closeness_after(*set, free, held)))
     }
 
-    /// Scores a choice of GPUs for a job, to break ties between equally fast choices. A higher score keeps more well-connected GPUs
-    /// together.
+    /// Scores a choice of GPUs for a job by how little it splits up groups of well-connected GPUs; higher is better. Used to break
+    /// ties between equally fast choices.
     ///
-    /// The score adds up how well connected three sets are: the chosen GPUs, the GPUs left free, and the GPUs that will be free
-    /// after the next job ends. Any job on the machine could end next, so the score is summed over all of those cases.
+    /// Adds the connectivity scores of three sets: the chosen GPUs, the GPUs left free, and the GPUs that are free after one job
+    /// has ended. The sum is computed once for each job that could end next, and the results are added.
     fn closeness_after(&self, job: Bits, free: Bits, held: &[Bits]) -> u64 {
         let within =
             |set: Bits| u64::from(self.closeness[set as usize & (self.closeness.len() - 1)]);
@@ -173,11 +173,11 @@ fn find_rings(near: &[Bits]) -> Vec<bool> {
     has_ring
 }
 
-/// Scores how well connected each subset of a machine's GPUs is, and so how useful it is to future jobs of any size. A subset's
-/// score is the sum of:
+/// Returns a connectivity score for every subset of a machine's GPUs, which says how useful the subset is to future jobs. The score
+/// adds two parts:
 ///
-/// - for each job size, the best all-reduce speed within the subset, as a fraction of the best on the whole machine;
-/// - the mean score that the subset would have after losing one GPU.
+/// - For each job size, the fastest all-reduce possible in the subset, divided by the fastest on the whole machine.
+/// - The mean score of the subsets that have one GPU fewer. This favours subsets that stay useful after a GPU is taken.
 fn closeness(speeds: &[u32], gpus: u32) -> Vec<u32> {
     const IDEAL: u32 = 1 << 16;
     let mut closeness = vec![0; speeds.len()];
@@ -207,11 +207,11 @@ fn best_within(speeds: &[u32], size: u32) -> Vec<u32> {
     best
 }
 
-/// Selects GPUs on a machine that has too many to score every subset. Builds one ring from each free GPU, by repeatedly adding
-/// the nearest free neighbour, and takes the fastest ring.
+/// Selects well-connected GPUs by a greedy search, for machines with too many GPUs to score every subset. Starting from each free
+/// GPU in turn, builds a ring by adding the free GPU with the fastest link, and returns the fastest of these rings.
 ///
-/// On a tie, takes the ring whose first GPU has the fewest neighbours at that speed or better. This keeps larger groups of
-/// well-connected GPUs free.
+/// Among equally fast rings, prefers the one whose starting GPU has the fewest links that are at least as fast as the ring. This
+/// leaves larger groups of well-connected GPUs for later jobs.
 fn choose_greedily(topology: &Topology, free: Bits, count: u32) -> Option<Bits> {
     let rank = |path: &Vec<usize>| {
         let steps = iter::zip(path, path.iter().cycle().skip(1));

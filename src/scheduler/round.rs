@@ -33,8 +33,8 @@ struct Round<'a> {
     /// The job classes (jobs with identical requirements) that have lacked free capacity so far in this round.
     blocked: Vec<ClassId>,
     backfill: Option<Reservation>,
-    /// The first job in this round that lacked free capacity. Backfill reserves resources for it, so that later jobs do not delay
-    /// it. To save time, that reservation is computed only when a later job could take the resources.
+    /// The first job in this round that had to wait for free capacity. The scheduler reserves resources for it, so that backfilled
+    /// jobs cannot delay it, but computes the reservation only once a later job could take those resources.
     backfill_head: Option<Candidate<'a>>,
 }
 
@@ -54,11 +54,11 @@ type FitKey = (ClassId, Option<Millis>, Option<Owner>);
 
 /// The result of trying to schedule one job.
 enum Progress {
-    /// One task was placed, which may have changed the fair-share order. The scheduler must choose the next job afresh before it
-    /// places another task.
+    /// The scheduler placed one of the job's tasks, and must now choose the next job again, because the placement may have changed
+    /// the fair-share order.
     Again,
-    /// The scheduler is done with this job for the round, and can go on to the next. Holds `None` if all its tasks were placed, or
-    /// else a waiting reason that affects no other job.
+    /// The scheduler has finished with this job for the round. The value is `None` if all the job's tasks were placed. Otherwise it
+    /// is why the rest must wait, a reason that does not block other jobs.
     Done(Option<WaitReason>),
     /// The job cannot be placed. Neither can later jobs with the same queue, user, requirements and time limit.
     Blocked(WaitReason),
@@ -185,8 +185,11 @@ impl<'a> Round<'a> {
         Ok(Progress::Done(skipped))
     }
 
-    /// Assigns workers to the job's requeued tasks. Returns `Err` with the reason if the whole job must wait. Returns
-    /// `Ok(Some(reason))` if only individual tasks must wait, for example for a retry delay.
+    /// Places the job's tasks that are waiting to run again. Returns:
+    ///
+    /// - `Ok(None)` if all of them were placed;
+    /// - `Ok(Some(reason))` if some must wait, for example for a retry delay, but the job's other tasks can still be tried;
+    /// - `Err(reason)` if no further task of the job can be placed.
     fn place_requeued(
         &mut self,
         candidate: &Candidate<'a>,

@@ -11,26 +11,25 @@ const LEVELS: usize = 48;
 /// Number of job size classes, by powers of two: up to 1 GPU, up to 2, up to 4, and so on.
 const SIZES: usize = 20;
 const FIRST_LEVEL: Millis = Millis(600_000);
-/// Number of synthetic jobs that each bucket of the run-time histogram starts with. They supply a default, heavy-tailed
-/// distribution until enough real jobs have run to outweigh them.
+/// Weight of the default run-time distribution, which gives estimates before real jobs have run. Each bucket of the run-time
+/// histogram starts as if this many jobs had reached it, so real jobs soon outweigh the default.
 const PRIOR_JOBS: f64 = 6.0;
-/// The fraction of jobs in each bucket of the run-time histogram that is assumed to finish there, until real jobs have been
-/// observed. With this value, half of the running jobs finish each time their run time doubles.
+/// In the default run-time distribution, the probability that a job which reaches a histogram bucket finishes within it. Two
+/// buckets span a doubling of the run time, so about half of all jobs finish before their run time has doubled.
 const PRIOR_END_RATE: f64 = 0.3;
-/// Weight of the cluster-wide run-time statistics when estimating the run time of jobs with a given GPU count. They count as much
-/// as this many finished jobs with that GPU count, so they matter less as more such jobs finish.
+/// Run-time estimates for jobs of one GPU count also use the statistics of all jobs, in case there are few samples. Those overall
+/// statistics get the weight of this many finished jobs.
 const GLOBAL_WEIGHT: f64 = 3.0;
 /// Jobs of one user and size that are submitted at most this far apart count as one parameter sweep.
 const SWEEP_GAP: Millis = Millis(10 * 60_000);
-/// Weight of the run-time statistics of all jobs with a similar GPU count when estimating the run time of jobs in one parameter
-/// sweep. They count as much as this many finished jobs of the sweep, so they matter less as more of its jobs finish.
+/// Run-time estimates for the jobs of one parameter sweep also use the statistics of all jobs with a similar GPU count, in case the
+/// sweep has few samples. Those wider statistics get the weight of this many finished jobs.
 const SIZE_WEIGHT: f64 = 4.0;
 
-/// Predicts a job's remaining run time from how long it has already run.
+/// Predicts a job's remaining run time from how long it has already run, using histograms of past run times.
 ///
-/// It keeps histograms of past run times, whose buckets (called levels in the code) grow exponentially: there are two buckets for
-/// each doubling of the run time. The buckets resemble the priority queues of the Tiresias scheduler (NSDI 2019), but need no
-/// configured thresholds.
+/// The histogram buckets, called levels in the code, grow exponentially, with two for each doubling of the run time. The approach
+/// resembles that of the Tiresias scheduler (NSDI 2019), but has no thresholds to configure.
 #[derive(Clone, Debug)]
 pub(super) struct RuntimeEstimator {
     remaining: [[Millis; LEVELS]; SIZES],
@@ -193,10 +192,10 @@ fn ended(state: &State) -> u64 {
     state.counters.tasks_completed + state.counters.tasks_failed + state.counters.tasks_cancelled
 }
 
-/// Returns the default run-time histogram, which gives estimates before any real job has run.
+/// Returns the run-time histogram to use before any real job has run.
 ///
-/// It assumes that any job has an even chance of running twice as long as it already has. So a job that has run less is expected
-/// to finish sooner, and is scheduled first.
+/// It assumes that half of the jobs that have run for some time go on to run at least twice as long. The expected remaining time
+/// thus grows with the time already run, and jobs that have run the least are scheduled first.
 fn prior() -> Levels {
     let length = |level| (end_of(level).0 - start_of(level).0) as f64;
     let spent = |level| PRIOR_JOBS * (1.0 - PRIOR_END_RATE / 2.0) * length(level);
@@ -211,9 +210,9 @@ fn add_sample(levels: &mut Levels, run_time: Millis, ended: bool) {
     levels[level_of(run_time)].ended += f64::from(u8::from(ended));
 }
 
-/// Adds a run-time histogram of many jobs (`others`) to one that may have too few samples (`own`), and returns the buckets from
-/// index `level` on. The first histogram is scaled to count as `weight` finished jobs, so it matters less as the second gains
-/// samples.
+/// Returns the weighted sum of two run-time histograms, from bucket `level` on. `own` covers the most similar jobs, and counts in
+/// full. `others` covers a larger set of jobs, and is scaled to count as `weight` finished jobs, so it matters only while `own` has
+/// few samples.
 fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Iterator<Item = Level> {
     let ended: f64 = others[level..].iter().map(|it| it.ended).sum();
     let part = weight / ended;
@@ -223,13 +222,11 @@ fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Itera
     })
 }
 
-/// Estimates the remaining run time of a job whose run time so far falls in histogram bucket `level`.
+/// Estimates the remaining run time of a job, given the histogram bucket (`level`) that holds its run time so far.
 ///
-/// `own` is the run-time histogram of the most similar jobs. It may have few samples, so the histogram of a larger set of jobs,
-/// `others`, is added with the weight of `weight` finished jobs.
-///
-/// Over the next bucket, the time that jobs ran is divided by the number of jobs that finished. The same is done over the next two
-/// buckets, the next three, and so on. The smallest ratio is the estimate (the inverse of the Gittins index).
+/// Uses the run-time histogram of the most similar jobs (`own`), plus that of a larger set of jobs (`others`) scaled to count as
+/// `weight` finished jobs. For each range of buckets that starts at `level`, computes the run time spent per job that finished in
+/// the range. The estimate is the smallest of these values (the inverse of the Gittins index).
 fn expected(own: &Levels, others: &Levels, weight: f64, level: usize) -> Millis {
     let mut sum = Level::default();
     let mut min = f64::INFINITY;

@@ -190,7 +190,8 @@ impl Subqueues {
     }
 }
 
-/// Returns why a job's waiting tasks cannot start regardless of free capacity. `retry` is the job's earliest retry time.
+/// Returns the reason, such as a hold or a dependency, why a job's waiting tasks could not start even with free capacity. Returns
+/// `None` if there is none. `retry` is the earliest time at which one of its requeued tasks may run again.
 fn blocked_state(
     state: &State,
     id: JobId,

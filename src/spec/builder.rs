@@ -19,8 +19,8 @@ type Apply<D> = dyn Fn(&mut D, &mut JobSpec) + Send + Sync;
 
 /// One job setting, with the flags and job file keys that set it.
 pub struct Field<D> {
-    /// The name by which validation errors (`JobSpec::check`) refer to this job setting. It is also the key for finding the flag or
-    /// job file line that set the value.
+    /// The setting's name in the errors of `JobSpec::check`. Error reporting uses this name to look up the flag or job file line
+    /// that supplied the invalid value.
     pub name: &'static str,
     pub flags: Vec<Flag<D>>,
     pub keys: Vec<Key<D>>,
@@ -196,8 +196,8 @@ impl<D: 'static, S: 'static> Builder<D, S> {
         self
     }
 
-    /// Declares how this setting is copied into the final job spec. `set` is called with the user's value, if there is one. For a
-    /// list or map, it is called once per item.
+    /// Registers the function that copies this setting into the final job spec. The function is called once with the user's value,
+    /// or once per item of a list or map. It is not called if the user gave no value.
     pub fn apply(mut self, set: fn(&mut JobSpec, S::Item)) -> Self
     where
         S: Clone + IntoIterator,
@@ -274,11 +274,12 @@ fn new_flag<D>(
     Flag { name, arg: arg.help(help.trim_end_matches('.')).help_heading(heading), set }
 }
 
-/// Declares all job settings. Generates the structs that hold them before validation, a [`Merge`] implementation for each struct,
-/// and the `FIELDS` table of every setting's flags and job file keys.
+/// Declares all job settings. Generates the structs that hold unvalidated settings, their [`Merge`] implementations, and the
+/// `FIELDS` table of all flags and job file keys. The input syntax is:
 ///
-/// - `struct Name in |draft| …` declares a struct. The closure finds it inside `Draft`, the top-level struct.
-/// - `member: Type => calls;` declares a public field. The calls are [`Builder`] methods that add its flags and keys.
+/// - `struct Name in |draft| …` declares a struct. The closure returns a reference to it, given the top-level `Draft` struct.
+/// - `member: Type => calls;` declares one setting as a public field. `calls` is a chain of [`Builder`] methods that define the
+///   setting's flags and job file keys.
 macro_rules! job_fields {
     ($($(#[$meta:meta])* struct $draft:ident in $locate:expr => {
         $($(#[doc = $help:literal])* $member:ident: $type:ty $(=> $($method:ident $args:tt).+)?;)*

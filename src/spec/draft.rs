@@ -143,9 +143,10 @@ impl Draft {
         spec.distribution = Some(distribution);
     }
 
-    /// Finalizes the job's notification settings. Turns notifications off for `--notify none`, and for `#SBATCH --mail-user`
-    /// without `--mail-type`. By default, a Slurm script is accepted even if its notifications cannot be sent, so that it also runs
-    /// on a cluster without mail.
+    /// Finalizes the job's notification settings, and removes them if the user chose no events: with `--notify none`, or with
+    /// `#SBATCH --mail-user` but no `--mail-type`.
+    ///
+    /// For a Slurm script, notifications are optional by default, so that a cluster without a mail server still accepts the job.
     fn resolve_notifications(&self, spec: &mut JobSpec) {
         let Some(notify) = &mut spec.notify else { return };
         notify.optional = self.notify_optional.unwrap_or(self.slurm.is_some());

@@ -69,9 +69,8 @@ impl<'a> Entrypoint<'a> {
         this
     }
 
-    /// Joins the lines of a job file's `entrypoint` command that was split over several lines without backslashes. A line is
-    /// treated as more arguments for the previous command if it starts with `-`, or if it is one of the `key=value` lines at the
-    /// end.
+    /// Repairs a multi-line `entrypoint` command that lacks backslashes at its line ends, by joining argument lines to the line
+    /// before. An argument line starts with `-`, or is at the end of the text and has only `key=value` words.
     fn join_argument_lines(&mut self) {
         if self.tokens.iter().any(|token| ["<<", "case"].contains(&token.text)) {
             return;
@@ -157,9 +156,9 @@ impl<'a> Entrypoint<'a> {
         script
     }
 
-    /// Returns the byte offset at which the script's last command ends, so that the job's arguments can be appended there.
-    /// Returns `None` if the script already reads them (`$@`, `$1`), or if appending could break it: it has a here-document or
-    /// ends with a keyword such as `done`.
+    /// Returns the byte offset at which to insert the job's arguments into the entrypoint script: the end of its last command.
+    /// Returns `None` if they must not be inserted, because the script reads them itself (`$@`, `$1`), has a here-document, or ends
+    /// with a keyword such as `done`.
     fn args_offset(&self) -> Option<usize> {
         let reads_args = |token: &Token<'_>| {
             !token.text.starts_with('\'')

@@ -84,8 +84,8 @@ job_fields! {
             .custom_key("depends_on", Kind::TextList, read_dependencies)
             .write(|spec| spec.dependency_texts().collect())
             .apply(|spec, jobs| spec.dependencies = jobs);
-        /// Dependencies other than on the end of a whole job: on a job's start, on single tasks, or on jobs with the same name.
-        /// Always set together with `dependencies`.
+        /// The dependencies that wait for a job's start, for individual tasks, or for jobs with the same name. Those that wait for
+        /// the end of a whole job are in `dependencies`; the two fields are always set together.
         conditions: Option<Vec<Condition>> => apply(set_conditions);
         /// Earliest start time: now+1h, 16:00 or 2026-01-31T16:00.
         begin: Option<Begin> => flag(JOB, "--begin TIME", value::begin)
@@ -515,9 +515,8 @@ fn read_gpu(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
     node.parse(value::gpus).map(|gpus| set_gpus(draft, gpus))
 }
 
-/// Sets the job's command from a job file's `entrypoint` key. A list is the exact command, and a string may contain shell syntax.
-/// The file's `args` key must have been read already, because a shell command is built differently when arguments will be appended
-/// to it.
+/// Sets the job's command from a job file's `entrypoint` key, which is either an exact argument list or a string that may use shell
+/// syntax. Call it after reading the `args` key, because the shell command depends on whether the job has arguments.
 fn read_entrypoint(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
     if let Value::List(_) = node.value {
         return node.texts().map(|words| draft.command = Some(words));

@@ -159,8 +159,8 @@ impl Syntax {
     }
 }
 
-/// Parses a setting's value with the given parser, but turns the word `none` into the type's default value. In a [`JobUpdate`], the
-/// default value removes the setting.
+/// Parses a setting that the user can remove by giving the value `none`. For `none`, returns the type's default value, which a
+/// [`JobUpdate`] treats as "remove this setting". Any other text goes to `parse`.
 fn or_none<T: Default>(text: &str, parse: fn(&str) -> Parsed<T>) -> Parsed<T> {
     if text == "none" { Ok(T::default()) } else { parse(text) }
 }

@@ -36,8 +36,8 @@ impl From<Nodes> for Layout {
     }
 }
 
-/// A task with `on_disconnect: stop` is stopped after its worker has had no contact with the controllers for this long. The value
-/// is fixed, and was chosen to match the default heartbeat timeout.
+/// How long a task with `on_disconnect: stop` keeps running after its worker loses contact with the controllers. It equals the
+/// default heartbeat timeout, but does not follow changes to that setting.
 const ONE_LEASE: Millis = Millis::from_secs(20);
 
 pub fn text(text: &str) -> Parsed<String> {

@@ -24,8 +24,9 @@ pub struct Batch {
 pub enum Command {
     // Requests from users.
     SubmitJob(Box<SubmitJob>),
-    /// Submits a job whose files are in the blob store. `gc_epoch` is the garbage collection counter, as read before the leader
-    /// verified the files. The submission is rejected if a collection has started since.
+    /// Submits a job whose files are in the blob store. The leader checks that the files exist before it proposes this command, and
+    /// records the store's garbage collection count in `gc_epoch`. If the count has changed when the command is applied, the files
+    /// may be gone, so the submission is rejected.
     SubmitJobWithFiles {
         submission: Box<SubmitJob>,
         gc_epoch: u64,
@@ -75,8 +76,8 @@ pub enum Command {
 
     // Reports from workers.
     RegisterWorker(RegisterWorker),
-    /// Records which optional features a worker supports. Needed if the worker registered before the cluster was upgraded to a
-    /// feature level (version of the state machine's rules) that stores this information.
+    /// Records which optional features a worker supports. Registration normally stores them, but not in a cluster whose feature
+    /// level (version of the state machine's rules) was too low at the time. This command adds them after the upgrade.
     SetCapabilities {
         worker: WorkerId,
         epoch: Epoch,
@@ -109,8 +110,8 @@ pub enum Command {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// Sets which controllers may renew a worker's run lease (its time-limited permission to run jobs). The list has a version
-    /// number; `confirmed` is the version that the worker is known to have saved.
+    /// Sets which controllers may extend a worker's time-limited permission to run jobs (its run lease). Each such list has a
+    /// version number, and `confirmed` is the latest version that the worker has reported saving.
     SetRenewers {
         worker: WorkerId,
         controllers: BTreeSet<u64>,
@@ -211,8 +212,8 @@ pub struct RegisterWorker {
     pub labels: BTreeMap<String, String>,
     pub backends: BTreeSet<Backend>,
     pub ephemeral: bool,
-    /// The worker's lease: how long it can go without contact before it counts as unreachable. Set by the leader, from feature
-    /// level 3.
+    /// How long the worker can go without contact before it counts as unreachable. The leader fills this in if the cluster's
+    /// feature level (version of the state machine's rules) is at least 3.
     pub lease: Option<Millis>,
     /// The links between the worker's GPUs. Cleared in clusters below feature level 3, which do not support this field.
     pub topology: Option<Topology>,
@@ -340,8 +341,8 @@ pub(super) const LOG_TAILS: u32 = 7;
 pub(super) const CONTAINER_OPTIONS: u32 = 7;
 /// First feature level at which idempotency keys are scoped to a user.
 pub(super) const PER_USER_KEYS: u32 = 7;
-/// First feature level at which a job submitted after a restore or disaster recovery numbers its attempts from 1. At earlier
-/// levels, all jobs then skip a range of attempt numbers, in case Raft log entries that were lost had used them.
+/// First feature level at which new jobs still number their attempts from 1 after a restore or disaster recovery. At earlier
+/// levels, new jobs skip a range of attempt numbers, as the existing jobs must do to avoid reusing the numbers of lost attempts.
 pub(super) const ATTEMPTS_FROM_ONE: u32 = 7;
 /// First feature level at which a task's count of cluster-caused failures is reset once an attempt has run for ten minutes.
 /// Otherwise a long job that outlives many machines would run out of retries.

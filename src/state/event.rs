@@ -23,7 +23,7 @@ pub enum Event {
     PriorityChanged(JobId),
     JobUpdated(JobId),
     TaskRequeued(TaskId),
-    /// A user requeued finished tasks.
+    /// A user has put these finished tasks of the job back in the queue to run again.
     TasksQueuedAgain(JobId, IndexSet),
     TaskEnded(TaskId, Ending),
     AttemptPlaced(AttemptId),

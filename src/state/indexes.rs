@@ -163,8 +163,8 @@ impl Indexes {
         }
     }
 
-    /// Adds a job to the in-memory indexes. Does not update the index of jobs that have waiting tasks: that needs the job's task
-    /// records too, so the caller must do it.
+    /// Adds a job to all in-memory indexes except the index of jobs with waiting tasks. The caller must update that one, because it
+    /// also depends on the job's task records.
     pub fn add_job(&mut self, id: JobId, job: &Job) {
         self.files += upload_size(job);
         self.update_kept_files(id, job, true);

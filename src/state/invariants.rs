@@ -148,8 +148,8 @@ impl State {
         }
     }
 
-    /// Sums the resources held by attempts that were placed on a worker after it last registered, to check for overcommitment.
-    /// Older attempts are left out, because a worker may re-register with less capacity than they already hold.
+    /// Sums the resources of the attempts placed on a worker since it last registered, to check that they fit its capacity. Older
+    /// attempts are excluded, because the worker may have registered again with less capacity than they hold.
     fn allocated_since_registration(&self, id: WorkerId, worker: &Worker) -> Used {
         let mut added = Used::default();
         let attempts = self.attempts_on(id).filter_map(|attempt| self.live_attempt(attempt));

@@ -65,12 +65,13 @@ pub struct Counters {
     /// Ids of successful jobs whose records have been dropped from memory. A new job may still depend on one of them, and then
     /// needs to know that it succeeded.
     pub retired_ok: IndexSet,
-    /// The highest job id known at the last recovery or restore. Lost log entries may have started jobs up to this id. So these
-    /// jobs are not placed until all workers have reported what they run, and then this is reset to zero.
+    /// The highest id of the jobs that existed at the last recovery or restore. These jobs may be running without the cluster
+    /// knowing, because log entries may have been lost, so the scheduler does not place them. Reset to zero once all workers have
+    /// reported what they run.
     #[serde(default, skip_serializing_if = "is_default")]
     pub doubtful_jobs: u64,
-    /// Upper bound on the attempt numbers used before the last disaster recovery or restore, which may have lost records of
-    /// attempts. Jobs submitted before then continue above this bound, so that no number is used twice.
+    /// Upper bound on the attempt numbers used before the last disaster recovery or restore. Jobs from before that event number
+    /// their further attempts above it, because the records of their latest attempts may have been lost.
     #[serde(default, skip_serializing_if = "is_default")]
     pub doubtful_attempts: u32,
     /// After a restore, the id of the cluster that the backup came from. Workers of that cluster are accepted into this one
@@ -82,12 +83,12 @@ pub struct Counters {
     pub skipped_jobs: IndexSet,
     #[serde(default, skip_serializing_if = "is_default")]
     pub rules: Rules,
-    /// Counts the garbage collections that have started in the blob store. An upload is rejected if this count changes between
-    /// checking that its data is stored and committing it, because the collection may have deleted that data.
+    /// Number of garbage collections that have started in the blob store. Used to detect a collection that starts after an upload's
+    /// data was verified but before the upload is committed. It may have deleted the data, so the upload is rejected.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gc_epoch: u64,
-    /// The highest version number issued so far for a worker's list of renewers. Renewers are the controllers that can extend the
-    /// worker's time-limited permission to run jobs (its run lease).
+    /// The last version number given to a list of lease-renewing controllers. Each worker has such a list, which names the
+    /// controllers that may extend its time-limited permission to run jobs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renewal_version: u64,
     /// The time of the last recovery or restore, at which the retention periods of all uploads restart. Otherwise the data in an
@@ -112,7 +113,7 @@ impl Counters {
     }
 }
 
-/// All changes since the last call of [`State::take_changes`].
+/// The changes to the cluster state that have not been handed to the database yet. [`State::take_changes`] returns and clears them.
 #[derive(Debug, Default)]
 pub struct Changes {
     pub jobs: BTreeMap<JobId, Change<Job>>,

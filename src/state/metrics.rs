@@ -1,5 +1,5 @@
-//! Combines an attempt's allocation with its worker's measurements. The results are only for reports: no decision depends on
-//! them, and they are not part of the state hash.
+//! Builds each attempt's resource usage record, from what it was allocated and what its worker measured. The records are only for
+//! reports: scheduling does not use them, and replicas leave them out when they compare their state.
 
 use crate::model::{Attempt, AttemptId, AttemptUsage, Metrics, Timestamp, WorkerId};
 use crate::state::{SHARED_CLUSTER_LEVEL, State, usage::allocations};

@@ -7,8 +7,8 @@ use crate::model::{
 };
 use crate::state::{Command, Event, Outcome, State, Target};
 
-/// A copy of parts of the state, taken before a command is applied: the number of submitted jobs, and the record of the worker that
-/// the command affects. It is compared with the state afterwards to find which events to report.
+/// The values that are saved before a command is applied, and compared afterwards to find which cluster events it caused. They are
+/// the number of submitted jobs, and the record of the worker that the command affects.
 struct Before {
     jobs_submitted: u64,
     worker: Option<Worker>,

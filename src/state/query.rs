@@ -118,8 +118,8 @@ impl State {
         id.number <= self.counters.doubtful_attempts && !self.is_after_recovery(id.task.job)
     }
 
-    /// Whether `job` was submitted after the last disaster recovery or restore from backup. Those skip a range of job ids, so
-    /// such a job cannot share its id with a job whose record was lost.
+    /// Whether `job` was submitted after the last disaster recovery or restore from backup. If so, its id cannot also belong to a
+    /// job that the recovery lost, because the cluster skipped a range of ids at that point.
     pub fn is_after_recovery(&self, job: JobId) -> bool {
         self.counters.skipped_jobs.last().is_some_and(|last| job.0 > u64::from(last))
     }

@@ -44,9 +44,10 @@ impl State {
         }
     }
 
-    /// Returns the usage of unfinished jobs between `since` and `until`: the resources that their running tasks held, and the time
-    /// that their queued tasks waited. Totals are grouped by the name that `key` returns for each job, such as its user. Jobs for
-    /// which it returns `None` are skipped.
+    /// Returns the usage of unfinished jobs between `since` and `until`. This covers the resources held by running tasks and the
+    /// waiting time of queued tasks.
+    ///
+    /// The callback `key` returns the name under which to total a job's usage, such as its user, or `None` to skip the job.
     pub fn usage_of_unfinished(
         &self,
         since: Timestamp,
@@ -82,9 +83,12 @@ impl State {
         found.0
     }
 
-    /// Returns the start of a task's queue wait, for usage reports. For a retry, that is the end of the previous attempt.
-    /// Otherwise it is the latest of the submission, the `--begin` time and the end of the job's dependencies; a hold does not
-    /// delay it. Returns `None` after `drigs requeue` of a finished task, because the time of that command is not stored.
+    /// Returns when a queued task began to wait, for usage reports:
+    ///
+    /// - For a retry, the end of the previous attempt.
+    /// - For a first attempt, the latest of the job's submission, its `--begin` time and the end of its dependencies. Time on hold
+    ///   counts as waiting.
+    /// - `None` for a finished task that was requeued with `drigs requeue`, because the time of that command is not stored.
     fn waits_since(&self, job: &Job, last: Option<&Ending>) -> Option<Timestamp> {
         if let Some(last) = last {
             return Some(last.at);
@@ -159,8 +163,9 @@ impl Groups {
     }
 }
 
-/// Returns the resources that an attempt held on each worker, and from when until when. An attempt with GPUs is charged from its
-/// placement. One without is charged from its start, because it may first have waited on the worker, holding nothing.
+/// Returns an attempt's resources on each worker, with the start and end of the period for which they are charged. For an attempt
+/// with GPUs, the period begins at placement. For any other, it begins when the attempt starts, because the attempt may first wait
+/// in the worker's queue without holding resources.
 pub(super) fn allocations(
     attempt: &Attempt,
     now: Timestamp,

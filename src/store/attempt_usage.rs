@@ -18,8 +18,8 @@ pub struct AttemptQuery {
     pub user: Option<String>,
     /// A time range, as start and end. Matches the attempts that ran at any time within it.
     pub period: Option<(Timestamp, Timestamp)>,
-    /// Attempts to leave out of the results, each given with the index of one of its nodes. The caller has already counted them as
-    /// running, so an attempt that has finished since then would otherwise be counted twice.
+    /// The (attempt, node index) pairs that the caller has already counted as running. The query skips them, so that an attempt
+    /// which has finished in the meantime is not counted twice.
     pub running: Vec<(AttemptId, u32)>,
     pub limit: u32,
 }
@@ -155,8 +155,8 @@ fn running_jobs(query: &AttemptQuery) -> String {
     jobs.join(",")
 }
 
-/// Completes a usage query's result: adds to the fetched `rows` the count and total usage of all matching records, including those
-/// beyond the query's limit. `counted` is the argument for SQL's `count()`, such as `DISTINCT job`.
+/// Returns the fetched `rows` together with the count and total usage of all records that match `query`, even those beyond its
+/// limit. `counted` is the SQL expression to count, such as `DISTINCT job`.
 fn with_total<T>(
     connection: &Connection,
     query: &AttemptQuery,

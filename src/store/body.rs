@@ -27,8 +27,8 @@ pub(super) trait Body: Serialize + DeserializeOwned {
         serde_json::from_str(body)
     }
 
-    /// Saves memory when millions of records are loaded. If a string in this record, such as the user name, equals that in the
-    /// previously loaded record, makes both share one allocation.
+    /// Makes this record's strings, such as the user name, share their memory with equal strings in the record that was loaded
+    /// before it. This saves memory when millions of records are loaded.
     fn share(&mut self, _before: &Self) {}
 }
 

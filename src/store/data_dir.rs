@@ -214,8 +214,8 @@ impl DataDir {
         self.clean
     }
 
-    /// Records that the corruption check of the state database was postponed, as startup does for a large database. Until the check
-    /// passes, a shutdown is not recorded as clean, so that the next start also runs the check.
+    /// Records that startup has postponed the state database's corruption check, because the database is large. If the controller
+    /// stops before the check passes, the shutdown counts as unclean, so the next start runs the check again.
     pub(super) fn defer_check(&self) {
         self.check_pending.store(true, Ordering::SeqCst);
     }

@@ -12,7 +12,7 @@ use crate::model::{ClusterEvent, EventKind, Note, Timestamp};
 /// Position of an event: the index of its log entry, and its number within that entry.
 pub type EventCursor = (u64, u32);
 
-/// Returns the cursor that follows all events of log entry `index`. Entry 0 has no events.
+/// Returns an event position that comes after all events of Raft log entry `index`, and before those of the next entry.
 pub fn end_of_entry(index: u64) -> EventCursor {
     // The HTTP API describes a cursor's event number as at most nine digits.
     (index, if index == 0 { 0 } else { 999_999_999 })

@@ -26,10 +26,10 @@ pub struct History {
     executor: BlockingExecutor,
 }
 
-/// Tracks how far the Raft log has been applied in memory and in the database.
+/// Tracks the last Raft log entry applied in memory, and the last one written to the database.
 ///
-/// An archived job or task leaves memory before it reaches the database. To avoid missing it, readers check memory first and then
-/// wait for the database to catch up.
+/// A finished job or task can be gone from memory and not yet in the database. So a reader that does not find it in memory waits
+/// for the database to catch up before looking there.
 #[derive(Clone, Debug)]
 pub struct Progress {
     in_memory: Arc<AtomicU64>,

@@ -231,8 +231,9 @@ impl HistoryDb {
     }
 }
 
-/// Switches the history to the new cluster ID after `drigs cluster recover`. Deletes the events after log position `applied`,
-/// because the recovered log may differ from there on. They are stored again as the entries are applied.
+/// Updates the history database after `drigs cluster recover` has given the cluster a new ID. Deletes the events after the last
+/// applied log position, because the recovered Raft log may have different entries there. The controller records events again as it
+/// applies those entries.
 fn begin_generation(
     db: &Connection,
     cluster_id: &str,

@@ -14,8 +14,8 @@ struct Bucket {
     bytes: u64,
 }
 
-/// Size in bytes at which a bucket is full and the next one starts. A bucket is a run of consecutive Raft log entries whose total
-/// size is tracked as one number, to save memory.
+/// To save memory, the Raft log's size is tracked per group (bucket) of consecutive entries. A new bucket starts once the current
+/// one holds this many bytes.
 const BUCKET_BYTES: u64 = 64 << 10;
 
 impl LogSize {

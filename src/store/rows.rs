@@ -28,10 +28,10 @@ pub struct Rows {
     shares: BTreeMap<ShareKey, Row<()>>,
     destinations: BTreeMap<String, Row<()>>,
     outbox: BTreeMap<OutboxKey, Row<()>>,
-    /// For each job, the archive of uploaded files to store, or `None` to delete it.
+    /// The archives of uploaded files to write, by job; `None` deletes the job's archive.
     ///
-    /// The hash that detects diverged replicas skips archives. An archive changes only together with its job's row, which is
-    /// hashed.
+    /// Replicas leave archives out of the hash with which they compare their state. That is safe because an archive changes only
+    /// together with its job's row, which is in the hash.
     files: BTreeMap<JobId, Option<bytes::Bytes>>,
     /// Resource usage to add to the accounting totals.
     ///
@@ -423,8 +423,8 @@ fn job_columns(job: &Job) -> JobColumns {
     }
 }
 
-/// Returns the value for a job's `state` column in the database. An unfinished job counts as running once any task has started,
-/// even if no task runs now, because checking all its tasks on every change would be too slow.
+/// Returns the value for a job's `state` column in the database. An unfinished job is "running" from the start of its first task,
+/// even while none of its tasks runs. An exact state would require checking every task on each change, which is too slow.
 fn job_state(job: &Job) -> TaskState {
     match job.is_finished() {
         true if !job.failed.is_empty() => TaskState::Failed,

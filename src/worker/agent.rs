@@ -63,8 +63,8 @@ struct Agent {
 /// Maximum number of status reports that the leader has not yet acknowledged. At this limit, the worker collects further changes
 /// for its next report.
 const MAX_UNACKED: usize = 2;
-/// Minimum interval between status reports while tasks are still queued on this worker. The delay lets one report, and so one
-/// Raft write, carry many results. The worker does not go idle meanwhile, because it has queued work.
+/// Minimum interval between the worker's status reports while it has tasks waiting in its local queue. Each report then carries
+/// many results, which the leader saves in one Raft write. The queued tasks keep the worker busy during the delay.
 const BATCH_DELAY: Duration = Duration::from_millis(40);
 /// Number of heartbeats that the worker sends per lease. The lease is the time without contact after which the worker counts as
 /// unreachable; the leader announces it at registration.
@@ -306,8 +306,8 @@ impl Agent {
         self.streams.update(self.membership.identity());
     }
 
-    /// Applies a new list of assignments from the leader. The message also acknowledges this worker's status reports up to number
-    /// `acked`, which are removed from the queue of unacknowledged reports.
+    /// Handles a message from the leader that lists the attempts which this worker should run. The message also acknowledges the
+    /// worker's status reports up to number `acked`, so those are removed from `unacked`.
     async fn on_assignments(
         &mut self,
         acked: u64,

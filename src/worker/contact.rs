@@ -80,8 +80,9 @@ pub fn last_renewal(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
     read(dir, RENEWAL, boot_id)
 }
 
-/// Returns the time at which an attempt must be paused or stopped unless the worker reaches a controller again, or `None` if it has
-/// no such limit. The limit counts from the last contact or, if none is recorded, from the attempt's start.
+/// Returns when an attempt must be paused or stopped if the worker does not reach a controller before then. Returns `None` if the
+/// job may run disconnected forever. The allowed time counts from the last contact, or from the attempt's start if no contact is
+/// recorded.
 pub(super) fn deadline(
     dir: &DataDir,
     boot_id: &str,

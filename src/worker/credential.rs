@@ -30,9 +30,8 @@ pub struct Credential {
 const FILE: &str = "token";
 
 impl Credential {
-    /// Loads this worker's own access token from `dir`. If there is none and a join token (which admits new workers) is
-    /// configured, generates one. The new token is saved before the controllers learn of it, so that a crash cannot lose a
-    /// registered token.
+    /// Loads this worker's own access token from `dir`. A new worker has none, and generates one if it was given a join token with
+    /// which to register it. The new token is saved before it is registered with the controllers, so that a crash cannot lose it.
     pub fn load(
         dir: &Path,
         worker: Uuid,

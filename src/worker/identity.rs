@@ -34,8 +34,8 @@ pub struct Identity {
     /// keep running if the worker daemon restarts while the cluster has no leader.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renewal: RenewalGrant,
-    /// The inode of the data directory, used to detect that the directory was copied. A worker started from a copy could pose as
-    /// the unreachable original and run its jobs a second time.
+    /// The inode number of the data directory, which changes if the directory is copied. A worker must not start from a copy: it
+    /// would have the original worker's identity, and could run that worker's jobs a second time.
     #[serde(default)]
     pub(super) home: Option<u64>,
 }

@@ -77,8 +77,8 @@ fn chunks(
 }
 
 impl Position {
-    /// Returns the next chunk of output, the times at which it was printed, and whether it is the last chunk. An attempt's
-    /// directory is moved after the attempt finishes, so each call looks it up, and reads again if it moved during the read.
+    /// Returns the next chunk of an attempt's output, the times at which it was printed, and whether it is the last chunk. Repeats
+    /// the read if the attempt's directory was moved meanwhile, which happens when the attempt finishes.
     fn read(&self) -> Result<(Chunk, Vec<Printed>, bool), ApiError> {
         loop {
             let dir = self.dir.find(self.attempt).ok_or_else(|| not_found(self.attempt.task))?;

@@ -77,7 +77,7 @@ pub fn shims_of(root: &Path) -> Vec<Process> {
     all.filter(|process| has_job_uid(*process)).filter(is_for).collect()
 }
 
-/// An attempt's live processes, found by searching `/proc` for processes that have its output file or pipe open.
+/// The live processes of an attempt, identified in `/proc` by having the attempt's output file or pipe open.
 #[derive(Clone, Debug, Default)]
 pub struct ByOutput {
     /// The shims (supervising processes) that have the attempt's output file open.

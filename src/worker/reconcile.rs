@@ -20,9 +20,8 @@ pub enum Action {
     Stop(AttemptId, StopCause),
     /// Report an attempt as finished without starting it, because its stop was already requested.
     Decline(AttemptId, StopReason),
-    /// Report that an attempt has ended, although the controllers believe that it is running on this worker. Use its saved result
-    /// if there is one, and otherwise report it as lost. This can happen after a restore from backup; the attempt must not run
-    /// again.
+    /// Report the end of an attempt that the controllers believe is running here but is not, as can happen after a restore from
+    /// backup. Send its saved result, or report it as lost if there is none. Do not start the attempt again.
     Account(AttemptId),
     /// Move an attempt's directory to `finished/`. The controllers have recorded its result, so only its output is still needed.
     Forget(AttemptId),
@@ -88,14 +87,14 @@ fn action_for(
 struct FreeCapacity {
     cpus: MilliCpus,
     memory: Bytes,
-    /// Whether an attempt in this worker's queue has to wait for CPUs or memory. If so, all attempts behind it wait too, because
-    /// they start in queue order.
+    /// Whether one of the attempts queued on this worker cannot start for lack of CPUs or memory. Queued attempts start in order,
+    /// so all later ones must then wait too.
     blocked: bool,
     /// Whether an attempt that is no longer assigned to this worker is still running. The controllers consider its resources
     /// free, but its GPUs are still in use.
     leftovers: bool,
-    /// Whether this worker has started an attempt from its local queue that the controllers still consider waiting. They count that
-    /// attempt's CPUs and memory as free.
+    /// Whether this worker has started one of its queued attempts and the controllers do not know yet. If so, they overestimate the
+    /// worker's free CPUs and memory.
     started_ahead: bool,
 }
 
@@ -120,12 +119,11 @@ impl FreeCapacity {
 
     /// Returns whether an assigned attempt can start now, and reserves CPUs and memory for it.
     ///
-    /// A prefetched attempt (one that was queued here while the worker was busy) starts in queue order, once it fits. Any other
-    /// attempt starts at once, because the controllers have checked that it fits. There are two exceptions, in which the
-    /// controllers overestimate the free resources:
+    /// Attempts that were queued here in advance (prefetched) start in order, each once it fits. Any other attempt normally starts
+    /// at once, because the controllers have checked that it fits. But their check misses two kinds of running attempt:
     ///
-    /// - An attempt that is no longer assigned here is still running. The new attempt waits if it needs GPUs or does not fit.
-    /// - A prefetched attempt has just started, and the controllers do not know yet. The new attempt waits if it does not fit.
+    /// - One that is no longer assigned to this worker. While it runs, a new attempt waits if it does not fit or needs GPUs.
+    /// - A prefetched one whose start they have not heard of yet. While there is one, a new attempt waits if it does not fit.
     fn reserve(&mut self, assignment: &Assignment) -> bool {
         let slice = &assignment.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;

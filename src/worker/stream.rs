@@ -46,8 +46,8 @@ const MAX_STREAMS: u64 = 1024;
 /// Number of extra client connections reserved for `drigs exec`, `shell` and `cp`. Connections to a job's TCP ports cannot use
 /// them, so heavy traffic to a job's service cannot lock users out.
 const RESERVED_STREAMS: usize = 32;
-/// The worker's open-file limit is divided by this number to cap the number of client connections. A connection needs only two file
-/// descriptors, so half of the limit remains for other uses.
+/// Number of file descriptors budgeted for each client connection, when the connection limit is derived from the worker's open-file
+/// limit. A connection uses only two, which leaves half of the descriptors for other uses.
 const FILES_PER_STREAM: u64 = 4;
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);

@@ -114,9 +114,9 @@ fn attempt_marker(process: Process) -> Option<(AttemptId, String)> {
     Some((value("DRIGS_ATTEMPT_ID")?.parse().ok()?, value(NONCE)?))
 }
 
-/// Returns the launch settings of the finished attempt that left a process behind. `attempt` and `nonce`, the attempt's random
-/// marker, come from that process's environment. Returns `None` if the marker does not match, or the attempt is unfinished or has
-/// only just finished.
+/// Decides whether a process was left behind by a finished attempt, and if so returns that attempt's launch settings. `attempt` and
+/// the random marker `nonce` come from the process's environment. Returns `None` if the marker is not the attempt's, or if the
+/// attempt is unfinished or has only just finished.
 fn record_of_ended(dir: &DataDir, attempt: AttemptId, nonce: &str) -> Option<Prepared> {
     let attempt = dir.find(attempt)?;
     let exit = attempt.exit().filter(Exit::is_final)?;

@@ -33,8 +33,8 @@ message!(Standing <=> Standing {
     memory_gib_hours: memory_gib_ms,
 });
 
-/// Encodes the order in which queued jobs are scheduled. Older clients do not know `fair-share`, so it is encoded as the closest
-/// order, DRF, and a separate flag in the policy message marks it.
+/// Encodes the scheduling policy's job order. `fair-share` is sent as `drf` (dominant resource fairness), the closest order that
+/// older clients know. Newer clients tell the two apart by a separate flag in the policy message.
 fn encode_order(order: QueueOrder) -> proto::QueueOrder {
     match order {
         QueueOrder::Fifo => proto::QueueOrder::Fifo,

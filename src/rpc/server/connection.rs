@@ -37,8 +37,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Length of the HTTP/2 connection preface (RFC 9113, 3.4). After the preface, keepalive pings detect dead peers.
 const PREFACE_BYTES: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
 
-/// Accepts connections until shutdown, then closes the port and signals that through the `closed` token. A connection that does
-/// not send the HTTP/2 preface within `timeout` is closed.
+/// Returns a stream of the connections that `listener` accepts. At shutdown, closes the listener and then cancels the token
+/// `closed` to tell the caller. Clients that do not begin HTTP/2 within `timeout` are disconnected.
 pub(crate) fn accept(
     listener: TcpListener,
     tls: Option<Tls>,
@@ -106,8 +106,7 @@ pub(crate) struct Caller {
 struct Keepalive {
     last_read: Instant,
     timer: Pin<Box<Sleep>>,
-    /// Whether the connection is waiting for the peer to answer a keepalive ping, which is sent after a period of silence. If so,
-    /// the timer marks the deadline for that answer.
+    /// Whether the peer has been silent long enough to be sent a keepalive ping, and has not answered yet.
     awaits_reply: bool,
 }
 

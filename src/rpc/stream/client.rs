@@ -51,8 +51,8 @@ pub fn open(dialer: Dialer, request: StreamRequest) -> Answer<Duplex> {
     })
 }
 
-/// Opens a byte stream to a job through another controller. Used by a controller that has authorized the request but has no
-/// connection to the job's worker. Each other controller is tried once, and does not forward the request again.
+/// Forwards a client's request for a byte stream to the other controllers, when this controller has authorized it but is not
+/// connected to the job's worker. Tries each of them once. They do not forward the request further.
 pub fn forward(dialer: Dialer, request: StreamRequest) -> Answer<Duplex> {
     let deadline = Instant::now() + dialer.timeout();
     Box::pin(async move { Opener { dialer, request, forwarded: true }.try_each(deadline).await })
@@ -87,8 +87,10 @@ impl Opener {
         }
     }
 
-    /// Sends the request to the controllers in `untried`, and returns the gRPC call of the first that acknowledges it. Removes that
-    /// controller and those that failed from `untried`, and cancels the other calls.
+    /// Finds a controller that responds to the request to open a stream, and returns its address and gRPC call.
+    ///
+    /// Calls the addresses in `untried` in order, starting the next call when one fails or is slow. Once a controller responds,
+    /// cancels the calls that are still pending. Only their addresses, and those not called yet, stay in `untried`.
     async fn first_to_respond(
         &self,
         untried: &mut VecDeque<String>,

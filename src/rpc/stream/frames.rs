@@ -33,8 +33,8 @@ pub(super) struct Call {
     pub peer: String,
 }
 
-/// The error that the other side did not acknowledge the abort of a byte stream in time. The caller must close the connection to
-/// free the unsent data.
+/// The error for an aborted byte stream whose peer did not end the gRPC call in time. The caller must close the connection, which
+/// frees the data that is still waiting to be sent.
 pub(super) struct Stalled;
 
 /// Maximum size of a gRPC message of the stream service: a full data frame and its header.
@@ -70,9 +70,8 @@ impl Call {
         local
     }
 
-    /// Copies bytes both ways between this gRPC call and the in-process pipe `local`, until the peer ends the call. If the pipe
-    /// closes first, stops sending but still waits for the peer, because closing the connection earlier could discard data in
-    /// transit.
+    /// Relays bytes in both directions between this gRPC call and an in-process pipe, until the peer ends the call. Even if the
+    /// pipe closes first, waits for the peer, so that data still in transit is not lost.
     pub(super) async fn carry(self, local: Duplex) -> Result<(), Stalled> {
         let Call { inbound, outbound, peer } = self;
         let sending = async {

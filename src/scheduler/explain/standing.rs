@@ -28,8 +28,9 @@ pub(super) fn describe(state: &State, job: &Job, now: Timestamp) -> Vec<String> 
     among_queues.into_iter().chain(among_users).chain([hint]).collect()
 }
 
-/// Formats one line of `drigs explain` about a queue's or user's fair share: its rank, its recent usage, its target share, and
-/// which better-ranked queues or users have waiting jobs. `group` says what it is ranked among, such as `3 queues`.
+/// Formats the `drigs explain` line about the fair share of one queue or user. The line gives its rank, recent usage and target
+/// share, and names the competitors that rank higher and have waiting jobs. `group` is the text that follows the rank, as in "rank
+/// 2 of 3 queues".
 fn line(own: &Standing, competitors: &[&Standing], group: String) -> String {
     let name = |it: &Standing| it.user.as_ref().map_or(it.queue.to_string(), ToString::to_string);
     let percent = |millionths: u32| f64::from(millionths) / 10_000.0;

@@ -122,8 +122,8 @@ fn parse_name(text: &str) -> Vec<Option<CharSet>> {
     pattern
 }
 
-/// Matches a sequence, such as a name's characters or a path's components, against a glob pattern. In the pattern, `None` is a
-/// wildcard for any number of items. After a mismatch, backtracks only to the most recent wildcard.
+/// Whether a glob pattern matches a sequence of items, such as the characters of a name or the components of a path. A `None` in
+/// the pattern is a wildcard for any number of items. For other pattern elements, `accepts` decides whether an item matches.
 fn matches<P, T>(pattern: &[Option<P>], items: &[T], accepts: impl Fn(&P, &T) -> bool) -> bool {
     let (mut in_pattern, mut in_items, mut retry) = (0, 0, None);
     while in_items < items.len() {

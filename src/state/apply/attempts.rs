@@ -146,11 +146,10 @@ impl State {
         outside.map_or(Ok(()), |id| Err(Rejection::WorkerNotReady(id)))
     }
 
-    /// Whether a task can be sent to a busy worker in advance, to start there when resources become free. Tasks that need GPUs
-    /// cannot.
+    /// Whether a task can be queued on a busy worker, to start when one of the running attempts there ends.
     ///
-    /// The worker must be running an attempt of the same job with at least as many CPUs and as much memory, and have no other job's
-    /// attempts queued. The task is then sure to fit when the attempts ahead of it end.
+    /// The task must need no GPU, and the worker's queue must have room and hold only tasks of the same job. The worker must also
+    /// be running an attempt of that job with at least as many CPUs and as much memory, so that the task is sure to fit.
     fn can_prefetch(&self, task: TaskId, slice: &Slice) -> bool {
         let ahead = |id: AttemptId| {
             let Some(attempt) = self.live_attempt(id) else { return false };
@@ -340,8 +339,8 @@ impl State {
         self.close_attempt(id, attempt, events);
     }
 
-    /// Corrects the start time of an attempt and of its job to the time that the worker measured. Before this, both hold the time
-    /// at which the start was written to the Raft log. With several nodes or tasks, the earliest start is used.
+    /// Replaces the provisional start time of an attempt and its job with the time that the worker measured. The provisional time
+    /// is when the start was recorded in the Raft log. With several nodes or tasks, the earliest start counts.
     fn correct_start(&mut self, id: JobId, attempt: &mut Attempt, start: Timestamp) {
         let Some(logged) = attempt.started_at else { return };
         let start = if attempt.parts.len() == 1 { start } else { start.min(logged) };
@@ -571,8 +570,8 @@ fn is_worker_fault(part: &&Part) -> bool {
     })
 }
 
-/// Returns the delay before a retry. It is `first` milliseconds after one failure and doubles with each further failure, up to
-/// `max`. It is zero if nothing has failed.
+/// Returns the exponential backoff before a retry: zero with no failures, `first` after one, and twice as long after each further
+/// failure, up to `max`. Both arguments are in milliseconds.
 fn backoff(failures: u32, first: u64, max: u64) -> Millis {
     match failures {
         0 => Millis(0),

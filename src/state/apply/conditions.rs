@@ -51,9 +51,10 @@ impl State {
         Ok(())
     }
 
-    /// Evaluates a job's dependency conditions; the job need not be stored yet. Returns the conditions that are not satisfied, and
-    /// the first one that never can be, if any. Tasks with such an impossible condition stay blocked until
-    /// [`State::resolve_conditions`] marks them as failed.
+    /// Evaluates a job's dependency conditions, which also works for a job that is not stored yet. Returns the unsatisfied
+    /// conditions and, if some can never be satisfied, the first of those.
+    ///
+    /// This function fails no task. [`State::resolve_conditions`] later fails the tasks whose conditions cannot be satisfied.
     pub(super) fn new_blockers(
         &self,
         id: JobId,
@@ -84,7 +85,8 @@ impl State {
         ((!blockers.is_empty()).then(|| Box::new(blockers)), failed)
     }
 
-    /// Marks for re-evaluation the jobs that depend on the given tasks of job `id`, which have just started or ended.
+    /// Records that tasks of job `id` have started or ended, so that the jobs waiting for them have their dependencies checked
+    /// again at the end of the current command. `indices` holds inclusive ranges of task indices.
     pub(super) fn mark_waiters(&mut self, id: JobId, indices: impl Iterator<Item = (u32, u32)>) {
         let ranges = indices.map(|(first, last)| (Some(first), Some(last))).chain([(None, None)]);
         for (first, last) in ranges {
@@ -162,8 +164,9 @@ impl State {
         }
     }
 
-    /// Evaluates `aftercorr` for `tasks`, each of which waits for the task with the same index in job `awaited`. Returns two sets:
-    /// the tasks that must still wait, and those whose awaited task has failed or was cancelled.
+    /// Evaluates an `aftercorr` dependency, under which each array task waits for the task with the same index in another job,
+    /// `awaited`. Returns two subsets of `tasks`: those that must keep waiting, and those that can never start because the other
+    /// job's task failed or was cancelled.
     fn corresponding(&self, awaited: JobId, tasks: &IndexSet) -> (IndexSet, IndexSet) {
         match self.jobs.get(&awaited) {
             Some(job) => {
@@ -206,9 +209,11 @@ impl State {
         }
     }
 
-    /// Returns the jobs that a job with a `singleton` dependency must wait for, which are unfinished jobs with the same name and
-    /// user. All earlier ones count, and are listed newest first. A later one counts if it is running or its own `singleton`
-    /// dependency is satisfied, which can happen when this job was requeued.
+    /// Returns the jobs that block a job with a `singleton` dependency. They are unfinished, have its name and user, and are
+    /// either:
+    ///
+    /// - submitted before it (listed newest first); or
+    /// - submitted after it, but already running or past their own `singleton` wait. This can happen if the job was requeued.
     fn namesakes<'a>(&'a self, id: JobId, job: &'a Job) -> impl Iterator<Item = JobId> + 'a {
         let has_passed = |other: &Job| {
             other.spec.constraints().conditions.contains(&Condition::Singleton)

@@ -9,9 +9,11 @@ use crate::model::{
 use crate::state::{Outcome, Rejection, State};
 
 impl State {
-    /// Returns how long a new attempt may execute on the worker of `slice` without contact with a controller before it is frozen
-    /// (paused). Returns `None` if it must never be frozen there: fast failover is off, the job sets `lost_after`, the worker is
-    /// too old, or no worker outside `slices` could take over.
+    /// Returns a new attempt's run lease on one worker: how long it may run there without contact with any controller before it is
+    /// paused. `slice` is the attempt's allocation on that worker, and `slices` its allocations on all workers.
+    ///
+    /// Returns `None`, meaning never pause, if fast failover is off, the job sets its own timeout (`lost_after`), the worker's
+    /// version cannot pause jobs, or no other worker could take over.
     pub(super) fn run_lease_for(
         &self,
         spec: &JobSpec,
@@ -46,8 +48,9 @@ impl State {
         Ok(Vec::new())
     }
 
-    /// Gives a new version number to the list of controllers that renew a worker's run lease (its time-limited permission to run
-    /// jobs). Used when the worker reconnects, because controllers may have permanently stopped renewing under the old version.
+    /// Returns the list of controllers that may extend a worker's permission to run jobs (its run lease), with a new version
+    /// number. A worker that reconnects needs this, because while it was unreachable, controllers may have been told to refuse the
+    /// old version for good.
     pub(super) fn reissue(&mut self, renewers: Renewers) -> Renewers {
         match renewers.version {
             0 => renewers,
@@ -60,8 +63,10 @@ impl State {
         self.counters.renewal_version
     }
 
-    /// Records that a worker, now running an older DRIGS version, may no longer pause its attempts when it loses contact with the
-    /// controllers. Those attempts then count as lost only after their job's own timeout for unreachable workers (`lost_after`).
+    /// Removes the run leases of a worker's attempts, after the worker was downgraded to a version that may not enforce them.
+    ///
+    /// A run lease promises that an attempt pauses soon after its worker loses contact, so that the task can restart elsewhere
+    /// early. Without one, the controllers wait for the job's usual timeout (`lost_after`).
     pub(super) fn drop_run_leases(&mut self, worker: WorkerId) {
         for id in self.attempts_on(worker).collect::<Vec<_>>() {
             let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();

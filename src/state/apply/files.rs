@@ -58,8 +58,8 @@ impl State {
         self.check_upload_limit(spec)
     }
 
-    /// Drops the uploaded files from the records of finished jobs, earliest finish first, until the rest fit into their memory
-    /// limit.
+    /// Limits the memory used by uploaded files that are kept in finished jobs' records for a possible requeue. While the total
+    /// exceeds the limit, drops the files of the job that finished first.
     pub(super) fn evict_inline_files(&mut self) {
         while self.indexes.kept_files_size > MAX_KEPT_TOTAL
             && let Some(&(_, id)) = self.indexes.kept_files.first()

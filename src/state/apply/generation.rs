@@ -13,8 +13,8 @@ use crate::state::{Event, Outcome, REMOTE_LEVEL, Rejection, State};
 /// After a recovery or restore, job ids jump ahead to a multiple of this number, so that the ids of lost jobs are not reused.
 const JOBS_SKIPPED: u64 = 1_000_000;
 const ATTEMPTS_SKIPPED: u32 = 1000;
-/// Amount added to the blob store's count of garbage collection runs after a recovery or restore. Either can lose recent Raft log
-/// entries, so the count jumps past any value that those entries may have used.
+/// How far the blob store's garbage collection counter jumps ahead after a recovery or restore. Recent increments may have been
+/// lost with the Raft log entries, and the jump keeps the counter from repeating a value.
 const GC_EPOCHS_SKIPPED: u64 = 1 << 20;
 
 impl State {

@@ -3,10 +3,11 @@
 
 use crate::model::{Attempt, GpuFaults, GpuUuid, Timestamp};
 
-/// Adds the GPU fault that ended `attempt` to the job's record of earlier faults. The result says whether the job must now fail.
+/// Returns a job's record of GPU faults, updated with the fault that ended `attempt`.
 ///
-/// A job fails at its second GPU fault, because it probably causes them. Two faults count as one if both attempts used the same
-/// single GPU, or if the second attempt was placed before the first fault (one failing machine ends many tasks at once).
+/// The second fault gives `LimitReached`, which fails the job, because the job is probably causing the faults. A fault is not
+/// counted again if both attempts used only the same GPU. Nor is it counted if the attempt was placed before the first fault,
+/// because one failing machine ends many tasks at once.
 pub(super) fn record(before: Option<&GpuFaults>, attempt: &Attempt, now: Timestamp) -> GpuFaults {
     let grants = attempt.parts.iter().flat_map(|part| &part.slice.gpus);
     let gpus: Vec<&GpuUuid> = grants.map(|grant| &grant.gpu).collect();

@@ -281,8 +281,8 @@ impl State {
         ending
     }
 
-    /// Fails a job's waiting tasks if the job is no longer allowed to start any. That is so after its second GPU fault, or if one
-    /// of its dependencies failed while it was still running. Both rules apply from feature level 8.
+    /// Fails a job's waiting tasks if they can never start: the job has reached its limit of two GPU faults, or one of its
+    /// dependencies failed while the job was running. Applies from feature level 8 (a version of the state machine's rules).
     pub(super) fn fail_blocked_tasks(&mut self, id: JobId, events: &mut Vec<Event>) {
         let job = self.jobs.get(&id).expect("looked up by the caller");
         self.indexes.marked.extend(job.blockers.as_ref().map(|_| id));

@@ -30,8 +30,8 @@ impl State {
         Ok(vec![Event::JobUpdated(id)])
     }
 
-    /// Returns the job's spec with the new values. Only changed settings must obey the queue's limits, so a job can still be
-    /// updated after an admin has lowered them.
+    /// Returns the job's spec with an update applied. Checks only the changed settings against the queue's limits, so that a job
+    /// can still be updated after an admin has lowered a limit below one of its other settings.
     fn updated_spec(&self, job: &Job, update: &JobUpdate) -> Result<JobSpec, Rejection> {
         let mut spec = update.apply_to(&job.spec).map_err(InvalidValue::Spec)?;
         if update.time_limit.is_some() {
@@ -128,7 +128,8 @@ impl State {
             .is_some_and(|row| row.capabilities.contains(Capabilities::JOB_UPDATES))
     }
 
-    /// Makes the leader send the job's new spec to its workers, and the scheduler reload the deadlines of its attempts.
+    /// Marks the workers that run the job as changed, after an update of its spec. The leader then sends them the new spec, and the
+    /// scheduler recomputes when the job's attempts will end.
     fn refresh_assignments(&mut self, id: JobId) {
         let parts =
             self.tasks_of(id).filter_map(|(_, task)| task.attempt()).flat_map(|it| &it.parts);

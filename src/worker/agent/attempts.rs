@@ -35,8 +35,8 @@ struct Entry {
     stopping: bool,
     stage: Stage,
     outcome: Option<Ending>,
-    /// The job's time limit as last written to the attempt's directory. `Some(None)` means no limit, and `None` means that the
-    /// written value is unknown, as after a restart of the worker.
+    /// The time limit that the worker last wrote to the attempt's directory. The outer `None` means that the value is unknown, as
+    /// after a worker restart. `Some(None)` means that the job has no limit.
     time_limit: Option<Option<Millis>>,
 }
 
@@ -53,10 +53,10 @@ pub enum Stage {
 }
 
 impl Attempts {
-    /// Rebuilds the table of attempts from those found on disk after the worker process has restarted.
+    /// Rebuilds the table of attempts from their directories on disk, after the worker process has restarted.
     ///
-    /// `epoch` counts the machine's reboots. Each result is reported with such a count, and the controllers ignore results from
-    /// earlier boots. So an attempt whose saved count is missing gets the current one.
+    /// `epoch` is the machine's current reboot count. It is used for attempts whose own count was not saved, because the
+    /// controllers ignore results that carry the count of an earlier boot.
     pub fn adopt(found: &[Found], epoch: Epoch) -> Attempts {
         let mut attempts = Attempts::default();
         for Found { attempt, launch, state } in found {
@@ -114,7 +114,7 @@ impl Attempts {
         self.entries.iter().filter(|(_, it)| it.outcome.is_none()).map(|(id, it)| (*id, &it.held))
     }
 
-    /// Returns the attempts that have been started, have not exited, and are not assigned to this worker.
+    /// Returns the attempts that are still executing on this worker although the leader no longer assigns them to it.
     pub fn unassigned(&self) -> Vec<AttemptId> {
         let live = self.live().map(|(id, _)| id);
         live.filter(|id| self.assignment(*id).is_none() && self.stage(*id) == Stage::Executing)
@@ -196,8 +196,9 @@ impl Attempts {
             .insert(*attempt, Entry { held, stage: Stage::Downloading, ..Entry::default() });
     }
 
-    /// Marks an attempt whose job has exited as uploading its results. The worker reports it as running until the upload ends.
-    /// Clears any earlier stop request, so that a new one can take effect during the upload.
+    /// Records that an attempt's job has exited and that its results are being uploaded. Until the upload ends, the worker still
+    /// reports the attempt as running. Also clears the attempt's "stopping" flag, so that a new stop request is not ignored as a
+    /// repeat.
     pub fn set_uploading(&mut self, attempt: AttemptId) {
         if let Some(entry) = self.entries.get_mut(&attempt) {
             (entry.stage, entry.running, entry.stopping) = (Stage::Uploading, true, false);

@@ -31,10 +31,11 @@ impl Cleaner {
         self.sweep(dir, groups);
     }
 
-    /// Kills the processes that finished jobs left behind, if the latest GPU poll found one that holds VRAM (`has_leak`).
+    /// Call this after each GPU poll. If `has_leak` says that a process left behind by a job still holds VRAM, starts killing
+    /// leftover processes.
     ///
-    /// Stops trying once this has lasted for `URGENT_PERIOD`, because the process is then unkillable or belongs to another worker.
-    /// The periodic cleanup still runs.
+    /// Gives up once the leak has lasted for `URGENT_PERIOD`, because the process must then be unkillable or belong to another
+    /// worker. The periodic cleanup keeps trying.
     pub fn on_gpu_reading(&mut self, dir: &DataDir, groups: &Arc<Groups>, has_leak: bool) {
         let now = BootTime::now();
         self.leak_since = has_leak.then(|| self.leak_since.unwrap_or(now));

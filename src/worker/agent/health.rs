@@ -23,8 +23,8 @@ impl Health {
         self.problem.as_ref().map(|(reason, _)| reason.as_str())
     }
 
-    /// Marks the worker unhealthy after a job failed to start, and schedules a health check. Does nothing if it is already
-    /// unhealthy: further failures share the cause, and should not delay the check.
+    /// Marks the worker unhealthy after a job failed to start, and schedules a health check. If the worker is already unhealthy,
+    /// does nothing, so that more failures from the same cause do not postpone the check.
     pub fn start_failed(&mut self, attempt: AttemptId, message: &str) {
         if self.problem.is_none() {
             warn!(%attempt, message, "cannot start attempts; marking the worker unhealthy");
@@ -41,8 +41,8 @@ impl Health {
         self.problem.as_ref().is_some_and(|(_, at)| Instant::now() >= *at)
     }
 
-    /// Lets the worker start jobs again after it passes a health check. If the next start also fails, the wait between checks
-    /// keeps growing, because only a successful start proves that the problem is gone.
+    /// Marks the worker healthy after it has passed a health check, so that it starts jobs again. Does not reset the growing delay
+    /// between health checks: only a successful job start proves that the problem is gone.
     pub fn probe_succeeded(&mut self) {
         self.problem = None;
     }

@@ -54,11 +54,10 @@ impl LaunchBuilder {
         }
     }
 
-    /// Saves the settings of a new session with the leader: this worker's address, and the maximum time that a job gets to exit if
-    /// the worker loses contact.
+    /// Stores this worker's address and its heartbeat timeout (`lease`) when a session with the leader begins.
     ///
-    /// That time is half of the worker's heartbeat timeout, `lease`. The controllers wait for twice that timeout, so the job has
-    /// stopped before they give up on the worker.
+    /// A job that is stopped for lack of contact gets at most half of that timeout to exit. The controllers wait twice the timeout
+    /// before they give up on the worker, so the job has ended by then.
     pub fn begin_session(&mut self, own_address: IpAddr, lease: Millis) {
         self.own_address = Some(own_address);
         self.max_lost_grace = Millis(lease.0 / 2);

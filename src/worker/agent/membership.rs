@@ -24,8 +24,8 @@ impl Membership {
 
     /// Saves the id of the cluster that the worker has joined, and returns whether the id changed.
     ///
-    /// Restoring a cluster changes its id. A worker that has joined a restored cluster refuses to go back to the original, or to
-    /// switch to a conflicting restore of it.
+    /// Each restore from backup gives a cluster a new id. Once the worker has joined a restored cluster, this fails for the id from
+    /// before the restore, and for the id of a separate restore of the same cluster.
     pub fn join(&mut self, cluster: &str) -> anyhow::Result<bool> {
         let mut identity = Identity { cluster_id: Some(cluster.into()), ..self.identity.clone() };
         match self.identity.cluster_id.as_deref().map(|own| relation(own, cluster)) {
@@ -75,9 +75,9 @@ impl Membership {
         true
     }
 
-    /// Returns whether to accept a list of assigned attempts, given the Raft term and log index (`stamp`) at which the leader sent
-    /// it. Rejects a list that is older than the last accepted one, such as a list from a former leader. Saves each new term to
-    /// disk.
+    /// Whether a leader's list of assigned attempts is at least as new as the last one accepted. `stamp` is the Raft term and log
+    /// index at which the list was sent. Each new term is saved to disk, so that lists from former leaders are rejected even after
+    /// a restart.
     pub fn accept(&mut self, stamp: AssignmentStamp) -> anyhow::Result<bool> {
         if stamp < self.identity.stamp {
             return Ok(false);

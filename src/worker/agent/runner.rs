@@ -106,8 +106,9 @@ impl Runner {
         Ok(runner)
     }
 
-    /// Resumes the uploads of an attempt that was found on disk after a worker restart. Skips an attempt that ended before the
-    /// machine's current boot (numbered `epoch`), because the controllers would reject its uploads.
+    /// Resumes the uploads of an attempt that the worker found on disk at startup, and records its result if it has ended. `epoch`
+    /// is the machine's reboot count. An attempt from before the last reboot uploads nothing, because the controllers would reject
+    /// the data.
     fn resume_uploads(&mut self, Found { attempt, launch, state }: &Found, epoch: Epoch) {
         match state {
             FoundState::NeverStarted => {}
@@ -213,10 +214,11 @@ impl Runner {
         }
     }
 
-    /// Requests an immediate kill of attempts that are no longer assigned to this worker and may be paused.
+    /// Writes a kill request for each attempt that may be paused and that the leader no longer assigns to this worker. Returns
+    /// whether all requests were written.
     ///
-    /// Jobs are paused while the worker has no contact with the controllers, and resume when contact returns unless a kill request
-    /// is on disk. Returns whether all the requests were written.
+    /// Jobs are paused while the worker cannot reach the controllers. Without a kill request, such a job would resume when contact
+    /// returns, although its task may now run elsewhere.
     pub async fn kill_unassigned(&mut self) -> bool {
         let mut is_recorded = true;
         for attempt in self.attempts.unassigned() {
@@ -323,8 +325,8 @@ impl Runner {
         }
     }
 
-    /// Records the results of failed GPU attempts that were held back until a poll of the GPU driver showed whether a GPU fault
-    /// caused them. Then starts the attempts that were waiting for resources.
+    /// Finishes the failed attempts whose GPU check is complete, then starts the attempts that were waiting for their resources.
+    /// The worker delays each GPU job's failure until a poll of the driver shows whether a GPU fault caused it.
     pub async fn collect_gpu_outcomes(&mut self) {
         let outcomes = self.gpus.take_outcomes();
         if !outcomes.is_empty() {
@@ -405,8 +407,9 @@ impl Runner {
         Some(launch)
     }
 
-    /// Returns the start settings and secrets of an attempt whose input data has been downloaded. If the leader may have withdrawn
-    /// the attempt meanwhile, returns `None` and leaves it waiting.
+    /// Prepares to start an attempt whose input data has been downloaded: creates its directory, and returns its start settings and
+    /// secrets. Returns `None` if that fails. Also returns `None`, and keeps the download for later, if the worker is not sure that
+    /// the attempt is still assigned to it.
     async fn prepare_staged(
         &mut self,
         attempt: AttemptId,

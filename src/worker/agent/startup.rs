@@ -11,10 +11,10 @@ use crate::worker::{
     orphans::{self, Proof},
 };
 
-/// Ensures that no jobs of a previous worker still run from the data directory `root`, before a new worker uses it.
+/// Ensures that no job is still running from the data directory `root`, before a worker with a new identity uses it.
 ///
-/// Fails if the directory records a job that is still running, because its worker may be alive. Kills any jobs that were started
-/// from a since-deleted directory at the same path, because their worker cannot return.
+/// Fails if the directory has the record of a running job, because that job's worker may still be alive. Jobs may also remain from
+/// an earlier directory at this path that was deleted. Those are killed, because no worker can manage them any more.
 pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     let live = found.iter().filter(|found| found.is_live()).count();
     if live > 0 {

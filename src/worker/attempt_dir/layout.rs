@@ -22,8 +22,8 @@ use crate::worker::{orphans, process::Process};
 const OUTPUT: &str = "output";
 const TIME_LIMIT: &str = "time_limit.json";
 const PROBE_BYTES: usize = 1 << 18;
-/// How long after an attempt's creation its `shim.json` may be missing. The job's supervising process (shim) normally creates that
-/// file within milliseconds. After this time, the worker suspects that the file was deleted, and searches `/proc` for the job.
+/// Time allowed for a job's supervising process (shim) to create `shim.json` in a new attempt's directory, which normally takes
+/// milliseconds. If the file is still missing after that, it may have been deleted, so the worker searches `/proc` for the job.
 const CLAIM_DELAY: Millis = Millis::from_secs(5);
 
 #[derive(Clone, Debug)]
@@ -266,8 +266,8 @@ impl AttemptDir {
         }
     }
 
-    /// Creates the attempt's directory from `draft`, a temporary directory that holds the job's downloaded data: writes
-    /// `launch.json` into it and renames it. Fails if the attempt's directory already exists and is not empty.
+    /// Turns the temporary directory `draft`, which holds the job's downloaded data, into the attempt's directory. Writes the job's
+    /// start settings to `launch.json` in it, then renames it. Fails if the attempt already has a directory that is not empty.
     pub(crate) fn create_from(
         &self,
         draft: &Path,
@@ -348,9 +348,8 @@ impl AttemptDir {
         }
     }
 
-    /// Reads the request to stop the attempt. It is normally in `intent.json`, but is appended to `shim.json` if the disk is full.
-    /// If both files hold a request, returns the one that gives the job less time to exit, because a later request can only shorten
-    /// that time.
+    /// Reads the request to stop the attempt from `intent.json`, or from `shim.json`, where it is written when the disk is full. If
+    /// both files hold a request, returns the one with the shorter time until SIGKILL.
     pub fn intent(&self) -> Option<Intent> {
         let file: Option<Intent> = read_complete(&self.path.join("intent.json"));
         [file, self.read_from_claim()].into_iter().flatten().min_by_key(Intent::timeout)
@@ -377,10 +376,11 @@ impl AttemptDir {
         self.publish_exit(exit)?.sync()
     }
 
-    /// Writes how the attempt ended to `exit.json`. Readers see it at once, but it is durable only after [`Unsynced::sync`].
+    /// Writes how the attempt ended to `exit.json`. Other processes can read it at once, but it survives a power failure only after
+    /// [`Unsynced::sync`].
     ///
-    /// If the disk is full and no killable process remains, appends the result to `shim.json` instead. That file's disk block is
-    /// already allocated and has space for it.
+    /// If the disk is full and the result is final, appends it to the existing file `shim.json` instead. That needs no new disk
+    /// block.
     pub fn publish_exit(&self, exit: &Exit) -> io::Result<Unsynced> {
         let directory = File::open(&self.path)?;
         let file = match self.replace("exit.json", exit) {
@@ -399,9 +399,9 @@ impl AttemptDir {
         Ok(claim)
     }
 
-    /// Reads a stop request or an exit status from `shim.json`, to which these records are appended as JSON lines when the disk is
-    /// too full for a new file. Returns the last line that parses as `T`. The two record types have different fields, so they
-    /// cannot be confused.
+    /// Reads a stop request or an exit status, chosen by `T`, that was appended to `shim.json` because the disk was too full for a
+    /// new file. Each record is a line of JSON, and the last one that parses as `T` is returned. Neither record type parses as the
+    /// other.
     fn read_from_claim<T: DeserializeOwned>(&self) -> Option<T> {
         let claim = fs::read_to_string(self.path.join("shim.json")).ok()?;
         claim.lines().rev().find_map(|line| serde_json::from_str(line).ok())
@@ -471,8 +471,8 @@ impl AttemptDir {
         }
     }
 
-    /// Prevents the attempt from starting when the disk is full. A job cannot start if its `shim.json` already exists, so this
-    /// creates that file as a hard link, which needs no disk space. Returns `false` if the file exists.
+    /// Cancels an attempt that has not started, without using any disk space. A job starts only if its `shim.json` does not exist
+    /// yet, so this creates that file as a hard link to another one. Returns `false` if the file already exists.
     fn void_on_full_disk(&self) -> io::Result<bool> {
         match fs::hard_link(self.path.join("launch.json"), self.path.join("shim.json")) {
             Ok(()) => Ok(true),

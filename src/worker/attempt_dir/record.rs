@@ -54,8 +54,8 @@ pub struct Launch {
     pub time_limit: Option<Millis>,
     /// How long the job may keep running after the worker loses contact with the leader; `None` for no limit.
     pub lost_after: Option<Millis>,
-    /// The job is paused once the worker has had no contact with any controller for this long. If this is set, the job is also
-    /// paused, instead of stopped, when its timeout for an unreachable leader (`lost_after`) expires.
+    /// How long the job may run without contact between the worker and any controller before it is paused. A job with this limit is
+    /// also paused, rather than stopped, when it reaches `lost_after`, its limit on running without contact with the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_lease: Option<Millis>,
     pub stop_signal: i32,
@@ -285,8 +285,8 @@ fn is_zero(length: &Millis) -> bool {
 }
 
 impl Portion {
-    /// Whether this worker runs the requested part of a distributed job. The part is the process with the given rank or, if no rank
-    /// is given, the node with the given index.
+    /// Whether this worker runs the given rank of the distributed job. If `rank` is `None`, whether this worker is the job's node
+    /// number `node`.
     pub fn has(&self, node: u32, rank: Option<u32>) -> bool {
         match rank {
             Some(rank) => (self.first_rank..self.first_rank + self.ranks).contains(&rank),

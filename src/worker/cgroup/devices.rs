@@ -25,8 +25,8 @@ const DEV_FULL: (u8, u8) = (1, 7);
 #[derive(Clone, Debug)]
 pub struct DeviceFilter {
     pub parent: ParentCgroup,
-    /// The attempts that have a cgroup with a GPU device filter. The periodic cleanup skips these cgroups. Each is created before
-    /// its attempt's directory, so it could otherwise be mistaken for a leftover.
+    /// The attempts whose cgroups restrict GPU access, and must be skipped by the periodic cleanup. Such a cgroup is created before
+    /// the attempt's directory, so the cleanup would otherwise take it for a leftover and remove it.
     installed: Arc<Mutex<BTreeSet<AttemptId>>>,
 }
 

@@ -140,8 +140,8 @@ impl Groups {
         }
     }
 
-    /// Lets an attempt open only the GPUs `/dev/nvidiaN` whose N is in `minors`, and returns whether that worked. Call it before
-    /// [`confine`](Self::confine), which adds the resulting cgroup to the job's launch settings.
+    /// Creates a cgroup in which the attempt can open only its own GPUs, and returns whether that worked. `minors` holds the N of
+    /// each allowed `/dev/nvidiaN`. Call it before [`confine`](Self::confine), which makes the job start in that cgroup.
     pub fn restrict_gpus(&self, attempt: AttemptId, minors: &[u8]) -> bool {
         let Some(filter) = &self.device_filter else { return false };
         let installed = filter.install(attempt, minors);
@@ -269,9 +269,10 @@ pub fn candidate_parents() -> Vec<ParentCgroup> {
     parent::find(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), &is_delegated)
 }
 
-/// Whether systemd has delegated a cgroup to this process, allowing it to manage the cgroups below. systemd marks this with an
-/// extended attribute, which only root can read in older versions. So for a non-root user, a cgroup also counts as delegated if the
-/// user owns it but not its parent.
+/// Whether systemd has delegated a cgroup to this process, so that the process may manage the cgroups below it.
+///
+/// systemd marks a delegated cgroup with an extended attribute, but with older versions only root can read that. So a non-root user
+/// also treats a cgroup as delegated if the user owns the cgroup but not its parent.
 fn is_delegated(group: &Path) -> bool {
     let own = geteuid();
     let is_own = |group: &Path| fs::metadata(group).is_ok_and(|it| it.uid() == own.as_raw());

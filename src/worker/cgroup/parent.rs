@@ -166,9 +166,8 @@ impl Hierarchy {
         self.own.strip_prefix(&self.mount_point).ok()
     }
 
-    /// Whether the worker may create cgroups in this hierarchy without conflicting with a manager such as systemd. It may if it
-    /// runs in the root cgroup, which has no manager above it. It also may if the manager has handed over (delegated) the
-    /// worker's cgroup or that cgroup's parent.
+    /// Whether the worker may create cgroups in this hierarchy without conflicting with systemd or a similar manager. That is so if
+    /// the worker runs in the root cgroup, or if the manager has delegated the worker's cgroup or its parent.
     fn is_delegated(&self, is_delegated: &dyn Fn(&Path) -> bool) -> bool {
         self.own == self.mount_point
             || is_delegated(&self.own)
@@ -179,10 +178,11 @@ impl Hierarchy {
         self.own.parent().filter(|parent| *parent != self.mount_point && is_delegated(parent))
     }
 
-    /// Returns the v2 cgroups that could be the parent of job cgroups, preferring those that can limit CPU or memory.
+    /// Returns the v2 cgroups below which the worker could create its jobs' cgroups. Those that allow CPU or memory limits come
+    /// first.
     ///
-    /// The kernel allows such limits only below the root or a cgroup without processes. To get limits, the worker must therefore
-    /// run next to the job cgroups, not in their parent.
+    /// The kernel allows limits only if the parent is the root cgroup or contains no processes. So the worker's own process must be
+    /// in a sibling of the jobs' cgroups, not in their parent.
     fn unified(&self, is_delegated: &dyn Fn(&Path) -> bool) -> Vec<ParentCgroup> {
         let own = (self.own.as_path(), self.is_delegated(is_delegated));
         let mut parents = Vec::new();

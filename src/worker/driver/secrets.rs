@@ -17,8 +17,10 @@ use crate::worker::attempt_dir::Launch;
 /// Prefixes of the environment variables that identify a job and select its GPUs. A secret may not have such a name.
 const RESERVED: [&str; 3] = ["DRIGS_", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];
 
-/// A job's secret environment variables, as `NAME=VALUE\0` entries in an in-memory file. All job supervisors are forked from one
-/// process, and inherit its memory. That process only passes on the file descriptor, so no supervisor gets another job's secrets.
+/// A job's secret environment variables, stored as `NAME=VALUE\0` entries in an in-memory file.
+///
+/// Using a file keeps the secrets out of the memory of the launcher process, which only passes on the descriptor. The launcher
+/// forks the supervisors of all jobs, and each would otherwise inherit a copy of other jobs' secrets.
 #[derive(Clone, Debug)]
 pub struct SecretEnv(Arc<File>);
 
@@ -67,10 +69,11 @@ impl AsFd for SecretEnv {
     }
 }
 
-/// Adds secrets to a job's environment. For a container, returns a file that must stay open until Docker has read it.
+/// Adds secrets to a job's environment. For a container job, also returns a file that must stay open until Docker has read it.
 ///
-/// The Docker client normally takes a value from its own environment. Variables that would also change the client's behaviour,
-/// such as `HTTPS_PROXY`, go through an in-memory `--env-file` instead, whose format cannot hold line breaks.
+/// Most secrets reach a container through the Docker client's own environment. Those that would affect the client, such as
+/// `HTTPS_PROXY`, are written to the returned in-memory file instead, which is passed as `--env-file`. Their values cannot contain
+/// line breaks.
 pub fn add_to(launch: &mut Launch, secrets: Variables) -> io::Result<Option<File>> {
     let Some(container) = launch.container.as_ref().filter(|_| !secrets.is_empty()) else {
         launch.env.extend(secrets);

@@ -59,8 +59,8 @@ struct Violations {
 const MAX_POLLS_OVER: u32 = 4;
 /// VRAM overhead of a CUDA context, which programs do not see in their own accounting.
 const CUDA_CONTEXT: Bytes = Bytes::from_mib(512);
-/// Maximum VRAM that a job may use on a GPU outside its allocation with only a warning. It tolerates the few MiB that OpenGL and
-/// Vulkan take on every GPU, but not a CUDA context.
+/// A job that uses more than this much VRAM on a GPU that is not allocated to it is stopped; up to this amount, it is only warned.
+/// The limit allows the few MiB that OpenGL and Vulkan take on every GPU, but is too small for a CUDA context.
 const MAX_STRAY_VRAM: Bytes = Bytes::from_mib(64);
 
 /// Returns the VRAM usage above which a job is stopped: its allocated share plus a tolerance.
@@ -189,8 +189,10 @@ impl Tenant {
         self.grant(reading).is_some_and(|grant| grant.share.is_some())
     }
 
-    /// Returns the most VRAM that the attempt uses on any one of its GPUs. If the driver's per-process figures are unreliable, the
-    /// attempt is charged all used VRAM of a GPU that it has to itself, and its use of a shared GPU is unknown.
+    /// Returns the attempt's VRAM usage on the GPU where it uses the most.
+    ///
+    /// If the driver cannot report usage per process for a GPU, all its used VRAM counts when the attempt has the GPU to itself. If
+    /// the GPU is shared, it is skipped.
     pub(crate) fn peak_vram(&self, readings: &[Reading]) -> Option<Bytes> {
         let used = |reading: &Reading| match reading.blind {
             None => Some(self.uses(reading)),
@@ -212,9 +214,10 @@ impl Tenant {
         reading.used_by(|user| self.has(user))
     }
 
-    /// Whether other processes use so much of this GPU's VRAM that the attempt cannot get its allocated share. If the driver does
-    /// not report usage per process, all used VRAM is attributed to other processes, which is correct only after the attempt has
-    /// ended.
+    /// Whether other processes use so much of this GPU's VRAM that the attempt cannot get the amount allocated to it.
+    ///
+    /// If the driver does not report usage per process, all used VRAM is assumed to belong to other processes. In that case, the
+    /// answer is valid only after the attempt has ended.
     pub fn is_starved(&self, reading: &Reading) -> bool {
         let Some(share) = self.share_of(reading) else { return false };
         let others = match reading.blind {

@@ -157,10 +157,10 @@ impl Gpus {
         snapshot.usage.into_iter().zip(&snapshot.readings).map(guarded).collect()
     }
 
-    /// Checks the VRAM use of the running attempts, and returns those to warn or stop. Call it after each poll of the GPU driver.
+    /// Checks the VRAM use of the running attempts (`tenants`), and returns those to warn or stop. Call it after each GPU poll.
     ///
-    /// If `is_complete` says that `tenants` lists every running attempt, also updates the estimate of used VRAM that has no known
-    /// owner. With an incomplete list, the VRAM of the missing attempts would inflate that estimate.
+    /// Set `is_complete` if no running attempt is missing from the list. Only then does this also update the estimate of used VRAM
+    /// that has no known owner, because a missing attempt's VRAM would be counted as having none.
     pub fn guard(&mut self, tenants: &[Tenant], is_complete: bool) -> Vec<(AttemptId, Verdict)> {
         if is_complete {
             self.unclaimed.record(tenants, &self.snapshot.borrow().readings);

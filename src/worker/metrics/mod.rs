@@ -47,8 +47,8 @@ struct Entry {
 
 /// Maximum interval at which a running attempt's metrics are sent to the leader and saved to disk.
 const UPDATE_INTERVAL: Millis = Millis::from_secs(15);
-/// Ratio of the resource sampler's minimum sleep time to the CPU time that its last round of sampling took. It limits sampling to
-/// 2% of a CPU.
+/// After each round of sampling resource usage, the sampler sleeps for at least this many times the CPU time that the round took.
+/// This limits sampling to 2% of one CPU.
 const PAUSE_FACTOR: u32 = 50;
 /// Name of the file in an attempt's directory that holds its metrics so far, so that they survive a worker restart.
 const FILE: &str = "metrics.json";
@@ -191,8 +191,8 @@ impl Entries {
         }
     }
 
-    /// Applies `select` to the metrics entry of each running attempt, and collects the results that are not `None`. The caller can
-    /// then use them in blocking work without holding the lock on the entries.
+    /// Copies data about each running attempt out of the locked metrics table, so that the caller can do blocking work without the
+    /// lock. `select` picks the data from an entry, or returns `None` to skip the attempt.
     fn running<T>(&self, select: impl Fn(&Entry) -> Option<T>) -> Vec<(AttemptId, T)> {
         let entries = self.lock();
         let running = entries.iter().filter(|(_, entry)| entry.is_running);

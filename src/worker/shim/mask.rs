@@ -13,8 +13,8 @@ pub struct Masker {
     patterns: Arc<Vec<Vec<Vec<u8>>>>,
     /// The latest output bytes, which are held back because they may be the start of a secret.
     pending: Vec<u8>,
-    /// Number of bytes at the start of the held-back output that belong to an already recognized secret, and so must become
-    /// asterisks.
+    /// Number of bytes at the start of the buffered output that are part of a secret which has already been matched. They are
+    /// replaced with asterisks when the buffer is released.
     covered: usize,
 }
 

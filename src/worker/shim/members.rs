@@ -148,10 +148,11 @@ impl Members {
         self.all.iter().any(|member| member.is_alive)
     }
 
-    /// Returns the job's result once a main process has failed or all have exited.
+    /// Returns the job's result, or `None` while no main process has failed and some are still running.
     ///
-    /// Among several failures, picks the likeliest cause. It prefers one from before any stop signal, then one other than exit
-    /// code 1, then the earliest. Ranks usually exit with code 1 merely because a peer died.
+    /// If several processes failed, returns the failure that most likely caused the others. Failures from before the job was told
+    /// to stop take precedence. Next, any other failure beats exit code 1, with which ranks usually exit when a peer has died.
+    /// Remaining ties go to the earliest.
     pub fn result(&self) -> Option<Ended> {
         let failures = self.ends.iter().filter(|end| end.ended != Ended::Exit(0));
         match failures.min_by_key(|end| (end.signalled, end.ended == Ended::Exit(1))) {

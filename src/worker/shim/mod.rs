@@ -129,8 +129,8 @@ struct Shim {
     escalation: Option<Escalation>,
     /// A signalfd that is readable while a signal is pending.
     signals: OwnedFd,
-    /// Whether the job was ever seen to have a SIGTERM handler. If a system shutdown interrupts such a job, it may exit with any
-    /// code, even 0. Its supervisor (the shim) therefore checks for a shutdown before it trusts the exit code.
+    /// Whether the job has had a SIGTERM handler at any time. Such a job can exit with any code, even 0, when a system shutdown
+    /// interrupts it. So after it exits, its supervisor checks for a shutdown before reporting the exit code.
     handles_sigterm: bool,
 }
 
@@ -181,8 +181,8 @@ pub(super) fn run_with_secrets(
     }
 }
 
-/// Returns the reason, if any, to abort an attempt during its prolog, the script that runs before the job. The reason is a stop
-/// request, lost contact with the leader, or a signal to the shim.
+/// Returns why an attempt must be cancelled while its prolog (the script that runs before the job) is running, or `None` to
+/// continue. The possible causes are a stop request, lost contact with the controllers, and a signal to this supervisor process.
 fn cancellation(
     data: &DataDir,
     dir: &AttemptDir,
@@ -324,9 +324,11 @@ impl Shim {
         }
     }
 
-    /// Returns how long to wait, as a deadline, before recording the result of a job that a system shutdown may have ended. A
-    /// shutdown can signal the job before its supervisor (this process), so a SIGTERM that arrives by the deadline confirms the
-    /// shutdown. Returns `None` if there is no sign of a shutdown.
+    /// Returns the time until which the supervisor (this process) delays recording a job's exit, to see whether a system shutdown
+    /// caused it. Returns `None` if no delay is needed.
+    ///
+    /// A shutdown may signal the job before the supervisor. If the supervisor receives SIGTERM by this time, it blames the
+    /// shutdown.
     fn shutdown_deadline(&self) -> Option<BootTime> {
         let exit = self.exit.as_ref().filter(|exit| exit.stopped.is_none())?;
         let agent =
@@ -347,8 +349,8 @@ impl Shim {
         }
     }
 
-    /// Records a system shutdown as the reason why the job exited. Called when the shim notices a shutdown just after the exit,
-    /// because a shutdown may signal the job first. Does nothing if the job is still running, or was stopped for another reason.
+    /// Attributes a job's exit to a system shutdown that the supervisor noticed only afterwards, because the job was signalled
+    /// first. Does nothing if the job has not exited, or was already being stopped for another reason.
     fn blame_shutdown(&mut self) {
         if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
             exit.blame_shutdown();
@@ -468,8 +470,8 @@ impl Shim {
         Tree::Empty
     }
 
-    /// If the job's container was killed by a signal, records that as a failure of the worker instead of the job. Called when the
-    /// Docker daemon has rejected a request and so appears to be shutting down, which kills all its containers.
+    /// Changes the job's result to a worker failure if a signal killed its container. Call it when the Docker daemon appears to be
+    /// shutting down, because the daemon then kills all containers and the job is not at fault.
     fn blame_docker(&mut self) {
         if let Some(exit) = &mut self.exit
             && exit.stopped.is_none()
@@ -531,9 +533,10 @@ impl Shim {
         self.dir.publish_exit(exit)
     }
 
-    /// Handles lost contact with the controllers. A job with a run lease (a renewable permission to execute) is frozen when the
-    /// lease expires, and thawed when contact returns. Any other job is stopped instead, or stopped sooner if it is already
-    /// stopping.
+    /// Pauses, resumes or stops the job, depending on how long the worker has been without contact with the controllers.
+    ///
+    /// When the job's limit on that time is reached, a job with a run lease (which enables fast failover) is paused until contact
+    /// returns. Any other job is stopped. A job that is already stopping gets less time to exit.
     fn check_contact(&mut self, now: BootTime) {
         let Some(deadline) = self.contact_lost_at() else { return };
         match (now >= deadline, self.freezer.is_frozen()) {
@@ -627,8 +630,8 @@ impl Shim {
         Some(self.members.last_output_at().max(self.freezer.thawed_at) + length)
     }
 
-    /// Stops the job if the worker daemon has written a stop request to the attempt's `intent.json`. If there is no request but
-    /// `otherwise` gives a cause, such as a system shutdown, stops the job with that cause.
+    /// Stops the job as requested in the attempt's `intent.json`, which the worker daemon writes. If that file holds no request,
+    /// stops the job only if the caller passes a fallback cause in `otherwise`, such as a system shutdown.
     fn apply_intent(&mut self, otherwise: Option<StopCause>) {
         match (self.dir.intent(), otherwise) {
             (Some(intent), _) => {

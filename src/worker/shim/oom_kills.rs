@@ -24,8 +24,9 @@ struct Source {
     is_own: bool,
 }
 
-/// How long an OOM kill anywhere on the machine is remembered as a possible cause of this job's failure: at least this long, and at
-/// most twice as long. Older kills are ignored, because a job fails soon after one of its processes is killed.
+/// Interval at which old kills by the OOM killer are forgotten, if only the machine-wide kill counter is available. A kill is
+/// remembered for one to two intervals. An older one is unlikely to explain this job's failure, because a job fails soon after
+/// losing a process.
 const FORGET_AFTER: Millis = Millis::from_secs(60);
 
 impl OomKills {
@@ -48,9 +49,10 @@ impl OomKills {
         }
     }
 
-    /// Whether the OOM killer killed a process of this job. If only the machine-wide kill counter is available, the victim could be
-    /// any process. The answer is then `true` only if the caller also sets `suggests_oom`, meaning that the job's exit looks like
-    /// an OOM kill.
+    /// Whether the OOM killer killed a process of this job.
+    ///
+    /// If the job's cgroup has no kill counter, the machine-wide counter is used, which also counts kills of unrelated processes. A
+    /// kill is then attributed to the job only if `suggests_oom` says that the job's exit looks like one.
     pub fn any(&self, suggests_oom: bool) -> bool {
         let Some(source) = &self.source else { return false };
         (source.is_own || suggests_oom) && source.count().is_some_and(|now| now > self.before)

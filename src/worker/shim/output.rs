@@ -35,13 +35,14 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DROPPED: &str = "dropped";
 /// Extension of the file with the beginning of an output that exceeded its limit.
 const HEAD: &str = "head";
-/// Maximum number of bytes copied from one end of a job's log when the log exceeds `--log-limit` and old output is dropped. The
-/// beginning is copied to a separate file. If the log file must be truncated, its end is also copied, and then written back.
+/// Upper limit on the bytes that are copied when a job's log exceeds `--log-limit` and old output is dropped. It applies to the
+/// log's beginning, which is saved in a separate file, and to the newest output, which is copied if the log file has to be
+/// truncated.
 const MAX_SAVED_BYTES: u64 = 8 << 20;
 /// Maximum output buffered in memory while the disk is full.
 const MAX_UNWRITTEN_BYTES: usize = 4 << 20;
-/// Maximum number of tries to read a chunk of a job's log. When the log outgrows `--log-limit`, another process erases its oldest
-/// bytes. A read at that moment may see zeroes, so it is repeated. The last try is accepted as is.
+/// Maximum number of tries to read a chunk of a job's log. A read is repeated if the log's writer erased that part meanwhile to
+/// enforce `--log-limit`, because the data read may be zeroes. The result of the last try is used regardless.
 const READ_TRIES: usize = 3;
 
 /// A byte range read from an attempt's output.
@@ -253,9 +254,10 @@ impl Output {
         Ok(())
     }
 
-    /// Shrinks the output file to its newest bytes. Empties the file, records the number of dropped bytes, and only then writes the
-    /// newest bytes back. This order keeps a concurrent reader from seeing them at the wrong offset: it finds an empty file and
-    /// waits.
+    /// Removes all but the newest bytes from the output file.
+    ///
+    /// The steps are: empty the file, record how many bytes were dropped, and write the newest bytes back. In that order, a
+    /// concurrent reader may find an empty file and wait, but never reads data at a wrong offset.
     fn truncate(&mut self, size: u64) -> io::Result<()> {
         let kept = (self.limit / 2).min(MAX_SAVED_BYTES);
         let mut tail = vec![0; kept as usize];
@@ -303,8 +305,10 @@ pub fn read_of(
 }
 
 /// Reads a chunk of a job's output. If the middle of the output was dropped to enforce `--log-limit`, successive calls return the
-/// saved beginning, a line saying that output was omitted, and then the newest output. That line is given the offsets just before
-/// the newest output, so a reader can always continue from the end of its last chunk.
+/// saved beginning, then a notice about the gap, then the newest output.
+///
+/// The notice's offset is chosen so that it ends where the newest output begins. The caller can therefore always continue at the
+/// end of the previous chunk.
 pub fn read_with_head(
     attempt: &AttemptDir,
     rank: Option<u32>,

@@ -10,10 +10,10 @@ use std::{
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
-/// Creates the pipe that a job prints to, and returns its non-blocking read end.
+/// Creates the pipe for a job's stdout and stderr, and returns its non-blocking read end.
 ///
-/// The pipe is a FIFO whose path is derived from that of the job's log file, `output`. The path is deleted at once, but
-/// `/proc/PID/fd` still shows it. The worker uses that to find out which job a process belongs to.
+/// The pipe is a FIFO named after the job's log file, `output`, and is unlinked at once. `/proc/PID/fd` still shows its name, which
+/// lets the worker find the job that a process belongs to.
 pub fn create(output: &Path) -> io::Result<File> {
     let path = output.with_extension("pipe");
     mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;

@@ -1,10 +1,10 @@
 //! Runs a submitted script. All file access happens as the job's user.
 //!
-//! The job runs a copy of the submitted text, so later edits to the user's file do not affect it. But scripts often find nearby
-//! files through `$0` or `__file__`. For shells and Python, DRIGS therefore sets those variables to the original path.
+//! The job runs a copy of the script, so that edits after submission do not affect it. Scripts often locate nearby files through
+//! `$0` or `__file__`, so for shells and Python, DRIGS sets these to the path of the original script.
 //!
-//! That is not enough if the original has changed, because a script may read itself again, and it does not work for other
-//! interpreters. In those cases, the script gets the path of a hidden copy in the original's directory. See `docs/JOBS.md`.
+//! In two cases, the script instead sees the path of a hidden copy in the original's directory: if it uses another interpreter, and
+//! if the original has been edited, since the script might read its own file. See `docs/JOBS.md`.
 
 use std::{
     fs::{self, DirBuilder, OpenOptions},
@@ -24,11 +24,14 @@ use crate::model::{
 };
 use crate::worker::{attempt_dir::Launch, driver::gang};
 
-/// Python code that runs a copy of a submitted script while making it appear to run from another path. It leaves no name in
-/// `__main__` and, from Python 3.11 on, no frame in tracebacks.
+/// Python code that runs a copy of a submitted script, while the script sees a different path as its own. The code adds no names to
+/// `__main__` and, from Python 3.11 on, does not appear in tracebacks.
 ///
-/// Usage: `python -c THIS SNAPSHOT ORIGINAL PATH ARG…`. `THIS` is this code, and `SNAPSHOT` is the copy to run. Imports are
-/// looked up beside `ORIGINAL`, the user's file. The script sees `PATH` as its `__file__`.
+/// Run it as `python -c CODE SNAPSHOT ORIGINAL PATH ARG…`, where:
+///
+/// - `SNAPSHOT` is the copy to run;
+/// - `ORIGINAL` is the user's file, whose directory is searched for imports;
+/// - `PATH` is the value of the script's `__file__`.
 const PYTHON_BOOTSTRAP: &str = "\
 def _load():
     import os, sys
@@ -250,9 +253,10 @@ pub fn original_path(
     Some(Path::new(files).join(inside.or(path.file_name().map(Path::new))?))
 }
 
-/// Returns bash commands that set `$0` and `BASH_SOURCE` to `path`, so that a script believes that it runs from there. They are put
-/// at the start of the script's first line, so line numbers do not change. Bash before 5.0 cannot set `$0`; there, `BASH_SOURCE` is
-/// set to the actual `$0`, so that the two still match.
+/// Returns bash commands that make a script see `path` as its own location, in `$0` and `BASH_SOURCE`. They go at the start of the
+/// script's first line, so that line numbers do not change.
+///
+/// Bash before 5.0 cannot change `$0`. There, both variables keep the real `$0`, because scripts often compare the two.
 fn bash_prelude(path: &str) -> io::Result<String> {
     let path = shlex::try_quote(path).map_err(io::Error::other)?;
     Ok(format!(

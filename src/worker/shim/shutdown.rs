@@ -17,8 +17,8 @@ use crate::worker::{attempt_dir::Exit, sys};
 
 const SHORT_WINDOW: Millis = Millis(500);
 const LONG_WINDOW: Millis = Millis::from_secs(2);
-/// Run time from which a job counts as long. After a long job exits, its supervisor (shim) always waits at least half a second to
-/// see whether a system shutdown ended it. Half a second is at most 1% of such a job's run time.
+/// If a job has run at least this long, its supervisor waits half a second or more after the exit to see whether a system shutdown
+/// caused it. For such a job, half a second adds at most 1% to the run time.
 const LONG_JOB: Millis = Millis::from_secs(50);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -390,9 +390,8 @@ fn become_job(
     sys::exit_now(127)
 }
 
-/// Enters the job's working directory and returns its final command and environment. Finds the checkpoint to restore, activates
-/// any venv or conda environment, and writes a submitted script to a file. These steps depend on which files the job's user can
-/// access.
+/// Does the setup that must run as the job's user, and returns the job's final command and environment. Enters the working
+/// directory, finds the checkpoint to restore, activates any venv or conda environment, and writes a submitted script to a file.
 fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepError> {
     let mut resolved = launch.clone();
     let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;

@@ -3,12 +3,10 @@
 use crate::model::Millis;
 use crate::worker::attempt_dir::{AttemptDir, Launch};
 
-/// Reloads the attempt's time limit from `time_limit.json` into `launch`, in case `drigs update` has changed it. `elapsed` is the
-/// attempt's run time.
+/// Updates the time limit in `launch` from `time_limit.json`, which reflects `drigs update`. `elapsed` is the attempt's run time.
 ///
-/// A job can ask for a signal shortly before its time limit, to save a checkpoint. Returns `true` if the limit has changed and that
-/// signal is not yet due under the new limit. The signal must then be sent when it is due, even if it was already sent for the old
-/// limit.
+/// Returns whether the caller must re-arm the checkpoint signal, which a job can request shortly before its time limit. That is so
+/// if the limit has changed and the signal's new time is still in the future.
 pub(super) fn reload(dir: &AttemptDir, launch: &mut Launch, elapsed: Millis) -> bool {
     let Some(limit) = dir.time_limit().filter(|limit| *limit != launch.time_limit) else {
         return false;

@@ -30,8 +30,8 @@ pub struct Times {
     /// How many bytes the job had printed when the last timestamp was saved.
     marked: u64,
     count: usize,
-    /// Earliest time at which the next output timestamp may be saved. The first is saved no sooner than one second after the job
-    /// starts, so very short jobs need no `.times` file. Their output gets the job's exit time as its timestamp.
+    /// The earliest time at which another timestamp may be written to the `.times` file. It starts at one second after the job's
+    /// start, so that very short jobs create no such file; all their output is dated at their exit.
     next: BootTime,
     interval: Millis,
 }

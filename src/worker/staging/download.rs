@@ -244,9 +244,10 @@ impl Draft {
         Ok(())
     }
 
-    /// Switches the calling thread to the job's Unix user, and opens a directory to download into. `path` is its location once the
-    /// job runs. If that is inside the attempt's directory, which does not exist yet, opens the matching place in the temporary
-    /// download directory.
+    /// Opens a directory to download into, after switching the calling thread to the job's Unix user.
+    ///
+    /// `path` is where the job will find the directory. The attempt's own directory does not exist until the download ends, so a
+    /// path inside it is mapped to the same place in the temporary download directory.
     fn enter(&self, path: &Path) -> blob::Result<Dir> {
         let own = user::open_dir(&self.path)?;
         user::switch_thread(self.account.as_ref())?;
@@ -257,8 +258,8 @@ impl Draft {
     }
 }
 
-/// Downloads one input of a job, the artifacts of an earlier task, into the job's working directory. The earlier task made one
-/// upload per node; these are listed in `nodes`. If the input names a path within the artifacts, only one upload needs to have it.
+/// Downloads the artifacts of an earlier task into the working directory of a job that uses them as input. `nodes` lists that
+/// task's uploads, one from each of its nodes. If the job asks for only one path, it is enough that one of the uploads contains it.
 async fn fetch_input(
     nodes: &[InputTree],
     plan: &Plan,
@@ -309,8 +310,10 @@ fn explain_denial(error: blob::Error, plan: &Plan) -> blob::Error {
     ))
 }
 
-/// Downloads files from one upload, `tree`, into the directory `base/below`. `part` is the path to download within the upload, or
-/// empty for everything. `rules` says which existing files may be overwritten; it is returned with the downloaded paths added.
+/// Downloads the path `part` of the upload `tree`, or all of it if `part` is empty, into the directory `base/below`.
+///
+/// `rules` decides which existing files may be overwritten. It is returned with the downloaded paths added, for use with the next
+/// upload of the same input.
 async fn extract(
     store: &Arc<dyn ChunkStore>,
     tree: TreeRef,

@@ -76,9 +76,9 @@ impl Budget {
         })
     }
 
-    /// Whether a finished job may upload its remaining output. The upload delays the report of the job's result, so it is skipped
-    /// for a while after an upload has timed out. It is also rate-limited for jobs that ended before their first periodic upload
-    /// (`is_short`).
+    /// Whether a finished job may upload the rest of its output, which delays the report of its result. Returns `false` for a while
+    /// after any log upload has timed out. Jobs that ended before their first periodic upload (`is_short`) are also subject to a
+    /// rate limit.
     pub fn admits_last_batch(&self, is_short: bool) -> bool {
         let now = BootTime::now();
         now.0 >= self.paused_until.load(Ordering::Relaxed)
@@ -195,8 +195,8 @@ async fn within<T>(
     }
 }
 
-/// Returns what is needed to upload an attempt's log: the log's header, which says which ranks it covers; the number of bytes that
-/// each rank has printed; and the size limit of the whole log.
+/// Returns three things that are needed to upload an attempt's log: a header that lists the ranks on this worker, the number of
+/// bytes that each rank has printed, and the log's size limit.
 fn describe(dir: &AttemptDir) -> io::Result<(Header, Offsets, u64)> {
     let launch = dir.prepared()?.launch;
     let per_rank = !dir.output().exists() && !launch.ranks.is_empty();

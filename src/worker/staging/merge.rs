@@ -15,8 +15,8 @@ use crate::blob::{self, Dir, Entry, Kind, Sink};
 pub struct MergeRules {
     /// Whether files that already exist in the target directory belong to the user, and so must not be overwritten.
     pub protects_existing: bool,
-    /// The paths already downloaded from a multi-node job's artifacts, which consist of one upload per node. If another node's
-    /// upload has a file with one of these paths, that file is skipped. `None` if the artifacts come from a single node.
+    /// The paths downloaded so far, when merging the artifacts of several nodes of one job. If two nodes uploaded the same path,
+    /// only the first file is written. `None` if there is only one node.
     pub supplied: Option<BTreeSet<PathBuf>>,
 }
 

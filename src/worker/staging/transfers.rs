@@ -28,8 +28,8 @@ use crate::worker::{
     config::Config,
 };
 
-/// How long a download before a job's start is retried while the cluster's file store fails. It is short, because the task can
-/// start again later at no cost.
+/// How long the download of a job's input data is retried while the cluster's file store is failing. Giving up early is cheap,
+/// because the job has not started yet and its task is simply scheduled again.
 const DOWNLOAD_RETRY: Duration = Duration::from_secs(120);
 /// How long the upload of a job's results is retried while the cluster's file store fails. It is long, because the results are
 /// otherwise lost unless the job runs again.
@@ -230,8 +230,8 @@ impl Transfers {
     }
 }
 
-/// Whether uploading an attempt's log can be skipped. That is so if the last lines of output, which are reported with the attempt's
-/// outcome, are its whole output, and no retry will replace them.
+/// Whether an attempt's log need not be uploaded, because its result already carries the whole output as its last lines. The log is
+/// still needed if the task may be retried, because the controllers keep those lines only for the latest attempt.
 fn tail_suffices(outcome: &Ending, assignment: Option<&Assignment>) -> bool {
     if outcome.reason == EndReason::SupervisorLost
         || assignment.is_some_and(|it| it.slice.ranks > 1)

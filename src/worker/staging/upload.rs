@@ -35,9 +35,10 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// Runs an attempt's uploads until the job has exited and its final uploads are done. When the job exits, the `exit` channel
-    /// delivers its outcome and whether to upload its remaining output. Returns the outcome to report, or `None` if that channel
-    /// was closed.
+    /// Uploads an attempt's output and checkpoints while the job runs, and does the final uploads after it exits.
+    ///
+    /// The caller signals the exit through the channel `exit`, sending the job's outcome and whether to upload the rest of its
+    /// output. Returns the outcome to report, or `None` if the channel is closed without a message.
     pub async fn run(self, exit: oneshot::Receiver<(Ending, bool)>) -> Option<Ending> {
         let dir = self.data_dir.attempt(self.client.attempt);
         let (plan, started) = match self.has_results {

@@ -1,7 +1,7 @@
-//! Connects to a TCP port of an attempt, and never to another service on the worker.
+//! Connects to a TCP port of a job, and makes sure that the connection cannot reach another service on the worker.
 //!
-//! Ownership is checked twice. Before connecting, every listener that could get the connection must be the attempt's. The port can
-//! change hands after that check, so the server's end of the connection itself is checked before any data passes.
+//! Before connecting, checks that the job owns every listening socket that could receive the connection. Another process could take
+//! over the port just after that, so the accepted socket is checked too, before any data is sent.
 
 use std::{
     collections::BTreeMap,
@@ -124,9 +124,9 @@ impl Container {
 }
 
 impl Owner {
-    /// Connects to a TCP port on which the attempt listens. Normally tries the loopback addresses and the other local addresses
-    /// that the job has bound. If `only` is set, tries just that address, as is needed from outside a container's network
-    /// namespace.
+    /// Connects to a TCP port on which the attempt listens. By default, tries the loopback addresses, then the other local
+    /// addresses that the job has bound. To reach a container from outside its network namespace, pass the container's address as
+    /// `only`.
     fn connect(&self, port: u16, only: Option<IpAddr>) -> io::Result<TcpStream> {
         let table = self.table(port)?;
         let processes = table.listeners().next().map(|_| self.processes()).unwrap_or_default();
@@ -165,8 +165,8 @@ impl Owner {
         Err(failure)
     }
 
-    /// Checks that the other end of the TCP connection `stream` belongs to the attempt. `listeners` and `processes` are the
-    /// attempt's listening sockets and processes from just before connecting.
+    /// Checks that the server's end of the TCP connection `stream` belongs to the attempt. The caller passes the listening sockets
+    /// and processes that the attempt had just before the connection was made.
     fn verify(
         &self,
         stream: &TcpStream,

@@ -59,10 +59,10 @@ impl Contained {
         run(&self.client, &args, timeout).is_ok_and(|answer| answer.trim() == "true")
     }
 
-    /// Returns the Docker error that made `docker run` exit, or `None` if the exit code came from the job itself.
+    /// Returns Docker's error if `docker run` exited with `code` because Docker failed, or `None` if the code is the job's own.
     ///
-    /// The output alone cannot tell these apart. A job can produce the same text and exit code as the Docker client, and the
-    /// client's wording changes between versions. So this first asks the daemon whether the container exited with `code`.
+    /// Asks the daemon whether the container exited with that code before it searches `output` for an error message. The output
+    /// alone is unreliable: a job can print the same text as the Docker client, and that text differs between Docker versions.
     pub fn failure(&self, code: i32, output: &str) -> Option<RunFailure> {
         if code != REFUSED && code != CLIENT_ERROR {
             return None;

@@ -6,8 +6,8 @@ use super::container::Contained;
 use crate::api::exec::ExecRequest;
 use crate::worker::process::{Process, Stat, descendants};
 
-/// Sets Docker's detach key sequence to one that nobody types. Detaching cannot be turned off, and with the default sequence Docker
-/// holds back Ctrl-P, which shells use.
+/// The Docker flag that sets the keys for detaching from a container to a sequence that nobody types. Detaching cannot be turned
+/// off, and the default sequence begins with Ctrl-P, so Docker would withhold that key from the user's shell.
 const DETACH_KEYS: &str = "--detach-keys=ctrl-^,ctrl-],ctrl-^,ctrl-],ctrl-_,ctrl-^,ctrl-_,ctrl-]";
 
 /// Tracks the processes that one `docker exec` started. Docker neither forwards signals to them nor ends them when its client exits
@@ -20,7 +20,7 @@ pub struct ExecProcesses {
     known: Vec<Process>,
 }
 
-/// Returns the `docker run` or `docker exec` flags that attach stdin and allocate a terminal, as far as `request` asks for them.
+/// Returns the `docker run` or `docker exec` flags that attach stdin and allocate a terminal, each only if the client requested it.
 pub fn stdio_flags(request: &ExecRequest) -> Vec<String> {
     let mut flags = vec![format!("--interactive={}", request.stdin)];
     if let Some(terminal) = &request.terminal {

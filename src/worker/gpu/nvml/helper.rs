@@ -123,8 +123,8 @@ pub struct Driver {
     helper: Option<Helper>,
     /// Helper processes that were killed but have not exited.
     stuck: Vec<Child>,
-    /// Number of GPUs on which NVML calls are known to hang. Each such GPU can leave one helper process stuck in the driver, so
-    /// this number is added to the limit on stuck helpers.
+    /// Number of GPUs on which NVML calls hang. The limit on helper processes that are stuck in the driver is raised by this
+    /// number, because each such GPU can trap one.
     hung_cards: usize,
 }
 
@@ -190,8 +190,8 @@ impl Driver {
         }
     }
 
-    /// Sets the number of GPUs on which NVML calls hang. Each can leave one helper process stuck in the driver, so the limit on
-    /// stuck helpers rises by this number. Otherwise no new helper could start, and healthy GPUs would no longer be polled.
+    /// Records on how many GPUs NVML calls hang, and allows that many more helper processes to be stuck in the driver. Otherwise
+    /// hung GPUs could use up the limit on stuck helpers, and no new helper could start to poll the healthy GPUs.
     pub fn set_hung_cards(&mut self, cards: usize) {
         self.hung_cards = cards;
     }

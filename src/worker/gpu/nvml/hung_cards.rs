@@ -18,8 +18,8 @@ use super::{
 pub struct HungCards {
     library: Option<PathBuf>,
     cards: watch::Sender<BTreeSet<u32>>,
-    /// GPUs that hung while the other GPUs still responded. Another timeout on one of them is blamed on that GPU, not on the
-    /// driver.
+    /// The GPUs that timed out in a poll in which other GPUs responded. If one of them times out again, the worker assumes that
+    /// this GPU is faulty, not that the whole driver hangs.
     alone: BTreeSet<u32>,
     retry_task: Option<AbortOnDropHandle<()>>,
 }
@@ -51,8 +51,8 @@ impl HungCards {
         });
     }
 
-    /// Records, after a poll, whether timeouts were caused by individual GPUs or by the whole driver. `has_others` says that at
-    /// least one GPU responded. In that case the driver works, and the GPUs that timed out are at fault.
+    /// Decides, at the end of a poll, whether the GPUs that timed out are themselves at fault. They are if at least one other GPU
+    /// responded (`has_others`). If none did, the whole driver may be hung.
     pub fn finish_poll(&mut self, has_others: bool) {
         self.alone = if has_others { self.cards.borrow().clone() } else { BTreeSet::new() };
     }

@@ -82,10 +82,11 @@ pub fn has_failed(reason: &str) -> bool {
 }
 
 impl Watcher {
-    /// Creates the poller that reads GPU status through NVIDIA's management library (NVML), and a channel with the latest reading.
+    /// Creates the poller that reads GPU status through NVIDIA's management library (NVML). Also returns a channel that holds the
+    /// latest reading.
     ///
-    /// `library` is the path of a mock NVML for tests, or `None` for the real one. Unlike the real one, the mock reports process
-    /// ids from the worker's own PID namespace, so they can be matched to jobs even inside a container.
+    /// `library` is the path of a mock NVML for tests, or `None` for the real one. Process ids from the mock are taken to be in the
+    /// worker's own PID namespace, whereas the real library reports the host's.
     pub fn new(
         library: Option<PathBuf>,
         dir: &Path,
@@ -153,11 +154,11 @@ impl Watcher {
         }
     }
 
-    /// Reads the status of every GPU from the driver. Normally a timeout fails the whole call, because the driver itself may be
-    /// hung.
+    /// Reads the status of every GPU from the driver.
     ///
-    /// When retrying after such a failure, set `after_timeout` to find out which GPUs hang. The call then skips any GPU that times
-    /// out, and publishes its results after each GPU.
+    /// If `after_timeout` is false, one GPU's timeout fails the whole call, because the driver itself may be hung. The caller then
+    /// retries with `after_timeout` set. That call skips the GPUs that time out, and publishes the status of each GPU as soon as it
+    /// has been read.
     async fn read_cards(&mut self, after_timeout: bool) -> Result<(), DriverError> {
         let began = BootTime::now();
         self.start().await?;
@@ -327,8 +328,8 @@ impl Watcher {
     }
 }
 
-/// Returns the VRAM limit up to which graphics programs outside DRIGS are assumed to be an ordinary desktop session, and not a
-/// heavy GPU user such as a game. The limit is 2 GiB, clamped to between a quarter and a half of the GPU's total VRAM.
+/// Returns the most VRAM that a desktop session is assumed to use. Graphics programs outside DRIGS that use more, such as a game,
+/// count as real users of the GPU. The value is 2 GiB, but at least a quarter and at most half of the GPU's total VRAM.
 fn max_desktop_vram(total: Bytes) -> Bytes {
     Bytes::from_gib(2).clamp(Bytes(total.0 / 4), Bytes(total.0 / 2))
 }

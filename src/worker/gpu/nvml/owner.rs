@@ -22,8 +22,8 @@ const HOST_NAMESPACE: &str = "pid:[4026531836]";
 const MAX_ANCESTORS: usize = 64;
 
 impl Owners {
-    /// Creates the lookup that finds which job a GPU process belongs to. Set `local` for the mock driver, which reports pids as
-    /// this process sees them. The real driver reports host pids.
+    /// Creates the lookup from GPU processes to jobs. Set `local` if the driver reports pids in this process's PID namespace, as
+    /// the mock driver does. The real driver reports pids in the host's namespace.
     pub fn new(local: bool) -> Self {
         let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
         Owners { knows_pids: local || namespace.as_os_str() == HOST_NAMESPACE }

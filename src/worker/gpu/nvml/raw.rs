@@ -96,8 +96,8 @@ const WORDS_PER_ENTRY: usize = 4;
 const UNTOUCHED: u8 = 0xA5;
 const TOO_SHORT: u32 = 7;
 
-/// Reads a GPU's process list from NVML, deducing the size of an entry from the number of bytes that the driver wrote. Drivers have
-/// changed that size without notice, and assuming one size yields pids such as 0 and -1, or a buffer overflow.
+/// Reads a GPU's process list from NVML. The size of a list entry differs between driver versions, so it is computed from the
+/// number of bytes that the driver wrote. Assuming a fixed size would give invalid pids or overflow the buffer.
 fn list(call: impl Fn(*mut u32, *mut u8) -> u32) -> Result<Vec<Holder>, NvmlError> {
     let mut capacity = 64;
     loop {

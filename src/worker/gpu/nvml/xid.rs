@@ -10,10 +10,11 @@ pub enum Remedy {
     Unknown,
 }
 
-/// Returns the description and remedy of an XID (NVIDIA driver error code) that indicates a GPU fault, or `None` for any other XID.
+/// Returns the description and remedy of an XID (NVIDIA driver error code), or `None` if it does not indicate a GPU fault. XID 109
+/// never counts as a fault, because applications can cause it.
 ///
-/// Set `reports_recovery_action` if the driver has its own query for whether a GPU needs recovery. XIDs 144 to 150 and 154, which
-/// are often harmless, are then ignored in favour of that query. XID 109 is always ignored, because applications can cause it.
+/// Set `reports_recovery_action` if the driver can be asked directly whether a GPU needs a reset. XIDs 144 to 150 and 154 then give
+/// `None` too: they are often harmless, and the driver's answer is more reliable.
 pub fn classify(xid: u64, reports_recovery_action: bool) -> Option<(&'static str, Remedy)> {
     use Remedy::{Reset, Unknown};
 

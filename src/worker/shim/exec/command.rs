@@ -187,8 +187,8 @@ impl Pipes {
         self.input_ended = true;
     }
 
-    /// Discards the buffered stdin data of a disconnected client, so that the next connection starts with a full flow control
-    /// window.
+    /// Discards the stdin data that a disconnected client sent and the command has not read. A client that reconnects assumes an
+    /// empty buffer when it decides how much it may send.
     pub fn discard_input(&mut self) {
         self.input.clear();
         self.consumed = 0;

@@ -28,8 +28,8 @@ use crate::worker::{
 pub const EXEC_SOCKET: &str = "exec.sock";
 /// Maximum number of concurrent `drigs exec` commands in one attempt on one worker.
 const MAX_SESSIONS: usize = 64;
-/// The signal that tells the processes serving `drigs exec` that the job has ended. Those processes also receive any signal that
-/// stops the job or requests a checkpoint, so this must be a signal that is not used for either purpose.
+/// The signal with which a job's supervisor tells the processes that serve `drigs exec` that the job has ended. It must differ from
+/// the job's stop and checkpoint signals, which those processes also receive.
 const JOB_ENDED: Signal = Signal::POWER;
 /// How long `drigs exec` waits for the job's container to start. The job counts as running as soon as `docker run` is launched.
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(15);

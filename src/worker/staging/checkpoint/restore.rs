@@ -25,9 +25,10 @@ const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// A function that switches the calling thread to the job's user, and opens the checkpoint directory.
 pub type Enter = Arc<dyn Fn() -> blob::Result<Dir> + Send + Sync>;
 
-/// Downloads a task's uploaded checkpoint into its checkpoint directory. A multi-node task has one upload per node in `stored`; a
-/// file that is in several uploads is taken from the first. If the directory already existed (`is_new` is false), any newer
-/// checkpoints that an earlier attempt left there are kept.
+/// Downloads a task's saved checkpoint into its checkpoint directory. `stored` has one upload per node; if several contain the same
+/// file, the first wins.
+///
+/// Unless `is_new` says that the directory was just created, it may hold newer checkpoints from an earlier attempt. Those are kept.
 pub async fn restore(
     store: &Arc<dyn ChunkStore>,
     stored: &[TreeRef],
@@ -72,8 +73,9 @@ pub async fn restore(
     Ok(())
 }
 
-/// Makes all nodes of a multi-node job resume from the same training step. `manifests` lists the checkpoint files that each node
-/// uploaded. If some step is in all the lists, keeps the newest such step and removes the files of later steps from them.
+/// Makes all nodes of a multi-node job resume from the same training step. Each manifest lists the checkpoint files that one node
+/// uploaded. Finds the newest step that all nodes have, and removes the files of later steps from the manifests. Does nothing if
+/// the nodes have no step in common.
 fn keep_common_step(manifests: &mut [Manifest]) {
     let steps = manifests.iter().map(|it| it.steps().collect::<BTreeSet<_>>());
     let steps: Vec<_> = steps.filter(|it| !it.is_empty()).collect();
@@ -90,8 +92,8 @@ fn keep_common_step(manifests: &mut [Manifest]) {
     }
 }
 
-/// Hides half-written checkpoints in `dir` by renaming them, so that the job does not resume from one. Checks only those that are
-/// newer than the uploaded checkpoint, which was written at `saved_at`. Returns a listing of the remaining checkpoints.
+/// Renames half-written checkpoints in `dir` to hidden names, so that the job does not resume from one, and returns the remaining
+/// entries. Only entries modified after `saved_at`, the time of the checkpoint being restored, are checked.
 fn set_aside_truncated(dir: &Dir, saved_at: SystemTime) -> io::Result<Listing> {
     let mut listing = Listing::read(dir)?;
     let is_truncated = |it: &mut scan::Entry| {

@@ -11,11 +11,11 @@ use super::scan::{Entry, Listing};
 const PART_WORDS: [&str; 9] =
     ["fold", "layer", "node", "of", "part", "rank", "seed", "shard", "rng_state"];
 
-/// Chooses the checkpoint files and directories to upload, oldest first. Groups those whose names differ only in the training step
-/// number, and takes the newest `depth` complete ones from each group. Returns nothing if a part of the checkpoint is being
-/// rewritten.
+/// Chooses which entries of a checkpoint directory to upload, and returns them oldest first. Entries whose names differ only in the
+/// training step form a series, and the newest `depth` complete entries of each series are chosen. Returns nothing while a part of
+/// the checkpoint is being rewritten.
 ///
-/// `is_complete` decides whether a file or directory is fully written. It also gets the previous one in the group, for comparison.
+/// The callback `is_complete` decides whether an entry is fully written, given that entry and the one before it in its series.
 pub fn select<'a>(
     listing: &'a Listing,
     depth: usize,
