@@ -307,8 +307,8 @@ pub struct SubmitRequest {
     pub strict: bool,
     /// Validate the job without submitting it.
     pub dry_run: bool,
-    /// Whether the submitter explicitly chose the user that the request names as the job's owner. If a non-admin's request names
-    /// someone else, it is denied when this flag is set, and otherwise the caller becomes the owner.
+    /// Whether the submitter explicitly asked to submit as the user named in this request. It matters when a non-admin's request
+    /// names another user: if true, the request is denied; if false, the job is submitted as the caller.
     pub user_is_meant: bool,
 }
 
@@ -552,8 +552,9 @@ pub struct EventFilter {
 pub struct EventCursor {
     /// The cursor's position in the Raft log, as (entry index, event number). One log entry can produce several events.
     pub log: (u64, u32),
-    /// The cursor's position in each controller's audit log, as a map from controller ID to the last record's sequence number. The
-    /// reserved key 0 holds a hash of the cluster's ID, to detect a cursor from another cluster.
+    /// How far the client has read each controller's audit log: a map from controller ID to the sequence number of the last record.
+    ///
+    /// Key 0 is not a controller. Its value is a hash of the cluster's ID, used to detect a cursor from another cluster.
     pub own: BTreeMap<u64, u64>,
 }
 

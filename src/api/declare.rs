@@ -93,8 +93,8 @@ impl CallInfo {
         }
     }
 
-    /// Returns the routing and access rules for an API call that changes the cluster. Such a call requires the given role, runs on
-    /// the leader and may be retried. It is written to the audit log with the object that it changes (`target`), such as a queue.
+    /// Returns the routing and access rules for an API call that changes the cluster. The call requires the given role, runs on the
+    /// leader, may be retried, and is audited. The audit record names `target`, the object that the call changes, such as a queue.
     pub(super) fn write(role: Role, action: &'static str, target: impl ToString) -> CallInfo {
         CallInfo {
             audit_target: Some(target.to_string()),

@@ -41,8 +41,10 @@ fn with_unit(newtype: &str, value: Value) -> Value {
     }
 }
 
-/// Returns the name and value of an extra JSON field that repeats the given field under a conventional name or format, such as
-/// `reservations` for `bookings`. Returns `None` for most fields. The original field stays, because existing clients depend on it.
+/// Returns the name and value of the alias to add for a JSON field, or `None` if the field has no alias.
+///
+/// Some fields have an unconventional name or format that existing clients depend on. The output keeps such a field and adds a
+/// conventional copy: for example, `bookings` is repeated as `reservations`.
 fn standard_field(of_struct: &str, key: &str, value: &Value) -> Option<(&'static str, Value)> {
     Some(match (of_struct, key) {
         ("Rules", "bookings") => ("reservations", value.clone()),
@@ -165,8 +167,8 @@ impl Compound {
     }
 }
 
-/// Implements one of serde's traits for serializing sequences, maps or structs, such as `SerializeSeq`, for [`Compound`]. The macro
-/// argument `$result` names the field that collects the elements.
+/// Implements one of serde's collection traits, such as `SerializeSeq`, for [`Compound`], the JSON array or object being built. The
+/// macro argument `$result` is the field of that struct that holds the finished JSON value.
 macro_rules! collect {
     ($kind:ident into $result:ident: $($method:ident($($key:ident)?) => $add:ident),+) => {
         impl ser::$kind for Compound {

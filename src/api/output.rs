@@ -16,8 +16,8 @@ use crate::model::{Backend, JobSpec, Launcher};
 
 /// Maximum number of ranks or nodes whose output is merged into one stream.
 pub const MAX_PARTS: u32 = 64;
-/// Maximum number of tries to open a rank's output with `drigs logs --follow`. The output may not exist yet, because ranks on
-/// other workers can start a little later than the first rank.
+/// Maximum number of times that `drigs logs --follow` tries to open the output of one rank (process) of a distributed job. The
+/// first try can fail because the ranks on some workers start a little later than others.
 const MAX_OPEN_TRIES: u32 = 20;
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(500);
 

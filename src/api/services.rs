@@ -38,8 +38,8 @@ impl ServiceList {
         self.gateways.iter().map(|gateway| format!("{gateway}{prefix}/")).collect()
     }
 
-    /// Replaces a wildcard address such as `0.0.0.0` in the gateways' URLs with `host`. A single controller that listens on all
-    /// interfaces does not know under which name its clients reach it.
+    /// Makes the gateway URLs usable by replacing a wildcard address such as `0.0.0.0` with the given host. A wildcard appears when
+    /// the cluster's only controller listens on all interfaces, and so does not know which host name its clients use.
     pub(crate) fn replace_wildcard_host(&mut self, host: &str) {
         for url in &mut self.gateways {
             if let Some((scheme, address)) = url.split_once("://")

@@ -276,8 +276,8 @@ impl Monitor {
         }
     }
 
-    /// Returns the number of bytes that this end of the stream has received, provided that it is waiting for more. Returns `None`
-    /// if some are unread or the peer has finished sending. Compare the results of two calls to detect an idle stream.
+    /// Returns the total number of bytes received, or `None` if there is unread data or the peer has finished sending. If two calls
+    /// return the same number, the stream was idle between them.
     pub(crate) fn idle_position(&self) -> Option<u64> {
         let buffer = self.pipe.buffer(1 - self.side);
         (buffer.frames.is_empty() && !buffer.eof).then_some(buffer.written)

@@ -21,12 +21,12 @@ pub struct TarWriter<'a> {
     mtime: u64,
 }
 
-/// Wraps the archive's output so that it can be detached when a transfer fails. Otherwise `tar::Builder` would write the end marker
-/// when it is dropped, and the truncated archive would look complete.
+/// The destination of a tar archive, wrapped so that it can be disconnected when a transfer fails. `tar::Builder` writes the
+/// end-of-archive marker when it is dropped, which would make a truncated archive look complete.
 struct Output<'a>(Option<&'a mut dyn Write>);
 
-/// Wraps the input of the tar parser, and fails a read that exceeds the allowed number of bytes. End of file is an error too,
-/// because in a complete archive the parser stops at the end marker first.
+/// A reader that limits how many bytes the tar parser may read. It also reports end of file as an error: the parser stops at the
+/// end-of-archive marker, so it reaches the end of the input only if the archive is truncated.
 struct Input<'a> {
     reader: &'a mut dyn Read,
     budget: &'a Cell<u64>,

@@ -41,7 +41,7 @@ pub struct Placement {
 type ReadEntries = Box<dyn FnOnce(&mut dyn Sink) -> Result<Walked> + Send>;
 
 struct Reader {
-    /// The path of the requested file or directory, as it appears among the files that the node sends.
+    /// The path of the file or directory to copy, as named by the source (a worker or a stored snapshot).
     path: PathBuf,
     /// The task's index, if several tasks are copied.
     task: Option<u32>,

@@ -27,8 +27,11 @@ pub struct Download {
 }
 
 impl Download {
-    /// Creates a download of the file or directory `path` from a stored snapshot. Also returns a future that must be polled to
-    /// supply it with data. `contents` must stream the snapshot's concatenated file data, starting at the byte offset `position`.
+    /// Creates a download of one file or directory from a stored directory snapshot. Returns the download, and a future that the
+    /// caller must poll to keep the data flowing.
+    ///
+    /// A snapshot stores the contents of all its files as one byte sequence. The `contents` stream must yield that sequence,
+    /// starting at the byte offset `position`.
     pub(super) fn new(
         path: PathBuf,
         listing: BoxStream<'static, Result<Listed>>,

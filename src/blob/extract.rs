@@ -52,8 +52,8 @@ impl Extractor {
         Ok(Extractor { destination, temporary, temporary_name, validator, current: None })
     }
 
-    /// Lets the extractor create symbolic links that point outside the destination. Archives that are stored in the Raft log may
-    /// have such links.
+    /// Lets the extractor create symbolic links that point outside the destination directory. This is needed for job files that
+    /// were submitted as an archive inside the job spec, because such archives may contain these links.
     pub fn allow_external_links(mut self) -> Extractor {
         self.validator.allow_external_links = true;
         self

@@ -165,8 +165,11 @@ impl Log {
         Ok(records.boxed())
     }
 
-    /// Searches one rank's log records, newest first, until the callback `find` returns an offset in that rank's output. Returns
-    /// the matching record's position in the log file, and that offset. Without a match, returns the first record's position and 0.
+    /// Searches a stored log backwards, passing each record of the given rank (job process) to the callback `find`. The callback
+    /// ends the search by returning a byte offset within that rank's output.
+    ///
+    /// Returns (position of that record in the log file, offset from the callback). If nothing matches, returns the start of the
+    /// log: (position of the first record, 0).
     async fn search_back(
         &self,
         rank: Option<u32>,
@@ -194,8 +197,8 @@ impl Log {
     }
 }
 
-/// Returns a callback that finds where the last `lines` lines of a log begin, as `tail -n` does. It must be given the log's records
-/// newest first, and returns the offset in the output once it has seen enough lines.
+/// Returns a search callback that finds where the last `lines` lines of a job's output begin, as `tail -n` does. Pass it the log's
+/// records, newest first. It returns `None` until it has seen enough lines, and then the byte offset at which they begin.
 fn start_of_last(mut lines: u64) -> impl FnMut(&Record) -> Option<u64> {
     let mut searched = 0;
     move |record| {

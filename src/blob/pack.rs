@@ -13,8 +13,8 @@ use super::format::{self, ChunkRef, MAX_INDEX_REFS, Root, Summary};
 use crate::api::blob::MAX_CHUNK_SIZE;
 use crate::model::BlobHash;
 
-/// Target size of a chunk of file contents, in bytes. It is a trade-off: after a file is edited, one or two whole chunks are
-/// uploaded again, while each unchanged chunk costs a 32-byte hash to check that the store has it.
+/// Target size, in bytes, of the chunks into which file contents are split. Larger chunks mean more data to upload again after a
+/// file is edited. Smaller chunks mean more hashes (32 bytes each) to send when asking the store which chunks it already has.
 const CONTENTS_CHUNK_SIZE: usize = 128 << 10;
 const LISTING_CHUNK_SIZE: usize = 32 << 10;
 const MIN_INDEX_REFS: usize = 64;
@@ -54,8 +54,8 @@ struct Encoder<'a> {
 }
 
 impl<'a> Packer<'a> {
-    /// Starts building a directory snapshot. `contents` is empty for a new snapshot, or holds the file data of an earlier snapshot
-    /// to append to, as for a growing log.
+    /// Starts building a directory snapshot. For a new snapshot, pass an empty `contents`. To append to an earlier snapshot, such
+    /// as a growing log, pass that snapshot's file data.
     pub fn new(
         contents: Sequence,
         output: &'a mut dyn FnMut(Chunk) -> Result<()>,

@@ -152,8 +152,8 @@ impl StoredFiles {
         Err(not_stored(self.filter, path))
     }
 
-    /// Returns a stream with one item for each of the job's uploaded directory snapshots: a reader that copies `path` from that
-    /// snapshot, or a `NotFound` error if the snapshot lacks the path.
+    /// Prepares to copy `path` from each directory snapshot that the job has uploaded. The returned stream yields one reader per
+    /// snapshot, or a `NotFound` error for a snapshot that lacks the path.
     pub fn sources(&self, path: PathBuf) -> BoxStream<'static, Result<Source>> {
         let (filter, is_array) = (self.filter, self.is_array);
         let sources = self.open().and_then(move |(key, tree)| {

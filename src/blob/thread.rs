@@ -52,8 +52,10 @@ pub async fn run_with<T>(feed: BoxFuture<'_, ()>, work: impl Future<Output = T>)
     }
 }
 
-/// Turns blocking writes into an async byte stream. The callback `start` gets a blocking writer, and returns a future that writes
-/// to it on another thread. The stream yields the written bytes, and the future's error, if any.
+/// Exposes the output of blocking code as an async byte stream.
+///
+/// The callback `start` receives a blocking writer. It must return a future that does the writing on another thread. The stream
+/// yields the written bytes, and an error if that future fails.
 pub fn written_stream(
     start: impl FnOnce(Box<dyn Write + Send>) -> BoxFuture<'static, Result<()>>,
 ) -> BoxStream<'static, Result<Bytes>> {

@@ -22,8 +22,8 @@ use crate::model::BlobHash;
 
 /// Number of chunks that a download fetches ahead of the one being read.
 const PREFETCH_CHUNKS: usize = 16;
-/// When data is appended to a stored file, its last chunk is rewritten if it is smaller than this, so that many small appends do
-/// not leave many small chunks.
+/// Size in bytes below which a stored file's last chunk is merged with newly appended data. Without merging, many small appends
+/// would leave many small chunks.
 const MIN_FINAL_CHUNK_SIZE: u64 = 16 << 10;
 /// How many symbolic links a path may pass through.
 const MAX_LINKS: usize = 8;
@@ -150,8 +150,8 @@ impl Tree {
         Download::new(path, self.entries(), range.start, self.read(range))
     }
 
-    /// Prepares to append to the file data of a stored snapshot. Downloads only the end: the last index chunk (list of data
-    /// chunks), and the last data chunk if it is small enough to be rewritten.
+    /// Loads the end of a stored snapshot's file data, so that more data can be appended. Downloads only the chunks that an append
+    /// rewrites: the last index chunk (a list of data chunks) and, if it is small, the last data chunk.
     pub(super) async fn reopen_contents(&self) -> Result<Sequence> {
         let (indexes, stored) = (self.root.contents.clone(), self.root.stored);
         let mut sequence = Sequence { indexes, stored, ..Sequence::default() };

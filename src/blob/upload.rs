@@ -77,11 +77,13 @@ pub async fn upload<T: Send + 'static>(
     Ok(packed)
 }
 
-/// Appends to a stored file: uploads a tree (directory snapshot) whose only file, `name`, holds the contents of the tree `previous`
-/// followed by `data`. Reads and rewrites only the end of `previous`.
+/// Appends `data` to a stored file, such as a log. The file is stored as a directory snapshot that contains only that file.
+///
+/// Uploads a new snapshot, given the root hash of the `previous` one, if any. Only the last chunks of the previous snapshot are
+/// read and rewritten.
 ///
 /// # Errors
-/// The previous tree cannot be read, or the store refuses a chunk.
+/// The previous snapshot cannot be read, or the store refuses a chunk.
 pub async fn append(
     store: &Store,
     previous: Option<BlobHash>,

@@ -20,8 +20,8 @@ const MAX_MESSAGES: usize = 20;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WalkOptions {
     pub limits: Limits,
-    /// Whether the directory walk fails if a file or directory changes while it is read. If not set, a file is read up to the size
-    /// that it had when it was opened, and only a file that shrinks is an error.
+    /// Whether the transfer fails if a file or directory changes while it is being read. If false, each file is read up to the size
+    /// that it had when it was opened, so a file may grow, but one that shrinks still causes an error.
     pub require_unchanged: bool,
 }
 
@@ -237,7 +237,7 @@ fn open(parent: &Dir, name: &Path) -> io::Result<Opened> {
     })
 }
 
-/// Returns two forms of a requested path: normalized, and with its symbolic links resolved.
+/// Resolves a path that the user asked to copy. Returns (the normalized path, the real path after following symbolic links).
 fn resolve(dir: &Dir, requested: &Path) -> Result<(PathBuf, PathBuf)> {
     let path = relative_path(requested)?;
     let error = match dir.canonicalize(Path::new(".").join(&path)) {

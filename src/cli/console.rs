@@ -28,7 +28,8 @@ const BACKLOG: usize = 8;
 /// A second Ctrl-C within this time disconnects from the job, which kills a remote command that ignores SIGINT. `srun` does the
 /// same.
 const DISCONNECT_WINDOW: Duration = Duration::from_secs(1);
-/// Signals that arrive within this time count as one, because the `timeout` program signals both its child and the process group.
+/// Signals that arrive within this time of each other are not treated as a second Ctrl-C, which would disconnect from the job. The
+/// `timeout` program sends each signal twice: to its child and to the process group.
 const DUPLICATE_WINDOW: Duration = Duration::from_millis(50);
 
 /// The local stdin, terminal and signals that are connected to a remote command. It outlives a single connection to the job, so
@@ -138,8 +139,9 @@ async fn forward_input(
     std::future::pending().await
 }
 
-/// Forwards signals to the remote command, and returns when a signal should end `drigs` itself instead. With the terminal in raw
-/// mode, every signal ends `drigs`, because Ctrl-C then reaches the command as input.
+/// Forwards the signals that `drigs` receives to the remote command. Returns when `drigs` should exit instead: after two signals in
+/// quick succession, if forwarding fails, or on any signal while the terminal is in raw mode. In raw mode, Ctrl-C causes no local
+/// signal; it reaches the remote command as input.
 async fn forward_signals(
     signals: &mut Signals,
     is_raw: bool,

@@ -82,8 +82,8 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
     perform_all("cancelled", actions.collect(), session).await
 }
 
-/// Chooses how to cancel a job for `drigs cancel --state`: the whole job if all its unfinished tasks are in the selected states,
-/// otherwise only the matching tasks.
+/// Chooses the request that `drigs cancel --state` sends for one job. If all of the job's unfinished tasks are in the selected
+/// states, the request cancels the whole job. Otherwise it cancels only the tasks in those states.
 fn cancel_action(job: &JobView, states: StateSet) -> JobAction {
     let mut others = StateSet::ALL.iter().filter(|it| !it.is_final() && !states.contains(*it));
     match others.any(|state| job.matches_state(state)) {

@@ -172,10 +172,10 @@ async fn read(
     }
 }
 
-/// Resolves the ID given to `drigs logs` to a task. A job ID means the job's first task.
+/// Returns the task whose output `drigs logs` should print. If the user gave a job ID, that is the job's first task.
 ///
-/// Also returns the job spec, so that the caller can count the tasks, nodes and ranks to print. The spec is `None` if the user
-/// selected one rank or node.
+/// Also returns the job spec, from which the caller learns how many tasks, nodes and ranks there are. The spec may be `None` if the
+/// user asked for a single rank or node.
 async fn task(
     args: &LogsArgs,
     session: &mut Session<'_>,

@@ -207,8 +207,10 @@ enum Command {
     Man { dir: PathBuf },
 }
 
-/// Runs the `drigs` client. `args` is the full command line, including the program name. `roles` is the clap definition of the
-/// daemon subcommands, such as `drigs controller`, so that help and completions can list them.
+/// Runs the `drigs` client with the full command line, including the program name.
+///
+/// The `roles` argument describes the subcommands that start a daemon, such as `drigs controller`. The client does not run them; it
+/// only lists them in help text and shell completions.
 pub fn main(
     args: impl IntoIterator<Item = OsString>,
     offline: &dyn Offline,

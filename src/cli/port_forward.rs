@@ -169,8 +169,8 @@ impl<'a> Forwarder<'a> {
         Ok(Forwarder { api, target, node, attempt })
     }
 
-    /// Checks that the user may connect to the job and that its worker is reachable. The check connects to port 0, on which nothing
-    /// can listen, so that the job sees no connection.
+    /// Checks that the user may connect to the job and that the job's worker is reachable. To avoid disturbing the job, the check
+    /// tries port 0, on which nothing can listen, and treats a "not found" reply as success.
     async fn check_access(&self) -> Result<(), ApiError> {
         match self.open(0).await {
             Err(error) if error.kind != ErrorKind::NotFound => Err(error),

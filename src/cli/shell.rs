@@ -137,8 +137,8 @@ fn request(spec: JobSpec, user: &UserName) -> SubmitRequest {
     }
 }
 
-/// Returns whether `drigs shell` must use its legacy connection method, because the only workers that could run the job are too old
-/// to relay a terminal through the controllers. This can happen during an upgrade.
+/// Returns whether only outdated workers could run the shell's job, as can happen during an upgrade. Such workers cannot relay a
+/// terminal through the controllers, so `drigs shell` must have the job connect directly back to the user's machine.
 async fn needs_old_worker(spec: &JobSpec, session: &Session<'_>) -> Result<bool, Failure> {
     let workers = session.api.workers(session.consistency).await?;
     let old = workers.iter().filter(|it| !it.capabilities.contains(Capabilities::STREAMS)).count();

@@ -44,8 +44,7 @@ impl<'a, T> Table<'a, T> {
         self.push(header, &|item| cell(item).into())
     }
 
-    /// Makes the columns that are added next conditional: after `when(false)`, new columns are left out of the table until
-    /// `when(true)`.
+    /// Turns the adding of columns on or off. After `when(false)`, calls that add a column are ignored until `when(true)`.
     pub fn when(self, enabled: bool) -> Self {
         Table { enabled, ..self }
     }

@@ -23,8 +23,8 @@ pub struct WaitArgs {
 
 /// Timeout of one long poll for the jobs' completion.
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long `drigs wait` still accepts a reply after `--timeout` expires. The controller may hold the request open until that
-/// deadline, so its reply can arrive slightly later.
+/// Extra time that `drigs wait` allows for the controller's reply after `--timeout` expires. The request is a long poll that the
+/// controller may answer only at the deadline, so the reply can arrive slightly late.
 const REPLY_GRACE: Duration = Duration::from_secs(1);
 
 pub async fn run(args: WaitArgs, session: &mut Session<'_>) -> Result<(), Failure> {

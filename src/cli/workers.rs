@@ -85,10 +85,10 @@ fn table(workers: &[WorkerView], screen: &Screen<'_>) -> String {
         .draw(screen)
 }
 
-/// Returns why a worker is not ready, for display.
+/// Returns the text that tells the user why a worker is not ready.
 ///
-/// The text starts with `unreachable` for the status `SILENT`, and with `unhealthy` for the status `UNWELL`, to explain those
-/// names. They cannot be changed, because scripts written for DRIGS 0.2 depend on them.
+/// The status names `SILENT` and `UNWELL` are unclear, but are kept because scripts written for DRIGS 0.2 depend on them. For these
+/// two, the text therefore starts with the usual term: `unreachable` or `unhealthy`.
 pub fn reason(worker: &WorkerView) -> String {
     let state = (worker.state() != worker.status).then(|| worker.state().to_lowercase());
     state.into_iter().chain(worker.reason.clone()).collect::<Vec<_>>().join(": ")

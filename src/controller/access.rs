@@ -128,8 +128,8 @@ impl Access {
         Ok(())
     }
 
-    /// Decides which user owns a new job or a secret. For an admin, it is the user that the request names. For anyone else, it is
-    /// the caller, and a request that explicitly names another user is denied.
+    /// Returns the user who will own a new job or secret. An admin may name any user in the request. A non-admin always becomes the
+    /// owner, and gets a permission error if they explicitly asked for another user.
     fn owner(&self, named: &UserName, explicit: bool, action: &str) -> Result<UserName, ApiError> {
         let user = self.caller.restricted_to().unwrap_or(named);
         if !explicit || named == user {

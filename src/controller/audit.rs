@@ -26,7 +26,7 @@ pub struct AuditLog {
 
 struct Buffer {
     records: Mutex<VecDeque<AuditRecord>>,
-    /// The sequence number after which the in-memory buffer is complete. Earlier audit records may have been dropped from it.
+    /// The buffer holds every audit record with a sequence number above this one. Older records may be missing from it.
     complete_after: AtomicU64,
     count: watch::Sender<u64>,
 }
@@ -82,9 +82,10 @@ impl AuditLog {
         AuditLog { clock: Arc::new(clock), buffer: Arc::new(buffer) }
     }
 
-    /// Buffers an audit record for `drigs events`, with a new sequence number and the current time. Skips requests that failed for
-    /// a reason other than being denied. Also skips a successful submit, cancel or hold, because the Raft log records who requested
-    /// it.
+    /// Adds a request to the in-memory audit buffer that `drigs events` reads, with a new sequence number and the current time.
+    ///
+    /// Only successful and denied requests are added. A successful submit, cancel or hold is skipped, because the Raft log already
+    /// records who requested it.
     pub fn keep<T>(&self, record: AuditRecord, result: &Result<T, ApiError>) {
         let denied = match result {
             Ok(_) if matches!(record.what, SUBMIT | CANCEL | HOLD) => return,
@@ -126,14 +127,14 @@ impl AuditLog {
         }
     }
 
-    /// Makes new audit records get sequence numbers above `number`, and marks the in-memory buffer as complete only after that
-    /// number. Earlier records may exist elsewhere, such as in `history.db`.
+    /// Declares that the audit records up to sequence number `number` may be missing from memory, for example because they are only
+    /// in `history.db`. All new records get higher numbers.
     pub(super) fn continue_after(&self, number: u64) {
         self.buffer.complete_after.fetch_max(number, Ordering::SeqCst);
     }
 
-    /// Advances the audit sequence number to a value derived from the current time, so that no number from before the controller's
-    /// restart is used again.
+    /// Makes audit sequence numbers continue from the current time in microseconds, so that a restarted controller does not reuse
+    /// numbers from before the restart.
     pub(super) fn continue_after_restart(&self) {
         self.continue_after((self.clock)().0 * 1000);
     }

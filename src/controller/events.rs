@@ -20,9 +20,9 @@ use crate::store::{self, EventQuery, EventStream, HistoryDb, StoredEvent, end_of
 
 /// Maximum time for which a long-polling request waits for new events.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
-/// The key under which an event cursor stores a hash of the cluster's ID, to detect a cursor from another cluster. The entry shares
-/// the map [`EventCursor::own`] with the audit log positions, which are keyed by controller ID. No controller has this ID, and
-/// older controllers pass the entry on unchanged.
+/// A reserved key in [`EventCursor::own`], the map from controller IDs to audit log positions in a pagination cursor. No controller
+/// has this ID. The key's value is a hash of the cluster's ID, used to detect a cursor from another cluster. Older controllers pass
+/// the entry on unchanged.
 const CLUSTER_KEY: u64 = 0;
 
 /// Reads the cluster events and audit records that this controller holds.
@@ -44,7 +44,7 @@ struct Logged {
 
 /// The cluster events that a query found in the history file.
 struct Stored {
-    /// The position in the Raft log up to which events have been written to `history.db`.
+    /// How far the history file is up to date: `history.db` has been written up to this position in the Raft log.
     position: store::EventCursor,
     events: Vec<StoredEvent>,
     known_since: Timestamp,
@@ -159,8 +159,8 @@ impl EventFeed {
         (!id.is_empty()).then(|| u32::from_le_bytes([a, b, c, d]).into())
     }
 
-    /// Returns the event cursor just before the cluster's latest restore or recovery, and the time at which that happened. If there
-    /// was none, returns the start of the log.
+    /// Finds the point at which the cluster was last restored from a backup or recovered from quorum loss. Returns a cursor to just
+    /// before that point in the event history, and its time. If neither ever happened, returns the start of the history.
     async fn start_of_generation(&self) -> (store::EventCursor, Timestamp) {
         let query =
             EventQuery { kind: Some("RECOVERED"), no_jobs: true, limit: 1, ..Default::default() };
@@ -281,8 +281,10 @@ pub fn has_gap(page: &EventPage) -> bool {
     page.events.iter().any(|event| event.event == StoredEvent::GAP)
 }
 
-/// Completes a page of events that has a gap because this controller lacks some events after the cursor `after`. If another
-/// controller returned a page without a gap, its cluster events replace those in `page`. Audit records are kept.
+/// Repairs a page of events from which some are missing, because this controller's history does not have them.
+///
+/// If another controller answered the same query without a gap, its cluster events replace those in `page`. The page's own audit
+/// records are kept. `after` is the pagination cursor of the query.
 pub fn fill_gap(page: &mut EventPage, after: &EventCursor, others: &[(NodeId, EventPage)]) {
     let cluster = |page: &EventPage| page.next.own.get(&CLUSTER_KEY).copied();
     let is_complete = |other: &&EventPage| {
@@ -294,10 +296,10 @@ pub fn fill_gap(page: &mut EventPage, after: &EventCursor, others: &[(NodeId, Ev
     page.next.log = other.next.log;
 }
 
-/// Adds the audit records of other controllers to this controller's page of events, and sorts the page by time.
+/// Merges the other controllers' audit records into this controller's page of events, and sorts the page by time.
 ///
-/// If the client asked for the newest N events, pass N as `limit`. The page then also gets the cluster events that only other
-/// controllers have, such as those from before this one joined or while it was down, and is cut to N events.
+/// Pass a `limit` if the client asked for the newest N events. The page is then cut to that size. Before that, it also gets any
+/// cluster events that only other controllers have, such as those from before this controller joined or while it was down.
 pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, limit: Option<usize>) {
     let complete_since = page.known_since_at;
     let (mut records, logged): (Vec<_>, _) = page.events.drain(..).partition(is_audit);

@@ -1,8 +1,11 @@
-//! Decision logic for fast failover, which moves attempts off an unreachable worker early. It chooses the controllers that renew a
-//! worker's run lease (its time-limited permission to run attempts), and determines when that lease has certainly expired.
+//! Decision logic for fast failover, which restarts an unreachable worker's tasks on other workers without a long wait.
 //!
-//! A worker freezes its attempts when no controller has renewed its run lease in time. The leader *fences* an unreachable worker
-//! by having each of those controllers durably stop renewing. See `docs/decisions/0043-fast-failover.md`.
+//! A worker may execute its tasks only while it holds a *run lease*, which controllers renew. If the lease expires, the worker
+//! pauses the tasks. Before the leader restarts them elsewhere, it *fences* the worker: every controller that can renew the lease
+//! must durably record that it no longer will.
+//!
+//! This module chooses which controllers may renew each lease, and determines when a lease has certainly expired. See
+//! `docs/decisions/0043-fast-failover.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,15 +15,19 @@ use uuid::Uuid;
 use crate::model::{Millis, RenewalReport, Renewers, Timestamp, Worker, WorkerId};
 use crate::state::Command;
 
-/// The data from which the leader makes fast failover decisions: the machine of each Raft voter, each worker's latest report, and
-/// which controllers have stopped renewing which worker's run lease (time-limited permission to run jobs). It lasts for one term.
+/// What the leader has learned during its term in order to decide when an unreachable worker's tasks can restart elsewhere:
+/// - which machine each Raft voter runs on;
+/// - each worker's latest report;
+/// - which controllers have stopped renewing a worker's run lease (its time-limited permission to run jobs).
 #[derive(Clone, Debug, Default)]
 pub struct Observations {
     /// The boot id of each voter's machine, or `None` if the voter has not answered this leader.
     voters: BTreeMap<u64, Option<String>>,
     workers: BTreeMap<WorkerId, RenewalReport>,
-    /// The controllers' confirmations that they have stopped renewing a worker's run lease (permission to run jobs). Maps (worker,
-    /// controller) to (lease version, latest possible time of the last renewal).
+    /// Which controllers have confirmed that they no longer renew a worker's run lease (permission to run jobs).
+    ///
+    /// The key is (worker, controller ID). The value is the lease version that the controller stopped renewing, and the latest time
+    /// at which it may have renewed the lease.
     fences: BTreeMap<(WorkerId, u64), (u64, Timestamp)>,
 }
 
@@ -30,16 +37,18 @@ pub struct Observations {
 pub struct Renewals {
     fences: Fences,
     renewed_at: BTreeMap<Uuid, Timestamp>,
-    /// The time from which this controller has a record of every lease renewal. For a worker with no recorded renewal, this time is
-    /// assumed as its last one.
+    /// The time since which this controller has recorded all its renewals of workers' leases. If a worker has no record, the
+    /// controller makes the safe assumption that it last renewed that worker's lease at this time.
     known_since: Timestamp,
 }
 
-/// For each worker, the highest version of its run lease (permission to run attempts) that this controller refuses to renew. A
-/// refusal must be on disk before it is confirmed to the leader.
+/// The workers' run leases (permissions to run jobs) that this controller refuses to renew. Leases have version numbers; for each
+/// worker, all versions up to the stored one are refused. A refusal must be saved to disk before the controller confirms it to the
+/// leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fences {
-    /// This controller refuses to renew any worker's run lease (permission to run jobs) whose version is at most this number.
+    /// Lease versions up to this number are refused for all workers. When the per-worker map grows too large, this number is raised
+    /// so that the oldest entries can be dropped.
     floor: u64,
     versions: BTreeMap<Uuid, u64>,
 }
@@ -104,9 +113,11 @@ impl Observations {
         })
     }
 
-    /// Chooses which Raft voters may renew a worker's run lease (permission to run jobs). Voters on the worker's own machine are
-    /// left out: failover needs every chosen voter to confirm that it has stopped renewing, and these would fail together with the
-    /// worker. They are included if losing that machine would cost the cluster its quorum anyway.
+    /// Chooses which Raft voters may renew the run lease (permission to run jobs) of a worker on the given machine.
+    ///
+    /// Normally these are the voters on other machines. Before the worker's tasks can restart elsewhere, every chosen voter must
+    /// confirm that it has stopped renewing, and a voter that died with the worker's machine could not. If at least half of the
+    /// voters run on that machine, all voters are chosen, because the cluster cannot survive its loss anyway.
     fn renewers_for(&self, machine: &str, current: &Renewers) -> BTreeSet<u64> {
         let is_remote = |(id, known): &(&u64, &Option<String>)| match known {
             Some(known) => known != machine,
@@ -154,8 +165,8 @@ impl Renewals {
 }
 
 impl Fences {
-    /// Returns a refusal list that covers every worker's run lease (permission to run jobs), so that none is renewed. A controller
-    /// uses it as the safe default if it cannot read its saved list.
+    /// Returns a value that makes this controller refuse to renew any worker's run lease (permission to run jobs). This is the safe
+    /// fallback when the controller cannot read the file that says which leases it has promised not to renew.
     pub fn refuse_all() -> Fences {
         Fences { floor: u64::MAX, versions: BTreeMap::new() }
     }

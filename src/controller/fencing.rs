@@ -98,8 +98,8 @@ impl Fencer {
     }
 }
 
-/// Whether fast failover is or ever was enabled in the cluster. If so, running attempts may still depend on controllers renewing
-/// their leases.
+/// Whether the cluster has workers and uses fast failover, or did so in the past. Past use counts because tasks that started then
+/// still run under a lease that the controllers must renew.
 fn is_in_use(state: &State) -> bool {
     let was_on = state.counters.renewal_version > 0;
     !state.workers.is_empty() && (was_on || state.settings().failover.is_some())

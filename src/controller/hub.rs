@@ -165,8 +165,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Registers a connecting worker through Raft. First commits the results of any task runs that the worker finished but could
-    /// not report.
+    /// Registers a connecting worker in the replicated state. If the worker has results of finished tasks that it could not report
+    /// earlier, they are committed first.
     async fn register(
         &self,
         term: &Term,
@@ -483,8 +483,7 @@ impl Session {
     }
 }
 
-/// The difference between the leader's clock and a worker's wall clock (leader minus worker), in milliseconds. It is measured
-/// when the worker connects.
+/// A worker's clock skew in milliseconds: the leader's time minus the worker's wall clock time, measured when the worker connects.
 #[derive(Clone, Copy)]
 struct ClockOffset(i64);
 

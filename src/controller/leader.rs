@@ -29,7 +29,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// After a scheduling round that changed nothing, the leader sleeps for the round's duration multiplied by this factor, but at most
 /// [`TICK`]. This limits an idle leader's CPU use.
 const IDLE_BACKOFF_FACTOR: u32 = 5;
-/// If the leader's clock jumps forward by more than this, the leader restarts its reconcile loop and renews all worker leases.
+/// Largest forward jump of the cluster's clock that the leader tolerates. After a larger jump, the leader restarts its reconcile
+/// loop and gives every worker a fresh lease (heartbeat timeout).
 const MAX_CLOCK_JUMP: Millis = Millis::from_secs(1);
 /// Delay before a new leader tries again to commit the empty log entry that begins its term.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);

@@ -15,9 +15,11 @@ use crate::scheduler::MeasuredVram;
 
 /// A worker's lease: how long the leader waits for a heartbeat before it considers the worker unreachable.
 ///
-/// A leader that has lost its quorum may keep acting for a quarter of the lease. A worker that has lost the leader keeps its jobs
-/// running for at least half of it. The two periods add up to less than the lease, so that a task stops on the old worker before it
-/// is restarted on another.
+/// Two other timeouts derive from it. A leader that has lost its quorum may keep acting for a quarter of the lease. A worker that
+/// has lost contact with the leader keeps its jobs running for at least half of the lease.
+///
+/// Together these are shorter than the lease. That leaves time for a task to stop on the old worker before a new leader restarts it
+/// on another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     pub length: Millis,
@@ -33,8 +35,8 @@ pub struct Leases {
     last_report: BTreeMap<WorkerId, Timestamp>,
     /// Workers that disconnected and have not reported since.
     disconnected: BTreeSet<WorkerId>,
-    /// Workers whose registration is in progress. They are exempt from lease expiry, because the cluster state shows them as
-    /// connected before their lease starts.
+    /// Workers that are still registering. The leader must not mark them unreachable: the cluster state already shows them as
+    /// connected, but their heartbeat timeout (lease) has not been started yet.
     joining: BTreeSet<Uuid>,
     /// Workers that cannot start jobs, with the reason that each reported.
     unhealthy: BTreeMap<WorkerId, String>,
@@ -64,8 +66,9 @@ impl Lease {
         Millis(self.length.0 / 2)
     }
 
-    /// Returns how long a job may keep running on a disconnected worker: its `lost_after` setting, but at least half a lease. The
-    /// minimum keeps a brief network outage from ending an attempt.
+    /// Returns how long a job may keep running on a worker that has lost contact with the leader. This is the timeout that the job
+    /// sets (`lost_after`), raised to at least half of the worker heartbeat timeout so that a brief network outage does not stop
+    /// the job.
     pub fn effective(self, lost_after: LostAfter) -> LostAfter {
         match lost_after {
             LostAfter::After(length) => LostAfter::After(length.max(self.worker_part())),
@@ -74,9 +77,11 @@ impl Lease {
     }
 }
 
-/// Converts a GPU's memory reading into the scheduler's input: the VRAM used by DRIGS jobs and by other programs, rounded down.
-/// Memory that cannot be attributed to a process counts as used by jobs, so it matters only if their total then exceeds their
-/// allocation.
+/// Converts a GPU's memory reading into the rounded-down amounts that the scheduler uses: VRAM used by DRIGS jobs, and by other
+/// programs.
+///
+/// Memory whose owner is unknown is counted as used by jobs. It therefore affects scheduling only if the jobs' total then exceeds
+/// the VRAM allocated to them.
 fn measured(usage: &GpuUsage) -> MeasuredVram {
     let round_down = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRANULARITY * VRAM_GRANULARITY);
     MeasuredVram {
@@ -235,14 +240,15 @@ impl Leases {
         self.last_report.get(&worker).copied().unwrap_or_default().max(self.leading_since)
     }
 
-    /// Returns the time by which an attempt on an unreachable worker has certainly stopped, or `None` if it may run indefinitely.
+    /// Returns the time by which an unreachable worker has certainly stopped a task, or `None` if the task may run indefinitely.
     ///
-    /// That is the time of the last contact, plus:
-    /// - the job's `lost_after` timeout, with a margin for clock drift;
+    /// The result is the time of the last contact with the worker, plus:
+    /// - how long the job may run without a leader (`lost_after`), with a margin for clock drift;
     /// - the grace period for stopping the job;
-    /// - one lease period, in which the previous leader may still have sent assignments.
+    /// - one lease (heartbeat timeout), during which the previous leader may still have been in contact with the worker.
     ///
-    /// `granted` is the longest lease that any leader gave the worker. It is used if it exceeds this leader's lease period.
+    /// Leaders can be configured with different leases. Pass the longest that any leader gave this worker as `granted`; the
+    /// calculation uses it if it exceeds this leader's.
     pub fn given_up_at(
         &self,
         worker: WorkerId,
@@ -260,11 +266,13 @@ impl Leases {
         }
     }
 
-    /// Returns the time by which an unreachable worker has certainly paused its jobs because its run lease (time-limited permission
-    /// to run them) expired. Returns `None` until every controller that could renew the lease has confirmed that it no longer will.
+    /// Returns the time by which an unreachable worker has certainly paused its jobs. A worker pauses them when its run lease
+    /// (time-limited permission to run jobs) expires. Returns `None` while any controller might still renew that lease.
     ///
-    /// The lease is counted from the latest of: the worker's last report to this leader, the last renewal by any controller, and
-    /// the last moment at which the previous leader could have replied to the worker.
+    /// The lease is assumed to start at the latest of these times:
+    /// - the worker's last report to this leader;
+    /// - the last renewal by any controller;
+    /// - the last moment at which the previous leader could have replied to the worker.
     pub fn frozen_at(&self, id: WorkerId, worker: &Worker, run_lease: Millis) -> Option<Timestamp> {
         let renewed = self.failover.last_renewal(id, &worker.renewers)?;
         let longest = Lease { length: self.lease.length.max(worker.lease) };

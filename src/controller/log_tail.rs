@@ -7,8 +7,9 @@ use crate::model::{AttemptId, Bytes, EndReason, Ending, Tail};
 /// Number of output lines that `drigs explain` shows for a failure.
 const EXCERPT_LINES: usize = 5;
 
-/// Builds a log response from the last lines of output that were saved with a task's result. If they are not the whole output, they
-/// are preceded by a notice with `reason`, which says why the worker cannot send the rest.
+/// Builds a log response from the last lines of output that were saved with a task's result, for when the worker cannot supply the
+/// log. If earlier output is missing, the response starts with a notice that includes `reason`, the explanation of why the worker
+/// cannot supply it.
 pub fn to_chunk(tail: &Tail, attempt: AttemptId, request: &LogRequest, reason: &str) -> LogChunk {
     let from = usize::try_from(request.from).unwrap_or(usize::MAX);
     let is_other = request.rank.is_some() && tail.rank.is_some() && tail.rank != request.rank;

@@ -117,9 +117,10 @@ impl Notifications {
     }
 }
 
-/// Checks that the cluster can send the notifications that a new job asks for. If it cannot and the job marks them as optional,
-/// returns a warning instead of an error. Optional notifications are also removed from `spec` if the cluster's feature level is too
-/// low to store them.
+/// Checks that the cluster can send the notifications that a new job requests.
+///
+/// If it cannot, but the job marks them as optional, returns a warning for the submitter. If the cause is that the controllers are
+/// too old to support notifications, also removes them from the job spec.
 ///
 /// # Errors
 /// The notifications are required, and the cluster cannot send them.

@@ -137,7 +137,7 @@ impl OutputReader {
     }
 
     /// Opens the output of an earlier attempt (run) of a task, from the blob store or from a worker. If the request names no
-    /// attempt, looks for the newest one, up to the attempt number `latest`.
+    /// attempt, opens the newest one whose output can be found, searching back from the attempt number `latest`.
     async fn find_output(&self, request: &LogRequest, latest: u32) -> Result<LogStream, ApiError> {
         let attempts = request.attempt.map_or(1..=latest, |wanted| wanted..=wanted);
         let (wanted, node) = (*attempts.end(), request.rank.is_none().then_some(request.node));
@@ -162,8 +162,10 @@ impl OutputReader {
     }
 
     /// Asks all connected workers for the output of an earlier attempt (run) of a task, because the cluster state no longer records
-    /// where it ran. Returns the attempt's number and its output. If no worker has attempt number `wanted`, returns the newest
-    /// attempt that matches the request.
+    /// where it ran.
+    ///
+    /// The search stops as soon as a worker has the attempt number `wanted`. Otherwise it takes the newest matching attempt that
+    /// any worker has. Returns that attempt's number and output.
     async fn ask_workers(
         &self,
         request: &LogRequest,

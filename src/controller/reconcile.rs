@@ -12,8 +12,8 @@ use crate::model::{
 use crate::scheduler::{Planner, View};
 use crate::state::{Command, State};
 
-/// Limits how much expired job data one round of the leader's reconcile loop deletes. The round stops selecting jobs once their
-/// uploads (logs, artifacts and so on) total this number.
+/// Approximate maximum number of expired uploads (logs, artifacts and so on) that the leader deletes in one round of its reconcile
+/// loop. The limit is checked between jobs, so a round can exceed it.
 const EXPIRED_PER_ROUND: usize = 512;
 
 /// Limits on the work per reconcile round and on the history kept in memory.
@@ -102,15 +102,17 @@ pub fn vacate_command(state: &State, worker: WorkerId, leaving: bool) -> Option<
     (is_supported && state.attempts_on(worker).any(is_running)).then_some(command)
 }
 
-/// After the cluster is restored from a backup, a worker may still run tasks that the restored state does not know about. Once the
-/// worker reports that none remain, this returns the command that lets it receive new tasks.
+/// Returns the command that lets a worker receive tasks again after the cluster was restored from a backup. Until then, the worker
+/// may be running tasks that the restored state does not know about. Returns `None` if the worker has not yet reported that those
+/// are gone, or if it is not blocked.
 pub fn settle_command(state: &State, worker: WorkerId, settled: bool) -> Option<Command> {
     let row = state.workers.get(&worker).filter(|row| row.estranged && settled)?;
     Some(Command::SettleWorker { worker, epoch: row.epoch })
 }
 
-/// Returns the command that records which optional features a worker supports, or `None` if they are already recorded. It is needed
-/// for workers that registered before the cluster was upgraded to store them.
+/// Returns the command that stores a worker's supported features in the cluster state. Returns `None` if they are already stored,
+/// or if the controllers cannot store them yet. Workers that registered before a controller upgrade need this, because their
+/// features were not stored at registration.
 pub(crate) fn capabilities_command(
     state: &State,
     worker: WorkerId,
@@ -139,9 +141,9 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
 /// Returns the attempts (runs of tasks) that are assigned to a worker: first those to run now, then those that are queued on the
 /// worker until it has free capacity.
 ///
-/// Returns `None` while the worker is marked unreachable, because the leader may already have proposed to declare one of its
-/// attempts lost (`GiveUpAttempt`). Sending assignments would keep that attempt running while its task is retried elsewhere. Once
-/// the worker's reconnection is committed, any such proposal has been applied or has become invalid.
+/// Returns `None` while the worker is marked unreachable. The leader may already have proposed to declare one of its attempts lost.
+/// If the worker were told to keep running that attempt, the task could run twice, here and as a retry elsewhere. The risk ends
+/// when the worker's reconnection is committed: by then, the proposal has either been applied or can no longer be.
 pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Assignment>> {
     state.workers.get(&worker).filter(|row| row.is_connected())?;
     let waiting: BTreeSet<AttemptId> = state.prefetched(worker).collect();
@@ -256,11 +258,12 @@ fn give_up_attempts(
     }
 }
 
-/// Checks whether an attempt (run of a task) on an unreachable worker can fail over to another worker now. If so, returns its run
-/// lease: how long it keeps executing without contact with a controller. Returns `None` if it has no run lease.
+/// Checks whether another worker could now take over an attempt (run of a task) from an unreachable worker. If so, returns the
+/// attempt's run lease: how long it keeps executing without contact with a controller. Returns `None` if no worker can take over or
+/// the attempt has no run lease.
 ///
-/// The other worker must have been connected for a full heartbeat timeout. After a network outage, workers reconnect within seconds
-/// of each other, and the first to return must not take over the paused tasks of the rest.
+/// A worker can take over only after it has been connected for a full heartbeat timeout. After a network outage, workers reconnect
+/// within seconds of each other, and the first one back must not take the tasks of those that are about to return.
 fn movable_run_lease(
     state: &State,
     leases: &Leases,
@@ -280,8 +283,8 @@ fn movable_run_lease(
     part.run_lease.filter(|_| state.workers.iter().any(can_take_over))
 }
 
-/// Finds the unreachable workers whose tasks could restart elsewhere. Returns, by controller id, the workers whose run lease
-/// (permission to run jobs) that controller must first stop renewing.
+/// Returns the requests that the leader must send before it can restart the tasks of unreachable workers elsewhere. For each
+/// controller ID, lists the workers whose run lease (permission to run jobs) that controller must be told to stop renewing.
 pub fn pending_fences(
     state: &State,
     leases: &Leases,

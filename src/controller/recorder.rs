@@ -31,8 +31,8 @@ pub struct Recorder {
 const MAX_BATCH: usize = 1000;
 /// Average interval between writes to `history.db` in a busy cluster, so that events are written in batches.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of writes to `history.db` that may happen in a burst, without waiting for `BATCH_INTERVAL`. This lets a quiet cluster
-/// store each event at once, before a crash can lose it.
+/// Number of writes to `history.db` that may happen in quick succession before the rate is limited to one per `BATCH_INTERVAL`. A
+/// quiet cluster therefore stores each event immediately, so that a crash does not lose it.
 const BURST_WRITES: u32 = 20;
 /// After each write to `history.db`, the writer pauses at least this many times as long as the write took. This leaves the CPU and
 /// the disk to the Raft log.

@@ -48,7 +48,8 @@ enum Origin<'a> {
     Client(&'a Principal),
     /// This controller's service gateway, which authorizes requests itself.
     Gateway,
-    /// Another controller, which has authorized the request but has no connection to the worker.
+    /// Another controller, which forwards a client's request because it cannot reach the worker itself. It has already authorized
+    /// the client.
     Peer,
 }
 
@@ -167,8 +168,8 @@ impl StreamHandler for Relay {
         Ok(client)
     }
 
-    /// Authenticates a worker for the stream relay. Workers are not rate-limited here, because clients decide how many streams a
-    /// worker must answer.
+    /// Authenticates a worker that connects to relay a stream. No rate limit applies, because a worker opens streams only when
+    /// clients ask for them, and so cannot control their rate.
     async fn admit_worker(&self, credentials: Credentials) -> Result<Principal, ApiError> {
         let worker = self.admission.authenticate_unmetered(&credentials).await?;
         worker.require_worker()?;

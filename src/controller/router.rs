@@ -49,8 +49,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout of one try to forward a call to the leader.
 const TRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time for which the leader may wait before it answers a long poll that a follower has forwarded. The reply must arrive
-/// before the follower times out and treats the leader as unresponsive.
+/// Maximum wait of a long poll that a follower forwards to the leader. It is short enough for the leader to reply before the
+/// follower's call times out, which would make the leader seem unresponsive.
 const MAX_FORWARDED_POLL: Duration = Duration::from_millis(2500);
 /// Timeout for fetching data that each controller keeps locally, such as audit records and GPU measurements.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -11,8 +11,8 @@ use tracing::{info, warn};
 
 use crate::raft::Raft;
 
-/// The divisor that shortens a controller's startup delay when it has missed a scheduled backup. Controllers stagger their backups
-/// with different offsets; an overdue backup waits only for the offset divided by this number.
+/// Shortens the wait for a backup that is overdue at startup. Each controller has a time offset that staggers its backups against
+/// the others'. An overdue backup waits for that offset divided by this number, so it runs soon but is still staggered.
 const CATCH_UP_DIVISOR: u32 = 100;
 
 pub async fn run(
@@ -59,8 +59,8 @@ fn until_slot(now: Duration, every: Duration, offset: Duration) -> Duration {
     every.saturating_sub(Duration::from_nanos(u64::try_from(since).unwrap_or(u64::MAX)))
 }
 
-/// Returns the delay before the first backup after startup. The backup runs early only if a scheduled one was missed, so that
-/// frequent restarts do not rotate out all older backups.
+/// Returns the delay before the first backup after startup. This is the time until the next scheduled backup, or a short delay if
+/// one was missed. Backing up at every startup would let frequent restarts push out all older backups, since only a few are kept.
 fn until_due(last: Option<Duration>, now: Duration, every: Duration, offset: Duration) -> Duration {
     let next = until_slot(now, every, offset);
     // The clock may have been set back since the last backup.

@@ -132,8 +132,8 @@ impl Term {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns a snapshot of the worker leases, after refreshing its record of when a quorum last acknowledged this leader. That
-    /// time must be recent for the leader to assign work or renew leases.
+    /// Returns an up-to-date snapshot of the worker leases, for deciding whether the leader may assign work or renew a lease. That
+    /// requires a recent acknowledgement from a Raft quorum, so this first updates the stored time of the last one.
     pub fn leases_now(&self) -> Arc<Leases> {
         self.change_leases(|leases| self.refresh_quorum(leases));
         self.leases()

@@ -14,8 +14,9 @@ use crate::store::UsageQuery;
 /// Maximum number of users, queues or job names that a usage report sums separately. If there are more, those with the least
 /// usage appear only in the total.
 const MAX_GROUPS: u32 = 10_000;
-/// Maximum number of tries to read consistent data for a usage report. Running attempts are read from memory, then finished ones
-/// from the database. One that ends in between would count twice, so both reads are repeated if the state has changed.
+/// Maximum number of tries to read consistent data for a usage report. The report reads running tasks from memory and then finished
+/// ones from the database. A task that ends between the two reads would be counted twice, so both are repeated if the cluster state
+/// changed meanwhile.
 const MAX_READS: usize = 3;
 
 pub(super) async fn report(

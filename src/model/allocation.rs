@@ -7,8 +7,8 @@ use crate::model::{Bytes, Epoch, GpuUuid, MilliCpus, TaskId, WorkerId, is_defaul
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     pub worker: WorkerId,
-    /// The worker's epoch (incarnation number) when these resources were allocated. The allocation is void once the epoch
-    /// changes, as after a reboot.
+    /// The worker's epoch when these resources were allocated. The epoch is a counter that increases whenever the worker has lost
+    /// all its jobs, as after a reboot. The allocation is valid only while the epoch stays the same.
     pub epoch: Epoch,
     pub cpus: MilliCpus,
     pub memory: Bytes,

@@ -40,8 +40,9 @@ pub struct Assignment {
     pub spec: Arc<JobSpec>,
     /// How long the attempt keeps running without contact with a leader.
     pub lost_after: LostAfter,
-    /// Set for fast failover: the worker pauses the attempt (this run of the task) after this long without contact with any
-    /// controller. Such an attempt is also paused, not stopped, when its timeout for losing the leader (`lost_after`) expires.
+    /// How long the attempt (this run of the task) may execute without contact with any controller before the worker pauses it. Set
+    /// only with fast failover. It also changes what happens when the leader has been unreachable for `lost_after`: the attempt is
+    /// paused instead of stopped.
     pub run_lease: Option<Millis>,
     /// If set, the worker must stop the attempt.
     pub stop: Option<StopReason>,
@@ -53,8 +54,9 @@ pub struct Assignment {
     pub world_size: u32,
     /// The address at which the processes of a distributed job find each other, or `None` for a standalone task.
     pub master: Option<Master>,
-    /// Whether the attempt (this run of the task) was assigned before the cluster was recovered or restored from a backup. It may
-    /// have run already, so the worker must not start it, and only reports whether it is running, has ended or is lost.
+    /// Whether this attempt (run of a task) dates from before the cluster was recovered or restored from a backup. If so, it may
+    /// already have run, so the worker must not start it. The worker only reports whether the attempt is running, has ended or is
+    /// lost.
     pub begun: bool,
     /// The job's owner. Older controllers do not send this field.
     pub user: Option<UserName>,

@@ -58,9 +58,9 @@ pub struct Attempt {
     /// Whether the attempt was sent to a busy worker in advance, to start as soon as an earlier attempt ends. Such an attempt
     /// holds no resources yet.
     pub prefetched: bool,
-    /// Whether the time limit can be changed while this attempt (run of a task) is running. It is true if the workers supported
-    /// that when the attempt was assigned to them. Upgrading a worker later does not help, because the running supervisor process
-    /// is not replaced.
+    /// Whether the time limit can be changed while this attempt (run of a task) is running. True if its workers supported such
+    /// changes when it was assigned. Upgrading a worker later makes no difference, because the old process that supervises the
+    /// attempt keeps running.
     #[serde(default, skip_serializing_if = "is_default")]
     pub adjustable: bool,
 }
@@ -69,9 +69,9 @@ pub struct Attempt {
 pub struct Part {
     pub slice: Slice,
     pub status: PartStatus,
-    /// Set for fast failover: the worker pauses the attempt (run of a task) after this long without contact with any controller. If
-    /// `None`, the attempt is never paused, and is instead stopped when the job's timeout for disconnected workers (`lost_after`)
-    /// expires.
+    /// How long the attempt (run of a task) may execute without contact with any controller before the worker pauses it. Set only
+    /// with fast failover. If `None`, the worker never pauses the attempt, and instead stops it after the job's own timeout for
+    /// losing contact with the leader (`lost_after`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_lease: Option<Millis>,
 }
@@ -98,8 +98,8 @@ pub struct Ending {
     /// The last lines of the attempt's output on one node. Users see them when the worker with the full log is unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail: Option<Box<Tail>>,
-    /// How long the processes ran, measured by the worker. Set only in a worker's report. The state machine uses it to calculate
-    /// the start time from the end time, and then clears it.
+    /// How long the task's processes ran, as measured by the worker. The controller subtracts this from the end time to get the
+    /// start time. The field is set only in a worker's report, and is cleared before the outcome is stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_for: Option<Millis>,
     /// The CPU, memory and GPU usage that the worker measured. Set only in a worker's report; the state machine passes it to the
@@ -222,8 +222,8 @@ impl Tail {
     }
 }
 
-/// Pairs of (stored wording, displayed wording) for the messages that say why a task ended. The messages are reworded only for
-/// display, because controllers of all versions must hold identical replicated state.
+/// Rewrites for the messages that say why a task ended, as pairs of (stored text, text shown to users). The stored text cannot be
+/// improved directly: it is part of the replicated state, which must be identical on controllers of different versions.
 const DISPLAY_TEXTS: [(&str, &str); 6] = [
     ("its machine started anew", "the worker's machine rebooted"),
     ("its worker was out of touch for too long", "the worker was unreachable for too long"),

@@ -74,8 +74,8 @@ pub struct BlobCommit {
     pub sequence: u64,
     /// For a log, whether it includes the end of the attempt's output.
     pub complete: bool,
-    /// The garbage collection counter, as read before the leader verified the uploaded data. If a collection has started since, it
-    /// may have deleted that data, so the commit is rejected.
+    /// The number of garbage collections that had started before the leader verified the uploaded data. If another has started
+    /// since, it may have deleted that data, so this request is rejected.
     pub gc_epoch: u64,
 }
 
@@ -103,8 +103,8 @@ pub enum BlobChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Downloads {
     pub inputs: Vec<InputTree>,
-    /// The latest checkpoint from each node of the task. The checkpoint of the node that is about to start comes first, followed by
-    /// the others in node order.
+    /// The task's latest checkpoints, one from each of its nodes (machines). The first is that of the node that this worker will
+    /// run; the others follow in node order.
     pub checkpoints: Vec<TreeRef>,
 }
 

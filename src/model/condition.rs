@@ -24,9 +24,11 @@ pub struct Constraints {
 pub(super) static NO_CONSTRAINTS: Constraints =
     Constraints { conditions: Vec::new(), exclude: BTreeSet::new() };
 
-/// A dependency on a start, on individual tasks, or on jobs of the same name. A dependency on a whole job's outcome is a
-/// [`Dependency`](crate::model::Dependency) instead. The two types are separate because older workers and clients reject a spec
-/// with an unknown [`DependencyKind`].
+/// A job's dependency on something other than a whole job's outcome: on another job starting, on individual tasks, or on earlier
+/// jobs with the same name.
+///
+/// [`Dependency`](crate::model::Dependency) covers a whole job's outcome. These cases could not be added to it, because older
+/// workers and clients reject a spec with an unknown [`DependencyKind`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Condition {

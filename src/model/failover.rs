@@ -17,14 +17,16 @@ pub const MAX_FAILOVER: Millis = Millis::from_secs(3600);
 /// attempts keep executing after its last contact with a controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewers {
-    /// The version of the worker's run lease (permission to run jobs). It increases when the set of controllers that may renew the
-    /// lease changes, and when the worker reconnects. Once a controller is told to stop renewing a version, it never renews that
-    /// version or an earlier one.
+    /// The version number of the worker's run lease (permission to run jobs). It increases when the worker reconnects, and when the
+    /// set of controllers that may renew the lease changes.
+    ///
+    /// The leader revokes a lease by version: a controller that is told to stop renewing version N permanently refuses all versions
+    /// up to N.
     pub version: u64,
     /// The ids of the controllers that may currently renew the worker's run lease (its time-limited permission to run jobs).
     pub controllers: BTreeSet<u64>,
-    /// Controllers that used to renew the worker's run lease (permission to run jobs). The worker may still contact them until it
-    /// confirms that it has received the current list.
+    /// Controllers that were removed from the list of those that may renew the worker's run lease (permission to run jobs). They
+    /// are remembered until the worker confirms that it has the new list, because until then it may still ask them for renewals.
     #[serde(default, skip_serializing_if = "is_default")]
     pub former: BTreeSet<u64>,
 }
@@ -46,7 +48,8 @@ pub struct RenewalGrant {
 pub struct RenewalReport {
     /// The kernel's boot id on the worker's machine. A controller with the same boot id runs on that machine.
     pub machine: String,
-    /// The version of the list of lease-renewing controllers ([`RenewalGrant`]) that the worker has saved.
+    /// Tells the leader which list of controllers the worker uses to renew its lease: the version of the last [`RenewalGrant`] that
+    /// the worker has saved.
     pub version: u64,
 }
 
@@ -75,8 +78,8 @@ pub struct FenceReply {
     pub ages: Vec<Millis>,
 }
 
-/// Returns how long attempts may execute without contact with a controller: three quarters of the failover timeout. The last
-/// quarter covers clock drift, freezing the attempts and rescheduling their tasks.
+/// Returns how long a worker may keep executing tasks without contact with a controller, which is three quarters of the given
+/// failover timeout. The remaining quarter allows for clock drift, for pausing the tasks, and for rescheduling them elsewhere.
 pub fn run_lease(failover: Millis) -> Millis {
     Millis(failover.0 / 4 * 3)
 }

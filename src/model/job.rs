@@ -35,16 +35,16 @@ pub struct Job {
     /// The highest attempt (run) number that any of the job's tasks has used. When finished tasks are requeued, their numbering
     /// continues after it, so that no number is reused.
     pub highest_attempt: u32,
-    /// The offset for the attempt (run) numbers of the job's queued tasks: if it is 3, each task's next run is attempt 4.
-    /// Requeueing finished tasks raises it, so that they do not reuse their earlier numbers.
+    /// The number after which the runs (attempts) of the job's queued tasks are numbered: if it is 3, each task's next run is
+    /// attempt 4. It starts at 0, and is raised when finished tasks are requeued, so that no attempt number is used twice.
     pub attempt_base: u32,
     /// Total run time of the job's finished tasks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub served: Millis,
     /// The first task that failed permanently, as reported by `drigs wait`.
     pub first_failure: Option<Box<FirstFailure>>,
-    /// The latest end time of the job's tasks so far, which becomes the job's finish time. Tracked because workers can report
-    /// task ends out of order after an outage.
+    /// The latest end time among the job's finished tasks. When all tasks have finished, this becomes the job's finish time. The
+    /// last report to arrive cannot be used for that, because workers can report out of order after an outage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_end: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -150,8 +150,9 @@ impl Job {
         self.spec.notify.as_ref().is_some_and(|notify| notify.on.contains(&event))
     }
 
-    /// Returns the job's time limit if its owner still has to be warned when the limit is near: the job asked for that
-    /// notification, has started and not finished, and no warning was sent for this limit yet.
+    /// Returns the job's time limit if a "time limit is near" notification is still to be sent for it, and otherwise `None`. That
+    /// is the case if the job requested this notification, has started but not finished, and has not yet had one for its current
+    /// limit.
     pub fn unwarned_time_limit(&self) -> Option<Millis> {
         let warned = self.notified.as_ref().and_then(|notified| notified.time_limit);
         let is_wanted = self.notifies(NotifyEvent::TimeLimit)

@@ -1,8 +1,11 @@
-//! Cluster ids, which encode a cluster's recovery history.
+//! Cluster IDs, which record how often a cluster was recovered after losing its quorum.
 //!
-//! A new or restored cluster gets a fresh UUID. A cluster recovered from a surviving controller keeps the UUID and appends its
-//! generation (1 plus the number of recoveries) and one random tag per recovery: `UUID-g3-1a2b3c4d-5e6f7081`. A member from
-//! before a recovery therefore has a different id, and can tell from the new id that it has been superseded.
+//! A new cluster, or one restored from a backup, gets a fresh UUID as its ID. Recovery from a surviving controller keeps the UUID.
+//! It appends the *generation*, which is 1 plus the number of recoveries, and one random tag per recovery. After two recoveries, an
+//! ID looks like `UUID-g3-1a2b3c4d-5e6f7081`.
+//!
+//! A controller that was left out of a recovery still has the old ID. When it sees the new one, it can tell that its cluster has
+//! been replaced.
 
 use std::cmp::Ordering;
 
@@ -65,15 +68,17 @@ struct ParsedId<'a> {
 }
 
 impl ParsedId<'_> {
-    /// Returns the random tag that a disaster recovery appended to the cluster id, or `None` if the id lacks it. The recovery is
-    /// identified by the generation that it created: 2 for the first recovery, 3 for the second, and so on.
+    /// Returns the random tag that one disaster recovery appended to this cluster ID, or `None` if the ID does not contain it. Pass
+    /// `generation` 2 for the first recovery, 3 for the second, and so on.
     fn tag(&self, generation: u64) -> Option<&str> {
         let later = usize::try_from(self.generation.checked_sub(generation)?).ok()?;
         self.tags.iter().rev().nth(later).copied()
     }
 
-    /// Whether this cluster may have been rebuilt from the cluster `earlier` by disaster recovery. Each recovery appends a random
-    /// tag to the cluster id, so this is false if the latest tag of `earlier` differs from the tag at the same position in this id.
+    /// Whether this cluster may have been rebuilt from the cluster `earlier` by disaster recovery.
+    ///
+    /// Each recovery appends a random tag to the cluster ID, so a descendant has its ancestor's tags. Returns false only if both
+    /// IDs have a tag for the last recovery of `earlier`, and the two tags differ.
     fn descends_from(&self, earlier: &ParsedId<'_>) -> bool {
         let tags = self.tag(earlier.generation).zip(earlier.tag(earlier.generation));
         tags.is_none_or(|(own, others)| own == others)

@@ -119,8 +119,8 @@ impl UsageTotal {
     }
 }
 
-/// Converts the usage of one attempt (run of a task) on one node to a total that can be summed. Only node 0 adds to the number of
-/// attempts, so that a multi-node attempt counts once.
+/// Converts the resource usage of one attempt (run of a task) on one node into a total that can be added to other totals. The
+/// attempt count is 1 for node 0 and 0 for other nodes, so that a sum counts a multi-node attempt once.
 impl From<&AttemptUsage> for UsageTotal {
     fn from(part: &AttemptUsage) -> UsageTotal {
         let (allocated, percent) = (part.gpu_hours_asked, part.summary.gpu_utilization);

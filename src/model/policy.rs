@@ -38,8 +38,8 @@ named_enum! {
         Drf = "drf",
         /// Shortest remaining service first: the job with the least GPU time left goes first, as estimated from its time limit.
         Srsf = "srsf",
-        /// Least attained service, for jobs whose run time is unknown. The job expected to need the least further GPU time goes
-        /// first, judged by how long it has run so far.
+        /// Least attained service, for jobs whose run time is unknown. The scheduler estimates each job's remaining GPU time from
+        /// how long the job has run so far, and starts the job with the smallest estimate first.
         Las = "las",
         /// The queue, and then the user, with the smallest dominant share of past usage goes first. Past usage decays with the
         /// policy's half-life.
@@ -62,8 +62,8 @@ named_enum! {
         Spread = "spread",
         /// Another name for best fit: prefers the worker with the least capacity left after the placement.
         MemoryAware = "memory-aware",
-        /// Prefers GPUs with the fastest links to each other, such as NVLink. Among equal choices, leaves the best-connected GPUs
-        /// free for later jobs.
+        /// Prefers GPUs with the fastest links to each other, such as NVLink. If several choices are equally fast, takes the one
+        /// that leaves the best-connected GPUs free for later jobs.
         TopologyAware = "topology-aware",
         /// Places a task where it wastes the least GPU capacity. A free GPU is wasted if typical jobs cannot use it, for example
         /// because its worker has no CPUs left.

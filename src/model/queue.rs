@@ -24,8 +24,8 @@ pub struct Queue {
     /// The users who can submit to the queue. Empty means everyone.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub users: BTreeSet<UserName>,
-    /// The limits for the queue's jobs. In a request that replaces the queue, `None` keeps the current limits, so that clients
-    /// which do not know this field cannot erase it.
+    /// The limits for the queue's jobs. In a request that updates the queue, `None` means "keep the current limits". Older clients
+    /// never send this field, and would otherwise erase the limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<QueueLimits>,
 }

@@ -77,8 +77,9 @@ impl Rules {
         self.users.get(user).cloned().unwrap_or_default()
     }
 
-    /// Finds another reservation that conflicts with the given one. It conflicts if it reserves one of the same workers at the
-    /// same time, but excludes one of the given reservation's users. Returns it with its name and the excluded user.
+    /// Finds an existing reservation that would keep a user of the given reservation off its workers: one that covers some of the
+    /// same workers at the same time, but does not list that user. Returns (the existing reservation's name, that reservation, the
+    /// user).
     pub fn find_conflict(
         &self,
         name: &str,

@@ -14,7 +14,7 @@ pub struct ShareKey {
     pub user: UserName,
 }
 
-/// Amounts of resources, each multiplied by the milliseconds for which it was allocated.
+/// Resource usage over time: each amount of GPUs, CPUs or memory is multiplied by the milliseconds for which it was allocated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceTime {
     pub milli_gpus: u128,
@@ -22,7 +22,7 @@ pub struct ResourceTime {
     pub memory_mib: u128,
 }
 
-/// The usage of finished attempts, decayed up to the time `at`.
+/// The resource usage of finished task runs, for fair-share scheduling. Usage decays over time; this is its value at the time `at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastUsage {
     pub at: Timestamp,
@@ -54,12 +54,12 @@ pub struct Standing {
     /// The position in the fair-share ranking, from 1. Tied queues or users have the same rank.
     pub rank: u32,
     pub weight: u32,
-    /// The share that the queue or user is entitled to, in millionths: its weight divided by the total weight of all competing
-    /// queues or users.
+    /// The fraction of the resources that this queue or user is entitled to, in millionths. It is the queue's or user's weight
+    /// divided by the total weight of all that it competes with.
     #[serde(rename = "target_percent", serialize_with = "percent")]
     pub target: u32,
-    /// The share that the queue or user has recently used, in millionths: its dominant resource share divided by the sum of those
-    /// of all competing queues or users.
+    /// The fraction of recent usage that is due to this queue or user, in millionths. Each competing queue or user is measured by
+    /// its dominant share: its largest share of any one resource. This is its dominant share divided by the sum of all of theirs.
     #[serde(rename = "usage_percent", serialize_with = "percent")]
     pub usage: u32,
     /// Allocated GPU time, after decay.
@@ -91,8 +91,8 @@ impl HalfLife {
         past.usage.map(|amount| multiply(amount, factor))
     }
 
-    /// Returns how much of the period `from..to` still counts as usage at the time `now`, given that older time counts for less.
-    /// This is the integral of the decay factor over the period.
+    /// Returns the length of the period `from..to` after decay, as seen at the time `now`. Each moment counts half as much for
+    /// every half-life that has passed since, so the result is the integral of the decay factor over the period.
     pub fn decayed_length(self, from: Timestamp, to: Timestamp, now: Timestamp) -> Millis {
         let difference = self.factor(now.since(to)).saturating_sub(self.factor(now.since(from)));
         let length = u128::from(self.0.0) * u128::from(difference) + u128::from(LN_2 / 2);

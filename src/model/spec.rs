@@ -252,8 +252,8 @@ pub struct Retry {
     /// The kinds of failure after which a task is retried. If empty, all are retried except exceeding the VRAM limit, which would
     /// only happen again.
     pub on: BTreeSet<RetryCause>,
-    /// If set, a task that runs out of VRAM is retried with this percentage of its previous VRAM (150 means half as much again).
-    /// This applies even if running out of VRAM is not among the failures to retry.
+    /// The VRAM to request when retrying a task that ran out of VRAM, as a percentage of its previous request: 150 means 1.5 times
+    /// as much. Setting this enables such retries, even if the job does not list running out of VRAM among the failures to retry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vram_percent: Option<u32>,
 }
@@ -307,8 +307,9 @@ pub enum LostAfter {
 }
 
 impl LostAfter {
-    /// Maximum time from the stop signal to SIGKILL when a worker stops an attempt after losing contact with all controllers. A
-    /// replacement attempt cannot start until this time has passed, so it caps the job's own grace period, which can be hours.
+    /// Maximum time from the stop signal to SIGKILL when a worker stops a task because it has lost contact with all controllers. It
+    /// overrides a longer grace period in the job's spec, which can be hours, because the task cannot restart elsewhere until this
+    /// time has passed.
     pub const GRACE: Millis = Millis::from_secs(5);
 }
 
@@ -530,8 +531,8 @@ impl Default for JobSpec {
 }
 
 impl GpuRequest {
-    /// Returns the most VRAM that a job can request from a GPU whose driver reports `total`. A job that takes the whole GPU may
-    /// request the card's advertised size, which can be slightly more.
+    /// Returns the largest VRAM request that a GPU can satisfy, given the `total` VRAM that its driver reports. With GPU sharing,
+    /// that is `total`. For exclusive use, it is the size on the card's data sheet, which can be slightly larger.
     pub fn largest_on(&self, total: Bytes) -> Bytes {
         if self.sharing { total } else { Gpu::advertised_size(total) }
     }

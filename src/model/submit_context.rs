@@ -12,8 +12,8 @@ use crate::model::{Backend, JobSpec, Layout};
 
 pub type Variables = BTreeMap<String, String>;
 
-/// Variable that holds the submitter's working directory. Unlike the other variables that describe the submitter, it is visible
-/// to the job.
+/// The environment variable that holds the directory from which the job was submitted. The job can read it, unlike the other
+/// `DRIGS_*` variables in this module, which are internal.
 pub const SUBMIT_DIR: &str = "DRIGS_SUBMIT_DIR";
 /// Variable that holds the submitter's umask, in octal.
 pub const UMASK: &str = "DRIGS_UMASK";
@@ -26,8 +26,8 @@ pub const CONDA_PREFIX: &str = "DRIGS_CONDA_PREFIX";
 pub const SCRIPT: &str = "DRIGS_SCRIPT";
 /// The path recorded for a submitted script that has no file, such as one read from standard input.
 pub const STDIN_SCRIPT: &str = "-";
-/// The variables that hold the paths of the submitter's Python environment and script. These paths may not exist on the worker,
-/// so they are looked up there, as the job's user, when the job starts.
+/// The environment variables that hold paths on the submitter's machine: the Python environment and the script. The paths may not
+/// exist on the worker, so the worker checks them when the job starts, with the permissions of the job's user.
 pub const RESOLVED_AT_START: [&str; 3] = [VIRTUAL_ENV, CONDA_PREFIX, SCRIPT];
 /// Placeholder shown instead of the value of a submitter's environment variable to callers who may not read it.
 pub const REDACTED: &str = "<redacted>";
@@ -35,8 +35,9 @@ pub const REDACTED: &str = "<redacted>";
 const RESERVED_PREFIX: &str = "DRIGS_";
 const CAPTURED_PREFIX: &str = "DRIGS_EXPORT_";
 const TOKEN_VARIABLES: [&str; 2] = ["DRIGS_TOKEN", "DRIGS_API_KEY"];
-/// Minimum length of an access token that is searched for inside environment values. Variables that contain the submitter's token
-/// are not copied to the job. A shorter token could match by chance, so it must equal the whole value.
+/// Minimum token length for a substring search when keeping the submitter's access token out of a job's environment. A variable is
+/// left out if its value contains the token. A shorter token could appear in a value by chance, so it causes a variable to be left
+/// out only if it is the whole value.
 const MIN_EMBEDDED_TOKEN_LEN: usize = 16;
 const GPU_VARIABLES: [&str; 3] =
     ["CUDA_DEVICE_ORDER", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];

@@ -32,8 +32,9 @@ impl Sweep {
         command.iter().map(|word| substitute(word, &values)).collect()
     }
 
-    /// Finds a sweep parameter whose `{NAME}` placeholder is inside a command argument that may be a script, as after `sh -c`.
-    /// [`Sweep::command`] does not replace such placeholders, because the value would run as code.
+    /// Returns the name of a sweep parameter whose `{NAME}` placeholder will not be replaced, so that the user can be warned.
+    /// [`Sweep::command`] skips placeholders in arguments that may be scripts, as after `sh -c`, because the inserted value would
+    /// run as code.
     pub fn ignored_placeholder(&self, command: &[String]) -> Option<&str> {
         self.0.keys().map(String::as_str).find(|name| {
             let mut texts = command.iter().filter(|word| is_program_text(word));

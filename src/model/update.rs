@@ -71,8 +71,8 @@ pub struct Dependencies {
 }
 
 impl JobUpdate {
-    /// Returns the name of the first setting in this update that cannot change while any of the job's tasks is placed on a worker:
-    /// the queue, resources, dependencies or begin time.
+    /// Checks whether this update changes the queue, resources, dependencies or begin time, and returns the name of the first such
+    /// setting. These settings can be changed only while none of the job's tasks is placed on a worker.
     pub fn setting_of_waiting_jobs(&self) -> Option<&'static str> {
         let settings = [
             ("queue", self.queue.is_some()),

@@ -34,13 +34,14 @@ pub struct Worker {
     /// The time at which the worker has announced that it will shut down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaves_at: Option<Timestamp>,
-    /// Whether the worker has yet to confirm which attempts it runs, after the cluster was recovered or restored from a backup.
-    /// Such a worker is called unreconciled.
+    /// Whether the worker still has to confirm which tasks it is running, after the cluster was recovered or restored from a
+    /// backup. Until it does, the cluster state may not match what runs there, and the worker is called *unreconciled*.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub estranged: bool,
-    /// How long the worker may go without a heartbeat before it counts as unreachable (its lease). The value does not shrink while
-    /// the worker runs attempts, because they may still rely on a longer one that an earlier leader granted. Zero below cluster
-    /// feature level (state machine version) 3, which does not store it.
+    /// The worker's lease: how long it may go without a heartbeat before it counts as unreachable.
+    ///
+    /// A leader with a shorter timeout does not lower this value while the worker runs tasks, because those may still rely on the
+    /// longer one. Zero if the cluster's feature level (state machine version) is below 3.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lease: Millis,
     /// The optional features that the worker's version supports. Empty until the cluster's feature level (the version of the state
@@ -106,9 +107,11 @@ impl Worker {
         self.gpus.iter().find(|gpu| gpu.uuid == *uuid)
     }
 
-    /// Estimates whether this worker, if idle, could take over from a failed worker: it needs the job's labels, and the CPUs,
-    /// memory and GPUs that the job holds there. A wrong answer affects only the speed of a failover. The state machine calls this,
-    /// so changing it needs a new feature level (state machine version).
+    /// Estimates whether this worker, if it were idle, could run a task that is on a failed worker. It must have the labels that
+    /// the job requires, and at least the CPUs, memory and GPUs that the task was allocated (`slice`).
+    ///
+    /// A wrong answer only makes a failover faster or slower. Still, all replicas must compute the same answer, so changing this
+    /// function requires a new feature level (state machine version).
     pub fn could_run(&self, spec: &JobSpec, slice: &Slice) -> bool {
         let has_label = |(key, value): (&String, &String)| match self.labels.get(key) {
             Some(own) => own == value,

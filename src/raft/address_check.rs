@@ -1,8 +1,8 @@
-//! Makes a leader step down when its peers cannot reach it at its registered address.
+//! Makes a leader step down when the other controllers cannot reach it at the address in the cluster membership.
 //!
-//! A controller that restarts at a new address can still win an election, but calls forwarded to it are lost. A failed probe of
-//! its own address is no proof, because some networks lack hairpin NAT. The leader therefore asks its peers, and steps down only
-//! if a majority of the voters cannot reach it.
+//! A controller that restarts at a new address can still win an election, but calls that are forwarded to it get lost. It cannot
+//! detect this reliably by connecting to its own listed address, because some networks do not allow that (no hairpin NAT). It
+//! therefore asks its peers to try, and steps down only if a majority of the voters cannot reach it.
 
 use std::time::Duration;
 
@@ -33,11 +33,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_POLLS: u32 = 15;
 
 impl AddressCheck {
-    /// Checks whether the peers can reach this leader, and steps down if a majority repeatedly cannot. Call this every few
-    /// seconds.
+    /// Checks whether the other controllers can reach this leader, and steps down if a majority repeatedly cannot. Call this every
+    /// few seconds.
     ///
-    /// Set `reaches_self` if the controller could reach itself at its registered address; the check is then skipped. `configured`
-    /// is its address in `--peers`, used only in the warning.
+    /// Pass `reaches_self` as true to skip the check, when this controller has just connected to its own listed address
+    /// successfully. The `configured` argument is this controller's address from `--peers`; it appears only in the logged warning.
     pub async fn run(&mut self, peers: &Peers, configured: &str, reaches_self: bool) {
         let metrics = peers.leader_metrics().ok().filter(|_| !reaches_self);
         let Some(metrics) = metrics else { return *self = AddressCheck::default() };

@@ -1,8 +1,10 @@
 //! Bootstraps a new cluster.
 //!
-//! All controllers get the same peer list. The one with the lowest ID bootstraps the cluster once *every* peer reports that it is
-//! empty, so a controller that lost its disk cannot start a second cluster. Each peer stores the cluster ID before the first log
-//! entry is written. A member without a cluster ID has therefore lost its data and must not vote under its old ID.
+//! All controllers are started with the same peer list, and the one with the lowest ID creates the cluster. It waits until *every*
+//! peer reports that it has no data. Otherwise a controller that lost its disk could create a second cluster.
+//!
+//! Every peer stores the cluster ID before the first log entry is written. So if a member of an existing cluster has no cluster ID,
+//! it has lost its data, and must not vote under its old controller ID.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,8 +1,8 @@
-//! A clock that one controller's wrong wall clock cannot push ahead of the majority. It gives "cluster time": the latest time
-//! that a majority of the voters' wall clocks have reached. With three voters, that is the median.
+//! Cluster time: a clock that a single controller with a wrong wall clock cannot move into the future.
 //!
-//! Each vote response carries the voter's clock, so a leader has readings from a majority. Time then advances with
-//! `CLOCK_BOOTTIME`, which ignores wall clock changes and includes time spent suspended.
+//! Cluster time is the latest time that a majority of the Raft voters' wall clocks have reached. With three voters, that is the
+//! median. Voters include their time in each vote response, so an elected leader has readings from a majority. Between readings,
+//! the time advances with `CLOCK_BOOTTIME`, which ignores wall clock changes and keeps counting during suspend.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,8 +23,7 @@ use crate::raft::NodeId;
 /// Clones share one clock.
 #[derive(Clone)]
 pub struct Clock {
-    /// Reads this machine's wall clock. The cluster's time is the median of all voters' wall clocks, and this one has no extra
-    /// weight.
+    /// Reads this machine's wall clock, which is one of the voters' clocks from which the cluster's time is computed.
     wall: Read<Timestamp>,
     steady: Steady,
     /// Milliseconds to add to `CLOCK_BOOTTIME` to get the time that the controllers agree on. The offset never decreases, so time
@@ -47,8 +46,8 @@ type Read<T> = Arc<dyn Fn() -> T + Send + Sync>;
 struct Readings {
     own: NodeId,
     voters: BTreeSet<NodeId>,
-    /// Each controller's last reported wall clock time minus the local `CLOCK_BOOTTIME` at that moment, in milliseconds. Adding
-    /// the current `CLOCK_BOOTTIME` estimates what that clock shows now.
+    /// Each controller's wall clock, stored as an offset in milliseconds from this machine's `CLOCK_BOOTTIME`. Adding the current
+    /// `CLOCK_BOOTTIME` to an offset estimates what that controller's clock shows now.
     offsets: BTreeMap<NodeId, u64>,
     /// Controllers whose clocks are currently skewed. They are remembered so that each warning is logged only once.
     skewed: BTreeSet<NodeId>,
@@ -156,10 +155,11 @@ impl Readings {
     }
 }
 
-/// Returns the median of the voters' clocks (the lower one for an even count), so that a minority of fast clocks cannot move time
-/// forward. A voter without a reading counts as the slowest. Returns `None` until a majority have readings.
+/// Returns the latest time that a majority of the voters' clocks have reached, or `None` if fewer than a majority have reported
+/// their time. This is the median (the lower one for an even count), so a minority of fast clocks cannot move the time forward. A
+/// voter that has not reported counts as the slowest.
 ///
-/// Each clock is given as an offset from `CLOCK_BOOTTIME`, and so is the result.
+/// The clocks and the result are all offsets from this machine's `CLOCK_BOOTTIME`.
 fn quorum_time(voters: &BTreeSet<NodeId>, offsets: &BTreeMap<NodeId, u64>) -> Option<u64> {
     let mut times: Vec<u64> = voters.iter().filter_map(|id| offsets.get(id).copied()).collect();
     times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));

@@ -8,8 +8,8 @@ use tracing::{info, warn};
 use crate::raft::{Config, log_storage::LogStorage, peers::Peers};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of consecutive checks that must find the Raft log too long before the leader steps down. Stepping down lets it delete
-/// the entries that it was keeping for an unreachable controller.
+/// Number of consecutive checks that must find the Raft log too long before the leader steps down. A leader cannot delete entries
+/// that an unreachable controller still needs, but it can once it is a follower.
 const REQUIRED_CHECKS: u32 = 5;
 
 /// Compacts the Raft log when its size in bytes exceeds the limits. openraft compacts only by entry count, so a few thousand

@@ -17,8 +17,8 @@ pub struct Config {
     /// Cluster secret that peers must present. Identical on all controllers.
     pub token: Option<String>,
     pub heartbeat: Duration,
-    /// Lower bound of the randomized election timeout. The upper bound is `election_max`, which is also how long followers refuse
-    /// other candidates after hearing from the leader.
+    /// Lower bound of the randomized election timeout; `election_max` is the upper bound. After hearing from the leader, a follower
+    /// refuses to vote for another candidate until the upper bound has passed.
     pub election_min: Duration,
     pub election_max: Duration,
     /// Time to wait for a proposed write to commit. After that, the caller is told that the write may or may not have succeeded.

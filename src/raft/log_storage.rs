@@ -39,8 +39,8 @@ struct LogCache {
     durable: Option<u64>,
     /// Cache size in bytes above which entries are evicted.
     max_bytes: usize,
-    /// Number of times that the Raft log has been truncated. An append compares it before and after its disk write: if it changed,
-    /// the new entries may have been deleted, so they are not marked as durable.
+    /// Number of times that the Raft log has been truncated. It detects a truncation that happens while new entries are being
+    /// written to disk. Those entries may have been deleted, so they must not be marked as durable.
     truncations: u64,
     last: Option<LogId>,
     purged: Option<LogId>,

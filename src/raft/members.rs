@@ -108,8 +108,8 @@ impl Members {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
     }
 
-    /// Removes one voter and promotes a learner in a single membership change. Promoting the learner first could raise the number
-    /// of votes needed for a majority, and the cluster could then lose its quorum if that new voter failed.
+    /// Replaces the voter `old` with the learner `new` in a single membership change. In two steps, the cluster would briefly have
+    /// an extra voter. That can raise the size of a majority, so that a failure of the new voter would cost the cluster its quorum.
     pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), MemberError> {
         let (_guard, metrics) = self.begin_change().await?;
         let mut rest = voters(&metrics);

@@ -1,9 +1,11 @@
 //! Backup, restore and recovery on the data directory of a stopped controller.
 //!
-//! A restore starts from a backup file. A recovery starts from a surviving controller's data after the quorum is lost. Both append
-//! two Raft log entries: one makes this controller the only member, and the other (`BeginGeneration`) records that the cluster was
-//! rebuilt. The entries get a higher Raft term than the old cluster can reach, so workers accept the new leader and reject the old
-//! ones.
+//! A restore builds a cluster from a backup file. A recovery builds one from a surviving controller's data after the quorum is
+//! lost.
+//!
+//! Both append two Raft log entries. The first makes this controller the only member, and the second (`BeginGeneration`) records
+//! that the cluster was rebuilt. The entries have a higher Raft term than the old cluster can reach, so workers accept the new
+//! leader and reject any leader of the old cluster.
 
 use std::{
     collections::BTreeMap,

@@ -89,8 +89,10 @@ impl Proposer {
     }
 }
 
-/// Proposals that are committed together as one Raft log entry. A proposal can be restricted to one Raft term. The entry is
-/// accepted or rejected as a whole, so either all its proposals are restricted to the same term, or none is restricted.
+/// Proposals that are committed together as one Raft log entry.
+///
+/// A proposal may require that it enters the log only during a given Raft term. An entry is accepted or rejected as a whole, so a
+/// batch contains only proposals that require the same term, or only proposals without such a requirement.
 #[derive(Default)]
 struct ProposalBatch {
     fence: Option<Fence>,

@@ -94,8 +94,8 @@ impl StateMachine {
     /// Loads the state database and starts the thread that applies log entries. That thread reports failures to the `fatal`
     /// callback.
     ///
-    /// A database larger than `max_checked` bytes is not checked for corruption here. After an unclean shutdown, that check is
-    /// returned for the caller to run later.
+    /// To keep startup fast, a database larger than `max_checked` bytes is not checked for corruption here. If such a database was
+    /// not shut down cleanly, the result includes an integrity check that the caller should run later.
     ///
     /// `max_level` is the highest feature level (state machine version) to accept in a database, snapshot or log entry.
     pub fn open(
@@ -435,8 +435,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Sends the result of a state machine operation back to openraft. On an error, tells the thread that applies log entries to
-    /// stop. The error is first reported as fatal, because openraft would hide its cause.
+    /// Sends the result of a state machine operation back to openraft. If the operation failed, first reports the error as fatal,
+    /// because openraft would hide its cause. It then returns `Break`, which stops the thread that applies log entries.
     fn reply<T>(
         &self,
         answer: oneshot::Sender<io::Result<T>>,

@@ -105,8 +105,8 @@ fn watch(watched: &Watched, runtime: &Handle, alarm: &Alarm) {
     }
 }
 
-/// Waits up to `timeout` for a message, without mistaking a pause of the whole process (such as a VM suspend) for a timeout. It
-/// does so by making ten shorter waits in a row: a pause, however long, can expire only one of them.
+/// Waits up to `timeout` for a message. The wait is split into ten shorter ones, so that a pause of the whole process, such as a VM
+/// suspend, does not cause a false timeout: however long the pause is, it uses up only one of the ten.
 fn recv_in_slices<T>(
     answer: &mpsc::Receiver<T>,
     timeout: Duration,

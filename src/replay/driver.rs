@@ -258,8 +258,9 @@ impl<'a> Driver<'a> {
         });
     }
 
-    /// Simulates the scheduler preempting an attempt, or withdrawing one that has not started. The attempt ends at once and its
-    /// task keeps its progress. The time needed to stop is not simulated separately from the cost of restarting.
+    /// Simulates the scheduler taking an attempt (run of a task) off its workers, whether or not it has started. The attempt ends
+    /// at once, and the task keeps the progress that it has made. Any time needed to stop is assumed to be part of the configured
+    /// restart cost.
     pub(super) fn stop(&mut self, command: Command, attempt: AttemptId) {
         self.apply(command);
         if !self.running.contains_key(&attempt) {

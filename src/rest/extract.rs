@@ -68,9 +68,9 @@ pub(crate) fn credential(headers: &HeaderMap) -> Option<&str> {
 
 /// Whether a browser may have sent this request on behalf of another website (cross-site request forgery).
 ///
-/// Such requests always need a valid token. Otherwise, any web page opened on this machine could submit jobs to a controller that
-/// needs no token from local users. The mere presence of an `Authorization` header proves nothing, because DNS rebinding lets a
-/// page set it.
+/// Such a request needs a valid token even if local users normally need none. Otherwise, any web page that is opened on this
+/// machine could submit jobs. It is not enough that an `Authorization` header is present, because a page can set one by using DNS
+/// rebinding.
 fn is_cross_origin(headers: &HeaderMap, from: Option<IpAddr>) -> bool {
     let get = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = get(header::HOST.as_str()).unwrap_or_default();

@@ -123,9 +123,10 @@ pub(super) async fn read(
     Ok(response)
 }
 
-/// Opens a stream of a task's output. When following a task that has not started, the stream waits for it to start.
+/// Opens a stream of a task's output. If the request follows the output and the task has not started, the stream waits for it to
+/// start.
 ///
-/// Set `parts` to merge several outputs into one stream, for example those of 8 ranks or of 2 nodes.
+/// To merge the output of all ranks or all nodes into the stream, pass `parts`: which of the two to merge, and how many there are.
 async fn open(
     api: Arc<dyn Api>,
     request: LogRequest,

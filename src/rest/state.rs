@@ -19,8 +19,8 @@ pub struct RaftStatus {
     pub applied: Option<u64>,
 }
 
-/// The client's IP address, attached to an HTTP request by servers that know nothing else about the connection. The controller's
-/// own server attaches [`crate::rpc::peer::Peer`] instead.
+/// The client's IP address, as an extension of an HTTP request. It is for servers that know only the address. The controller's own
+/// server attaches a [`crate::rpc::peer::Peer`] instead, which can also hold a local client's uid.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin(pub IpAddr);
 

@@ -21,8 +21,9 @@ pub trait Admit: Send + Sync + 'static {
     /// `Denied`. An unknown token is rejected only after a short wait, in case it is still being replicated.
     fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>>;
 
-    /// Authenticates a client like [`Admit::admit`], but can also use a local caller's uid and whether the request is
-    /// cross-origin. The servers call this method. By default, it ignores the extra information.
+    /// Authenticates a client like [`Admit::admit`], with more details about its connection: the uid of a local caller, and whether
+    /// a browser may have sent the request from another website. The servers call this method. The default implementation ignores
+    /// these details.
     fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
         self.admit(credential, peer.address)
     }

@@ -41,8 +41,8 @@ pub struct Commit {
     pub attempt: AttemptId,
     pub kind: BlobKind,
     pub root: BlobHash,
-    /// The version of this upload. Each later upload of the same kind (such as a checkpoint) from the same run of a task has a
-    /// higher one, so that a delayed request cannot replace a newer upload.
+    /// The version number of this upload. A running task can upload the same kind of data, such as a checkpoint, several times. The
+    /// number rises each time, so that a delayed request cannot replace a newer upload.
     pub sequence: u64,
     /// For an uploaded log, whether it contains all of the attempt's output.
     pub complete: bool,
@@ -120,7 +120,8 @@ pub enum Operation {
     },
     /// Asks the leader for a Raft read index. A controller that has applied the log up to that index has every acknowledged write.
     ReadIndex,
-    /// Asks the leader to increment the replicated counter of garbage collections. Returns the Raft log index of that change.
+    /// Asks the leader to record in Raft that a garbage collection is starting, by incrementing the counter of collections. The
+    /// reply is the Raft log index of that change.
     AdvanceEpoch,
     /// Fails unless the receiving controller has the same `--storage` setting as the sender.
     CheckLocation,
@@ -131,7 +132,8 @@ pub enum Operation {
 pub enum ChunkHold {
     /// Protects the chunk from garbage collection for a grace period, so that the upload that uses it has time to finish.
     Upload,
-    /// Keeps the chunk until the current garbage collection ends, because its upload is about to be recorded in the cluster state.
+    /// Protects the chunk from the garbage collection that is now in progress. Used just before the chunk's upload is recorded in
+    /// the cluster state.
     Commit,
     /// Ends the grace period that protects the chunk from garbage collection during an upload, because the upload is complete.
     Release,

@@ -44,7 +44,7 @@ struct Updates {
     text: Vec<u8>,
     /// Number of bytes at the start of the buffered line that were already output.
     sent: usize,
-    /// Whether the buffered text comes after a carriage return, and so overwrites the current line, as a progress bar update does.
+    /// Whether the buffered text follows a carriage return. Such text overwrites the current line, as when a progress bar updates.
     is_redraw: bool,
     /// Whether the current line has been output at least once. A progress bar's line is output again at each update.
     line_was_sent: bool,

@@ -294,8 +294,8 @@ pub async fn restore(args: RestoreArgs, session: &mut Session<'_>) -> Result<(),
     session.screen.show(&restored, |screen| restored_text(&restored, adopt_workers, screen))
 }
 
-/// Refuses to restore a backup onto a controller address of the backed-up cluster while that cluster is still running. Its
-/// clients would submit to the restored cluster by mistake, and those jobs would be lost.
+/// Fails if the restored controller would reuse a controller address of the original cluster while that cluster is still running.
+/// The original cluster's clients could then submit jobs to the restored cluster by mistake, and those jobs would be lost.
 async fn check_address_unused(
     file: &Path,
     address: &str,

@@ -140,8 +140,9 @@ fn abort_reason(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String
     }
 }
 
-/// Finds a controller among `members` whose cluster still has a leader and a quorum, and returns it with its status. It must
-/// belong to the cluster `cluster_id`, or to one that `drigs cluster recover` rebuilt from it.
+/// Checks whether the cluster `cluster_id` is still running, by asking each of the given controllers for its status. Returns the
+/// first controller that reports a leader and a quorum, with its status. A cluster that `drigs cluster recover` rebuilt from this
+/// one counts as the same cluster.
 pub async fn find_quorum(
     cluster_id: &str,
     members: &[LostMember],

@@ -42,11 +42,11 @@ struct Counting<'a, T> {
 }
 
 impl Destination {
-    /// Decides where to write the copy of `source`, a path in the job. When copying from all tasks of a job array, `dest` is a
-    /// directory with a subdirectory for each task.
+    /// Interprets the destination argument of `drigs cp`, given the path being copied from the job (`source`). When copying from a
+    /// whole job array, the destination is a directory that gets one subdirectory per task.
     ///
     /// # Errors
-    /// Neither `dest` nor its parent directory can be opened.
+    /// Neither the destination nor its parent directory can be opened.
     pub fn new(dest: &Path, source: &str, is_array: bool) -> Result<Destination, Failure> {
         let failed = |error| Failure::cannot_write(dest, error);
         let file = PathBuf::from(Path::new(source).file_name().unwrap_or_default());

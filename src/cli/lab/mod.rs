@@ -111,8 +111,9 @@ fn client(layout: &Layout) -> anyhow::Result<Client> {
     Ok(Client::over(tls::from_environment()?.into(), config)?)
 }
 
-/// Returns whether the cluster has finished starting: it has the highest feature level that its controllers support, and enough
-/// workers have joined, sent a first heartbeat and announced their features.
+/// Returns whether the test cluster has finished starting. Both of these must hold:
+/// - The cluster has enabled all features that its controllers support.
+/// - The given number of workers have joined, sent a heartbeat and reported which features they support.
 async fn has_started(client: &Client, workers: usize) -> Result<bool, ApiError> {
     let joined = client.workers(Consistency::Linearizable).await?;
     let cluster = client.cluster().await?;

@@ -32,8 +32,8 @@ type Connection = TlsStream<TcpStream>;
 
 const REMOTE_SCRIPT: &str = include_str!("far_end.py");
 const SECRET_LEN: usize = 32;
-/// Time allowed for an incoming connection to authenticate. `drigs shell` listens for its job to connect back from the worker, and
-/// without this timeout an idle connection from someone else could keep the job from connecting.
+/// Time allowed for an incoming connection to authenticate while `drigs shell` waits for its job to connect from the worker.
+/// Without a timeout, anyone could block the job's connection by connecting first and sending nothing.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A TLS listener on the user's machine, to which the shell's job connects back from its worker.

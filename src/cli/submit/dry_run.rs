@@ -12,8 +12,8 @@ use crate::model::{
 use crate::rpc::api::Submitted;
 use crate::spec::{changed_keys, shell_entrypoint};
 
-/// The job settings that the summary of `drigs submit --dry-run` shows in their own format. Every other non-default setting is
-/// printed as is. `execution.env` must stay in this list, so that the values of environment variables, which can be secret, are not
+/// The job settings that `drigs submit --dry-run` leaves out of its generic list of non-default settings, because its summary
+/// already covers them. Keep `execution.env` here: otherwise the values of environment variables, which may be secret, would be
 /// printed.
 const SUMMARIZED: &str = "name queue nodes time_limit execution.entrypoint execution.env execution.working_dir \
     runtime.container_image resources.cpus resources.memory_bytes resources.gpus resources.gpu resources.gpu_memory_bytes \

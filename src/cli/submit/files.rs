@@ -165,9 +165,11 @@ impl Upload {
         Ok(())
     }
 
-    /// Changes how a submit request sends the job's files: from embedded in the job spec to uploaded to the blob store, or the
-    /// reverse. Returns whether that was possible. A retry must send the files in the same way as the first submission, because an
-    /// idempotency key matches only an identical spec.
+    /// Switches a submit request between the two ways of sending a job's files: embedded in the job spec, or uploaded to the blob
+    /// store. Returns whether the switch succeeded.
+    ///
+    /// This is for repeating a submission whose first try used the other way. The cluster accepts a repeated idempotency key only
+    /// with an identical job spec.
     pub async fn switch_form(
         &self,
         request: &mut SubmitRequest,

@@ -30,8 +30,8 @@ pub type Key = (Namespace, BlobHash);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Object {
     pub key: Key,
-    /// The version that distinguishes stored copies of the same chunk; always 0 on disk. In S3, each write appends a random version
-    /// to the object key, so that a delayed deletion of an old copy cannot remove a newer one.
+    /// A number that distinguishes copies of the same chunk in S3; always 0 on disk. Each S3 write puts a new random number in the
+    /// object key, so that a delayed request to delete an old copy cannot delete a newer one.
     pub version: u64,
 }
 

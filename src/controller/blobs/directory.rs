@@ -26,7 +26,8 @@ pub struct Space {
 }
 
 const MAX_DEFAULT_RESERVE: u64 = 2 << 30;
-/// Upper bound on the number of inodes that chunk storage leaves free. It exceeds the number of chunks that can be written at once.
+/// Chunk storage treats the disk as full when fewer than this many inodes are free, or a fifth of all inodes if that is less. The
+/// number is larger than the number of chunks that can be written concurrently.
 const MAX_RESERVED_INODES: u64 = 50_000;
 
 impl Directory {
@@ -43,8 +44,8 @@ impl Directory {
         create_synced(&self.path.join(relative).with_file_name(""))
     }
 
-    /// Returns the disk's size and the free space that job data may use. That space excludes the configured reserve, and room for
-    /// the two copies of the state database that a Raft snapshot needs.
+    /// Returns the disk's size, and how much of its free space job data may use. Two amounts are kept free: the configured reserve,
+    /// and twice the size of the state database, which a Raft snapshot needs.
     pub fn space(&self, reserve: Option<Bytes>) -> io::Result<Space> {
         let disk = rustix::fs::statvfs(&self.path)
             .or_else(|_| rustix::fs::statvfs(self.path.with_file_name("")))?;

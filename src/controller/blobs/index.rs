@@ -35,21 +35,21 @@ struct Entry {
     size: u32,
     versions: Vec<u64>,
     condition: Condition,
-    /// The value of the garbage collection counter when the chunk was last written or protected from deletion. The collection with
-    /// that number must not delete the chunk.
+    /// The number of the latest garbage collection that had started when this chunk was last written or protected. That collection
+    /// must not delete the chunk, because it may not have seen the upload that needs it.
     held_in: u32,
     /// When an unfinished upload last used the chunk.
     uploaded_at: Option<Instant>,
-    /// Whether an upload found this chunk already stored and relies on it. If so, the chunk stays protected for the upload's grace
-    /// period, even if the job that first stored it is deleted.
+    /// Whether a later upload found this chunk already stored, and so did not send it again. Garbage collection must then give that
+    /// upload time to finish, even if the job that first stored the chunk is deleted.
     is_reused: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     Intact,
-    /// The chunk was already in the S3 bucket when this controller became the leader, and no job is known to refer to it. It cannot
-    /// be relied on, because a former leader's garbage collection may still delete it.
+    /// The chunk was found in the S3 bucket when this controller became the leader, and no job is known to use it. New uploads must
+    /// not reuse it, because a former leader's garbage collection may still be about to delete it.
     Inherited,
     /// The chunk is corrupt or missing. The next write of it replaces it.
     Damaged,
@@ -62,8 +62,8 @@ pub struct Expiry {
     pub grace: Duration,
 }
 
-/// How long the chunks of a partial upload are kept after the rest was refused for lack of space. With the normal grace period,
-/// they would take up the space that other uploads need for hours.
+/// How long garbage collection keeps the chunks of an upload that failed partway for lack of space. Other unfinished uploads are
+/// kept for hours, but these chunks occupy space that is needed now.
 pub const REFUSED_GRACE: Duration = Duration::from_secs(30);
 const BLOCK_SIZE: u64 = 4096;
 /// Number of chunks that a scan of the index handles before it releases the index lock.
@@ -166,9 +166,10 @@ impl Index {
         self.refused.entry(namespace).or_insert(now);
     }
 
-    /// Clears old records of users whose uploads were refused for lack of space. While a user has such a record, garbage collection
-    /// deletes their unfinished uploads early, so it is kept long enough to cover writes that were in flight. Call this after a
-    /// garbage collection.
+    /// Expires the records of uploads that were refused for lack of space. Call this after a garbage collection.
+    ///
+    /// Such a record makes garbage collection delete the user's unfinished uploads early. It is kept for twice `REFUSED_GRACE`, so
+    /// that it also covers chunks that were still being written at the time of the refusal.
     pub fn forget_refusals(&mut self, now: Instant) {
         self.refused.retain(|_, at| now < *at + 2 * REFUSED_GRACE);
     }

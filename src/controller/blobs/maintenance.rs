@@ -177,8 +177,9 @@ impl Collector {
         }
     }
 
-    /// Runs one maintenance round: garbage collection, then repair of missing chunks, which can use the freed space. `grace` is how
-    /// long unfinished uploads are kept; if it is `None`, garbage collection is skipped.
+    /// Runs one maintenance round. First collects garbage to free space, then repairs missing chunks.
+    ///
+    /// Unfinished uploads are deleted if they have been inactive for the duration `grace`. Pass `None` to skip garbage collection.
     async fn pass(&mut self, grace: Option<Duration>) -> Result<(), ApiError> {
         let (node, now) = (self.node.clone(), Instant::now());
         if !node.peers.supports_blobs() {
@@ -211,8 +212,8 @@ impl Collector {
         collected.and(repaired)
     }
 
-    /// Deletes the chunks that no job refers to. When collecting in an S3 bucket, which only the leader may do, `term` is the Raft
-    /// term of that leadership.
+    /// Deletes the chunks that no job refers to. Only the leader may delete from an S3 bucket, so for a bucket the caller passes
+    /// the current Raft term, and the collection fails if this controller no longer leads in that term.
     async fn collect(
         &mut self,
         repository: &Repository,

@@ -36,8 +36,8 @@ struct Transfer {
 
 /// How long a membership request waits for job data to be copied before it asks the client to retry.
 const WAIT: Duration = Duration::from_secs(1);
-/// Maximum time between a client's retries of a membership change. After a longer gap, the background copy of job data to the new
-/// voters starts over, because its result may be outdated.
+/// Maximum time between two requests for the same membership change. The client repeats its request while job data is copied to the
+/// new voters in the background. After a longer gap, the copy is restarted, because its result may be outdated.
 const MAX_IDLE: Duration = Duration::from_secs(60);
 const CONCURRENT_TREES: usize = 8;
 
@@ -80,8 +80,8 @@ impl Handover {
 }
 
 impl Transfer {
-    /// Starts a background task that copies all stored job data to a majority of the given voters, except for the directory
-    /// snapshots that are listed as already copied.
+    /// Starts a background task that copies all stored job data to a majority of the given voters. Directory snapshots that are
+    /// listed in `copied` are skipped.
     fn start(node: &Arc<Node>, voters: &BTreeSet<NodeId>, copied: BTreeSet<Root>) -> Transfer {
         let (node, targets) = (node.clone(), voters.clone());
         let task = tokio::spawn(async move {

@@ -1,8 +1,14 @@
-//! Blob storage on the controllers' disks or in an S3 bucket. `docs/decisions/0041-blobs.md` explains why it is safe.
+//! Blob storage: keeps job files, artifacts, checkpoints and logs as content-addressed chunks, on the controllers' disks or in an
+//! S3 bucket. `docs/decisions/0041-blobs.md` explains why it is safe.
 //!
-//! From the bottom up: `backend` reads and writes objects; `repository` adds the `index`, limits and deletion; `node` owns this
-//! controller's repositories; `quorum` spans the controllers; `verify` checks whole trees; `maintenance` repairs and collects
-//! garbage; `service` authorizes and dispatches requests.
+//! The main modules, lowest layer first:
+//! - `backend` reads and writes chunks as files or S3 objects.
+//! - `repository` adds an in-memory `index` of the chunks, space limits and deletion.
+//! - `node` owns this controller's repositories.
+//! - `quorum` reads and writes chunks across the controllers.
+//! - `verify` checks that all chunks of an uploaded directory are stored.
+//! - `maintenance` restores missing chunks and collects garbage.
+//! - `service` authorizes and dispatches requests.
 
 pub(super) mod backup;
 

@@ -37,8 +37,8 @@ pub struct Node {
     bucket: LazyRepository,
 }
 
-/// A chunk repository that is opened on first use, and reopened after a failure or in a new Raft term. Cancelling a request does
-/// not abort the opening.
+/// Opens a chunk store (a disk directory or an S3 bucket) on first use, and again after a failure or in a new Raft term. The store
+/// continues to open even if the request that needed it is cancelled.
 #[derive(Default)]
 struct LazyRepository(Mutex<Option<(u64, Opening)>>);
 
@@ -46,8 +46,8 @@ type Opening = Shared<Answer<Arc<Repository>>>;
 
 /// How long an upload for which there is no space waits for garbage collection to free some.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// An upload that does not fit gets a permanent "no space" error only if a garbage collection succeeded within this period.
-/// Otherwise the next collection might still free enough space.
+/// How recent a garbage collection must be for the storage to count as really full. If none has succeeded within this time, an
+/// upload that does not fit gets a retryable error instead of a permanent one, because the next collection may free enough space.
 const RECENT_COLLECTION: Duration = Duration::from_secs(20);
 
 impl Node {

@@ -19,9 +19,11 @@ pub struct Peers {
     pub client: PeerClient,
     /// The value of this controller's `--storage` flag.
     pub location: String,
-    /// A read-write lock on the leader. An upload holds it shared while it is verified and committed, and garbage collection takes
-    /// it exclusively, because starting a collection forces such uploads to be verified again. The lock only saves work;
-    /// correctness does not depend on it.
+    /// A lock on the leader that keeps a garbage collection from starting while uploads are being verified and committed. Uploads
+    /// take it for reading, and garbage collection takes it for writing.
+    ///
+    /// The lock is only an optimization. Without it, a collection would force those uploads to be verified again, but no data would
+    /// be lost.
     pub commits: Arc<RwLock<()>>,
 }
 
@@ -97,9 +99,11 @@ impl Peers {
         }
     }
 
-    /// Starts a garbage collection cluster-wide: asks the leader to increment the replicated collection counter, and waits until
-    /// this controller has applied that. Afterwards, every earlier upload is either recorded in this controller's state, or cannot
-    /// be committed until its chunks are verified again.
+    /// Records the start of a garbage collection in Raft, through the leader, and waits until this controller has applied the
+    /// record.
+    ///
+    /// Afterwards it is safe to look up which chunks are in use. Each earlier upload is either visible in this controller's state,
+    /// or must have its chunks verified again before it can be committed.
     pub async fn fence(&self) -> Result<(), ApiError> {
         match self.leader()? {
             leader if leader == self.id() => self.advance_epoch_between_commits().await.map(drop),
@@ -114,16 +118,17 @@ impl Peers {
         self.advance_epoch().await
     }
 
-    /// Increments the replicated counter of garbage collections. Uploads that were verified but not yet committed must then be
-    /// verified again. Returns the Raft log index of the change. Fails unless this controller is the leader.
+    /// Records the start of a garbage collection by incrementing a counter in the replicated state, and returns the Raft log index
+    /// of that change. An upload that was verified before this point, but not yet committed, must be verified again. Fails unless
+    /// this controller is the leader.
     pub async fn advance_epoch(&self) -> Result<u64, ApiError> {
         let from = self.replica.raft.read(|state| state.counters.gc_epoch);
         let command = Command::ChangeBlobs(BlobChange::AdvanceGcEpoch { from });
         Ok(self.replica.propose(command).await?.1.index)
     }
 
-    /// Sends `operation` to the leader, which replies with a Raft log index, and waits until this controller has applied that
-    /// index.
+    /// Sends a request to the leader, and then waits until this controller has applied the Raft log up to the index in the leader's
+    /// reply.
     async fn follow(&self, leader: NodeId, operation: Operation) -> Result<(), ApiError> {
         let Response::LogIndex(index) = self.send(leader, operation).await? else {
             return Err(unexpected_response());

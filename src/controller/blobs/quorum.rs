@@ -31,7 +31,8 @@ pub struct Quorum {
 pub struct ReadError {
     /// The cause of the failed read. Its kind is `NotFound` only if every controller replied that it lacks the chunk.
     pub error: ApiError,
-    /// Whether at least half of the voting controllers replied that they lack the chunk, which proves that no majority stores it.
+    /// Whether the chunk is certainly not stored on a majority, because at least half of the voting controllers replied that they
+    /// lack it.
     pub is_absent: bool,
 }
 
@@ -86,8 +87,9 @@ impl Quorum {
         self.holders.len() / 2 + 1
     }
 
-    /// Sends a chunk operation to every controller in the set, and returns the responses of at least a majority. Slower controllers
-    /// get as much extra time as the majority took to respond.
+    /// Sends a chunk operation to all controllers that should store the chunks, and returns their responses. Fails unless a
+    /// majority succeeds. Once a majority has responded, waits for the rest for as long again, or for `STRAGGLER_TIMEOUT` if that
+    /// is longer.
     async fn broadcast(&self, operation: Operation) -> Result<Vec<Response>, ApiError> {
         let mut pending: FuturesUnordered<_> =
             self.holders.iter().map(|id| send(&self.node, *id, operation.clone())).collect();

@@ -35,8 +35,8 @@ pub struct Repository {
     /// Writes share this lock and deletions take it exclusively, so that a deletion never removes a file that was just rewritten.
     deletion: RwLock<()>,
     batches: Arc<Semaphore>,
-    /// Two running totals in bytes: `admitted` counts the writes that have reserved space, and `ended` those that have finished.
-    /// The difference is the amount still being written.
+    /// Total bytes of all writes that have ever reserved space. The `ended` field totals the writes that have finished, so the
+    /// difference is the number of bytes still being written.
     admitted: AtomicU64,
     ended: AtomicU64,
 }
@@ -62,8 +62,9 @@ const CONCURRENT_BATCHES: usize = 4;
 const CONCURRENT_WRITES: usize = 8;
 
 impl Repository {
-    /// Opens a chunk repository, and builds its in-memory index by listing the disk or bucket. Every chunk found may belong to an
-    /// interrupted upload, so it is protected from garbage collection for the grace period that unfinished uploads get.
+    /// Opens the chunk store on a disk or in a bucket, and lists its chunks to build the in-memory index. Any of them could belong
+    /// to an interrupted upload, so all are treated as newly uploaded: garbage collection spares them for a while so that the
+    /// upload can resume.
     pub async fn open(backend: Backend, options: Options) -> Result<Arc<Repository>, ApiError> {
         let condition =
             if backend.directory.is_some() { Condition::Intact } else { Condition::Inherited };

@@ -313,7 +313,8 @@ impl Service {
         }
     }
 
-    /// Checks that `attempt` is assigned to `worker`. Returns the worker's ID, its epoch (incarnation number) and the job's owner.
+    /// Checks that an attempt (run of a task) is assigned to the given worker. Returns the worker's ID, the worker's epoch (a
+    /// counter that increases when it reboots, for example), and the user who owns the job.
     async fn assignment(
         &self,
         worker: Uuid,

@@ -26,12 +26,12 @@ use crate::model::{BlobHash, Bytes, TreeRef, UserName};
 /// proposed.
 #[derive(Clone)]
 pub struct Verified {
-    /// The value of the replicated garbage collection counter when the upload was verified. If a collection has started since, it
-    /// may have deleted chunks, so the Raft command that records the upload is rejected.
+    /// The number of garbage collections that had started in the cluster when the upload was verified. If the number has changed by
+    /// the time the upload is committed in Raft, the commit is rejected, because a collection may have deleted some of its chunks.
     pub epoch: u64,
     pub tree: TreeRef,
-    /// A lock guard that delays garbage collection until the upload is committed. It is released early if the client does not retry
-    /// its submission in time.
+    /// A lock guard that keeps garbage collection from starting until the upload is committed. If the upload was verified in the
+    /// background and no submit request collects the result in time, the guard is released early.
     commits: Arc<Mutex<Option<OwnedRwLockReadGuard<()>>>>,
     quorum: Quorum,
     hashes: Arc<[BlobHash]>,
@@ -51,15 +51,17 @@ struct Verification {
 const MAX_VERIFICATIONS: usize = 1024;
 /// The background check of a job's uploaded files is dropped if the client does not retry its submission within this time.
 const MAX_IDLE: Duration = Duration::from_secs(60);
-/// After a job's uploaded files have been verified, how long garbage collection is delayed for the client to retry its submission.
+/// How long garbage collection stays blocked after a job's uploaded files were verified in the background. This gives the client,
+/// whose submit request may have timed out, a chance to retry before a collection invalidates the result.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of batches of chunk hashes in one request that asks a controller which chunks it has. A batch has at most 1,025 hashes.
 const BATCHES_PER_REQUEST: usize = 3;
 
 impl Verified {
-    /// Tells the controllers that the upload is complete. Garbage collection keeps the chunks of an unfinished upload for a grace
-    /// period; this ends it, so that deleting the upload frees its space at once. Call it after the upload is committed in Raft. It
-    /// runs in the background, and a failure only keeps the chunks for longer.
+    /// Tells the controllers, in the background, that an upload is complete. Call it after the upload is committed in Raft.
+    ///
+    /// The controllers protect the chunks of an unfinished upload from garbage collection for a grace period. This call ends the
+    /// protection, so that deleting the upload frees its space at once. If the call fails, the chunks are merely kept longer.
     pub fn finish_upload(self) {
         let Verified { quorum, hashes, .. } = self;
         tokio::spawn(tokio::time::timeout(MAX_IDLE, async move {
@@ -169,8 +171,8 @@ pub fn replicate(
     stream::iter(hashes).map(copy).buffer_unordered(CONCURRENT_READS).boxed()
 }
 
-/// Returns a read-only chunk store for verifying uploads. Reading a chunk that at least half of the voting controllers lack fails
-/// with an "incomplete upload" error, even if the other controllers are down.
+/// Returns a read-only chunk store for verifying uploads. If at least half of the voting controllers reply that they lack a chunk,
+/// no majority can have it. The read then fails with an "incomplete upload" error, even if the other controllers are down.
 pub fn reader(quorum: &Quorum) -> Arc<dyn ChunkStore> {
     let quorum = quorum.clone();
     walk::reader(move |hash| read(&quorum, hash))

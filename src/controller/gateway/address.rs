@@ -30,8 +30,8 @@ enum Listen {
     At(SocketAddr),
 }
 
-/// The lowest default gateway port. Default ports lie above Linux's ephemeral range, so that they collide neither with ports
-/// that the kernel assigns nor with the ports that are commonly chosen for other controllers on the machine.
+/// The lowest port that the gateway uses by default. It is above Linux's ephemeral range, which avoids ports that the kernel
+/// assigns. It is also far from the ports that operators usually give to other controllers on the same machine.
 const FIRST_DEFAULT_PORT: u16 = 61_000;
 const DEFAULT_PORT_COUNT: u16 = 4000;
 

@@ -65,8 +65,8 @@ impl Authenticator {
         }
     }
 
-    /// Returns the gateway URL to which a browser should be sent. It has the host name under which the browser opened the
-    /// dashboard, because the session cookie is valid only for that host.
+    /// Returns the URL at which a browser should open the gateway, given the host and port at which it opened the dashboard. The
+    /// URL uses the dashboard's host name, because the browser sends the session cookie only to that host.
     fn browser_url(&self, dashboard: &str) -> Result<String, ApiError> {
         let host = without_port(dashboard);
         let Some(url) = &self.configured_url else {

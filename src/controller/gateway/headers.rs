@@ -20,7 +20,8 @@ const HOP_BY_HOP: [&str; 9] = [
     "transfer-encoding",
     "upgrade",
 ];
-/// Request headers that carry a DRIGS token, claim a client address, or are answered by the gateway itself.
+/// Request headers that the gateway does not pass on to a job: those that carry a DRIGS token, those with which a client could fake
+/// its address, and `Expect`, which the gateway handles itself.
 const NOT_FORWARDED: [&str; 5] = ["authorization", "x-api-key", "forwarded", "x-real-ip", "expect"];
 /// Response headers with which one service could change how a browser treats the dashboard or other services.
 const SITE_WIDE: [&str; 6] = [

@@ -25,8 +25,9 @@ use crate::controller::principal::Principal;
 use crate::rest::Problem;
 use crate::rpc::peer::Peer;
 
-/// How long a request waits for a task of the service to become ready. It is longer than the interval between readiness checks,
-/// because each controller runs its own checks, and another controller may already have told the client that the service is ready.
+/// How long the gateway holds a request while none of the service's tasks is ready. Each controller checks readiness separately, so
+/// another one may already have told the client that the service is ready. The wait is long enough for this controller's next
+/// check.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of times that the gateway tries to connect to a task for one request.

@@ -1,7 +1,10 @@
-//! Browser sessions of the gateway.
+//! Cookie sessions with which browsers authenticate to the service gateway.
 //!
-//! Browsers send a host's cookies to all of its ports. So the dashboard's API can set the gateway's cookie, and no credential
-//! ever appears in a URL. All services share one origin, so a browser has only one session, for the services of one owner.
+//! The dashboard's API sets the session cookie. This works although the gateway has a different port, because browsers send a
+//! host's cookies to all of its ports. No credential therefore has to appear in a URL.
+//!
+//! All services share one web origin, so a page of one service can send requests to any other. To limit that, a browser has only
+//! one session, which is valid only for the services that one user owns.
 
 use std::{
     collections::HashMap,
@@ -45,11 +48,11 @@ impl Sessions {
         Sessions { cookie_start, by_hash: Mutex::default() }
     }
 
-    /// Creates a browser session that may reach the services of the user `owner`, and returns its cookie as `NAME=VALUE`.
+    /// Creates a browser session that is valid for the services of the user `owner`, and returns its cookie as `NAME=VALUE`.
     ///
     /// # Errors
-    /// The browser already has a session cookie for another user's services. Their pages may still be open, and could use the new
-    /// session.
+    /// The browser already has a session cookie for another user's services. Pages from those services may still be open, and could
+    /// misuse the new session to call the services of `owner`.
     pub fn create(
         &self,
         headers: &HeaderMap,

@@ -133,7 +133,8 @@ impl JobQueries {
         })
     }
 
-    /// Finds a job in memory with the `lookup` closure, or else in the database. Also returns the Raft log position of the read.
+    /// Looks up a job. First runs the `lookup` closure on the in-memory state; if that finds nothing, reads the job from the
+    /// database of finished jobs. Also returns the Raft log position at which the state was read.
     async fn find_job<T>(
         &self,
         id: JobId,
@@ -256,8 +257,8 @@ fn describe_outcome(id: JobId, job: &Job) -> String {
     }
 }
 
-/// If a finished job has a single task and that task was retried, returns the task's id. Callers use it to look up when the last
-/// retry started, because the job's record has only the first start time.
+/// Returns the ID of a finished job's only task if that task was retried, and otherwise `None`. The job records only when it first
+/// started, so callers need the task to find out when the last retry started.
 fn retried_task(id: JobId, job: &Job) -> Option<TaskId> {
     let was_retried = job.is_finished() && job.highest_attempt > 1 && job.spec.tasks() == 1;
     let index = job.spec.indices().first().filter(|_| was_retried)?;
@@ -265,7 +266,10 @@ fn retried_task(id: JobId, job: &Job) -> Option<TaskId> {
 }
 
 /// Chooses the task whose output `drigs explain` shows for a failed job: the one with the given index, or else the first that
-/// failed. Also returns the id to suggest for `drigs logs`, which is the job's id if the job has only one task.
+/// failed.
+///
+/// Returns the task's ID, and the argument to show in the suggested `drigs logs` command. That argument is just the job ID if the
+/// job has a single task.
 fn failed_task(id: JobId, job: &Job, index: Option<u32>) -> Option<(TaskId, TargetRef)> {
     let first = job.first_failure.as_ref().map(|failure| failure.index);
     let task = TaskId { job: id, index: index.or(first)? };

@@ -27,7 +27,7 @@ pub struct Failure {
     pub retry: Retry,
 }
 
-/// Which notifications are held back for a later retry after a delivery fails.
+/// What the sender does after a delivery fails: whether it retries, and which other notifications must wait for that retry.
 pub enum Retry {
     /// All notifications for this webhook or mail server wait for the retry.
     Destination,
@@ -37,8 +37,8 @@ pub enum Retry {
     Never,
 }
 
-/// Returns the id under which the URL of a webhook or mail server is encrypted, in the same way as a user's secret. The id has an
-/// empty user name, so it cannot collide with a real secret.
+/// Returns the secret ID used to encrypt a notification destination's URL. URLs are encrypted like users' secrets, which are
+/// identified by user and name. This ID has an empty user, so it cannot collide with a real secret.
 pub fn secret_id(destination: &str) -> SecretId {
     SecretId { user: "".into(), name: destination.to_owned() }
 }

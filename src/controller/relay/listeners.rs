@@ -29,8 +29,8 @@ struct Registry {
     /// Each worker's connections, oldest first. A worker that knows this controller by several addresses has one for each.
     workers: BTreeMap<Uuid, VecDeque<mpsc::Sender<Offer>>>,
     pending: BTreeMap<u64, (Uuid, oneshot::Sender<Accepted>)>,
-    /// The range of ids that this controller has used for requests that ask a worker to open a stream. It starts at a random
-    /// number, so that it does not overlap with another controller's.
+    /// The IDs that this controller has issued for its requests to workers to open a stream. The first ID is random, so that
+    /// different controllers do not issue the same IDs.
     issued: std::ops::Range<u64>,
 }
 

@@ -84,7 +84,7 @@ impl KeyInstaller {
         self.replica.propose(Command::ChangeSecrets(change)).await?;
         *candidate = None;
         let directory = self.keyring.directory();
-        info!(directory = %directory.display(), "created the secrets key; save a copy, because backups do not contain it");
+        info!(directory = %directory.display(), "created the secrets key, which encrypts secrets and signs job tokens; save a copy of its directory, because backups do not contain it");
         Ok(key)
     }
 }

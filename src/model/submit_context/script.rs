@@ -72,8 +72,8 @@ impl<'a> ScriptCommand<'a> {
     }
 }
 
-/// Removes a byte order mark and converts line endings to LF. A lone CR is a line ending only if it ends the first line;
-/// in other scripts it is data.
+/// Removes a script's byte order mark and converts its line endings to LF. CRLF is always converted. A lone CR is converted only if
+/// the script's first line ends with one; otherwise it is assumed to be part of the script's content.
 pub fn normalize(text: &str) -> String {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text).replace("\r\n", "\n");
     match text.chars().find(|c| matches!(c, '\r' | '\n')) {

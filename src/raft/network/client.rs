@@ -78,8 +78,8 @@ pub struct Peer {
     id: NodeId,
     client: PeerClient<GrpcChannel>,
     network: Network,
-    /// The address at which this connection reaches the peer. If the cluster membership later lists a different address for the
-    /// peer, the connection is reopened to that one. `None` if the connection must stay on its original address.
+    /// The peer's address, kept to detect that the peer has moved: if the cluster membership lists a different one, this connection
+    /// reconnects there. `None` for a connection that must never switch addresses.
     tracked_address: Option<String>,
     /// Number of consecutive failed requests, used for backoff.
     failures: u32,

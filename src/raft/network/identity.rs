@@ -63,9 +63,11 @@ impl Identity {
     }
 }
 
-/// Compares the cluster ID in a request's headers with this controller's, `own`. Returns whether the caller's cluster is the same,
-/// older, newer or unrelated, and the caller's cluster ID. One cluster can have older and newer IDs, because
-/// `drigs cluster recover` gives it a new one.
+/// Compares the cluster ID in a request's headers with this controller's cluster ID, `own`. Returns their relation, and the
+/// caller's ID.
+///
+/// `drigs cluster recover` gives a cluster a new ID. So besides being equal or unrelated, the caller's ID can be from before or
+/// after a recovery of the same cluster.
 pub fn relation<'a>(
     metadata: &'a MetadataMap,
     own: Option<&str>,

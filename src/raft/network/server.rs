@@ -92,8 +92,8 @@ impl PeerService {
         Ok(done.map_err(|_| Status::unavailable("this controller is shutting down"))??)
     }
 
-    /// Whether the local log still holds all entries that this controller acknowledged to the leader. If not, data was lost, and
-    /// the controller is shut down permanently.
+    /// Checks that this controller's Raft log reaches the index that it earlier acknowledged to the leader. If the log is shorter,
+    /// the controller has lost data: this function shuts it down permanently and returns false.
     fn has_acknowledged(&self, acknowledged: u64) -> bool {
         let applied = self.state_machine.shared().stored().applied;
         let last = self.log.last().max(applied).map_or(0, |last| last.index);

@@ -1,8 +1,10 @@
-//! The GPU cluster trace of Alibaba, v2023 (`openb_node_list_*.csv`, `openb_pod_list_*.csv`).
+//! Parses Alibaba's GPU cluster trace, v2023 (`openb_node_list_*.csv`, `openb_pod_list_*.csv`).
 //!
-//! Each GPU gets 1000 units of VRAM, and a pod requests `gpu_milli` of them, so the normal GPU sharing rules apply. A pod's
-//! allowed GPU models (`gpu_spec`, separated by `|`) become the required label `gpu_spec:LIST`. A machine has that label for
-//! every list that contains its model.
+//! The trace's pods request thousandths of a GPU (`gpu_milli`). To model that with DRIGS's GPU sharing, each simulated GPU has 1000
+//! units of VRAM, and a pod requests that many units.
+//!
+//! A pod can also list the GPU models that it allows (`gpu_spec`, separated by `|`). The pod then requires a machine label named
+//! `gpu_spec:LIST`, and that label is given to every machine whose GPU model is in the list.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,8 +96,8 @@ fn cpus_and_memory(row: &Row<'_>) -> Result<(MilliCpus, Bytes), ReadError> {
     Ok((MilliCpus(cpus), Bytes::from_mib(memory)))
 }
 
-/// Returns a pod's submission time and run time. A pod without times gets time 0 and no run time. Such pods are useful only for
-/// measuring how tightly jobs are packed onto GPUs.
+/// Returns a pod's submission time and run time. If the trace has no times for the pod, returns time 0 and `None`. Such a pod
+/// cannot be replayed, but can be used in the GPU fragmentation benchmark, which needs no times.
 fn times(row: &Row<'_>) -> Result<(Timestamp, Option<Millis>), ReadError> {
     if row.text("creation_time").is_empty() {
         return Ok((Timestamp(0), None));

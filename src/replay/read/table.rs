@@ -38,9 +38,9 @@ fn unquoted(field: &str) -> &str {
 }
 
 impl<'a> Table<'a> {
-    /// Returns one candidate table for each of a CSV file's first lines, with that line as the header. Titles may precede the real
-    /// header, so the caller picks the table whose columns it knows. Each table uses the delimiter that splits its header into the
-    /// most columns.
+    /// Returns the possible readings of a CSV file whose header may be preceded by title lines. Each reading is a table that takes
+    /// one of the first lines as its header, split by whichever delimiter gives the most columns. The caller picks the table whose
+    /// column names it recognizes.
     pub fn candidates(text: &'a str) -> impl Iterator<Item = Table<'a>> {
         let mut body = text;
         (1..=MAX_HEADER_LINE).zip(text.split_inclusive('\n')).filter_map(

@@ -46,8 +46,8 @@ struct Search {
     turn: usize,
     /// Number of controller host names tried since the last response.
     tried: usize,
-    /// The time of the last response on the newest connection. Failover uses it to tell a controller that worked and then failed
-    /// from one that never answered.
+    /// When the controller that was tried last responded most recently, or `None` if it never did. If it did respond, the count of
+    /// controllers tried is reset when the client next fails over.
     last_response: Arc<Mutex<Option<Instant>>>,
     name: String,
     addresses: VecDeque<SocketAddr>,

@@ -52,16 +52,16 @@ pub(super) struct Outgoing {
 }
 
 pub(super) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
-/// Extra time allowed for API calls that the leader can answer only after contacting the other controllers. It is not added if the
-/// user set a shorter timeout than the default.
+/// Time added to the deadline of API calls for which the leader must first contact the other controllers. Nothing is added if the
+/// user chose a timeout shorter than the default.
 const SLOW_CALL_TIME: Duration = Duration::from_secs(4);
 /// Margin added to the gRPC timeout that is sent to the server, so that the client times out before the server does.
 const SERVER_GRACE: Duration = Duration::from_millis(100);
 /// Time without any response from a controller after which a pending call is also sent to the next controller. For a long poll or
 /// other slow call, the call's expected duration is added.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
-/// Delay before a call is sent to one more controller, when the controller tried last has failed and earlier ones have not answered
-/// yet.
+/// Delay before a call is sent to the next controller after a failure. It applies when the call is already pending on several
+/// controllers: the one tried last has failed, and the others have not answered yet.
 const HEDGE_DELAY_AFTER_FAILURE: Duration = Duration::from_millis(50);
 /// Time without a response after which a call is reported as slow.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);

@@ -1,8 +1,9 @@
-//! Delta encoding of a worker's assignments: the list of attempts that it should run. The list is sent often and changes little.
+//! Delta encoding of a worker's assignments: the list of attempts (runs of tasks) that the leader wants it to run. The list is sent
+//! often and changes little.
 //!
-//! For an assignment that the worker already has, only the attempt id is sent, with whether the attempt must stop and whether it
-//! must still wait for resources. An encoder and a decoder live as long as one stream, so a new stream starts with complete
-//! assignments.
+//! Each assignment is sent in full once. Later messages carry only its attempt ID and the two things that can change: whether it
+//! must stop, and whether it is still queued on the worker. The encoder and decoder keep their state for one gRPC stream, so a new
+//! stream starts with full assignments again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,8 +37,9 @@ pub(crate) struct Encoder {
 pub(crate) struct Decoder {
     /// The attempts that the leader last told this worker to run.
     received: BTreeMap<AttemptId, Cached>,
-    /// The job specs received from the leader, keyed by the number that assignments carry in place of a full spec. Holds the
-    /// specs that the latest assignments use, and any received since.
+    /// A cache of the job specs received from the leader. The leader sends each spec once with a number, which is the key here, and
+    /// assignments then refer to the spec by that number. A spec is dropped when a list of assignments arrives that does not use
+    /// it.
     specs: BTreeMap<u64, (Arc<JobSpec>, Option<UserName>)>,
 }
 
