@@ -420,7 +420,7 @@ impl FromStr for TargetRef {
         if text.contains(['.', '_']) {
             return text.parse().map(TargetRef::Task);
         }
-        let expected = "expected a job (such as 12) or a task (such as 12.3)";
+        let expected = "a job (such as 12) or a task (such as 12.3)";
         let job = text.parse().map(TargetRef::Job);
         job.map_err(|_| ParseIdError { text: text.to_owned(), expected })
     }
@@ -591,7 +591,7 @@ impl FromStr for EventCursor {
             let log = (entry.parse().ok()?, number.parse().ok()?);
             Some(EventCursor { log, own: own.collect::<Option<_>>()? })
         };
-        let expected = "expected a position in the event log (a cursor such as 70000.2/1:17)";
+        let expected = "a position in the event log (a cursor such as 70000.2/1:17)";
         read().ok_or_else(|| ParseIdError { text: text.to_owned(), expected })
     }
 }

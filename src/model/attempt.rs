@@ -359,7 +359,7 @@ impl FromStr for TaskState {
             "CANCELLED" | "CANCELED" | "CA" => Ok(TaskState::Cancelled),
             _ => Err(ParseIdError {
                 text: text.to_owned(),
-                expected: "expected one of the states pending, queued, scheduled, running, recovering, completed, failed or cancelled",
+                expected: "one of the states pending, queued, scheduled, running, recovering, completed, failed or cancelled",
             }),
         }
     }

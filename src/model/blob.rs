@@ -149,7 +149,7 @@ impl FromStr for BlobHash {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let expected = "expected a hash (64 hexadecimal digits)";
+        let expected = "a hash (64 hexadecimal digits)";
         let hash = blake3::Hash::from_hex(text).map(|hash| BlobHash(hash.into()));
         hash.map_err(|_| ParseIdError { text: text.to_owned(), expected })
     }
@@ -170,7 +170,7 @@ impl FromStr for TreeRef {
         let tree = text.split_once(':').and_then(|(root, size)| {
             Some(TreeRef { root: root.parse().ok()?, size: Bytes(size.parse().ok()?) })
         });
-        let expected = "expected HASH:SIZE, as returned by a file upload (POST /v1/files)";
+        let expected = "HASH:SIZE, as returned by a file upload (POST /v1/files)";
         tree.ok_or_else(|| ParseIdError { text: text.to_owned(), expected })
     }
 }

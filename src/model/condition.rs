@@ -115,8 +115,7 @@ impl FromStr for Condition {
                 task: id.parse().ok()?,
             }),
         };
-        let expected =
-            "expected a dependency (such as after:12, afterok:12.3, aftercorr:12 or singleton)";
+        let expected = "a dependency (such as after:12, afterok:12.3, aftercorr:12 or singleton)";
         parse().ok_or_else(|| ParseIdError { text: text.to_owned(), expected })
     }
 }

@@ -100,7 +100,7 @@ impl FromStr for ComputeCapability {
     fn from_str(text: &str) -> Result<Self, ParseUnitError> {
         let error = || ParseUnitError {
             text: text.to_owned(),
-            expected: "expected a compute capability (such as 8.0)",
+            expected: "a compute capability (such as 8.0)",
         };
         let (major, minor) = text.split_once('.').unwrap_or((text, "0"));
         Ok(ComputeCapability {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, de::Visitor};
 
 /// An error from parsing an id or a keyword.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is invalid: {expected}")]
+#[error("`{text}` is invalid: expected {expected}")]
 pub struct ParseIdError {
     pub text: String,
     pub expected: &'static str,
@@ -97,15 +97,15 @@ impl Visitor<'_> for StrVisitor {
 
 number!(
     /// A job, numbered from 1 in the order of submission.
-    JobId, "", "expected a job id (a number such as 12)"
+    JobId, "", "a job id (a number such as 12)"
 );
 number!(
     /// A worker's id, assigned in order of first registration. Commands also accept the worker's name.
-    WorkerId, "w", "expected a worker id (such as w3)"
+    WorkerId, "w", "a worker id (such as w3)"
 );
 number!(
     /// A counter that increases when a worker starts afresh with none of its earlier jobs still running, as after a reboot.
-    Epoch, "e", "expected an epoch"
+    Epoch, "e", "an epoch"
 );
 
 text!(
@@ -165,10 +165,7 @@ impl FromStr for TaskId {
 
     /// Parses a task id written as `12.3`, or as `12_3` like in Slurm.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let error = || ParseIdError {
-            text: text.to_owned(),
-            expected: "expected a task id (such as 12.3)",
-        };
+        let error = || ParseIdError { text: text.to_owned(), expected: "a task id (such as 12.3)" };
         let (job, index) = text.split_once(['.', '_']).ok_or_else(error)?;
         Ok(TaskId {
             job: job.parse().map_err(|_| error())?,
@@ -181,10 +178,8 @@ impl FromStr for AttemptId {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let error = || ParseIdError {
-            text: text.to_owned(),
-            expected: "expected an attempt id (such as 12.3.1)",
-        };
+        let error =
+            || ParseIdError { text: text.to_owned(), expected: "an attempt id (such as 12.3.1)" };
         let (task, number) = text.rsplit_once('.').ok_or_else(error)?;
         Ok(AttemptId {
             task: task.parse().map_err(|_| error())?,

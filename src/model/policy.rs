@@ -73,7 +73,7 @@ named_enum! {
 
 /// An error from parsing a scheduling policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is invalid: {expected}")]
+#[error("`{text}` is invalid: expected {expected}")]
 pub struct ParsePolicyError {
     pub text: String,
     pub expected: String,
@@ -123,7 +123,7 @@ impl Policy {
             };
             if let Some(kind) = earlier {
                 return Err(error(format!(
-                    "expected at most one queue order and one placement rule, but found two {kind}"
+                    "at most one queue order and one placement rule, but found two {kind}"
                 )));
             }
         }
@@ -157,7 +157,7 @@ fn normalize(word: &str) -> String {
 fn all_names() -> String {
     let orders = QueueOrder::ALL.map(QueueOrder::as_str).join(", ");
     let rules = PlacementRule::ALL.map(PlacementRule::as_str).join(", ");
-    format!("expected a queue order ({orders}) or a placement rule ({rules})")
+    format!("a queue order ({orders}) or a placement rule ({rules})")
 }
 
 impl FromStr for QueueOrder {
@@ -167,7 +167,7 @@ impl FromStr for QueueOrder {
         let found =
             QueueOrder::ALL.into_iter().find(|it| normalize(it.as_str()) == normalize(text));
         let names = QueueOrder::ALL.map(QueueOrder::as_str).join(", ");
-        let expected = format!("expected a queue order ({names})");
+        let expected = format!("a queue order ({names})");
         found.ok_or_else(|| ParsePolicyError { text: text.to_owned(), expected })
     }
 }
@@ -181,7 +181,7 @@ impl FromStr for PlacementRule {
         // DRIGS 0.1 calls `spread` worst-fit.
         let found = found.or((normalize(text) == "worstfit").then_some(PlacementRule::Spread));
         let names = PlacementRule::ALL.map(PlacementRule::as_str).join(", ");
-        let expected = format!("expected a placement rule ({names})");
+        let expected = format!("a placement rule ({names})");
         found.ok_or_else(|| ParsePolicyError { text: text.to_owned(), expected })
     }
 }

@@ -47,7 +47,7 @@ impl FromStr for StateSet {
         if text.eq_ignore_ascii_case("waiting") {
             return Ok(WAITING.to_vec().into());
         }
-        let expected = "expected one of the states pending, queued, scheduled, running, recovering, completed, failed or cancelled; or waiting, which selects the first three";
+        let expected = "one of the states pending, queued, scheduled, running, recovering, completed, failed or cancelled; or waiting, which selects the first three";
         let state = text.parse().map_err(|error| ParseIdError { expected, ..error })?;
         Ok(vec![state].into())
     }

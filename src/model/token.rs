@@ -132,7 +132,7 @@ impl FromStr for Role {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let expected = "expected a role (viewer, user or admin)";
+        let expected = "a role (viewer, user or admin)";
         Role::from_name(text).ok_or_else(|| ParseIdError { text: text.to_owned(), expected })
     }
 }

@@ -37,7 +37,7 @@ pub struct MilliCpus(pub u64);
 
 /// An error from parsing a quantity, with the expected format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is invalid: {expected}")]
+#[error("`{text}` is invalid: expected {expected}")]
 pub struct ParseUnitError {
     pub text: String,
     pub expected: &'static str,
@@ -85,7 +85,7 @@ impl Millis {
     pub fn parse(text: &str, default_unit: Millis) -> Result<Millis, ParseUnitError> {
         let error = || ParseUnitError {
             text: text.to_owned(),
-            expected: "expected a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)",
+            expected: "a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)",
         };
         let parsed = if text.contains([':', '-']) {
             parse_clock(text)
@@ -190,7 +190,7 @@ impl Bytes {
     pub fn parse(text: &str, default_unit: Bytes) -> Result<Bytes, ParseUnitError> {
         let error = || ParseUnitError {
             text: text.to_owned(),
-            expected: "expected an amount of memory (such as 512M, 16GB or 1.5T)",
+            expected: "an amount of memory (such as 512M, 16GB or 1.5T)",
         };
         let digits =
             text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c.is_whitespace()).len();

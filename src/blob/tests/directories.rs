@@ -50,7 +50,10 @@ fn directories_and_archives_round_trip() {
     add_all(&items, &mut writer).unwrap();
     writer.finish().unwrap();
     assert_eq!(untar(&archive, Limits::default()).unwrap(), items);
-    assert_fails(untar(&archive, Limits::with_size(100)), "limit of 100B at `out/model`");
+    assert_fails(
+        untar(&archive, Limits::with_size(100)),
+        "limit of 100B in total after adding `out/model`",
+    );
     for len in (0..archive.len() - 512).step_by(128) {
         assert_fails(untar(&archive[..len], Limits::default()), "truncated");
     }

@@ -123,7 +123,7 @@ async fn the_error_names_an_unresolved_host() {
     let error = api.cluster().await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Unavailable);
     assert!(
-        error.message.contains("tried no-such-host.invalid:7070 (the name "),
+        error.message.contains("tried no-such-host.invalid:7070 (the host name "),
         "{}",
         error.message
     );
