@@ -59,11 +59,12 @@ class SlurmCluster(Cluster):
         self.env.update(PATH=f"{self.bin}:{self.env['PATH']}", HOME=str(self.new_directory()), USER="root", LOGNAME="root")
         self.drigs("slurm", "install", self.bin)
 
-    def add_worker(self, args=(), **options):
+    def add_worker(self, args=(), start=True, **options):
         worker = super().add_worker(args, **options, inbound=True, start=False)
         worker.prefix += ["unshare", "--uts", "sh", "-ec", 'hostname "$0"; exec "$@"', worker.name]
-        worker.start()
-        self.wait_for_worker(worker)
+        if start:
+            worker.start()
+            self.wait_for_worker(worker)
         return worker
 
     def new_directory(self):
