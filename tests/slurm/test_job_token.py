@@ -35,7 +35,7 @@ class JobToken(SlurmTest):
         cluster.drigs("cancel", child, token=token)
         self.assertIn("belongs to bob", cluster.error("cancel", foreign, token=token))
         self.assertIn("admin", cluster.error("submit", "--user", "bob", "--", "true", token=token))
-        for command in ("token", "create", "--user", "root"), ("token", "list"), ("worker", "drain", "worker-1"):
+        for command in (("token", "create", "--user", "root"), ("token", "list"), ("worker", "drain", "worker-1")):
             self.assertIn("a job's token never has that role", cluster.error(*command, token=token))
         mistyped = token[:-1] + ("1" if token.endswith("0") else "0")
         self.assertIn("invalid token", cluster.error("jobs", token=mistyped))
@@ -57,7 +57,7 @@ class JobToken(SlurmTest):
         cluster = self.cluster
         job, token = start_job(cluster, then="env")
         finish(cluster, job)
-        for output in cluster.drigs("logs", job).stdout, cluster.read(f"slurm-{job}.out"):
+        for output in (cluster.drigs("logs", job).stdout, cluster.read(f"slurm-{job}.out")):
             self.assertIn(f"DRIGS_TOKEN={'*' * len(token)}\n", output)
         found = subprocess.run(["grep", "-rlF", "-D", "skip", token.rsplit("_", 1)[1], cluster.dir], capture_output=True, text=True)
         self.assertEqual(found.stdout, "")

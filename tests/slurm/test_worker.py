@@ -4,6 +4,7 @@ import json
 import os
 import pwd
 import shutil
+import signal
 import threading
 import unittest
 from pathlib import Path
@@ -42,9 +43,22 @@ class Launch(SlurmTest):
         self.assertEqual(cluster.read("ran"), nodes[0]["name"] + "\n")
         self.assertEqual([path for worker in cluster.workers for path in worker.data.glob("*/*/runtime")], [])
 
+    def test_the_temporary_directory_is_removed_if_the_shim_is_killed(self):
+        job = self.cluster.sbatch("--no-requeue", script=f"echo $PPID $DRIGS_TMPDIR >new; mv new started; {WAIT}")
+        self.cluster.wait_for_text("started")
+        shim, directory = self.cluster.read("started").split()
+        os.kill(int(shim), signal.SIGKILL)
+        self.cluster.wait_for_state(job, "FAILED")
+        self.assertEqual([path for worker in self.cluster.workers for path in worker.data.glob("*/*/runtime")], [])
+        self.assertFalse(Path(directory).exists())
+
     def test_the_script_is_a_file_even_if_the_original_is_gone(self):
         cluster = self.cluster
-        for interpreter, body in ("/bin/bash", 'cat "$0"'), ("/bin/sh", 'cat "$0"'), ("/usr/bin/env python3", "print(open(__file__).read(), end='')"):
+        for interpreter, body in (
+            ("/bin/bash", 'cat "$0"'),
+            ("/bin/sh", 'cat "$0"'),
+            ("/usr/bin/env python3", "print(open(__file__).read(), end='')"),
+        ):
             text = f"#!{interpreter}\n{body}\n"
             (cluster.cwd / "job").write_text(text)
             jobs = [cluster.sbatch("--hold", "job"), cluster.sbatch("--hold", input=text)]
@@ -75,7 +89,7 @@ class Launch(SlurmTest):
         self.assertEqual(self.cluster.read("out").split(), [str(n) for n in range(1001)])
 
     def test_a_file_that_cannot_be_opened_fails_the_job(self):
-        for flag, problem in ("-o", "output file `no/file`: no such"), ("-e", "output file `no/file`"), ("-i", "input file `no/file`"):
+        for flag, problem in (("-o", "output file `no/file`: no such"), ("-e", "output file `no/file`"), ("-i", "input file `no/file`")):
             job = self.cluster.sbatch(flag, "no/file", script="touch ran")
             self.cluster.wait_for_state(job, "FAILED")
             self.assertIn(problem, self.cluster.drigs("explain", job).stdout)
@@ -161,7 +175,7 @@ class Containers(unittest.TestCase):
                 cat; head -1 "$0"; id -u; echo error >&2
                 srun -l sh -c 'test ! -e /usr && echo $DRIGS_NODE' </dev/null | sort
                 squeue -h -j $SLURM_JOB_ID -o %T"""
-            flags = "-N2", "--container-image=small", "-i", "in", "-o", "out", "-e", "err"
+            flags = ("-N2", "--container-image=small", "-i", "in", "-o", "out", "-e", "err")
             job = cluster.sbatch(*flags, input=script, token=cluster.token("daemon"))
             cluster.wait_for_state(job, "COMPLETED")
             uid = pwd.getpwnam("daemon").pw_uid

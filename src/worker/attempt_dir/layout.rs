@@ -484,6 +484,10 @@ impl AttemptDir {
     /// Writes the attempt's final result to `exit.json` in place of its shim (supervising process), which is no longer alive. Keeps
     /// any exit status that the shim already recorded.
     pub fn conclude(&self, ended: Ended, survivors: Vec<i32>) -> io::Result<Exit> {
+        if let Some(steps) = self.prepared().ok().and_then(|prepared| prepared.launch.steps) {
+            // Leftover temporary files must not prevent recording the result.
+            let _ = steps.dir.remove();
+        }
         let mut exit = self.exit().unwrap_or_else(|| Exit::at_once(ended, wall_clock()));
         exit.tree = if survivors.is_empty() { Tree::Empty } else { Tree::Unkillable(survivors) };
         self.write_exit(&exit)?;
