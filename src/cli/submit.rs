@@ -1,6 +1,6 @@
 //! `drigs submit`: submits a command, script or job file.
 
-mod context;
+pub(super) mod context;
 mod dry_run;
 mod files;
 mod script_args;
@@ -11,6 +11,10 @@ use clap::Args;
 use uuid::Uuid;
 
 use crate::api::{ApiError, ErrorKind, SubmitRequest, Submitted, blob::is_incomplete};
+use crate::cli::slurm::{
+    script::{self, SlurmScript},
+    translation::Submitter,
+};
 use crate::cli::{Failure, Screen, Session, services, wait};
 use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
 use crate::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext};
@@ -158,15 +162,18 @@ pub async fn submit(
     session: &mut Session<'_>,
 ) -> Result<Option<Submitted>, Failure> {
     let env = submit_env(&session.screen);
-    let environment = |name: &str| std::env::var(name).ok();
-    let (prepared, warnings) = read(args, &env, &environment)?;
+    let user = args.user.as_deref().map_or_else(|| session.user.clone(), UserName::from);
+    let token = session.remote.and_then(|(_, it)| it.client_config().token.as_deref());
+    let directory = env.directory.as_deref().unwrap_or("/");
+    let submitter = Submitter { api: session.api, user: &user, token, directory };
+    let (prepared, warnings) = Box::pin(read(args, &env, submitter)).await?;
     for warning in warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
     let key = args.key.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
     let mut request = SubmitRequest {
         spec: prepared.spec.clone(),
-        user: args.user.as_deref().map_or_else(|| session.user.clone(), UserName::from),
+        user,
         key: IdempotencyKey::new(key.as_str()),
         strict: args.strict,
         dry_run: args.dry_run,
@@ -244,35 +251,52 @@ fn submit_env(screen: &Screen<'_>) -> SubmitContext {
 }
 
 /// Builds the job spec from the arguments. Also returns warnings for the user.
-fn read(
+async fn read(
     args: &SubmitArgs,
     env: &SubmitContext,
-    environment: &dyn Fn(&str) -> Option<String>,
-) -> Result<(Prepared, Vec<String>), InputError> {
-    let mut flags = args.spec.clone().into_draft(environment, Span::new)?;
-    let (base, warnings) = match &args.file {
-        None => {
-            if !args.words.is_empty() {
-                flags.command = Some(args.words.clone());
-            }
-            flags.places.insert("command", Span::new("submit"));
-            (Draft::default(), Vec::new())
+    submitter: Submitter<'_>,
+) -> Result<(Prepared, Vec<String>), Failure> {
+    let environment = |name: &str| std::env::var(name).ok();
+    let mut flags = args.spec.clone().into_draft(&environment, Span::new)?;
+    let Some(file) = &args.file else {
+        if !args.words.is_empty() {
+            flags.command = Some(args.words.clone());
         }
-        Some(file) => read_source(file, &args.words, environment).map_err(|mut error| {
-            if !flags.files.is_empty() && !args.words.is_empty() {
-                error.message += &format!(". To upload that path, repeat the flag: --files {file}");
-            }
-            error
-        })?,
+        flags.places.insert("command", Span::new("submit"));
+        return Ok((Prepared::new(flags, env)?, Vec::new()));
     };
-    Ok((Prepared::new(flags.over(base), env)?, warnings))
+    let source = read_source(file, &args.words).map_err(|mut error| {
+        if !flags.files.is_empty() && !args.words.is_empty() {
+            error.message += &format!(". To upload that path, repeat the flag: --files {file}");
+        }
+        error
+    })?;
+    let (name, text) = match source {
+        Source::JobFile(draft) => return Ok((Prepared::new(flags.over(*draft), env)?, Vec::new())),
+        Source::Script { name, text } => (name, text),
+    };
+    flags
+        .env
+        .entry(submit_context::SCRIPT.to_owned())
+        .or_insert_with(|| context::script_path(file));
+    let slurm = SlurmScript { file: name, text: &text, args: &args.words, flags: &flags };
+    if !slurm.is_for_slurm() {
+        let plain = spec::read_script(name, &text, &args.words, &environment)?;
+        return Ok((Prepared::new(flags.over(plain.draft), env)?, plain.warnings));
+    }
+    let mut translation = slurm.translate(submitter).await?;
+    let mut prepared = Prepared::new(std::mem::take(&mut translation.draft), env)?;
+    let warnings = script::complete(translation, &mut prepared.spec, submitter).await?;
+    Ok((prepared, warnings))
 }
 
-fn read_source(
-    file: &str,
-    args: &[String],
-    environment: &dyn Fn(&str) -> Option<String>,
-) -> Result<(Draft, Vec<String>), InputError> {
+/// The contents of the file that `drigs submit` was given.
+enum Source<'a> {
+    JobFile(Box<Draft>),
+    Script { name: &'a str, text: String },
+}
+
+fn read_source<'a>(file: &'a str, args: &[String]) -> Result<Source<'a>, InputError> {
     let (name, text) = match file {
         "-" => ("stdin", read_text("stdin", &mut std::io::stdin())?),
         file => (file, read_named(file)?),
@@ -280,9 +304,7 @@ fn read_source(
     let is_script =
         spec::strip_bom(&text).starts_with("#!") || has_extension(file, &["sh", "bash"]);
     if is_script && !is_spec_file(file) {
-        let mut script = spec::read_script(name, &text, args, environment)?;
-        script.draft.env.insert(submit_context::SCRIPT.to_owned(), context::script_path(file));
-        return Ok((script.draft, script.warnings));
+        return Ok(Source::Script { name, text });
     }
     if !is_spec_file(file) && file != "-" {
         return Err(Span::new(file).error(
@@ -294,7 +316,7 @@ fn read_source(
             "a job file takes no arguments, but got `{extra}`; add that argument to the command in the job file"
         )));
     }
-    Ok((spec::read_file(name, &text)?, Vec::new()))
+    Ok(Source::JobFile(Box::new(spec::read_file(name, &text)?)))
 }
 
 fn read_named(file: &str) -> Result<String, InputError> {
@@ -308,7 +330,8 @@ fn read_named(file: &str) -> Result<String, InputError> {
     read_text(file, &mut opened)
 }
 
-fn read_text(name: &str, source: &mut dyn std::io::Read) -> Result<String, InputError> {
+/// Reads a script or job file of at most 1 MiB. `name` is the source's name in errors.
+pub(super) fn read_text(name: &str, source: &mut dyn std::io::Read) -> Result<String, InputError> {
     let place = Span::new(name);
     let mut bytes = Vec::new();
     let limit = spec::MAX_TEXT as u64;

@@ -23,7 +23,7 @@ mod update;
 mod value;
 
 pub(crate) use self::builder::Kind;
-pub(crate) use self::constraints::worker_names;
+pub(crate) use self::constraints::{dependencies, worker_names};
 pub use self::draft::SubmitContext;
 pub(crate) use self::draft::absolute;
 pub use self::entrypoint::shell_entrypoint;
@@ -35,8 +35,10 @@ pub use self::files::pack_texts;
 pub use self::flags::{SpecFlags, one_line_error};
 pub use self::node::{MAX_TEXT, parse_error};
 pub use self::script::read_script;
+pub(crate) use self::script::{read_sbatch_options, read_script_with};
 pub(crate) use self::update::{Syntax, UpdateDraft, time_limit};
 pub use self::value::{Begin, begin, nonzero_seconds, past_time, priority, seconds};
+pub(crate) use self::value::{Nodes, array, signal};
 
 /// Removes a UTF-8 byte order mark, which would hide a `#!` line or a directive.
 pub fn strip_bom(text: &str) -> &str {

@@ -29,6 +29,18 @@ pub fn read_script(
     args: &[String],
     environment: Environment<'_>,
 ) -> Result<Script, InputError> {
+    read_script_with(file, text, args, environment, &mut |words, _| words)
+}
+
+/// Like [`read_script`], for a caller that handles some `#SBATCH` options itself. `select` gets the words of each `#SBATCH` line, and
+/// returns those that are to be translated here.
+pub fn read_script_with(
+    file: &str,
+    text: &str,
+    args: &[String],
+    environment: Environment<'_>,
+    select: &mut dyn FnMut(Vec<String>, &Span) -> Vec<String>,
+) -> Result<Script, InputError> {
     if text.len() > MAX_TEXT.min(JobSpec::MAX_WORD) {
         let size = Bytes(text.len() as u64);
         return Err(Span::new(file).error(format!("the script is {size}; the limit is 128K")));
@@ -42,7 +54,7 @@ pub fn read_script(
         let words = match line {
             Directive::Drigs(rest) => words_of(rest, &span)?,
             Directive::Sbatch(rest) => {
-                let translated = sbatch::translate(&words_of(rest, &span)?);
+                let translated = sbatch::translate(&select(words_of(rest, &span)?, &span));
                 let slurm = slurm.get_or_insert_default();
                 slurm.tasks = translated.tasks.or(slurm.tasks);
                 slurm.tasks_per_node = translated.tasks_per_node.or(slurm.tasks_per_node);
@@ -66,6 +78,16 @@ pub fn read_script(
     script.draft.command = Some(ScriptCommand { name, text, args }.encode());
     script.draft.places.insert("command", Span::new(file));
     Ok(script)
+}
+
+/// Translates `sbatch` options that have a DRIGS flag. Also returns warnings about the options and values that are ignored.
+pub fn read_sbatch_options(
+    words: &[String],
+    span: &Span,
+) -> Result<(Draft, Vec<String>), InputError> {
+    let translated = sbatch::translate(words);
+    let flags = SpecFlags::from_directive(&translated.flags, span)?;
+    Ok((flags.into_draft(&|_| None, |_| span.clone())?, translated.warnings))
 }
 
 enum Directive<'a> {

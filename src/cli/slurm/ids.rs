@@ -49,7 +49,7 @@ impl JobRef {
         let previous = api.jobs(filter, consistency).await?.jobs.pop();
         let Some(array) = previous.filter(|job| job.is_array) else { return Err(unknown) };
         let job = api.job(array.job_id, consistency).await?;
-        let index = job.spec.task_of_number(array.job_id, self.number).ok_or(unknown)?;
+        let index = job.spec.task_of_number(array.job_id, self.number.0).ok_or(unknown)?;
         Ok(Selection { job, indices: Some(IndexSet::from_range(index, index)) })
     }
 }

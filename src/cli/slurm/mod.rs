@@ -1,9 +1,26 @@
 //! Slurm's commands, implemented on the public API. A link with the name of a command, such as `sbatch`, runs that command, and so
 //! does `drigs slurm sbatch`.
 
+mod constraint;
+mod container;
 mod context;
+mod directives;
+mod export;
+mod hostlist;
+mod ids;
 mod install;
+mod inventory;
+mod job;
+mod nodes;
 mod options;
+mod pattern;
+mod resources;
+mod sbatch;
+pub(super) mod script;
+mod timing;
+pub(super) mod translation;
+mod variables;
+mod wrapper;
 
 use std::{ffi::OsString, path::Path, process::ExitCode};
 
@@ -11,6 +28,9 @@ use clap::{Args, Subcommand};
 
 use crate::cli::{Failure, code};
 use crate::telemetry::{print_stderr, sanitize::sanitize};
+
+/// The subcommands of `drigs slurm` that only workers run.
+const WRAPPERS: [&str; 2] = [wrapper::JOB_WRAPPER, wrapper::TASK_WRAPPER];
 
 /// The arguments of `drigs slurm`.
 #[derive(Args, Debug)]
@@ -54,11 +74,15 @@ fn find_command(args: &[OsString]) -> Option<(&str, &[OsString])> {
         return Some((program, &args[1..]));
     }
     let [_, group, name, rest @ ..] = args else { return None };
-    let name = name.to_str().filter(|name| install::COMMANDS.contains(name))?;
+    let name =
+        name.to_str().filter(|it| install::COMMANDS.contains(it) || WRAPPERS.contains(it))?;
     (group == "slurm").then_some((name, rest))
 }
 
 fn run_command(name: &str, args: &[OsString]) -> Result<(), Failure> {
+    if WRAPPERS.contains(&name) {
+        return Err(wrapper::run(name, args));
+    }
     let as_text = |arg: &OsString| {
         let invalid = || format!("the argument `{}` is not valid UTF-8", arg.to_string_lossy());
         arg.to_str().map(str::to_owned).ok_or_else(|| Failure::failed(invalid()))
@@ -76,8 +100,7 @@ fn run_command(name: &str, args: &[OsString]) -> Result<(), Failure> {
 
 async fn dispatch(name: &str, args: Vec<String>) -> Result<(), Failure> {
     match name {
-        _ => {
-            Err(Failure::failed(format!("unknown command `{name}` with {} arguments", args.len())))
-        }
+        "sbatch" => sbatch::run(args).await,
+        _ => Err(Failure::failed(format!("unknown command `{name}`"))),
     }
 }

@@ -162,6 +162,11 @@ impl Options {
         self.given.get(&option).map(|given| given.value.as_str()).filter(|it| !it.is_empty())
     }
 
+    /// Returns the given options with their values.
+    pub fn iter(&self) -> impl Iterator<Item = (Opt, &str)> {
+        self.given.iter().map(|(option, given)| (*option, given.value.as_str()))
+    }
+
     pub fn source(&self, option: Opt) -> Option<&Source> {
         self.given.get(&option).map(|given| &given.source)
     }
@@ -207,7 +212,7 @@ impl Options {
         self.given.remove(&option);
     }
 
-    fn insert(&mut self, option: Opt, value: &str, source: Source) {
+    pub fn insert(&mut self, option: Opt, value: &str, source: Source) {
         match option {
             Opt::Requeue => self.remove(Opt::NoRequeue),
             Opt::NoRequeue => self.remove(Opt::Requeue),
@@ -328,4 +333,73 @@ fn help(program: Program) -> String {
         "Usage: {name} [OPTION]... {operands}\n\nThis is the {name} of DRIGS. The options have the same meaning as in Slurm.\n\n\
          Supported options:\n{used}\nAccepted, without effect:\n{ignored}\nRefused:\n{refused}"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(program: Program, line: &str) -> Result<(Options, Vec<String>), Failure> {
+        Options::from_args(program, &line.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    }
+
+    fn describe(options: &Options) -> String {
+        let pairs = options.iter().map(|(option, value)| format!("{}={value}", option.name()));
+        pairs.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn the_syntax_is_that_of_getopt_long() {
+        for (line, expected, rest) in [
+            ("-lN2 -c 4 a -n1", "cpus-per-task=4 label= nodes=2", "a -n1"),
+            ("--job-n x --mem=1 --mem 2 -- -a", "job-name=x mem=2", "-a"),
+            ("-K 1", "kill-on-bad-exit=", "1"),
+            ("-K0 --exclusive user", "exclusive= kill-on-bad-exit=0", "user"),
+            ("--tasks-per-node=2 -J -x -", "job-name=-x ntasks-per-node=2", "-"),
+        ] {
+            let (options, words) = parse(Program::Srun, line).unwrap();
+            assert_eq!((describe(&options).as_str(), words.join(" ").as_str()), (expected, rest));
+        }
+    }
+
+    #[test]
+    fn invalid_options_are_named() {
+        for (line, expected) in [
+            ("--pty", "unrecognized option '--pty'"),
+            ("-Hz", "unrecognized option '-z'"),
+            ("--mail", "option '--mail' is ambiguous; it could mean --mail-type, --mail-user"),
+            ("--hold=1", "option '--hold' takes no value"),
+            ("-J", "option '-J' requires a value"),
+        ] {
+            let failure = parse(Program::Sbatch, line).unwrap_err();
+            assert!(failure.message.starts_with(expected), "{}", failure.message);
+            assert_eq!(failure.code, INVALID_OPTION);
+        }
+    }
+
+    #[test]
+    fn flags_override_variables_and_their_alternatives() {
+        let variable = |name: &str| match name {
+            "SBATCH_MEM_PER_CPU" | "SBATCH_PARTITION" | "SBATCH_QOS" => Some(String::from("1")),
+            "SBATCH_WAIT" => Some(String::from("0")),
+            _ => None,
+        };
+        let flags = parse(Program::Sbatch, "--mem=2 -p2").unwrap().0;
+        let options = flags.over(Options::from_environment(Program::Sbatch, &variable));
+        assert_eq!(describe(&options), "mem=2 partition=2 qos=1");
+        assert_eq!(options.place(Opt::Qos), "SBATCH_QOS (--qos)");
+    }
+
+    #[test]
+    fn no_command_has_a_name_twice() {
+        for program in [Program::Sbatch, Program::Srun, Program::Salloc] {
+            let mut seen = std::collections::BTreeSet::new();
+            for definition in program.definitions() {
+                let names = definition.names.iter().map(|name| (*name).to_owned());
+                for name in names.chain(definition.short.map(String::from)) {
+                    assert!(seen.insert(name.clone()), "{program:?} {name}");
+                }
+            }
+        }
+    }
 }

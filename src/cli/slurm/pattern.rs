@@ -1,0 +1,115 @@
+//! The file name patterns of `--output`, `--error` and `--input`, such as `%x-%6j.out`.
+
+/// Slurm pads a number to at most this many digits.
+const MAX_WIDTH: usize = 10;
+/// The value of `%a` in a job that is not an array.
+pub const NO_ARRAY_INDEX: u64 = 4_294_967_294;
+
+/// The value of one `%` symbol.
+#[derive(Clone, Debug)]
+pub enum Field {
+    /// A number, which a width in the pattern pads with zeros.
+    Number(u64),
+    Text(String),
+}
+
+/// What the symbols in the name of a batch script's file stand for.
+pub struct BatchNames<'a> {
+    pub job_name: &'a str,
+    pub user: &'a str,
+    pub is_array: bool,
+    /// Whether each task of the array has its own job id. If not, `%j` is written like `12_3`.
+    pub numbered_tasks: bool,
+}
+
+/// Replaces each `%` symbol by the value that `field` gives for its letter. An unknown symbol stays as it is.
+pub fn expand(pattern: &str, field: &dyn Fn(char) -> Option<Field>) -> String {
+    replace(pattern, &str::to_owned, &|letter, width| match field(letter)? {
+        Field::Number(number) => Some(format!("{number:0width$}")),
+        Field::Text(text) => Some(text),
+    })
+}
+
+/// Converts a pattern to a path for [`StdioFiles`](crate::model::StdioFiles), in which the worker fills in the ids.
+pub fn to_stdio_path(pattern: &str, names: &BatchNames<'_>) -> String {
+    replace(pattern, &escape, &|letter, width| {
+        let id =
+            |name| if width > 0 { format!("{{{name}:{width}}}") } else { format!("{{{name}}}") };
+        Some(match letter {
+            'j' | 'J' if names.numbered_tasks => id("number"),
+            'j' | 'J' if names.is_array => id("job") + "_{task}",
+            'j' | 'J' | 'A' => id("job"),
+            'a' if names.is_array => id("task"),
+            'a' => NO_ARRAY_INDEX.to_string(),
+            'n' | 't' => id("node"),
+            'N' => String::from("{worker}"),
+            's' => String::from("batch"),
+            'u' => escape(names.user),
+            'x' => escape(names.job_name),
+            _ => return None,
+        })
+    })
+}
+
+/// Escapes text for a path in [`StdioFiles`](crate::model::StdioFiles).
+pub fn escape(text: &str) -> String {
+    text.replace('{', "{{").replace('}', "}}")
+}
+
+/// Converts a pattern's plain text with `literal`, and its symbols with `symbol`, which gets the letter and the width. As in Slurm,
+/// a backslash anywhere turns all symbols off.
+fn replace(
+    pattern: &str,
+    literal: &dyn Fn(&str) -> String,
+    symbol: &dyn Fn(char, usize) -> Option<String>,
+) -> String {
+    if pattern.contains('\\') {
+        return literal(&pattern.replace('\\', ""));
+    }
+    let (mut result, mut rest) = (String::new(), pattern);
+    while let Some((text, after)) = rest.split_once('%') {
+        result += &literal(text);
+        let mut letters = after.trim_start_matches(|c: char| c.is_ascii_digit()).chars();
+        let digits = &after[..after.len() - letters.as_str().len()];
+        let width = if digits.is_empty() { 0 } else { digits.parse().unwrap_or(MAX_WIDTH) };
+        let value = match letters.next() {
+            Some('%') if digits.is_empty() => Some(String::from("%")),
+            Some(letter) => symbol(letter, width.min(MAX_WIDTH)),
+            None => None,
+        };
+        rest = if value.is_some() { letters.as_str() } else { after };
+        result += value.as_deref().unwrap_or("%");
+    }
+    result + &literal(rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn symbols_become_placeholders() {
+        let array =
+            BatchNames { job_name: "{%j}", user: "ann", is_array: true, numbered_tasks: true };
+        for (pattern, expected) in [
+            ("%A_%3a-%j.%N", "{job}_{task:3}-{number}.{worker}"),
+            ("%x/%u/{a}", "{{%j}}/ann/{{a}}"),
+            ("%99j %%j %q %5 %", "{number:10} %j %q %5 %"),
+            (r"\%j", "%j"),
+        ] {
+            assert_eq!(to_stdio_path(pattern, &array), expected);
+        }
+        let plain = BatchNames { numbered_tasks: false, ..array };
+        assert_eq!(to_stdio_path("%j", &plain), "{job}_{task}");
+    }
+
+    #[test]
+    fn only_numbers_are_padded() {
+        let field = |letter| match letter {
+            'j' => Some(Field::Number(12)),
+            'x' => Some(Field::Text(String::from("a"))),
+            _ => None,
+        };
+        assert_eq!(expand("%4j-%4x-%z", &field), "0012-a-%z");
+    }
+}

@@ -1,0 +1,181 @@
+//! `sbatch`: submits a batch script.
+
+use std::{fs, io, time::Duration};
+
+use tokio::time::{Instant, sleep};
+
+use crate::api::{Api, Consistency, EndingView, ErrorKind, JobView, TaskFilter};
+use crate::cli::slurm::context::{Context, print, variable, warn};
+use crate::cli::slurm::directives;
+use crate::cli::slurm::job::{self, Work};
+use crate::cli::slurm::options::{Opt, Options, Program};
+use crate::cli::submit::{context::script_path, read_text};
+use crate::cli::{Failure, code, outage::MAX_OUTAGE};
+use crate::model::submit_context::STDIN_SCRIPT;
+use crate::model::submit_context::script::{ScriptCommand, normalize};
+use crate::model::{Bytes, JobId, JobSpec, TaskState};
+use crate::telemetry::{print_stderr, sanitize::sanitize};
+
+/// Timeout of one long poll for the job's end.
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const TASKS_PER_PAGE: u32 = 1000;
+
+struct Script {
+    /// The default name of the job.
+    name: String,
+    /// The script's file as the user typed it, or `-` if there is none.
+    file: String,
+    text: String,
+}
+
+pub async fn run(args: Vec<String>) -> Result<(), Failure> {
+    let (flags, words) = Options::from_args(Program::Sbatch, &args)?;
+    if flags.print_help_or_version()? {
+        return Ok(());
+    }
+    let Script { name, file, text } = read_script(&flags, words.first())?;
+    let directives = match flags.has(Opt::Wrap) {
+        true => Options::new(Program::Sbatch),
+        false => directives::parse(if file == STDIN_SCRIPT { "stdin" } else { &file }, &text)?,
+    };
+    if directives.has(Opt::Wrap) {
+        return Err(directives
+            .invalid(Opt::Wrap, "is not allowed in a script; put the command in the script"));
+    }
+    let options =
+        flags.over(Options::from_environment(Program::Sbatch, &variable).over(directives));
+    options.check_support()?;
+    if directives::lines(&text, "#DRIGS").next().is_some() && !options.has(Opt::Quiet) {
+        warn("sbatch", "`#DRIGS` lines are ignored; use `drigs submit` for them");
+    }
+    let command =
+        ScriptCommand { name: &name, text: &text, args: words.get(1..).unwrap_or_default() }
+            .encode();
+    let work = Work { name, command, script: Some(script_path(&file)) };
+    let context = Context::connect()?;
+    let Some(id) = job::submit(&context, &options, work, |_| ()).await? else { return Ok(()) };
+    match (options.has(Opt::Parsable), options.has(Opt::Quiet)) {
+        (true, _) => print(&format!("{id}\n"))?,
+        (false, false) => print(&format!("Submitted batch job {id}\n"))?,
+        (false, true) => {}
+    }
+    if options.has(Opt::Wait) { wait(&context.client, id).await } else { Ok(()) }
+}
+
+/// Reads the script from `--wrap`, from the named file, or else from standard input.
+fn read_script(flags: &Options, file: Option<&String>) -> Result<Script, Failure> {
+    let unnamed =
+        |name: &str, text| Script { name: name.to_owned(), file: STDIN_SCRIPT.to_owned(), text };
+    let read = |name: &str, source: &mut dyn io::Read| match read_text(name, source) {
+        Ok(text) => Ok(normalize(&text)),
+        Err(error) => Err(Failure::failed(error.to_string())),
+    };
+    let script = match (flags.has(Opt::Wrap), file) {
+        (true, Some(word)) => {
+            return Err(Failure::failed(format!(
+                "--wrap takes no script or arguments, but got `{word}`; put the whole command in quotes"
+            )));
+        }
+        (true, None) => {
+            unnamed("wrap", format!("#!/bin/sh\n{}\n", flags.text(Opt::Wrap).unwrap_or_default()))
+        }
+        (false, Some(file)) if file == ":" => {
+            return Err(Failure::failed(
+                "heterogeneous jobs (`:`) are not supported: submit each component as a separate job",
+            ));
+        }
+        (false, Some(file)) if file != STDIN_SCRIPT => {
+            let mut opened = fs::File::open(file)
+                .map_err(|error| Failure::failed(format!("Unable to open file {file}: {error}")))?;
+            let name = file.rsplit('/').next().unwrap_or(file).to_owned();
+            Script { name, file: file.clone(), text: read(file, &mut opened)? }
+        }
+        (false, _) => unnamed("sbatch", read("stdin", &mut io::stdin())?),
+    };
+    let problem = match script.text.as_str() {
+        text if text.trim().is_empty() => String::from("the batch script is empty"),
+        text if !text.starts_with("#!") => String::from(
+            "the batch script must start with `#!` and an interpreter, such as `#!/bin/bash`",
+        ),
+        text if text.contains('\0') => {
+            String::from("the batch script contains a NUL byte; run a binary with --wrap")
+        }
+        text if text.len() > JobSpec::MAX_WORD => format!(
+            "the batch script is {}; the limit is 128K. Move its data or code to another file",
+            Bytes(text.len() as u64)
+        ),
+        _ => return Ok(script),
+    };
+    Err(Failure::failed(problem))
+}
+
+/// Waits for the job's end, also while the cluster has no leader, and fails with the job's exit code.
+async fn wait(api: &dyn Api, id: JobId) -> Result<(), Failure> {
+    let mut last_reply = Instant::now();
+    loop {
+        let result = match api.wait(vec![id], POLL_TIMEOUT).await {
+            Ok(mut reply) if reply.done => match reply.jobs.pop() {
+                Some(job) => exit_code(api, &job).await.map(Some),
+                None => Ok(Some(code::FAILED)),
+            },
+            Ok(_) => Ok(None),
+            Err(error) => Err(error.into()),
+        };
+        match result {
+            Ok(Some(0)) => return Ok(()),
+            Ok(Some(code)) => return Err(Failure::quiet(code)),
+            Ok(None) => last_reply = Instant::now(),
+            Err(failure) if is_temporary(&failure) && last_reply.elapsed() < MAX_OUTAGE => {
+                sleep(RETRY_INTERVAL).await
+            }
+            Err(failure) => {
+                let message = format!(
+                    "cannot wait for job {id}, which was not cancelled: {}",
+                    failure.message
+                );
+                return Err(Failure { message, ..failure });
+            }
+        }
+    }
+}
+
+fn is_temporary(failure: &Failure) -> bool {
+    matches!(failure.kind, Some(ErrorKind::Unavailable | ErrorKind::Overloaded))
+}
+
+/// Returns the exit code of a finished job. As in Slurm, that is the highest code among an array's tasks, and 1 for a job that was
+/// killed or never started.
+async fn exit_code(api: &dyn Api, job: &JobView) -> Result<u8, Failure> {
+    if job.status == TaskState::Completed {
+        return Ok(0);
+    }
+    let code_of =
+        |ended: &EndingView| u8::try_from(ended.exit_code.filter(|_| ended.signal.is_none())?).ok();
+    let mut highest = job.ended.as_ref().and_then(code_of);
+    if let Some(EndingView { exit_code: None, signal: None, message: Some(message), .. }) =
+        &job.ended
+    {
+        // The job may have no output file that could tell the user why it failed.
+        print_stderr(format_args!(
+            "sbatch: job {} {}: {}",
+            job.job_id,
+            job.status,
+            sanitize(message)
+        ));
+    }
+    let mut after = None;
+    while job.tasks.failed > 1 {
+        let states = vec![TaskState::Failed];
+        let filter =
+            TaskFilter { job: job.job_id, index: None, states, limit: TASKS_PER_PAGE, after };
+        let page = api.tasks(filter, Consistency::Linearizable).await?;
+        highest =
+            highest.max(page.tasks.iter().filter_map(|task| code_of(task.ended.as_ref()?)).max());
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    Ok(highest.unwrap_or(0).max(code::FAILED))
+}

@@ -1,0 +1,450 @@
+//! `drigs submit` for a script that was written for Slurm.
+//!
+//! A script that calls `srun` is submitted as `sbatch` would submit it. Any other script with `#SBATCH` lines keeps the behaviour of
+//! a DRIGS job: it runs on each of its nodes, gets only the active Python environment, and an unsupported option is a warning.
+//! [`spec::read_script`] translates the options that have a DRIGS flag, and this module adds the others.
+
+use crate::api::Consistency;
+use crate::cli::Failure;
+use crate::cli::slurm::context::variable;
+use crate::cli::slurm::options::{Opt, Options, Program, Source};
+use crate::cli::slurm::resources::{self, Demand};
+use crate::cli::slurm::translation::{Submitter, Translation};
+use crate::cli::slurm::{constraint, directives, timing};
+use crate::model::submit_context::script::{ScriptCommand, normalize};
+use crate::model::{Backend, Capabilities, JobSpec, NodeRequirements, StdioFiles, is_default};
+use crate::spec::{self, Draft, Nodes, Span};
+
+/// The feature level (the version that all controllers support) from which a cluster stores a job's batch settings.
+const BATCH_LEVEL: u32 = 11;
+
+/// The options that have a DRIGS flag with the same meaning.
+const WITH_FLAG: [Opt; 21] = [
+    Opt::Array,
+    Opt::Begin,
+    Opt::Chdir,
+    Opt::CpusPerTask,
+    Opt::Dependency,
+    Opt::Exclude,
+    Opt::Export,
+    Opt::Gpus,
+    Opt::GpusPerNode,
+    Opt::Gres,
+    Opt::Hold,
+    Opt::JobName,
+    Opt::MailType,
+    Opt::MailUser,
+    Opt::Mem,
+    Opt::NodeList,
+    Opt::Nodes,
+    Opt::Partition,
+    Opt::Priority,
+    Opt::Signal,
+    Opt::Time,
+];
+
+/// The options that have a meaning only for `sbatch` or for steps.
+const FOR_SBATCH: [Opt; 11] = [
+    Opt::Clusters,
+    Opt::Distribution,
+    Opt::ExportFile,
+    Opt::GetUserEnv,
+    Opt::GpuBind,
+    Opt::Help,
+    Opt::NtasksPerCore,
+    Opt::TestOnly,
+    Opt::Version,
+    Opt::Wait,
+    Opt::Wrap,
+];
+
+/// A script that is being submitted.
+pub struct SlurmScript<'a> {
+    /// The script's name in errors.
+    pub file: &'a str,
+    pub text: &'a str,
+    pub args: &'a [String],
+    /// The settings from the flags of `drigs submit`, which override the script's.
+    pub flags: &'a Draft,
+}
+
+impl SlurmScript<'_> {
+    /// Whether the script has `#SBATCH` lines or calls `srun`.
+    pub fn is_for_slurm(&self) -> bool {
+        self.has_directives() || self.calls_srun()
+    }
+
+    /// Reads the script's settings. Build the job from the result's draft, and then call [`complete`].
+    pub async fn translate(&self, submitter: Submitter<'_>) -> Result<Translation, Failure> {
+        let as_usage = |failure: Failure| {
+            if failure.kind.is_none() { Failure::usage(failure.message) } else { failure }
+        };
+        let mut translation = self.translate_for_cluster(submitter).await.map_err(as_usage)?;
+        if !translation.draft.files.is_empty() || translation.draft.remote.files.is_some() {
+            translation.use_relative_paths();
+        }
+        Ok(translation)
+    }
+
+    async fn translate_for_cluster(
+        &self,
+        submitter: Submitter<'_>,
+    ) -> Result<Translation, Failure> {
+        let calls_srun = self.calls_srun();
+        if calls_srun && supports_steps(submitter).await? {
+            return self.with_steps(submitter).await;
+        }
+        let mut translation = self.without_steps(submitter, !calls_srun).await?;
+        // The script did not ask for several nodes, so it does not expect to run on each of them.
+        if translation.shape.nodes > 1 && !translation.options.has(Opt::Nodes) {
+            translation = match supports_steps(submitter).await? {
+                true => return self.with_steps(submitter).await,
+                false => self.without_steps(submitter, false).await?,
+            };
+        }
+        if calls_srun {
+            translation.warnings.push(String::from(
+                "`srun` works only after the controllers and workers are upgraded",
+            ));
+        }
+        Ok(translation)
+    }
+
+    async fn with_steps(&self, submitter: Submitter<'_>) -> Result<Translation, Failure> {
+        let directives = directives::parse(self.file, &normalize(self.text))?;
+        let mut options = Options::from_environment(Program::Sbatch, &variable).over(directives);
+        if let Some(refusal) = options.refusals().next() {
+            return Err(Failure::usage(refusal));
+        }
+        let warnings: Vec<String> = options.warnings().collect();
+        let script =
+            spec::read_script_with(self.file, self.text, self.args, &variable, &mut |_, _| {
+                Vec::new()
+            })?;
+        let mut given = self.flags_over(Draft { slurm: None, ..script.draft });
+        apply_overrides(&mut given, &mut options)?;
+        let cpus = given.cpus;
+        let mut translation = self.translate_options(submitter, options, given).await?;
+        if let Some(cpus) = cpus {
+            let tasks = translation.shape.tasks.unwrap_or(1).div_ceil(translation.shape.nodes);
+            translation
+                .options
+                .set(Opt::CpusPerTask, &(cpus.0 / 1000 / u64::from(tasks)).max(1).to_string());
+        }
+        translation.enable_steps(submitter)?;
+        translation.warnings.extend(warnings);
+        Ok(translation)
+    }
+
+    /// Translates the script into a job that runs on each of its nodes. With `may_add_nodes`, the job gets more than one node if
+    /// its tasks need them.
+    async fn without_steps(
+        &self,
+        submitter: Submitter<'_>,
+        may_add_nodes: bool,
+    ) -> Result<Translation, Failure> {
+        let mut options = Options::new(Program::Sbatch);
+        let mut select = |words: Vec<String>, span: &Span| take_options(&words, span, &mut options);
+        let script =
+            spec::read_script_with(self.file, self.text, self.args, &variable, &mut select)?;
+        let (mut given, mut warnings) = (self.flags_over(script.draft), script.warnings);
+        warnings.extend(options.warnings());
+        warnings
+            .extend(options.refusals().map(|refusal| format!("{refusal}. The option is ignored")));
+        // An amount per task or for a whole node is computed from the option, unless a later line or a flag replaced it.
+        let is_from = |field, option| {
+            given.places.get(field).is_some_and(|it| it.to_string() == options.place(option))
+        };
+        let (cpus_from_option, memory_from_option) =
+            (is_from("cpus", Opt::CpusPerTask), is_from("memory", Opt::Mem));
+        if cpus_from_option && options.count(Opt::CpusPerTask).is_ok() {
+            given.cpus = None;
+            options.remove(Opt::CpusPerGpu);
+        }
+        if memory_from_option && given.memory.is_some_and(|size| size.0 == 0) {
+            given.memory = None;
+            options.remove(Opt::MemPerCpu);
+            options.remove(Opt::MemPerGpu);
+        }
+        let cpus_per_task =
+            options.text(Opt::CpusPerTask).filter(|_| given.cpus.is_none()).map(str::to_owned);
+        apply_overrides(&mut given, &mut options)?;
+        let needs_nodes =
+            [Opt::Ntasks, Opt::NodeList, Opt::NodeFile].into_iter().any(|it| options.has(it));
+        let is_distributed =
+            given.backend == Some(Backend::Distributed) || given.distribution.world_size.is_some();
+        if !options.has(Opt::Nodes)
+            && (is_distributed || given.nodes.is_some() || !may_add_nodes || !needs_nodes)
+        {
+            options.set(Opt::Nodes, "1");
+            options.remove(Opt::NodeList);
+            if options.has(Opt::NtasksPerNode) {
+                options.remove(Opt::Ntasks);
+            }
+        }
+        warnings.extend(drop_unknown_constraint(submitter, &mut options).await?);
+        let tasks_per_node = options.count(Opt::NtasksPerNode)?;
+        let mut translation = self.translate_options(submitter, options, given).await?;
+        let Translation { draft, shape, .. } = &mut translation;
+        if let Some(slurm) = &mut draft.slurm {
+            (slurm.tasks, slurm.tasks_per_node) = (shape.tasks, tasks_per_node);
+        }
+        if shape.tasks.is_some_and(|tasks| tasks > shape.nodes) {
+            let cpus = cpus_per_task.unwrap_or_else(|| String::from("1"));
+            draft.env.entry(String::from("SLURM_CPUS_PER_TASK")).or_insert(cpus);
+        }
+        if shape.tasks.is_some() && shape.nodes > 1 {
+            warnings.push(format!(
+                "{}: the script runs once on each node, because it does not call `srun`",
+                self.file
+            ));
+        }
+        translation.warnings.splice(..0, warnings);
+        Ok(translation)
+    }
+
+    /// Translates `options` under the settings in `given`. The job's name is the file's name only if nothing else gives one.
+    async fn translate_options(
+        &self,
+        submitter: Submitter<'_>,
+        options: Options,
+        mut given: Draft,
+    ) -> Result<Translation, Failure> {
+        if options.text(Opt::JobName).is_some() && !given.places.contains_key("name") {
+            given.name = None;
+        }
+        Box::pin(Translation::new(submitter, options, given)).await
+    }
+
+    /// Merges the flags with the script's settings. A GPU count in the flags replaces the script's, whether total or per node.
+    fn flags_over(&self, mut script: Draft) -> Draft {
+        if self.flags.gpus.or(self.flags.gpus_per_node).is_some() {
+            (script.gpus, script.gpus_per_node) = (None, None);
+        }
+        self.flags.clone().over(script)
+    }
+
+    fn has_directives(&self) -> bool {
+        directives::lines(&normalize(self.text), "#SBATCH").next().is_some()
+    }
+
+    /// Whether the script's code names `srun`, other than in text that it prints. Code in another language than a shell's counts
+    /// only if the script has `#SBATCH` lines.
+    fn calls_srun(&self) -> bool {
+        let text = normalize(self.text);
+        let is_shell = ScriptCommand { name: self.file, text: &text, args: &[] }.is_shell();
+        let code = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
+        let mut commands =
+            code.filter_map(|line| line.split(" #").next()).flat_map(simple_commands);
+        (is_shell || self.has_directives()) && commands.any(names_srun)
+    }
+}
+
+/// Adds the batch settings to the job, and removes those that the cluster does not support yet. Returns the warnings for the user.
+pub async fn complete(
+    translation: Translation,
+    spec: &mut JobSpec,
+    submitter: Submitter<'_>,
+) -> Result<Vec<String>, Failure> {
+    translation.complete(spec).map_err(|failure| Failure::usage(failure.message))?;
+    let mut warnings = translation.warnings;
+    let Some(mut batch) = spec.batch.take() else { return Ok(warnings) };
+    // The submitter's directory need not exist on the workers.
+    batch.stdio.optional = !is_default(&batch.stdio);
+    if batch.steps.is_none() && submitter.api.cluster().await?.feature_level < BATCH_LEVEL {
+        if !is_default(&batch.stdio) || !is_default(&batch.nodes) || batch.no_requeue {
+            warnings.push(String::from(
+                "output files, --exclusive, --mem=0, --constraint, --nodelist and --no-requeue are ignored until all controllers are upgraded; use `drigs logs` to read the job's output",
+            ));
+        }
+        return Ok(warnings);
+    }
+    if batch.steps.is_none()
+        && !is_default(&batch.stdio)
+        && capable_workers(submitter).await?.contains(&false)
+    {
+        batch.stdio = StdioFiles::default();
+        warnings.push(String::from(
+            "output files are not written until all workers are upgraded; use `drigs logs` to read the job's output",
+        ));
+    }
+    spec.batch = (!is_default(&*batch)).then_some(batch);
+    Ok(warnings)
+}
+
+async fn supports_steps(submitter: Submitter<'_>) -> Result<bool, Failure> {
+    let workers = capable_workers(submitter).await?;
+    Ok((workers.is_empty() || workers.contains(&true))
+        && submitter.api.cluster().await?.feature_level >= BATCH_LEVEL)
+}
+
+/// Returns for each worker whether it supports steps and output files.
+async fn capable_workers(submitter: Submitter<'_>) -> Result<Vec<bool>, Failure> {
+    let workers = submitter.api.workers(Consistency::Linearizable).await?;
+    Ok(workers.iter().map(|worker| worker.capabilities.contains(Capabilities::BATCH)).collect())
+}
+
+/// Removes a `--constraint` that no worker satisfies, such as one for the features of another cluster, and returns a warning.
+async fn drop_unknown_constraint(
+    submitter: Submitter<'_>,
+    options: &mut Options,
+) -> Result<Option<String>, Failure> {
+    let Some(text) = options.text(Opt::Constraint) else { return Ok(None) };
+    let workers = submitter.api.workers(Consistency::Linearizable).await?;
+    let reason = match constraint::parse(text, options.text(Opt::Nodes) != Some("1")) {
+        Ok(features) => {
+            let nodes = NodeRequirements { features, ..NodeRequirements::default() };
+            if workers.is_empty() || workers.iter().any(|worker| nodes.has_features(&worker.labels))
+            {
+                return Ok(None);
+            }
+            format!("no worker has labels that match `{text}`")
+        }
+        Err(reason) => reason,
+    };
+    let warning = format!("{} is ignored: {reason}", options.place(Opt::Constraint));
+    options.remove(Opt::Constraint);
+    Ok(Some(warning))
+}
+
+/// Moves the options of one `#SBATCH` line that have no DRIGS flag to `options`, and returns the remaining words. CPUs and memory
+/// go both ways, because their meaning depends on other options.
+fn take_options(mut words: &[String], span: &Span, options: &mut Options) -> Vec<String> {
+    let (source, mut remaining) = (Source::Directive(span.to_string()), Vec::new());
+    while let Some(first) = words.first() {
+        let (before, mut parsed) = (words, Options::new(Program::Sbatch));
+        if !parsed.parse_next(&mut words, &source).unwrap_or(false) {
+            words = &before[1..];
+            remaining.push(first.clone());
+            continue;
+        }
+        for (option, value) in parsed.iter() {
+            let value = if first.starts_with("--") { value } else { value.trim_start_matches('=') };
+            let flag = |value: &str| match option {
+                Opt::Hold => String::from("--hold"),
+                _ => format!("--{}={value}", option.name()),
+            };
+            let flags: Vec<String> = match option {
+                Opt::Gres => value.split(',').map(flag).collect(),
+                _ => vec![flag(value)],
+            };
+            let has_flag = match option {
+                Opt::Partition | Opt::NodeList if value.contains([',', '[']) => false,
+                Opt::Time if timing::time_limit(value) == Ok(None) => false,
+                Opt::Begin | Opt::Dependency | Opt::Signal => {
+                    spec::read_sbatch_options(&flags, span).is_ok()
+                }
+                _ => WITH_FLAG.contains(&option) || FOR_SBATCH.contains(&option),
+            };
+            options.remove(option);
+            if !has_flag || matches!(option, Opt::CpusPerTask | Opt::Mem) {
+                options.insert(option, value, source.clone());
+            }
+            if has_flag {
+                remaining.extend(flags);
+            }
+        }
+    }
+    remaining
+}
+
+/// Makes the options agree with the resources in `given`, which override them. The other resources are then computed from these.
+fn apply_overrides(given: &mut Draft, options: &mut Options) -> Result<(), Failure> {
+    if let Some(Nodes::Count(nodes @ 1..)) = given.nodes {
+        options.set(Opt::Nodes, &nodes.to_string());
+        // A flag may ask for fewer nodes than the script's tasks need.
+        if let (Some(tasks), Some(each)) =
+            (options.count(Opt::Ntasks)?, options.count(Opt::NtasksPerNode)?)
+            && tasks.div_ceil(each) > nodes
+        {
+            options.remove(Opt::Ntasks);
+        }
+    }
+    if given.gpus.or(given.gpus_per_node).is_some() {
+        for option in [Opt::Gpus, Opt::GpusPerNode, Opt::GpusPerTask] {
+            let model = options.parse(option, resources::gpus)?.and_then(|(model, _)| model);
+            given.gpu_model = given.gpu_model.take().or(model);
+        }
+        let model =
+            options.parse(Opt::Gres, resources::gres)?.flatten().and_then(|(model, _)| model);
+        given.gpu_model = given.gpu_model.take().or(model);
+        let has_tasks = options.has(Opt::Ntasks) || options.has(Opt::NtasksPerNode);
+        [Opt::Gpus, Opt::GpusPerNode, Opt::Gres]
+            .into_iter()
+            .for_each(|option| options.remove(option));
+        let (option, count) =
+            given.gpus_per_node.map_or((Opt::Gpus, given.gpus), |it| (Opt::GpusPerNode, Some(it)));
+        options.set(option, &count.unwrap_or(0).to_string());
+        if has_tasks || count == Some(0) {
+            options.remove(Opt::GpusPerTask);
+        }
+        if count == Some(0) {
+            given.gpu_model = None;
+            [Opt::CpusPerGpu, Opt::MemPerGpu, Opt::NtasksPerGpu]
+                .into_iter()
+                .for_each(|it| options.remove(it));
+        }
+    }
+    if let Some(cpus) = given.cpus {
+        [Opt::CpusPerTask, Opt::CpusPerGpu].into_iter().for_each(|option| options.remove(option));
+        options.set(Opt::MinCpus, &cpus.0.div_ceil(1000).max(1).to_string());
+    }
+    if let Some(memory) = given.memory {
+        [Opt::Mem, Opt::MemPerCpu, Opt::MemPerGpu]
+            .into_iter()
+            .for_each(|option| options.remove(option));
+        if memory.0 > 0 {
+            options.set(Opt::Mem, &format!("{}B", memory.0));
+        }
+    }
+    Demand::from_options(options).map(drop)
+}
+
+/// Splits a line of shell code at the operators that start another command. Quotes are not considered.
+fn simple_commands(line: &str) -> impl Iterator<Item = &str> {
+    line.split([';', '&', '|', '`']).flat_map(|part| part.split("$("))
+}
+
+fn names_srun(command: &str) -> bool {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"_./-".contains(c);
+    let words = command.split(is_separator).filter(|word| !word.is_empty());
+    let mut words = words.take_while(|word| !["echo", "printf", "print"].contains(word));
+    words.any(|word| word == "srun" || word.ends_with("/bin/srun"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_calls_of_srun_count() {
+        for (text, expected) in [
+            ("srun python train.py", true),
+            ("cd x && time srun -l hostname", true),
+            ("LAUNCH=\"srun --wait=60\"", true),
+            ("echo $(srun hostname)", true),
+            ("#!/usr/bin/python3\n#SBATCH -N2\nrun(['srun', 'x'])", true),
+            ("#!/usr/bin/python3\n'''Replaces srun.'''", false),
+            ("# srun x\nls # srun", false),
+            ("echo \"no srun here\"", false),
+            ("./my-srun srun.log", false),
+        ] {
+            let script = SlurmScript { file: "job", text, args: &[], flags: &Draft::default() };
+            assert_eq!(script.calls_srun(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn options_without_a_flag_are_taken_from_a_directive() {
+        let line = "-J=a --job b -Hc4 -p a,b -n 2 --gres=gpu:1,nvme:9 --new x -t 0-0 -d afterok:1_2 -o out";
+        let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        let mut options = Options::new(Program::Sbatch);
+        let remaining = take_options(&words, &Span::new("job.sh:2"), &mut options).join(" ");
+        assert_eq!(
+            remaining,
+            "--job-name=a --job-name=b --cpus-per-task=4 --hold --gres=gpu:1 --gres=nvme:9 --new x"
+        );
+        let taken: Vec<&str> = options.iter().map(|(option, _)| option.name()).collect();
+        assert_eq!(taken, ["cpus-per-task", "dependency", "ntasks", "output", "partition", "time"]);
+    }
+}

@@ -1,0 +1,185 @@
+//! The program that a worker starts in place of a job's command: `drigs slurm job-wrapper [OPTION] -- COMMAND…`. It adds the
+//! `SLURM_*` variables and Slurm's commands to the environment, and replaces itself with the command.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    ffi::{OsStr, OsString},
+    io::{self, Read as _},
+    os::unix::{ffi::OsStrExt as _, process::CommandExt as _},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    sync::mpsc,
+    thread,
+    time::Duration,
+};
+
+use rustix::process::{getgid, getpriority_process, getuid};
+
+use crate::cli::Failure;
+use crate::cli::slurm::context::{variable, warn};
+use crate::cli::slurm::install;
+use crate::cli::slurm::nodes::{self, Node};
+use crate::cli::slurm::variables::{self, Placement};
+use crate::model::{AllocatedNode, AttemptId};
+use crate::rpc::account::current_user;
+
+/// The subcommand of `drigs slurm` that starts a job's command.
+pub const JOB_WRAPPER: &str = "job-wrapper";
+/// The subcommand of `drigs slurm` that starts a task of a step. It only puts Slurm's commands on the path.
+pub const TASK_WRAPPER: &str = "task-wrapper";
+/// The wrapper option that adds the variables of the user's login shell, where the job does not set them.
+pub const LOGIN: &str = "--login";
+/// Like [`LOGIN`], but the login shell's `PATH` also replaces the worker's.
+pub const LOGIN_WITH_PATH: &str = "--login-with-path";
+/// The directory in a job's `DRIGS_TMPDIR` that holds the links for Slurm's commands.
+pub const COMMANDS_DIR: &str = "slurm-commands";
+
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
+const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+
+/// Runs the wrapper `name`. Returns only if the command cannot be started.
+pub fn run(name: &str, args: &[OsString]) -> Failure {
+    let split = args.iter().position(|arg| arg == "--").map(|index| args.split_at(index));
+    let Some((options, [_, program, args @ ..])) = split else {
+        return Failure::usage("expected `--` and a command");
+    };
+    let mut added = BTreeMap::new();
+    if let Some(option) = options.iter().find(|it| *it == LOGIN || *it == LOGIN_WITH_PATH) {
+        match login_environment() {
+            Ok(login) => added = login,
+            Err(error) => warn(name, &format!("cannot read the login environment: {error}")),
+        }
+        let replaces_path = option == LOGIN_WITH_PATH;
+        added.retain(|name, _| env::var_os(name).is_none() || (name == "PATH" && replaces_path));
+    }
+    if name == JOB_WRAPPER {
+        let Some(variables) = script_variables() else {
+            return Failure::failed("the DRIGS_* variables of a job with steps are missing");
+        };
+        added.extend(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
+    }
+    let path = added.remove(OsStr::new("PATH")).or_else(|| env::var_os("PATH"));
+    let path = path.unwrap_or_else(|| DEFAULT_PATH.into());
+    let own = |name| env::var_os(name).map(PathBuf::from).unwrap_or_default();
+    let path = path_with_commands(&path, &own("DRIGS_TMPDIR"), &own("DRIGS_PROGRAM"))
+        .unwrap_or_else(|error| {
+            warn(name, &format!("cannot create srun and the other Slurm commands: {error}"));
+            path
+        });
+    let error = Command::new(program).args(args).envs(added).env("PATH", path).exec();
+    let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
+    Failure::new(code, format!("cannot run `{}`: {error}", program.to_string_lossy()))
+}
+
+/// Creates Slurm's commands in `tmpdir` as links to `program`, and returns `path` with their directory added. The directory comes
+/// before the first that has another `srun`, or else last, so that it hides nothing but a real Slurm.
+pub fn path_with_commands(path: &OsStr, tmpdir: &Path, program: &Path) -> io::Result<OsString> {
+    if !tmpdir.is_absolute() || !program.is_absolute() {
+        return Err(io::Error::other("DRIGS_TMPDIR or DRIGS_PROGRAM is not set"));
+    }
+    let commands = tmpdir.join(COMMANDS_DIR);
+    install::create_links(&commands, program)?;
+    let mut dirs: Vec<PathBuf> =
+        env::split_paths(path).filter(|dir| !dir.ends_with(COMMANDS_DIR)).collect();
+    let foreign = dirs.iter().position(|dir| install::is_foreign(&dir.join("srun"), program));
+    dirs.insert(foreign.unwrap_or(dirs.len()), commands);
+    env::join_paths(dirs).map_err(io::Error::other)
+}
+
+/// Returns the variables of a batch script that depend on where it runs. Returns `None` outside a job with steps.
+fn script_variables() -> Option<Vec<(String, String)>> {
+    let nodes: Vec<AllocatedNode> = serde_json::from_str(&variable("DRIGS_NODE_LIST")?).ok()?;
+    let attempt: AttemptId = variable("DRIGS_ATTEMPT_ID")?.parse().ok()?;
+    let names = nodes::host_names(&nodes.iter().map(Node::from).collect::<Vec<_>>());
+    let (node, name) = nodes.first().zip(names.first())?;
+    let placement = Placement {
+        job: attempt.task.job,
+        task: attempt.task.index,
+        number: variable("DRIGS_TASK_NUMBER")?.parse().ok()?,
+        attempt: attempt.number,
+        nodes: &nodes,
+        names: &names,
+    };
+    let mut set = vec![
+        ("SLURMD_NODENAME", name.clone()),
+        ("SLURM_TOPOLOGY_ADDR", name.clone()),
+        ("SLURM_TOPOLOGY_ADDR_PATTERN", String::from("node")),
+        ("SLURM_CPUS_ON_NODE", variables::whole_cpus(node).to_string()),
+        (
+            "SLURM_JOB_USER",
+            variable("DRIGS_JOB_USER").unwrap_or_else(|| current_user().to_string()),
+        ),
+        ("SLURM_JOB_UID", getuid().as_raw().to_string()),
+        ("SLURM_JOB_GID", getgid().as_raw().to_string()),
+        ("SLURM_PRIO_PROCESS", getpriority_process(None).unwrap_or(0).to_string()),
+        ("SLURM_TASK_PID", std::process::id().to_string()),
+    ];
+    let first_task = ["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_GTIDS"];
+    set.extend(first_task.map(|name| (name, String::from("0"))));
+    if node.gpus > 0 {
+        set.push(("SLURM_GPUS_ON_NODE", node.gpus.to_string()));
+        set.push(("SLURM_JOB_GPUS", gpu_indices(node.gpus)));
+    }
+    let set = set.into_iter().map(|(name, value)| (name.to_owned(), value));
+    Some(set.chain(variables::of_job(&variable, &placement)).collect())
+}
+
+/// Returns the indices of the job's GPUs on this node. Counts from 0 if the worker identifies GPUs by UUID.
+fn gpu_indices(count: u32) -> String {
+    let are_indices = |list: &String| list.split(',').all(|index| index.parse::<u32>().is_ok());
+    let from_zero = || (0..count).map(|index| index.to_string()).collect::<Vec<_>>().join(",");
+    variable("CUDA_VISIBLE_DEVICES").filter(are_indices).unwrap_or_else(from_zero)
+}
+
+/// Runs the user's login shell and returns its exported variables.
+fn login_environment() -> io::Result<BTreeMap<OsString, OsString>> {
+    let is_shell = |path: &String| path.ends_with("sh") && Path::new(path).exists();
+    let shell = variable("SHELL").filter(is_shell).unwrap_or_else(|| String::from("/bin/sh"));
+    // A leading `-` in the name makes any shell a login shell. The first NUL ends what the profile itself prints.
+    let mut child = Command::new(&shell)
+        .arg0(format!("-{}", shell.rsplit('/').next().unwrap_or("sh")))
+        .args(["-c", r"printf '\0'; exec env -0"])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()?;
+    let mut output = child.stdout.take().expect("stdout is a pipe");
+    let (sender, receiver) = mpsc::channel();
+    thread::spawn(move || {
+        let mut bytes = Vec::new();
+        sender.send(output.read_to_end(&mut bytes).map(|_| bytes))
+    });
+    let bytes = receiver.recv_timeout(LOGIN_TIMEOUT);
+    let _ = child.kill();
+    let _ = child.wait();
+    let timed_out = format!("`{shell}` did not finish within {} s", LOGIN_TIMEOUT.as_secs());
+    let bytes = bytes.map_err(|_| io::Error::other(timed_out))??;
+    let pair = |entry: &[u8]| {
+        let (name, value) = entry.split_at(entry.iter().position(|byte| *byte == b'=')?);
+        Some((OsStr::from_bytes(name).to_owned(), OsStr::from_bytes(&value[1..]).to_owned()))
+    };
+    Ok(bytes.split(|byte| *byte == 0).skip(1).filter_map(pair).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn the_commands_hide_only_a_real_slurm() {
+        let root = tempfile::tempdir().unwrap();
+        let (real, program) = (root.path().join("real"), Path::new("/opt/drigs"));
+        fs::create_dir(&real).unwrap();
+        fs::write(real.join("srun"), "").unwrap();
+        let extend = |path: String| {
+            let path = path_with_commands(path.as_ref(), root.path(), program).unwrap();
+            path.to_str().unwrap().replace(root.path().to_str().unwrap(), "")
+        };
+        assert_eq!(extend(String::from("/a:/old/slurm-commands")), "/a:/slurm-commands");
+        assert_eq!(extend(format!("/a:{}:/b", real.display())), "/a:/slurm-commands:/real:/b");
+        assert_eq!(fs::read_link(root.path().join("slurm-commands/srun")).unwrap(), program);
+    }
+}
