@@ -11,6 +11,7 @@ use super::declare::{Answer, CallInfo, CallKind, Consistency, Routing, interrupt
 use super::error::{ApiError, ErrorKind, Position};
 use super::metrics::{JobUsageFilter, JobUsageReport, MetricsFilter, MetricsReport};
 use super::notify::{DestinationView, printable_name};
+use super::records::{RecordFilter, RecordPage};
 use super::secret::{SecretOwner, SecretValue, SecretView};
 use super::stream::{Duplex, StreamRequest};
 use super::update::{UpdateRequest, Updated};
@@ -45,6 +46,11 @@ declare_calls! {
 
     Unary ListTasks: fn tasks(filter: TaskFilter, consistency: Consistency) -> TaskPage {
         CallInfo::read(Viewer, "list tasks", consistency)
+    }
+
+    /// Lists many jobs at once, each with its settings and its tasks.
+    Unary ListRecords: fn records(filter: RecordFilter, consistency: Consistency) -> RecordPage {
+        CallInfo::read(Viewer, "list jobs", consistency)
     }
 
     /// Explains why a job or task is waiting, or how it ended.

@@ -24,6 +24,7 @@ pub mod metrics;
 pub mod notify;
 pub mod offline;
 pub mod output;
+pub mod records;
 pub mod secret;
 pub mod services;
 pub mod stamps;

@@ -114,6 +114,10 @@ pub struct WorkerView {
     pub worker_id: String,
     pub name: String,
     pub address: String,
+    /// The address at which other workers reach this one. `address` can be that of the worker's connection instead. Empty if the
+    /// controller is too old to report it.
+    #[serde(skip)]
+    pub node_address: String,
     /// The worker's status: READY, UNWELL (unhealthy: cannot start jobs), DRAINING (tasks are still running), DRAINED or SILENT
     /// (unreachable).
     pub status: String,

@@ -121,6 +121,10 @@ impl Access {
             ) => {
                 owner.user = self.owner(&owner.user, owner.explicit, info.action)?;
             }
+            (Call::ListRecords { filter, .. }, _) if filter.own => {
+                let caller = self.caller.restricted_to().map(UserName::to_string);
+                filter.user = caller.or(filter.user.take());
+            }
             (Call::ActOnJob { request }, Some(user)) => request.by = user.clone(),
             (Call::UpdateJob { request }, Some(user)) => request.by = user.clone(),
             _ => {}
@@ -150,7 +154,7 @@ impl Access {
     fn redact(&self, reply: &mut Reply) {
         let Some(user) = self.caller.restricted_to() else { return };
         match reply {
-            // The only reply that contains a job spec, apart from backups, which are for admins.
+            // The only reply that contains a job's environment, apart from backups, which are for admins.
             Reply::GetJob(detail) if detail.job.user != *user => {
                 submit_context::redact(&mut detail.spec);
             }

@@ -4,6 +4,7 @@
 mod blobs;
 mod changes;
 mod jobs;
+mod records;
 mod tasks;
 mod updates;
 
@@ -100,6 +101,9 @@ impl LocalApi {
             Call::ListJobs { filter, .. } => Reply::ListJobs(jobs.list(filter).await?),
             Call::GetJob { id, .. } => Reply::GetJob(jobs.describe(id).await?),
             Call::ListTasks { filter, .. } => Reply::ListTasks(jobs.list_tasks(filter).await?),
+            Call::ListRecords { filter, .. } => {
+                Reply::ListRecords(Box::pin(records::list(replica, &jobs.planner, filter)).await?)
+            }
             Call::Explain { target, .. } => Reply::Explain(jobs.explain(target).await?),
             Call::ActOnJob { request } => Reply::ActOnJob(changes.act_on_job(request).await?),
             Call::UpdateJob { request } => {

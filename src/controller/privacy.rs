@@ -6,7 +6,7 @@ use crate::api::{
     Api, ApiError, Call, Consistency, EndingView, ErrorKind, JobDetail, JobPage, Reply, WaitAnswer,
 };
 use crate::model::{
-    Explanation, StdioFiles, TaskState, UserName, WaitReason, submit_context::REDACTED,
+    Explanation, JobSpec, StdioFiles, TaskState, UserName, WaitReason, submit_context::REDACTED,
 };
 
 /// Runs a call for a user who is not an admin. If jobs are private, hides the details of other users' jobs.
@@ -22,6 +22,7 @@ pub(super) async fn dispatch(
         Call::Explain { target, consistency } => Some((target.job(), *consistency)),
         Call::GetJob { .. }
         | Call::ListJobs { .. }
+        | Call::ListRecords { .. }
         | Call::Wait { .. }
         | Call::GetEvents { .. } => None,
         _ => return api.dispatch(call).await,
@@ -53,6 +54,13 @@ fn redact(reply: &mut Reply, user: &UserName) {
             let foreign = jobs.iter_mut().filter(|job| job.user != *user);
             foreign.for_each(|job| redact_outcome(&mut job.ended));
         }
+        Reply::ListRecords(page) => {
+            for job in page.jobs.iter_mut().filter(|job| job.user != *user) {
+                redact_spec(&mut job.spec);
+                // A record's working directory can come from the environment.
+                job.spec.working_dir = None;
+            }
+        }
         Reply::ListTasks(page) => {
             page.tasks.iter_mut().for_each(|it| redact_outcome(&mut it.ended))
         }
@@ -69,6 +77,12 @@ fn redact(reply: &mut Reply, user: &UserName) {
 }
 
 fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
+    redact_spec(spec);
+    redact_outcome(&mut job.ended);
+    task_list.iter_mut().for_each(|task| redact_outcome(&mut task.ended));
+}
+
+fn redact_spec(spec: &mut JobSpec) {
     spec.env.values_mut().for_each(|value| REDACTED.clone_into(value));
     // A script's text, with the variables that it sets, is part of the command.
     spec.command = vec![REDACTED.to_owned()];
@@ -82,8 +96,6 @@ fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
     if let Some(remote) = &mut spec.remote {
         remote.files = None;
     }
-    redact_outcome(&mut job.ended);
-    task_list.iter_mut().for_each(|task| redact_outcome(&mut task.ended));
 }
 
 fn redact_outcome(outcome: &mut Option<EndingView>) {

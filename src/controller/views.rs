@@ -211,6 +211,7 @@ pub fn worker(
         worker_id: id.to_string(),
         name: row.name.to_string(),
         address: live.as_ref().map_or_else(|| row.address.clone(), |live| live.peer.clone()),
+        node_address: row.address.clone(),
         status: status.to_owned(),
         reason,
         version: row.version.clone(),

@@ -98,6 +98,27 @@ impl History {
         self.read(move |reader| reader.tasks(&query)).await
     }
 
+    /// Runs the queries in order until `limit` tasks are found, and returns the tasks of each query that ran.
+    pub async fn tasks_of_jobs(
+        &self,
+        queries: Vec<TaskQuery>,
+        mut limit: u32,
+    ) -> Result<Vec<Vec<(TaskId, Task)>>, Error> {
+        self.read(move |reader| {
+            let mut found = Vec::new();
+            for query in queries {
+                let tasks = reader.tasks(&TaskQuery { limit: limit.min(query.limit), ..query })?;
+                limit -= tasks.len() as u32;
+                found.push(tasks);
+                if limit == 0 {
+                    break;
+                }
+            }
+            Ok(found)
+        })
+        .await
+    }
+
     /// Returns the resource usage of finished attempts, grouped as `query` specifies.
     pub async fn usage(&self, query: UsageQuery) -> Result<UsageSums, Error> {
         self.read(move |reader| {

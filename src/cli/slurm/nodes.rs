@@ -3,7 +3,7 @@
 //! Scripts connect to the names in a node list, so each must be a host name or an address. A worker's own name need not be either.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _},
+    net::{IpAddr, Ipv4Addr, ToSocketAddrs as _},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -38,11 +38,10 @@ impl From<&AllocatedNode> for Node {
 
 impl From<&WorkerView> for Node {
     fn from(view: &WorkerView) -> Node {
-        let ip = view.address.parse().map(|socket: SocketAddr| socket.ip().to_string());
         Node {
             worker: view.worker_id.parse().unwrap_or_default(),
             name: view.name.as_str().into(),
-            address: ip.unwrap_or_else(|_| view.address.clone()),
+            address: view.node_address.clone(),
         }
     }
 }

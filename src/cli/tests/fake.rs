@@ -361,6 +361,7 @@ impl Api for Fake {
             worker_id: id.to_owned(),
             name: name.to_owned(),
             address: String::from("10.0.0.5"),
+            node_address: String::from("10.0.0.5"),
             status: status.to_owned(),
             reason: reason.map(str::to_owned),
             version: String::from("0.2.0"),

@@ -8,6 +8,7 @@ use prost::Message;
 
 use super::checks::{Checked, is_set, valid_name, valid_weight, within};
 use super::wire::{Malformed, Wire, invalid};
+use crate::api::records::{JobRecord, RecordFilter, RecordPage, TaskRecord};
 use crate::api::services::{ServiceList, ServiceView};
 use crate::api::{
     ActRequest, Acted, ApiError, BlobFilter, BlobPage, BlobView, Call, ClusterView, Consistency,
@@ -90,6 +91,7 @@ bind! {
     ListJobs(filter, consistency): ListJobsRequest -> one JobPage;
     GetJob(id, consistency): GetJobRequest -> one JobDetail;
     ListTasks(filter, consistency): ListTasksRequest -> one TaskPage;
+    ListRecords(filter, consistency): ListRecordsRequest -> one RecordPage;
     Explain(target, consistency): ExplainRequest -> one Explanation;
     ActOnJob(request): ActOnJobRequest -> one Acted;
     UpdateJob(request): UpdateJobRequest -> one Updated;
@@ -211,6 +213,25 @@ message!(TaskView <=> TaskView {
     started_at: started_at_ms,
     ended_at: ended_at_ms,
 });
+message!(RecordFilter + Consistency <=> ListRecordsRequest {
+    ids where job_ids,
+    user, own, name, archived, from,
+    finished_since: finished_since_ms,
+    limit where page_size,
+} + stale);
+message!(RecordPage <=> RecordPage { jobs, next, now: now_ms });
+message!(JobRecord <=> JobRecord {
+    job_id, user, spec, reason, waits_for, tasks,
+    submitted_at: submitted_at_ms,
+});
+message!(TaskRecord <=> TaskRecord {
+    indices, status, attempt, workers, gpus, stopping, end_reason, exit_code, signal,
+    cpus: milli_cpus,
+    memory: memory_bytes,
+    placed_at: placed_at_ms,
+    started_at: started_at_ms,
+    ended_at: ended_at_ms,
+});
 message!((TargetRef, Consistency) <=> ExplainRequest { target, stale });
 message!(Explanation <=> Explanation {
     target, state, reason, ended, lines, ahead,
@@ -267,7 +288,7 @@ message!(Printed <=> Printed { from, at: at_ms });
 wrapper!(Vec<WorkerView> => WorkerList.workers);
 message!(WorkerView <=> WorkerView {
     worker_id, name, address, status, reason, version, gpus, gpus_used, running, labels, ephemeral,
-    heard_ms_ago, confinement, capabilities,
+    heard_ms_ago, confinement, capabilities, node_address,
     cpus: milli_cpus,
     cpus_used: milli_cpus_used,
     memory: memory_bytes,

@@ -301,6 +301,7 @@ pub fn worker() -> WorkerView {
         worker_id: "w1".into(),
         name: "gpu-1".into(),
         address: "10.0.0.9".into(),
+        node_address: "10.0.1.9".into(),
         status: "DRAINING".into(),
         reason: Some("disk".into()),
         version: "0.2.0".into(),

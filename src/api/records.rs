@@ -1,0 +1,79 @@
+//! The request and response of the call that lists many jobs at once, each with its settings and its tasks.
+
+use crate::model::{
+    Bytes, EndReason, IndexSet, JobId, JobSpec, MilliCpus, TaskId, TaskState, Timestamp, UserName,
+    WaitReason, WorkerId,
+};
+
+/// Selects jobs and their tasks. An unset field matches every job.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecordFilter {
+    /// Job ids. The [number](JobSpec::task_number) of an array task selects the whole array.
+    pub ids: Vec<JobId>,
+    pub user: Option<String>,
+    /// Whether `user` stands for the caller. If so, a caller who is not an admin gets the jobs of the token's user instead.
+    pub own: bool,
+    /// A substring of the job name.
+    pub name: Option<String>,
+    /// Also list the tasks that finished at or after this time. `None` lists only unfinished tasks.
+    pub finished_since: Option<Timestamp>,
+    /// Also search the archive, which has all but the 10,000 most recently finished jobs. This is slow without `ids`.
+    pub archived: bool,
+    /// Pagination cursor: the `next` field of the previous page.
+    pub from: Option<TaskId>,
+    /// Maximum number of jobs, and of finished tasks that have run; 1 to 10,000.
+    pub limit: u32,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecordPage {
+    /// The jobs, newest first. A large array can continue on the next page.
+    pub jobs: Vec<JobRecord>,
+    /// The first task of the next page, if there is one.
+    pub next: Option<TaskId>,
+    /// The cluster's time.
+    pub now: Timestamp,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobRecord {
+    pub job_id: JobId,
+    pub user: UserName,
+    /// The settings that describe the job's resources, order and output. The environment, container and uploads are left out. For
+    /// a script, the command is the script's path and arguments. A long command is shortened.
+    pub spec: JobSpec,
+    pub submitted_at: Timestamp,
+    /// The reason why tasks of the job are waiting.
+    pub reason: Option<WaitReason>,
+    /// The jobs that this job still waits for.
+    pub waits_for: Vec<JobId>,
+    /// The tasks, sorted by their first index.
+    pub tasks: Vec<TaskRecord>,
+}
+
+/// One task that has been placed on workers, or all tasks of a job that are in one state and never were.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TaskRecord {
+    pub indices: IndexSet,
+    pub status: TaskState,
+    /// The number of the latest attempt, or 0.
+    pub attempt: u32,
+    /// The workers of the current or final attempt, in node order. Empty while the task waits.
+    pub workers: Vec<WorkerId>,
+    /// Allocated CPUs over all nodes.
+    pub cpus: MilliCpus,
+    /// Allocated memory over all nodes.
+    pub memory: Bytes,
+    /// Allocated GPUs over all nodes.
+    pub gpus: u32,
+    /// The time at which the task got its resources. `None` while it waits, also if it waits on a worker for an earlier task to end.
+    pub placed_at: Option<Timestamp>,
+    pub started_at: Option<Timestamp>,
+    /// For tasks that finished without starting, this is the latest time at which any task of the job finished.
+    pub ended_at: Option<Timestamp>,
+    pub stopping: bool,
+    /// The reason why the task finished. `None` until then.
+    pub end_reason: Option<EndReason>,
+    pub exit_code: Option<i32>,
+    pub signal: Option<i32>,
+}
