@@ -13,8 +13,8 @@ use crate::spec;
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct SimulateArgs {
-    /// Job trace: output of `drigs usage --export`, Standard Workload Format (SWF), or CSV as in the public openb or Muri GPU
-    /// traces; - for stdin
+    /// Job trace: output of `drigs usage --export` or `sacct --parsable2`, Standard Workload Format (SWF), or CSV as in the public
+    /// openb or Muri GPU traces; - for stdin
     trace: PathBuf,
     /// File that lists the machines; overrides those in the trace
     #[arg(long, value_name = "FILE", help_heading = "Machines")]

@@ -378,7 +378,7 @@ fn unknown_formats_are_rejected() {
     check_read(
         "a,b\n1,2",
         expect![[r#"
-        line 1: unknown CSV columns: a, b. Expected num_gpu, submit_time and duration (Muri), num_gpu and gpu_milli (openb pods), or sn and gpu (openb nodes)
+        line 1: unknown CSV columns: a, b. Expected num_gpu, submit_time and duration (Muri), num_gpu and gpu_milli (openb pods), sn and gpu (openb nodes), or a header with JobID (sacct)
     "#]],
     );
     let cluster =

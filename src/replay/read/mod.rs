@@ -4,6 +4,7 @@ mod error;
 mod lines;
 mod muri;
 mod openb;
+mod sacct;
 mod swf;
 mod table;
 
@@ -26,15 +27,19 @@ pub enum Format {
     Muri,
     /// The Standard Workload Format of the Parallel Workloads Archive.
     Swf,
+    /// The output of Slurm's `sacct --parsable2`.
+    Sacct,
 }
 
 /// A CSV trace format, the column names that identify it, and its parser.
-type CsvFormat = (Format, [&'static str; 2], fn(&Table<'_>) -> Result<Trace, ReadError>);
+type CsvFormat = (Format, &'static [&'static str], fn(&Table<'_>) -> Result<Trace, ReadError>);
 
-const CSV_FORMATS: [CsvFormat; 3] = [
-    (Format::OpenbNodes, ["sn", "gpu"], openb::nodes),
-    (Format::OpenbPods, ["num_gpu", "gpu_milli"], openb::pods),
-    (Format::Muri, ["num_gpu", "submit_time"], muri::read),
+const CSV_FORMATS: [CsvFormat; 5] = [
+    (Format::OpenbNodes, &["sn", "gpu"], openb::nodes),
+    (Format::OpenbPods, &["num_gpu", "gpu_milli"], openb::pods),
+    (Format::Muri, &["num_gpu", "submit_time"], muri::read),
+    (Format::Sacct, &["jobid"], sacct::read),
+    (Format::Sacct, &["jobidraw"], sacct::read),
 ];
 
 impl Format {
@@ -67,7 +72,7 @@ pub fn read(text: &str) -> Result<Trace, ReadError> {
     match Format::of(text) {
         Some(Format::Lines) => lines::read(text),
         Some(Format::Swf) => swf::read(text),
-        Some(Format::OpenbNodes | Format::OpenbPods | Format::Muri) | None => {
+        Some(Format::OpenbNodes | Format::OpenbPods | Format::Muri | Format::Sacct) | None => {
             let (table, (.., read_table)) =
                 known_table(text).ok_or_else(|| ReadError::new(1, unknown_format(text)))?;
             read_table(&table)
@@ -82,9 +87,13 @@ fn unknown_format(text: &str) -> String {
         (Some('['), _) => String::from(
             "this is a JSON array; a trace has one JSON object per line (convert it with `jq -c '.[]'`)",
         ),
+        _ if text.trim_start().starts_with("JobID ") => format!(
+            "this is a table of sacct, which cuts values off; write the trace with `{}`",
+            sacct::COMMAND
+        ),
         (_, Some(table)) => format!(
             "unknown CSV columns: {:.MAX_SHOWN_CHARS$}. Expected num_gpu, submit_time and duration (Muri), num_gpu and gpu_milli \
-             (openb pods), or sn and gpu (openb nodes)",
+             (openb pods), sn and gpu (openb nodes), or a header with JobID (sacct)",
             table.names.join(", ")
         ),
         (_, None) => String::from(

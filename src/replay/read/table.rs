@@ -10,11 +10,14 @@ const DELIMITERS: [u8; 4] = *b",;\t|";
 const MAX_HEADER_LINE: u64 = 20;
 
 /// A CSV file, with one of its lines chosen as the header.
+#[derive(Clone)]
 pub(super) struct Table<'a> {
     /// Column names in lowercase, with `_` for spaces and hyphens.
     pub names: Vec<String>,
     header_line: u64,
     delimiter: u8,
+    /// Whether a quoted field can contain the delimiter and line breaks.
+    quoting: bool,
     /// The text below the header.
     body: &'a str,
 }
@@ -26,10 +29,10 @@ pub(super) struct Row<'a> {
     line: u64,
 }
 
-fn records(text: &str, delimiter: u8) -> csv::StringRecordsIntoIter<&[u8]> {
+fn records(text: &str, delimiter: u8, quoting: bool) -> csv::StringRecordsIntoIter<&[u8]> {
     let mut builder = csv::ReaderBuilder::new();
     builder.delimiter(delimiter).has_headers(false).trim(csv::Trim::All).flexible(true);
-    builder.from_reader(text.as_bytes()).into_records()
+    builder.quoting(quoting).from_reader(text.as_bytes()).into_records()
 }
 
 /// Removes the quotes that the CSV reader keeps when a space follows the delimiter.
@@ -46,7 +49,8 @@ impl<'a> Table<'a> {
         (1..=MAX_HEADER_LINE).zip(text.split_inclusive('\n')).filter_map(
             move |(header_line, line)| {
                 body = &body[line.len()..];
-                let split = |delimiter| Some((delimiter, records(line, delimiter).next()?.ok()?));
+                let split =
+                    |delimiter| Some((delimiter, records(line, delimiter, true).next()?.ok()?));
                 let (delimiter, header) = DELIMITERS
                     .into_iter()
                     .filter_map(split)
@@ -58,6 +62,7 @@ impl<'a> Table<'a> {
                     names: names.collect(),
                     header_line,
                     delimiter,
+                    quoting: true,
                     body,
                 })
             },
@@ -68,6 +73,26 @@ impl<'a> Table<'a> {
         self.names.iter().any(|name| name == column)
     }
 
+    /// Returns the table with quotes as ordinary characters if its delimiter is `delimiter`.
+    pub fn without_quoting(&self, delimiter: u8) -> Table<'a> {
+        Table { quoting: self.delimiter != delimiter, ..self.clone() }
+    }
+
+    /// Fails if several columns have the same name.
+    pub fn check_unique_columns(&self) -> Result<(), ReadError> {
+        let mut seen = std::collections::BTreeSet::new();
+        match self.names.iter().find(|name| !name.is_empty() && !seen.insert(*name)) {
+            Some(name) => {
+                Err(self.header_error(format!("several columns are named `{name}`; keep one")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    pub fn header_error(&self, message: impl Into<String>) -> ReadError {
+        ReadError::new(self.header_line, message)
+    }
+
     /// Calls `each` for every row that is not blank.
     pub fn rows(
         &self,
@@ -75,7 +100,7 @@ impl<'a> Table<'a> {
     ) -> Result<(), ReadError> {
         let columns =
             self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
-        for record in records(self.body, self.delimiter) {
+        for record in records(self.body, self.delimiter, self.quoting) {
             let record = record.map_err(|error| {
                 ReadError::new(self.line_at(error.position()), format!("invalid CSV: {error}"))
             })?;
@@ -122,7 +147,7 @@ impl Row<'_> {
 
     /// Parses column `name` as a whole number. `expected` describes the value in error messages.
     pub fn number<T: TryFrom<u64>>(&self, name: &str, expected: &str) -> Result<T, ReadError> {
-        let header_error = |message| Err(ReadError::new(self.table.header_line, message));
+        let header_error = |message| Err(self.table.header_error(message));
         match self.table.names.iter().filter(|known| *known == name).count() {
             0 => return header_error(format!("there is no column `{name}` ({expected})")),
             1 => {}
