@@ -15,16 +15,16 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::{
     ActRequest, Api as _, Consistency, ErrorKind, EventCursor, EventFilter, JobAction, JobFilter,
-    LogRequest, SubmitRequest, TargetRef, WorkerAction,
+    LogRequest, SubmitRequest, TargetRef, WorkerAction, records::RecordFilter,
 };
 use crate::controller::{
     audit::AuditLog, blobs::Storage, hub::Sessions, leader, lease::Lease, local::LocalApi,
     recorder::Recorder, replica::Replica, secrets::Secrets, term::Term, watchdog,
 };
 use crate::model::{
-    AttemptId, Backend, Bytes, Capabilities, EndReason, Ending, Epoch, IdempotencyKey, JobId,
-    JobSpec, MilliCpus, Millis, Placement, Queue, QueueName, Slice, Tail, TaskId, Timestamp,
-    UserName, WorkerId, WorkerName,
+    Array, AttemptId, Backend, Bytes, Capabilities, EndReason, Ending, Epoch, IdempotencyKey,
+    IndexSet, JobId, JobSpec, MilliCpus, Millis, Placement, Queue, QueueName, Slice, Tail, TaskId,
+    Timestamp, UserName, WorkerId, WorkerName,
 };
 use crate::raft::{self, Fatal, Raft};
 use crate::state::{Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target};
@@ -122,9 +122,12 @@ impl TestNode {
 
     /// Registers a worker, places the job's only task on it, and ends the task.
     async fn end_task(&self, job: JobId, ending: Ending) {
+        self.end_array_task(TaskId { job, index: 0 }, ending).await;
+    }
+
+    async fn end_array_task(&self, task: TaskId, ending: Ending) {
         self.register_worker().await;
         let (worker, epoch) = (WorkerId(1), Epoch(1));
-        let task = TaskId { job, index: 0 };
         let slice = Slice {
             worker,
             epoch,
@@ -136,8 +139,7 @@ impl TestNode {
         };
         let placement = Placement { task, slices: vec![slice], prefetch: false, revision: 0 };
         self.run(Command::PlaceTask(placement)).await;
-        let number =
-            self.local.replica.raft.read(|state| state.jobs.get(&job).unwrap().highest_attempt);
+        let number = self.local.replica.raft.read(|state| state.tasks.get(&task).unwrap().attempts);
         let attempt = AttemptId { task, number };
         self.run(Command::EndPart { attempt, worker, epoch, ending }).await;
     }
@@ -377,6 +379,62 @@ async fn pages_merge_in_memory_and_retired_jobs() {
     for limit in 1..=10 {
         assert_eq!(node.listed(limit).await, all, "{limit} a page");
     }
+}
+
+#[tokio::test]
+async fn records_list_every_task_once_from_memory_and_the_archive() {
+    let node = TestNode::start().await;
+    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
+    node.submit("archived").await;
+    node.run_task(JobId(1)).await;
+    // The arrays have the numbers 2 to 6 and 7 to 11.
+    for (job, key) in [(2, "finished"), (7, "unfinished")] {
+        let array = Array { indices: IndexSet::from_range(0, 4), max_running: None };
+        let mut spec = JobSpec { array: Some(Box::new(array)), ..JobSpec::default() };
+        spec.batch_mut().numbered_tasks = true;
+        spec.env.insert(String::from("NAME"), String::from("value"));
+        let (user, key) = (UserName::from("ada"), IdempotencyKey::new(key));
+        node.run(Command::SubmitJob(Box::new(SubmitJob { spec, user, key }))).await;
+        for index in [0, 1, 3] {
+            let success = Ending::new(EndReason::Success, node.local.replica.clock.now());
+            node.end_array_task(TaskId { job: JobId(job), index }, success).await;
+        }
+    }
+    node.cancel(2).await;
+    node.run(Command::RetireJobs { jobs: [1, 2].map(JobId).into() }).await;
+
+    let list = async |mut filter: RecordFilter| {
+        let mut tasks = Vec::new();
+        loop {
+            let page = node.local.records(filter.clone(), Consistency::Stale).await.unwrap();
+            for (job, task) in
+                page.jobs.iter().flat_map(|job| job.tasks.iter().map(move |it| (job, it)))
+            {
+                assert!(job.spec.env.is_empty());
+                let describe = |index| {
+                    format!("{}.{index} {} {}", job.job_id, task.status, task.workers.len())
+                };
+                tasks.extend(task.indices.iter().map(describe));
+            }
+            filter.from = page.next;
+            if page.next.is_none() {
+                tasks.sort();
+                return tasks;
+            }
+        }
+    };
+    let unfinished = RecordFilter { limit: 10, ..RecordFilter::default() };
+    assert_eq!(list(unfinished.clone()).await, ["7.2 QUEUED 0", "7.4 QUEUED 0"]);
+    let all = RecordFilter { finished_since: Some(Timestamp(0)), archived: true, ..unfinished };
+    let tasks = list(all.clone()).await;
+    let first = ["1.0 COMPLETED 1", "2.0 COMPLETED 1", "2.1 COMPLETED 1", "2.2 CANCELLED 0"];
+    assert_eq!((tasks.len(), &tasks[..4]), (11, &first.map(String::from)[..]));
+    for limit in 1..=8 {
+        assert_eq!(list(RecordFilter { limit, ..all.clone() }).await, tasks, "{limit} a page");
+        let ids = [5, 11, 99].map(JobId).into();
+        assert_eq!(list(RecordFilter { limit, ids, ..all.clone() }).await, tasks[1..]);
+    }
+    assert_eq!(list(RecordFilter { archived: false, ..all }).await, tasks[6..]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

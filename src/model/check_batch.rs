@@ -7,20 +7,22 @@ use crate::model::{
     path_pattern::PathValues,
 };
 
-/// Maximum number of tasks in a job array that reserves a job id for each task.
-const MAX_NUMBERED_TASKS: u64 = 100_000;
 /// Maximum number of annotations, of node features, and of wrapper arguments.
 const MAX_ITEMS: usize = 64;
 /// Maximum length of a path pattern, an annotation's value or a wrapper argument, in bytes.
 const MAX_TEXT: usize = 4096;
 
 impl JobSpec {
+    /// Maximum number of tasks in a job array that reserves a job id for each task.
+    pub const MAX_NUMBERED_TASKS: u64 = 100_000;
+
     pub(super) fn check_batch(&self) -> Check {
         let Some(batch) = &self.batch else { return Ok(()) };
-        if batch.numbered_tasks && self.tasks() > MAX_NUMBERED_TASKS {
+        if batch.numbered_tasks && self.tasks() > JobSpec::MAX_NUMBERED_TASKS {
             let message = format!(
-                "{} tasks exceed the limit of {MAX_NUMBERED_TASKS} for an array whose tasks have their own job ids; split the array",
-                self.tasks()
+                "{} tasks exceed the limit of {} for an array whose tasks have their own job ids; split the array",
+                self.tasks(),
+                JobSpec::MAX_NUMBERED_TASKS
             );
             return invalid("array", message);
         }

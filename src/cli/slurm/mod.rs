@@ -14,6 +14,7 @@ mod job;
 mod nodes;
 mod options;
 mod pattern;
+mod query;
 mod resources;
 mod sbatch;
 pub(super) mod script;
@@ -101,6 +102,11 @@ fn run_command(name: &str, args: &[OsString]) -> Result<(), Failure> {
 async fn dispatch(name: &str, args: Vec<String>) -> Result<(), Failure> {
     match name {
         "sbatch" => sbatch::run(args).await,
+        "sacct" => Box::pin(query::sacct::run(args)).await,
+        "scancel" => Box::pin(query::scancel::run(args)).await,
+        "scontrol" => Box::pin(query::scontrol::run(args)).await,
+        "sinfo" => Box::pin(query::sinfo::run(args)).await,
+        "squeue" => Box::pin(query::squeue::run(args)).await,
         _ => Err(Failure::failed(format!("unknown command `{name}`"))),
     }
 }

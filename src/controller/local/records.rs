@@ -172,7 +172,8 @@ impl Entry {
             (&job.failed, TaskState::Failed, failure),
             (&job.cancelled, TaskState::Cancelled, Some(EndReason::User)),
         ];
-        let wanted = sets.into_iter().filter(|it| filter.finished_since.is_some() && !it.0.is_empty());
+        let wanted =
+            sets.into_iter().filter(|it| filter.finished_since.is_some() && !it.0.is_empty());
         let finished = wanted.map(|(indices, status, end_reason)| TaskRecord {
             ended_at: job.finished_at.or(job.latest_end).or(Some(job.submitted_at)),
             end_reason,
@@ -210,7 +211,8 @@ impl Entry {
         record.tasks.append(&mut finished);
         record.tasks.retain_mut(|task| {
             task.indices = task.indices.intersection(window);
-            !task.indices.is_empty() && task.ended_at.is_none_or(|at| Some(at) >= filter.finished_since)
+            !task.indices.is_empty()
+                && task.ended_at.is_none_or(|at| Some(at) >= filter.finished_since)
         });
         record.tasks.sort_by_key(|task| task.indices.first());
         record
@@ -272,7 +274,8 @@ fn placed(id: TaskId, task: &Task, status: TaskState) -> TaskRecord {
     }
     if let TaskStatus::Ended { ending, .. } = &task.status {
         (record.ended_at, record.end_reason) = (Some(ending.at), Some(ending.reason));
-        (record.exit_code, record.signal, record.stopping) = (ending.exit_code, ending.signal, false);
+        (record.exit_code, record.signal, record.stopping) =
+            (ending.exit_code, ending.signal, false);
     }
     record
 }
@@ -296,7 +299,11 @@ fn abridged(spec: &JobSpec) -> JobSpec {
         request: spec.request.clone(),
         layout: spec.layout,
         command: command.collect(),
-        working_dir: spec.working_dir.as_ref().or(spec.env.get(submit_context::SUBMIT_DIR)).cloned(),
+        working_dir: spec
+            .working_dir
+            .as_ref()
+            .or(spec.env.get(submit_context::SUBMIT_DIR))
+            .cloned(),
         time_limit: spec.time_limit,
         array: spec.array.clone(),
         dependencies: spec.dependencies.clone(),
