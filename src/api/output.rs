@@ -49,8 +49,11 @@ impl Part {
 }
 
 /// Returns whether a job has one output stream per rank or per node, and how many streams it has. Ranks that `torchrun` starts
-/// share the output of their node.
+/// share the output of their node. A job with steps has output only on its first node.
 pub fn parts(spec: &JobSpec) -> (Part, u32) {
+    if spec.batch().steps.is_some() {
+        return (Part::Node, 1);
+    }
     match (spec.backend, spec.launcher()) {
         (Backend::Distributed, Launcher::Drigs) => (Part::Rank, spec.world_size()),
         (Backend::Distributed, Launcher::Torchrun) | (Backend::Native | Backend::Docker, _) => {

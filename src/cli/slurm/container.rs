@@ -23,10 +23,6 @@ pub fn translate(
     if let Some(home) = variable("HOME").filter(|_| options.has(Opt::ContainerMountHome)) {
         draft.container.volumes.insert(home.clone(), home);
     }
-    for name in options.text(Opt::ContainerEnv).unwrap_or_default().split(',') {
-        let value = variable(name).filter(|_| !name.starts_with("DRIGS_"));
-        draft.env.extend(value.map(|value| (name.to_owned(), value)));
-    }
     let invalid = |message| options.invalid(Opt::ContainerMounts, message);
     for mount in options.text(Opt::ContainerMounts).into_iter().flat_map(|list| list.split(',')) {
         let mut parts = mount.splitn(3, ':');

@@ -45,17 +45,26 @@ pub fn select(options: &Options, token: Option<&str>) -> Result<Exported, Failur
     let needs_login =
         options.has(Opt::GetUserEnv) || !(is_all || has("NIL") || options.has(Opt::ExportFile));
     let login = if shell.contains_key("PATH") { wrapper::LOGIN } else { wrapper::LOGIN_WITH_PATH };
-    let mut env = encode(shell, &assigned, token);
-    if options.program == Program::Sbatch
-        && !list.eq_ignore_ascii_case("ALL")
-        && is_plain(list, token)
-    {
-        env.insert(String::from("SLURM_EXPORT_ENV"), list.to_owned());
+    if options.program == Program::Sbatch && !list.eq_ignore_ascii_case("ALL") {
+        shell.insert(wrapper::EXPORT_LIST.to_owned(), list.to_owned());
     }
+    let env = encode(shell, &assigned, token);
     Ok(Exported {
         env,
         login: (needs_login && options.program == Program::Sbatch).then_some(login),
     })
+}
+
+/// Returns the entries for a job's `env` that copy the submitter's variables in `names` into a container. A container does not take
+/// search paths from an exported environment, so those are stored plainly.
+pub fn for_container(names: &str, token: Option<&str>) -> Variables {
+    let copy = |name: &str| Some((name.to_owned(), env::var(name).ok()?));
+    let named = names.split(',').filter(|name| !name.is_empty()).filter_map(copy);
+    let (mut paths, others): (Variables, Variables) =
+        named.partition(|(name, _)| name.ends_with("PATH"));
+    paths.retain(|_, value| is_plain(value, token));
+    paths.extend(encode(others, &Variables::new(), token));
+    paths
 }
 
 /// Converts variables to entries of a job's `env`. Most are stored in the form that other users cannot read. That form leaves out

@@ -11,6 +11,7 @@ mod ids;
 mod install;
 mod inventory;
 mod job;
+mod login;
 mod nodes;
 mod options;
 mod pattern;

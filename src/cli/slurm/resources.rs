@@ -213,8 +213,15 @@ impl Demand {
         self.tasks.or(sharing).or(owning)
     }
 
-    /// Fails if an amount per GPU is given for a job without GPUs. An exclusive job has the GPUs of its nodes.
+    /// Fails if the GPU counts conflict, or if an amount per GPU is given for a job without GPUs. An exclusive job has the GPUs of its nodes.
     fn check_gpus(&self, options: &Options) -> Result<(), Failure> {
+        if let Some((total, each)) =
+            self.gpus.zip(self.gpus_per_node).filter(|(total, each)| total < each)
+        {
+            return Err(Failure::failed(format!(
+                "--gpus={total} is less than the {each} GPUs per node of --gres or --gpus-per-node; give only one of them"
+            )));
+        }
         let has_gpus = self.gpus.or(self.gpus_per_node).or(self.gpus_per_task).is_some()
             || self.tasks.and(self.tasks_per_gpu).is_some()
             || options.has(Opt::Exclusive);

@@ -166,6 +166,15 @@ impl SlurmScript<'_> {
             options.remove(Opt::MemPerCpu);
             options.remove(Opt::MemPerGpu);
         }
+        // A single node name has become a label, which only a job with one node can satisfy.
+        if let Some(name) = options.text(Opt::NodeList).filter(|it| !it.contains([',', '['])) {
+            match given.nodes {
+                Some(Nodes::Count(2..)) => {
+                    given.labels.retain(|key, it| key != "worker" || it != name)
+                }
+                Some(_) | None => options.remove(Opt::NodeList),
+            }
+        }
         let cpus_per_task =
             options.text(Opt::CpusPerTask).filter(|_| given.cpus.is_none()).map(str::to_owned);
         apply_overrides(&mut given, &mut options)?;
@@ -268,6 +277,9 @@ pub async fn complete(
             "output files are not written until all workers are upgraded; use `drigs logs` to read the job's output",
         ));
     }
+    if batch.nodes.exclusive {
+        spec.env.retain(|name, _| name != "SLURM_CPUS_ON_NODE" && name != "SLURM_GPUS_ON_NODE");
+    }
     spec.batch = (!is_default(&*batch)).then_some(batch);
     Ok(warnings)
 }
@@ -307,8 +319,8 @@ async fn drop_unknown_constraint(
     Ok(Some(warning))
 }
 
-/// Moves the options of one `#SBATCH` line that have no DRIGS flag to `options`, and returns the remaining words. CPUs and memory
-/// go both ways, because their meaning depends on other options.
+/// Moves the options of one `#SBATCH` line that have no DRIGS flag to `options`, and returns the remaining words. CPUs, memory and
+/// a single node name go both ways, because their meaning depends on other options.
 fn take_options(mut words: &[String], span: &Span, options: &mut Options) -> Vec<String> {
     let (source, mut remaining) = (Source::Directive(span.to_string()), Vec::new());
     while let Some(first) = words.first() {
@@ -337,7 +349,7 @@ fn take_options(mut words: &[String], span: &Span, options: &mut Options) -> Vec
                 _ => WITH_FLAG.contains(&option) || FOR_SBATCH.contains(&option),
             };
             options.remove(option);
-            if !has_flag || matches!(option, Opt::CpusPerTask | Opt::Mem) {
+            if !has_flag || matches!(option, Opt::CpusPerTask | Opt::Mem | Opt::NodeList) {
                 options.insert(option, value, source.clone());
             }
             if has_flag {

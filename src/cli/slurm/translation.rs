@@ -72,6 +72,9 @@ impl Translation {
         let (mut draft, mut warnings) = mail(&options)?;
         read_settings(&options, &mut draft)?;
         warnings.extend(container::translate(&options, submitter.directory, &mut draft)?);
+        if let Some(names) = options.text(Opt::ContainerEnv) {
+            draft.env.extend(export::for_container(names, submitter.token));
+        }
         if let Some(all) = timing::dependencies(submitter.api, &options).await? {
             (draft.dependencies, draft.conditions) = (Some(all.jobs), Some(all.conditions));
         }
@@ -270,9 +273,7 @@ impl Translation {
             stdin: stdin.map(path),
             stdout: stdout.or(has_steps.then_some(default)).map(path),
             stderr: stderr.map(path),
-            // Without steps, the script runs on every node, and no node may erase the output of another.
-            append: options.text(Opt::OpenMode).is_some_and(|mode| mode.starts_with('a'))
-                || (!has_steps && spec.nodes() > 1),
+            append: options.text(Opt::OpenMode).is_some_and(|mode| mode.starts_with('a')),
         }
     }
 

@@ -5,22 +5,19 @@ use std::{
     collections::BTreeMap,
     env,
     ffi::{OsStr, OsString},
-    io::{self, Read as _},
-    os::unix::{ffi::OsStrExt as _, process::CommandExt as _},
+    io,
+    os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
-    sync::mpsc,
-    thread,
-    time::Duration,
+    process::Command,
 };
 
 use rustix::process::{getgid, getpriority_process, getuid};
 
 use crate::cli::Failure;
 use crate::cli::slurm::context::{variable, warn};
-use crate::cli::slurm::install;
 use crate::cli::slurm::nodes::{self, Node};
 use crate::cli::slurm::variables::{self, Placement};
+use crate::cli::slurm::{install, login};
 use crate::model::{AllocatedNode, AttemptId};
 use crate::rpc::account::current_user;
 
@@ -34,8 +31,10 @@ pub const LOGIN: &str = "--login";
 pub const LOGIN_WITH_PATH: &str = "--login-with-path";
 /// The directory in a job's `DRIGS_TMPDIR` that holds the links for Slurm's commands.
 pub const COMMANDS_DIR: &str = "slurm-commands";
+/// The exported variable that the wrapper renames to `SLURM_EXPORT_ENV`. The list of `--export` can hold secret values, and a job's
+/// `SLURM_*` variables are visible to other users.
+pub const EXPORT_LIST: &str = "_SLURM_EXPORT_ENV";
 
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
 /// Runs the wrapper `name`. Returns only if the command cannot be started.
@@ -46,7 +45,7 @@ pub fn run(name: &str, args: &[OsString]) -> Failure {
     };
     let mut added = BTreeMap::new();
     if let Some(option) = options.iter().find(|it| *it == LOGIN || *it == LOGIN_WITH_PATH) {
-        match login_environment() {
+        match login::environment() {
             Ok(login) => added = login,
             Err(error) => warn(name, &format!("cannot read the login environment: {error}")),
         }
@@ -67,7 +66,16 @@ pub fn run(name: &str, args: &[OsString]) -> Failure {
             warn(name, &format!("cannot create srun and the other Slurm commands: {error}"));
             path
         });
-    let error = Command::new(program).args(args).envs(added).env("PATH", path).exec();
+    let mut command = Command::new(program);
+    command.args(args).envs(added).env("PATH", path).env_remove(EXPORT_LIST);
+    command.envs(env::var_os(EXPORT_LIST).map(|list| ("SLURM_EXPORT_ENV", list)));
+    if login::is_login_bash(program, args) {
+        match login::write_bash_env(&own("DRIGS_TMPDIR").join(COMMANDS_DIR)) {
+            Ok(file) => _ = command.env("BASH_ENV", file),
+            Err(error) => warn(name, &format!("the login shell may not find srun: {error}")),
+        }
+    }
+    let error = command.exec();
     let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
     Failure::new(code, format!("cannot run `{}`: {error}", program.to_string_lossy()))
 }
@@ -130,36 +138,6 @@ fn gpu_indices(count: u32) -> String {
     let are_indices = |list: &String| list.split(',').all(|index| index.parse::<u32>().is_ok());
     let from_zero = || (0..count).map(|index| index.to_string()).collect::<Vec<_>>().join(",");
     variable("CUDA_VISIBLE_DEVICES").filter(are_indices).unwrap_or_else(from_zero)
-}
-
-/// Runs the user's login shell and returns its exported variables.
-fn login_environment() -> io::Result<BTreeMap<OsString, OsString>> {
-    let is_shell = |path: &String| path.ends_with("sh") && Path::new(path).exists();
-    let shell = variable("SHELL").filter(is_shell).unwrap_or_else(|| String::from("/bin/sh"));
-    // A leading `-` in the name makes any shell a login shell. The first NUL ends what the profile itself prints.
-    let mut child = Command::new(&shell)
-        .arg0(format!("-{}", shell.rsplit('/').next().unwrap_or("sh")))
-        .args(["-c", r"printf '\0'; exec env -0"])
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()?;
-    let mut output = child.stdout.take().expect("stdout is a pipe");
-    let (sender, receiver) = mpsc::channel();
-    thread::spawn(move || {
-        let mut bytes = Vec::new();
-        sender.send(output.read_to_end(&mut bytes).map(|_| bytes))
-    });
-    let bytes = receiver.recv_timeout(LOGIN_TIMEOUT);
-    let _ = child.kill();
-    let _ = child.wait();
-    let timed_out = format!("`{shell}` did not finish within {} s", LOGIN_TIMEOUT.as_secs());
-    let bytes = bytes.map_err(|_| io::Error::other(timed_out))??;
-    let pair = |entry: &[u8]| {
-        let (name, value) = entry.split_at(entry.iter().position(|byte| *byte == b'=')?);
-        Some((OsStr::from_bytes(name).to_owned(), OsStr::from_bytes(&value[1..]).to_owned()))
-    };
-    Ok(bytes.split(|byte| *byte == 0).skip(1).filter_map(pair).collect())
 }
 
 #[cfg(test)]

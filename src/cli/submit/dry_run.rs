@@ -86,6 +86,15 @@ impl<'a> DryRun<'a> {
             ("Resources", Some(self.resources.clone())),
             ("Time limit", spec.time_limit.map(|limit| limit.to_string())),
             ("Directory", Some(directory)),
+            ("Output file", spec.batch().stdio.stdout.clone()),
+            ("Error file", spec.batch().stdio.stderr.clone()),
+            (
+                "Steps",
+                spec.batch()
+                    .steps
+                    .as_ref()
+                    .map(|_| String::from("the script runs once, as with sbatch")),
+            ),
             ("Python env", self.python_environment.cloned()),
             ("Variables", Some(variables)),
             ("Options", (!options.is_empty()).then(|| options.join("\n"))),

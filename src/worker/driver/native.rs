@@ -169,6 +169,12 @@ fn slurm(work: &Work) -> Vec<(String, String)> {
         ]),
         false => env.push(("SLURM_JOB_ID", job.to_string())),
     }
+    // The resources of a job with exclusive nodes are not known at submission.
+    if work.env.contains_key("SLURM_JOB_PARTITION") && !work.env.contains_key("SLURM_CPUS_ON_NODE")
+    {
+        env.push(("SLURM_CPUS_ON_NODE", (work.cpus.0 / 1000).max(1).to_string()));
+        env.push(("SLURM_GPUS_ON_NODE", work.gpus.len().to_string()));
+    }
     if work.attempt.number > 1 {
         env.push(("SLURM_RESTART_COUNT", (work.attempt.number - 1).to_string()));
     }

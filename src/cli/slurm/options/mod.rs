@@ -18,7 +18,8 @@ pub use self::table::{Opt, Program};
 pub const INVALID_OPTION: u8 = 255;
 
 /// Options of which only one applies. An option replaces the others of its group that a source of lower precedence gave.
-const ALTERNATIVES: [&[Opt]; 5] = [
+const ALTERNATIVES: [&[Opt]; 6] = [
+    &[Opt::Gres, Opt::GpusPerNode],
     &[Opt::Mem, Opt::MemPerCpu, Opt::MemPerGpu],
     &[Opt::CpusPerTask, Opt::CpusPerGpu],
     &[Opt::Requeue, Opt::NoRequeue],

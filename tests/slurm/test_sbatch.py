@@ -1,0 +1,227 @@
+"""`drigs slurm install`, `sbatch`, and `drigs submit` for Slurm scripts. The differential test covers the resource arithmetic."""
+
+import os
+import subprocess
+
+from harness import DRIGS, TIMEOUT, SlurmTest
+
+COMMANDS = ["sacct", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun"]
+
+
+class ScriptTest(SlurmTest):
+    def write(self, text, name="job.sh"):
+        (self.cluster.cwd / name).write_text(f"#!/bin/bash\n{text}\n")
+        return name
+
+    def spec(self, job):
+        """Returns the spec of a job that is not needed any more."""
+        self.cluster.drigs("cancel", job, check=False)
+        return self.cluster.json("inspect", job)["spec"]
+
+    def shape(self, job):
+        """Cancels a job, and returns its nodes, and its CPUs, GiB of memory and GPUs per node."""
+        self.cluster.drigs("cancel", job, check=False)
+        view = self.cluster.json("inspect", job)
+        return view["nodes"], view["cpus"], view["memory"] / 2**30, view["gpus_per_node"]
+
+
+class Sbatch(ScriptTest):
+    def held(self, *args, **options):
+        return self.cluster.sbatch("--hold", *args, script="true", **options)
+
+    def test_install_repeats_and_never_overwrites_another_program(self):
+        cluster, links, real = self.cluster, self.cluster.cwd / "new" / "bin", self.cluster.cwd / "real"
+        for _ in range(2):
+            cluster.drigs("slurm", "install", links)
+        self.assertEqual({it.name: it.resolve() for it in links.iterdir()}, dict.fromkeys(COMMANDS, DRIGS.resolve()))
+        real.mkdir()
+        (real / "squeue").write_text("real")
+        (real / "srun").symlink_to("/bin/true")
+        self.assertIn("already has srun, squeue", cluster.error("slurm", "install", real))
+        self.assertEqual((sorted(os.listdir(real)), (real / "squeue").read_text()), (["squeue", "srun"], "real"))
+        self.assertEqual(cluster.drigs("slurm", "sbatch", "--version").stdout, cluster.out("sbatch", "-V") + "\n")
+
+    def test_jobs_find_the_commands_before_a_real_slurm(self):
+        real = self.cluster.cwd / "real"
+        real.mkdir()
+        (self.cluster.cwd / self.write("echo real", "real/srun")).chmod(0o755)
+        env = {"PATH": f"/first:{real}:/usr/bin:/bin"}
+        script = self.write('echo "${PATH%%:*}"; srun echo step')
+        self.cluster.run(self.cluster.bin / "sbatch", "-W", "-o", "out", script, env=env)
+        self.assertEqual(self.cluster.read("out"), "/first\nstep\n")
+
+    def test_a_login_shell_finds_the_commands(self):
+        (self.cluster.cwd / ".bash_profile").write_text("PATH=/usr/bin:/bin\n")
+        (self.cluster.cwd / "job.sh").write_text('#!/bin/bash -l\nreadlink "$(command -v srun)"; echo "[$BASH_ENV]"\n')
+        self.cluster.run("sbatch", "-W", "-o", "out", f"--export=ALL,HOME={self.cluster.cwd}", "job.sh")
+        self.assertEqual(self.cluster.read("out"), f"{DRIGS.resolve()}\n[]\n")
+
+    def test_other_users_cannot_read_exported_values(self):
+        job = self.held("--export=ALL,KEY=hidden-1", "--container-image=a", "--container-env=OTHER", env={"OTHER": "hidden-2"})
+        self.assertNotIn("hidden-", self.cluster.drigs("inspect", job, "-o", "json", token=self.cluster.token("eve")).stdout)
+        self.assertIn("hidden-1", str(self.spec(job)))
+
+    def test_the_environment_has_functions_and_not_the_submitters_token(self):
+        token = self.cluster.token("root")
+        env = {"COPY": f"Bearer {token}", "TEXT": "50%\nb", "SLURM_NTASKS": "9", "SLURM_MINE": "mine", "BASH_FUNC_greet%%": "() { echo hello\n}"}
+        output = self.cluster.batch(script='greet; echo "$TEXT $SLURM_MINE [$SLURM_NTASKS] [$COPY]"; env >env', token=token, env=env)
+        self.assertEqual(output, "hello\n50%\nb mine [] []\n")
+        self.assertNotIn(token, self.cluster.read("env"))
+        job = self.held("--export=DRIGS_TOKEN,COPY", token=token, env=env)
+        self.assertNotIn(token, str(self.spec(job)))
+
+    def test_a_job_without_the_submitters_environment_gets_that_of_a_login(self):
+        home = self.cluster.cwd
+        (home / ".profile").write_text("echo noise; export SITE=site KEPT=profile\n")
+        script = 'echo "$SITE $KEPT [$OTHER]"'
+        self.assertEqual(self.cluster.batch(f"--export=HOME={home},KEPT", script=script, env={"KEPT": "mine", "OTHER": "1"}), "site mine []\n")
+        (home / "variables").write_text("KEPT=a,b\0")
+        self.assertEqual(self.cluster.batch("--export-file=variables", script=script, env={"OTHER": "1"}), " a,b []\n")
+
+    def test_output_goes_to_files_and_to_the_log(self):
+        job = self.cluster.sbatch("-W", "-J", "{a} $b", "-o", "%x.%j", script="echo out")
+        self.assertEqual(self.cluster.read(f"{{a}} $b.{job}"), "out\n")
+        self.assertEqual(self.cluster.drigs("logs", job).stdout, "out\n")
+        self.assertIn("missing/out", self.cluster.refused("sbatch", "-W", "-o", "missing/out", "--wrap", "true"))
+
+    def test_a_partition_list_takes_the_first_queue_that_can_run_the_job(self):
+        self.cluster.drigs("queue-set", "small", "--workers", "worker-1", "--max-time", "10m")
+        for args, expected in [([], "small"), (["-N2"], "default"), (["-t", "11"], "default")]:
+            self.assertEqual(self.spec(self.held("-p", "missing,small,default", *args))["queue"], expected)
+        self.assertRegex(self.cluster.refused("sbatch", "-p", "gpu", "--wrap", "true"), "no queue `gpu`; the queues are: default.*small")
+
+    def test_the_node_count_follows_from_the_workers(self):
+        self.assertEqual(self.shape(self.held("-n4", "--mem-per-cpu=1G")), (1, 4, 4, 0))
+        self.assertEqual(self.shape(self.held("-n5", "--mem-per-cpu=1G")), (2, 3, 3, 0))
+        self.assertEqual(self.shape(self.held("-G", "t4:3", "--cpus-per-gpu=2")), (2, 4, 0, 2))
+        self.assertEqual(self.shape(self.held("-n2", "--spread-job")), (2, 1, 0, 0))
+
+    def test_a_dependency_can_name_an_array_task_by_its_number(self):
+        array = self.held("-a", "5,9")
+        job = self.held("-d", f"afterok:{array + 1},afterany:{array}_5")
+        self.assertEqual(sorted(self.spec(job)["constraints"]["conditions"]), [f"afterany:{array}.5", f"afterok:{array}.9"])
+        self.cluster.drigs("cancel", array)
+
+    def test_a_reservation_selects_its_workers(self):
+        self.cluster.drigs("reserve", "class", "--workers", "worker-2", "--users", "root", "--duration", "1h")
+        self.addCleanup(self.cluster.drigs, "reserve", "class", "--cancel")
+        self.assertEqual(self.cluster.batch("--reservation=class", script="echo $SLURMD_NODENAME $SLURM_JOB_RESERVATION"), "worker-2 class\n")
+
+    def test_bookkeeping_is_stored_without_a_warning(self):
+        done = self.cluster.run("sbatch", "--parsable", "-H", "-A", "lab", "--comment=a b", "--wckey=key", "--wrap", "true")
+        self.assertEqual(done.stderr, "")
+        self.assertEqual(self.spec(int(done.stdout))["batch"]["annotations"], {"account": "lab", "comment": "a b", "wckey": "key"})
+
+    def test_container_options_become_a_docker_job(self):
+        job = self.held("--container-image=example.org#lab/torch:2", "--container-mounts=/data:/in:ro,/out", "--container-workdir=/out")
+        spec = self.spec(job)
+        self.assertEqual((spec["container"]["image"], spec["working_dir"]), ("example.org/lab/torch:2", "/out"))
+        self.assertEqual(spec["container"]["volumes"], {"/data": "/in:ro", "/out": "/out"})
+
+    def test_mail_options_never_refuse_a_job(self):
+        done = self.cluster.run("sbatch", "-W", "--mail-type=END", "--mail-user=ann@example.org", "--wrap", "true")
+        self.assertIn("notifications will be missing", done.stderr)
+
+    def test_bad_input_is_refused_by_name_and_submits_nothing(self):
+        submitted = self.cluster.json("status")["jobs_submitted"]
+        for args, message in [
+            (["--tmp=10G"], "--tmp is not supported: label the suitable workers"),
+            (["--gres=gpu:1,nvme:100"], "the resource `nvme` is not supported"),
+            (["-m", "plane=2"], "--distribution: `plane=2` is not supported: use block or cyclic"),
+            (["-d", "afterok:1?afterok:2"], "use `,` to wait for all"),
+            (["-w", "n[1-99999999999]"], "more than 65536 names"),
+            (["-x", "n[1-5000]"], "--exclude: 5000 names exceed the limit of 1000"),
+            (["-w", "worker-9"], "no node `worker-9`"),
+            (["-C", "quantum"], "no worker has the features quantum"),
+            (["-c5"], "5 CPUs requested, but the largest worker has 4"),
+            (["-n12"], "3 nodes requested, but the cluster has only 2"),
+            (["-n4000000000", "-c4000000000"], "--cpus-per-task"),
+            (["-a", "0-100000"], "exceed the limit of 100000"),
+            (["--reservation=none"], "no reservation `none`"),
+            (["--container-image=./a.sqsh"], "name an image in a registry"),
+        ]:
+            with self.subTest(args):
+                self.assertIn(message, self.cluster.refused("sbatch", *args, "--wrap", "true"))
+        self.assertIn("job.sh:2: --licenses is not supported", self.cluster.refused("sbatch", self.write("#SBATCH -L matlab")))
+        self.assertIn("must start with `#!`", self.cluster.refused("sbatch", input="true\n"))
+        self.assertIn("the limit is 128K", self.cluster.refused("sbatch", self.write("#" * 200_000)))
+        self.assertIn("would use 2 nodes", self.cluster.run("sbatch", "--test-only", "-n8", "--wrap", "true").stderr)
+        self.assertEqual(self.cluster.json("status")["jobs_submitted"], submitted)
+
+    def test_wait_survives_the_loss_of_the_leader(self):
+        script = self.write("echo up; until [ -e go ]; do sleep 0.05; done; exit 7")
+        waiting = self.cluster.spawn("sbatch", "--wait", "-o", "out", script, stdout=subprocess.DEVNULL)
+        self.cluster.wait_for_text("out", "up")
+        self.cluster.kill_leader()
+        (self.cluster.cwd / "go").touch()
+        self.assertEqual(waiting.wait(TIMEOUT), 7)
+
+
+class Submit(ScriptTest):
+    def held(self, directives, *flags, body="true"):
+        return self.cluster.submit("--hold", *flags, self.write(f"#SBATCH {directives}\n{body}"))
+
+    def finished(self, text, *flags, **options):
+        """Runs a script that must succeed, and returns its job's id, its log and the warnings."""
+        done = self.cluster.drigs("submit", "--parsable", "--wait", *flags, self.write(text), **options)
+        job = int(done.stdout)
+        return job, self.cluster.drigs("logs", job).stdout, "".join(line for line in done.stderr.splitlines() if "warning" in line)
+
+    def test_resources_follow_slurms_arithmetic_and_flags_override_them(self):
+        for body in ["true", "srun true"]:
+            for directives, flags, expected in [
+                ("-N1 -n2 -c2 --gpus-per-task=1 --mem-per-cpu=1G", [], (1, 4, 4, 2)),
+                ("--ntasks-per-node=2 --gpus-per-task=1", ["-N", "2"], (2, 2, 0, 2)),
+                ("--gres=gpu:2 --cpus-per-gpu=2 --mem-per-gpu=1G", ["-G", "1"], (1, 2, 1, 1)),
+                ("--gpus=2", ["--gpus-per-node", "1"], (1, 1, 0, 1)),
+                ("-n2 -c2 --mem-per-cpu=1G", ["-c", "3", "--mem", "2G"], (1, 3, 2, 0)),
+                ("-c2\n#DRIGS -c 3", [], (1, 3, 0, 0)),
+            ]:
+                with self.subTest(body=body, directives=directives):
+                    self.assertEqual(self.shape(self.held(directives, *flags, body=body)), expected)
+
+    def test_a_script_without_srun_keeps_the_behaviour_of_a_drigs_job(self):
+        text = "#SBATCH -N2 -t 1h -c 0.5 -A lab\necho $SLURM_NODEID ${MASTER_ADDR:+master} [$WORD]"
+        job, log, warnings = self.finished(text, env={"WORD": "pear"})
+        self.assertEqual(sorted(log.splitlines()), ["[0] 0 master []", "[1] 1 master []"])
+        self.assertEqual((warnings, os.listdir(self.cluster.cwd)), ("", ["job.sh"]))
+        self.assertEqual(self.shape(job), (2, 0.5, 0, 0))
+
+    def test_unsupported_options_warn_unless_the_script_calls_srun(self):
+        directives = "#SBATCH --tmp=1G --gres=gpu:1,nvme:9 -C quantum --site-option\n"
+        _, log, warnings = self.finished(directives + "echo $SLURM_GPUS_ON_NODE")
+        self.assertEqual(log, "1\n")
+        for name in ["--tmp", "nvme", "quantum", "--site-option"]:
+            self.assertIn(name, warnings)
+        self.assertIn("job.sh:2: --tmp is not supported", self.cluster.error("submit", self.write("#SBATCH --tmp=1G\nsrun true")))
+        self.assertIn("the queues are: default", self.cluster.error("submit", self.write("#SBATCH -p gpu")))
+
+    def test_a_script_without_srun_gets_whole_and_named_nodes(self):
+        text = "#SBATCH --exclusive -w worker-2\necho $SLURMD_NODENAME $SLURM_CPUS_ON_NODE $SLURM_GPUS_ON_NODE"
+        self.assertEqual(self.finished(text)[1], "worker-2 4 2\n")
+        self.assertEqual(self.spec(self.held("-N2 -w worker-2 --mem=0"))["batch"]["nodes"], {"all_memory": True, "required": ["worker-2"]})
+
+    def test_named_output_files_are_written(self):
+        job, _, warnings = self.finished("#SBATCH -a 3 -o %j.out -e %A-%a.err\necho $SLURM_JOB_ID; echo error >&2")
+        self.assertEqual((self.cluster.read(f"{job}_3.out"), self.cluster.read(f"{job}-3.err"), warnings), (f"{job}_3\n", "error\n", ""))
+
+    def test_an_output_file_that_cannot_be_opened_is_a_warning(self):
+        _, log, _ = self.finished("#SBATCH -o missing/out\necho result")
+        self.assertIn("missing/out", log)
+        self.assertTrue(log.endswith("result\n"), log)
+
+    def test_a_script_that_calls_srun_runs_as_with_sbatch(self):
+        text = "#SBATCH -N2 -J name\n#DRIGS -e OWN=own\necho $SLURM_JOB_NAME $WORD $OWN; srun hostname | sort"
+        job, log, warnings = self.finished(text, env={"WORD": "pear"})
+        self.assertEqual((log, warnings), ("name pear own\nworker-1\nworker-2\n", ""))
+        self.assertEqual(self.cluster.read(f"slurm-{job}.out"), log)
+
+    def test_a_script_whose_tasks_need_several_nodes_runs_once(self):
+        self.assertEqual(self.finished("#SBATCH -n8\necho $SLURM_TASKS_PER_NODE")[1], "4(x2)\n")
+
+    def test_output_files_of_an_upload_are_in_the_copy(self):
+        (self.cluster.cwd / "data").write_text("data\n")
+        job, log, _ = self.finished("#SBATCH -o out\nsrun cat data", "--files", ".", "--artifacts", "out")
+        self.assertEqual((log, self.cluster.read("out")), ("data\n", ""))
+        self.cluster.drigs("cp", f"{job}:out", "fetched")
+        self.assertEqual(self.cluster.read("fetched"), "data\n")
