@@ -89,11 +89,22 @@ class Launch(SlurmTest):
         self.assertEqual(self.cluster.read("out").split(), [str(n) for n in range(1001)])
 
     def test_a_file_that_cannot_be_opened_fails_the_job(self):
-        for flag, problem in (("-o", "output file `no/file`: no such"), ("-e", "output file `no/file`"), ("-i", "input file `no/file`")):
+        for flag, kind in ("-o", "output"), ("-e", "output"), ("-i", "input"):
             job = self.cluster.sbatch(flag, "no/file", script="touch ran")
             self.cluster.wait_for_state(job, "FAILED")
-            self.assertIn(problem, self.cluster.drigs("explain", job).stdout)
+            self.assertRegex(self.cluster.drigs("explain", job).stdout, f"cannot open the {kind} file `.*no/file`: no such file")
         self.assertFalse((self.cluster.cwd / "ran").exists())
+
+    def test_nodes_that_each_run_the_script_share_its_output_file(self):
+        cluster = self.cluster
+        (cluster.cwd / "out").write_text("old\n")
+        os.utime(cluster.cwd / "out", (0, 0))
+        (cluster.cwd / "job.sh").write_text(f"#!/bin/sh\n#SBATCH -N2 -o out -e no/err\n{WAIT}; echo $DRIGS_NODE; echo error >&2\n")
+        job = cluster.submit("job.sh")
+        wait_for("both warnings", lambda: cluster.drigs("logs", job, "--all", check=False).stdout.count("no/err`: no such file") == 2)
+        (cluster.cwd / "go").touch()
+        cluster.wait_for_state(job, "COMPLETED")
+        self.assertCountEqual(cluster.read("out").split(), ["0", "1"])
 
     def test_a_full_disk_does_not_fail_the_job(self):
         job = self.cluster.sbatch("-o", "/dev/full", script="seq 100000")
@@ -123,7 +134,7 @@ class Launch(SlurmTest):
         job, _ = self.start_flood(16 << 20)
         self.cluster.drigs("cancel", job)
         self.cluster.wait_for_state(job, "CANCELLED")
-        self.cluster.wait_for_output(job, "drigs: `fifo` lacks the end of the job's output")
+        self.cluster.wait_for_output(job, "fifo` lacks the end of the job's output")
 
 
 class OtherUser(SlurmTest):
@@ -158,7 +169,7 @@ class OtherUser(SlurmTest):
         for flag in "-o", "-i":
             job = cluster.sbatch(flag, "roots", script="cat", token=self.token)
             cluster.wait_for_state(job, "FAILED")
-            self.assertIn("`roots`: permission denied", cluster.drigs("explain", job).stdout)
+            self.assertIn("roots`: permission denied", cluster.drigs("explain", job).stdout)
         self.assertEqual(cluster.read("roots"), "kept")
 
 
