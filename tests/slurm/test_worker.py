@@ -101,7 +101,7 @@ class Launch(SlurmTest):
         os.utime(cluster.cwd / "out", (0, 0))
         (cluster.cwd / "job.sh").write_text(f"#!/bin/sh\n#SBATCH -N2 -o out -e no/err\n{WAIT}; echo $DRIGS_NODE; echo error >&2\n")
         job = cluster.submit("job.sh")
-        wait_for("both warnings", lambda: cluster.drigs("logs", job, "--all", check=False).stdout.count("no/err`: no such file") == 2)
+        wait_for("both warnings", lambda: cluster.drigs("logs", job, check=False).stdout.count("no/err`: no such file") == 2)
         (cluster.cwd / "go").touch()
         cluster.wait_for_state(job, "COMPLETED")
         self.assertCountEqual(cluster.read("out").split(), ["0", "1"])
@@ -179,6 +179,8 @@ class Containers(unittest.TestCase):
     def test_the_script_and_its_steps_run_in_containers(self):
         with SlurmCluster(controllers=1, workers=0, run_as="same-name", tls=True) as cluster:
             workers = [add_docker_worker(cluster) for _ in NODES]
+            for worker in workers:
+                cluster.wait_for_worker(worker)
             cluster.new_directory()
             (cluster.cwd / "in").write_text("input\n")
             script = """#!/bin/sh
@@ -187,6 +189,7 @@ class Containers(unittest.TestCase):
                 srun -l sh -c 'test ! -e /usr && echo $DRIGS_NODE' </dev/null | sort
                 squeue -h -j $SLURM_JOB_ID -o %T"""
             flags = ("-N2", "--container-image=small", "-i", "in", "-o", "out", "-e", "err")
+            wait_for("Docker on both workers", lambda: cluster.run("sbatch", "--test-only", *flags, input=script, check=False).returncode == 0)
             job = cluster.sbatch(*flags, input=script, token=cluster.token("daemon"))
             cluster.wait_for_state(job, "COMPLETED")
             uid = pwd.getpwnam("daemon").pw_uid
