@@ -3,13 +3,17 @@
 Every difference must be in differential/differences.toml with the value that DRIGS gives, and every entry there must be a difference.
 """
 
+import itertools
 import os
 import unittest
+from concurrent.futures import ProcessPoolExecutor
 
 import tomllib
 from comparison import DIRECTORY, FIRST_ID, cases, read_recording, run_case
 from harness import FEATURES, TIMEOUT, SlurmCluster
 
+# A case needs an idle cluster, so several clusters share the cases.
+CLUSTERS = 3
 RECORDED = read_recording()
 DIFFERENCES = tomllib.loads((DIRECTORY / "differences.toml").read_text())
 
@@ -18,6 +22,9 @@ def expected_answer(case):
     """Returns Slurm's answer with the known differences applied."""
     unset = {name for group in DIFFERENCES["unset"] for name in group["variables"]}
     answer = {key: value for key, value in RECORDED[case].items() if key.partition(".")[2] not in unset}
+    for key in DIFFERENCES["empty"]["keys"]:
+        if f"{key.partition('.')[0]}.host" in answer:
+            answer.setdefault(key, "")
     for difference in DIFFERENCES["difference"]:
         answer.update(difference["cases"].get(case, {}))
     return {key: value for key, value in answer.items() if value is not False}
@@ -35,6 +42,11 @@ def start_cluster():
         cluster.close()
         raise
     return cluster
+
+
+def replay(share):
+    with start_cluster() as cluster:
+        return [(case, *run_case(cluster, case, int(os.environ.get("CASE_TIMEOUT", TIMEOUT)))) for case in share]
 
 
 class Recording(unittest.TestCase):
@@ -58,11 +70,11 @@ class Replay(unittest.TestCase):
         """CASES=TEXT selects the cases that contain TEXT, and CASE_TIMEOUT limits the seconds for each."""
         selected = [case for case in RECORDED if os.environ.get("CASES", "") in case]
         self.assertTrue(selected)
-        with start_cluster() as cluster:
-            for case in selected:
-                with self.subTest(case):
-                    answer, stderr = run_case(cluster, case, int(os.environ.get("CASE_TIMEOUT", TIMEOUT)))
-                    expected = expected_answer(case)
-                    keys = [key for key in sorted({*answer, *expected}) if answer.get(key) != expected.get(key)]
-                    if keys:
-                        self.fail("".join(f"\n{key} is {answer.get(key)!r}, not {expected.get(key)!r}" for key in keys) + f"\n{stderr}")
+        with ProcessPoolExecutor(CLUSTERS) as pool:
+            shares = list(pool.map(replay, filter(None, (selected[index::CLUSTERS] for index in range(CLUSTERS)))))
+        for case, answer, stderr in itertools.chain(*shares):
+            with self.subTest(case):
+                expected = expected_answer(case)
+                keys = [key for key in sorted({*answer, *expected}) if answer.get(key) != expected.get(key)]
+                if keys:
+                    self.fail("".join(f"\n{key} is {answer.get(key)!r}, not {expected.get(key)!r}" for key in keys) + f"\n{stderr}")
