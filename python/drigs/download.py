@@ -75,7 +75,7 @@ def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> Non
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             shutil.copyfileobj(contents, file)
     else:
-        raise DrigsError(f"refusing to extract {member.name!r}, which is a special file or a link that points outside the directory being extracted")
+        raise DrigsError(f"refusing to extract {member.name!r}, which is a special file or a link that points outside the target directory")
 
 
 def _stays_inside(link: Path, target: Path) -> bool:

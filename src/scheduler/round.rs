@@ -253,6 +253,13 @@ impl<'a> Round<'a> {
         if let Some(usage) = &mut cx.recent_usage {
             slices.iter().for_each(|slice| usage.charge(&job.spec.queue, &job.user, slice));
         }
+        // A batch script runs on the first node, which must not depend on the cluster's load.
+        if job.spec.batch().steps.is_some() {
+            let workers = &cx.state.workers;
+            slices.sort_by_key(|slice| {
+                workers.get(&slice.worker).map(|it| name_order(it.name.as_str()))
+            });
+        }
         assign_ranks(&mut slices, &job.spec);
         cx.push(Placement { task, slices, prefetch: false, revision: job.revision });
         Ok(())
@@ -383,4 +390,9 @@ fn assign_ranks(slices: &mut [Slice], spec: &JobSpec) {
         slice.ranks = if per_gpu { slice.gpus.len() as u32 } else { even_share };
         next += slice.ranks;
     }
+}
+
+/// Returns a sort key for a worker's name that compares a trailing number by its value, so that `gpu9` precedes `gpu10`.
+fn name_order(name: &str) -> (&str, usize, &str) {
+    (name.trim_end_matches(|letter: char| letter.is_ascii_digit()), name.len(), name)
 }

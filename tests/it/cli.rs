@@ -208,7 +208,12 @@ fn submit_wait_exits_with_the_jobs_code() {
     let job = user.shell("sleep 1000");
     let waiting = user.start(&["wait", &job]);
     user.wait_for_state(&job, "RUNNING");
-    // If the handler is not installed yet, SIGINT kills the process. A shell sees 130 either way.
+    // Tests that run in the background of a shell ignore SIGINT, and so does the client until it has installed its handler.
+    wait_until("the client handles SIGINT", || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", waiting.id())).unwrap();
+        let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+        u64::from_str_radix(caught.trim(), 16).unwrap() & 0b10 != 0
+    });
     signal(waiting.id(), "INT");
     assert_eq!(shell_code(&wait_for_exit(waiting)), 130);
     assert_eq!(user.json(&["inspect", &job])["status"], "RUNNING");

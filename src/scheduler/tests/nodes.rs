@@ -153,3 +153,18 @@ fn features_match_label_keys_and_values() {
         "#]],
     );
 }
+
+#[test]
+fn the_nodes_of_a_job_with_steps_are_ordered_by_name() {
+    check(
+        "level 11
+         worker g10 capable
+         worker g9 capable
+         job pair steps nodes 2 require g10
+         follow",
+        expect![[r#"
+            feature level 11
+            1.0 -> g9 + g10 ranks 1..2
+        "#]],
+    );
+}
