@@ -1,6 +1,5 @@
 """Tests of squeue, sacct, sinfo, scontrol and scancel that the comparison with Slurm's recorded answers does not cover."""
 
-import json
 import unittest
 
 from harness import SlurmCluster, SlurmTest, wait_for
@@ -46,9 +45,10 @@ class Listing(QueryTest):
         self.assertEqual(self.cluster.refused("squeue", "-j", job + 5), "slurm_load_jobs error: Invalid job id specified\n")
 
     def test_a_waiting_array_is_one_line_however_large(self):
-        job = self.held("--array=1-100000")
+        job = self.held("--array=1-100000", "--time=1-2")
+        self.assertIn(" 1-02:00:00 ", self.cluster.out("squeue", "-l"))
         self.assertEqual(self.lines("squeue", "-h", "-o", "%i"), [f"{job}_[1-100000]"])
-        self.assertEqual(len(self.lines("squeue", "-h", "-r", "-o", "%i")), 100_000)
+        self.assertEqual(self.lines("squeue", "-hr", "-j", f"{job}_[99999-100001]", "-o", "%K"), ["99999", "100000"])
 
     def test_sacct_shows_each_outcome_and_the_usage(self):
         script = "case $SLURM_ARRAY_TASK_ID in 1) exit 3;; 2) kill -9 $$;; esac"
@@ -65,7 +65,7 @@ class Listing(QueryTest):
         columns = "JobID,User,Partition,Submit,Eligible,Start,ElapsedRaw,Timelimit,AllocTRES"
         (self.cluster.cwd / "trace").write_text(self.cluster.out("sacct", "-P", "-j", job, "-o", columns))
         report = self.cluster.json("simulate", "trace", "--cluster", "1x2xT4", "--order", "fifo", "--by-user")
-        self.assertEqual([(row["user"], row["jobs"]) for row in report], [("root", 1)], json.dumps(report))
+        self.assertEqual([(row["user"], row["tasks"]) for row in report], [("root", 1)])
 
     def test_bad_input_is_refused_by_name(self):
         for command, message in [
@@ -103,8 +103,10 @@ class Control(QueryTest):
     def test_hold_update_and_release(self):
         first, job = self.held(), self.cluster.sbatch("--begin=now+1hour", "--time=10", "--array=0-1", script="true")
         self.cluster.run("scontrol", "hold", job)
-        self.cluster.run("scontrol", "update", "job", job, "TimeLimit+=5", "ArrayTaskThrottle=1", "StartTime=now", f"Dependency=afterany:{first}")
-        self.assertEqual(self.lines("squeue", "-h", "-j", job, "-o", "%K %l %r %E"), [f"0-1%1 15:00 JobHeldUser afterany:{first}(unfulfilled)"])
+        settings = ["TimeLimit+=5", "ArrayTaskThrottle=1", "StartTime=now", f"Dependency=afterany:{first}"]
+        self.cluster.run("scontrol", "update", "job", job, *settings)
+        expected = f"0-1%1 15:00 JobHeldUser afterany:{first}(unfulfilled)"
+        self.assertEqual(self.cluster.out("squeue", "-h", "-j", job, "-o", "%K %l %r %E"), expected)
         self.assertIn("apply to all tasks", self.cluster.refused("scontrol", "release", f"{job}_1"))
         self.cluster.run("scontrol", "release", f"{first},{job}")
         self.wait_for_lines(["COMPLETED"] * 2, "sacct", "-nXP", "-j", job, "-o", "State")
@@ -116,7 +118,8 @@ class Control(QueryTest):
                 touch requeued; scontrol requeue $SLURM_JOB_ID; sleep 1000
             fi"""
         job = self.cluster.sbatch("--array=0-1", script=script)
-        self.wait_for_lines([f"{job}_0 CD 1", f"{job}_1 CD 0"], "squeue", "-h", "-tall", "-j", job, "-O", "JobArrayID: ,StateCompact: ,RestartCnt:")
+        columns = "JobArrayID: ,StateCompact: ,RestartCnt:"
+        self.wait_for_lines([f"{job}_0 CD 1", f"{job}_1 CD 0"], "squeue", "-h", "-tall", "-j", job, "-O", columns)
 
     def test_requeuehold_stops_a_job_until_it_is_released(self):
         job = self.running()
@@ -127,6 +130,13 @@ class Control(QueryTest):
         job = self.running("--array=0-3%1")
         self.cluster.run("scancel", "--state=PENDING", job)
         self.assertEqual(self.lines("squeue", "-h", "-o", "%i %t"), [f"{job}_0 R"])
+
+    def test_a_step_can_be_cancelled_without_its_job(self):
+        job = self.cluster.sbatch(script="srun sh -c 'echo ready >ready; exec sleep 1000'; echo $? >status")
+        self.cluster.wait_for_text("ready", "ready")
+        self.cluster.run("scancel", f"{job}.0")
+        self.cluster.wait_for_text("status", "137")
+        self.wait_for_lines(["COMPLETED"], "sacct", "-nXP", "-j", job, "-o", "State")
 
     def test_a_drained_node_shows_its_reason(self):
         self.cluster.run("scontrol", "update", "NodeName=worker-2", "State=DRAIN", "Reason=bad disk")
@@ -145,10 +155,13 @@ class Control(QueryTest):
 
         self.cluster.drigs("settings", "set", "--private-jobs", "on")
         self.addCleanup(self.cluster.drigs, "settings", "set", "--private-jobs", "off")
+        # A controller reads the setting from its own state, which can lag behind the leader's.
+        for controller in self.cluster.controllers:
+            wait_for("the setting", lambda at=controller.address: self.cluster.json("-H", at, "--stale", "settings")["private_jobs"])
         for command in (["scontrol", "show", "job", job], ["squeue", "-j", job, "-o", "%all"], ["sacct", "-Pj", job, "-o", "all"]):
             for text in ("secret", str(self.cluster.cwd)):
                 self.assertIn(text, self.cluster.out(*command, token=ann))
-                wait_for(f"{text} to be hidden", lambda: text not in self.cluster.out(*command, token=bob))  # noqa: B023
+                self.assertNotIn(text, self.cluster.out(*command, token=bob))
 
 
 class UnresolvableNames(unittest.TestCase):

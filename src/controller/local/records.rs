@@ -1,6 +1,6 @@
 //! Lists many jobs with their tasks. Unfinished tasks come from memory, and the details of finished tasks from the database.
 
-use std::{collections::BTreeMap, sync::PoisonError};
+use std::{collections::BTreeMap, path::Path, sync::PoisonError};
 
 use crate::api::{
     ApiError,
@@ -14,7 +14,8 @@ use crate::controller::{
 };
 use crate::model::{
     Bytes, EndReason, IndexSet, Job, JobId, JobSpec, MilliCpus, Task, TaskId, TaskState,
-    TaskStatus, Timestamp, submit_context,
+    TaskStatus, Timestamp,
+    submit_context::{self, SCRIPT, STDIN_SCRIPT, SUBMIT_DIR},
 };
 use crate::scheduler::Reasons;
 use crate::state::State;
@@ -282,11 +283,17 @@ fn placed(id: TaskId, task: &Task, status: TaskState) -> TaskRecord {
 
 /// Returns the part of a spec that a [`JobRecord`] has.
 fn abridged(spec: &JobSpec) -> JobSpec {
-    let words = submit_context::display_command(spec);
-    let script = spec.env.get(submit_context::SCRIPT);
-    let start = words.iter().position(|word| Some(*word) == script.map(String::as_str));
+    let mut words = submit_context::display_command(spec);
+    let (script, directory) = (spec.env.get(SCRIPT), spec.env.get(SUBMIT_DIR));
+    let path = script.zip(directory).filter(|(script, _)| *script != STDIN_SCRIPT);
+    let path = path.map(|(script, directory)| Path::new(directory).join(script));
+    // A script's interpreter is left out.
+    if let Some(start) = words.iter().position(|word| Some(*word) == script.map(String::as_str)) {
+        words.drain(..start);
+        words[0] = path.as_ref().and_then(|path| path.to_str()).unwrap_or(words[0]);
+    }
     let mut bytes_left = MAX_COMMAND_BYTES;
-    let command = words[start.unwrap_or(0)..].iter().map_while(|word| {
+    let command = words.iter().map_while(|word| {
         bytes_left = bytes_left.checked_sub(1)?;
         let end = (0..=word.len().min(bytes_left)).rfind(|end| word.is_char_boundary(*end))?;
         bytes_left = bytes_left.saturating_sub(word.len());
@@ -299,11 +306,7 @@ fn abridged(spec: &JobSpec) -> JobSpec {
         request: spec.request.clone(),
         layout: spec.layout,
         command: command.collect(),
-        working_dir: spec
-            .working_dir
-            .as_ref()
-            .or(spec.env.get(submit_context::SUBMIT_DIR))
-            .cloned(),
+        working_dir: spec.working_dir.as_ref().or(directory).cloned(),
         time_limit: spec.time_limit,
         array: spec.array.clone(),
         dependencies: spec.dependencies.clone(),

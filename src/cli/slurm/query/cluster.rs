@@ -109,7 +109,9 @@ impl NodeInfo {
             "" | "true" | "yes" | "1" => key.clone(),
             _ => format!("{key}={value}"),
         };
-        list_or_null(self.worker.labels.iter().map(feature))
+        // Every worker has a label with its own name, which would put each node on its own line.
+        let labels = self.worker.labels.iter().filter(|(key, _)| *key != "worker");
+        list_or_null(labels.map(feature))
     }
 
     pub fn gres(&self) -> String {

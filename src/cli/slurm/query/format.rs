@@ -17,6 +17,8 @@ pub struct Field<R> {
     pub value: fn(&R) -> String,
     /// The sort key, for a field whose text is not in the right order.
     order: Option<fn(&R) -> u64>,
+    /// Whether a value that is wider than its column is cut off.
+    is_cut: bool,
 }
 
 /// The columns of a report.
@@ -48,7 +50,7 @@ impl<R> Field<R> {
         header: &'static str,
         value: fn(&R) -> String,
     ) -> Field<R> {
-        Field { letter, names, header, width: 0, value, order: None }
+        Field { letter, names, header, width: 0, value, order: None, is_cut: true }
     }
 
     /// Creates a field of `sacct`, whose header is its name.
@@ -58,6 +60,10 @@ impl<R> Field<R> {
 
     pub const fn ordered_by(self, order: fn(&R) -> u64) -> Field<R> {
         Field { order: Some(order), ..self }
+    }
+
+    pub const fn never_cut(self) -> Field<R> {
+        Field { is_cut: false, ..self }
     }
 
     pub fn header(&self) -> &'static str {
@@ -186,13 +192,13 @@ impl<R> Format<R> {
     pub fn render(&self, rows: &[R], with_header: bool) -> String {
         let mut out = String::new();
         if with_header {
-            self.push_line(&mut out, false, |column| column.field.header.to_owned());
+            self.push_line(&mut out, true, |column| column.field.header.to_owned());
             if self.is_accounting_table {
-                self.push_line(&mut out, false, |column| "-".repeat(column.width));
+                self.push_line(&mut out, true, |column| "-".repeat(column.width));
             }
         }
         for row in rows {
-            self.push_line(&mut out, self.is_accounting_table, |it| (it.field.value)(row));
+            self.push_line(&mut out, false, |it| (it.field.value)(row));
         }
         out
     }
@@ -205,13 +211,14 @@ impl<R> Format<R> {
         self.columns.last_mut().map_or(&mut self.prefix, |last| &mut last.suffix).push_str(text);
     }
 
-    fn push_line(&self, out: &mut String, marks_cuts: bool, cell: impl Fn(&Column<R>) -> String) {
+    fn push_line(&self, out: &mut String, is_header: bool, cell: impl Fn(&Column<R>) -> String) {
+        let marks_cuts = self.is_accounting_table && !is_header;
         out.push_str(&self.prefix);
         for column in &self.columns {
             let text = one_line(cell(column));
             let length = text.chars().count();
             let padding = iter::repeat_n(' ', column.width.saturating_sub(length));
-            if column.width > 0 && length > column.width {
+            if column.width > 0 && length > column.width && (is_header || column.field.is_cut) {
                 out.extend(text.chars().take(column.width - usize::from(marks_cuts)));
                 out.extend(marks_cuts.then_some('+'));
             } else if column.right_aligned {

@@ -106,11 +106,12 @@ impl Query {
             let (tasks, indices) = (std::mem::take(&mut job.tasks), selected_indices(&ids, &job));
             let job = Rc::new(job);
             for mut task in tasks {
-                let mut is_group = task.attempt == 0 && job.spec.array.is_some();
                 if let Some(indices) = &indices {
                     task.indices = task.indices.intersection(indices);
-                    is_group &= task.indices.len() > 1;
                 }
+                // Slurm keeps the brackets around the last waiting task of an array, unless that task is asked for.
+                let is_rest = task.attempt == 0 && !task.status.is_final() && indices.is_none();
+                let is_group = task.indices.len() > 1 || (is_rest && job.spec.array.is_some());
                 let is_on_worker = task.workers.iter().any(|it| self.workers.contains(it));
                 if !task.indices.is_empty() && (self.workers.is_empty() || is_on_worker) {
                     let (shared, job, usage) = (shared.clone(), job.clone(), Default::default());
@@ -280,10 +281,12 @@ impl Row {
 
     /// Returns the task's own job id. A group of tasks has the array's.
     pub fn number(&self) -> u64 {
-        match self.is_group {
-            true => self.job.job_id.0,
-            false => self.spec().task_number(self.job.job_id, self.index()),
-        }
+        if self.is_group { self.job.job_id.0 } else { self.first_number() }
+    }
+
+    /// Returns the own job id of the row's first task.
+    pub fn first_number(&self) -> u64 {
+        self.spec().task_number(self.job.job_id, self.index())
     }
 
     /// Returns `3` or `4-9%2`, or `None` if the job is no array.

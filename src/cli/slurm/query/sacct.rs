@@ -6,7 +6,7 @@ use clap::Parser;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::args::{self, CommonArgs, plain_error};
-use super::format::Format;
+use super::format::{Field, Format};
 use super::job_fields::{ACCOUNTING, accounted_state};
 use super::jobs::{self, Query, Row};
 use super::state::JobState;
@@ -106,8 +106,8 @@ struct SacctArgs {
 pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let args: SacctArgs = args::parse("sacct", args)?;
     if args.helpformat {
-        let line = |fields: &[_]| {
-            let names = fields.iter().map(super::format::Field::<Row>::header);
+        let line = |fields: &[Field<Row>]| {
+            let names = fields.iter().map(Field::header);
             names.map(|name| format!("{name:<20}")).collect::<String>() + "\n"
         };
         return print(&ACCOUNTING.chunks(4).map(line).collect::<String>());

@@ -107,7 +107,9 @@ async fn show(words: &[String], oneliner: bool) -> Result<String, Failure> {
         }
         Some("hostnames") => {
             let list = name.map(str::to_owned).or_else(|| variable("SLURM_JOB_NODELIST"));
-            let names = expand(&list.or_else(|| variable("SLURM_NODELIST")).unwrap_or_default())?;
+            // Slurm reports a missing list, but exits with 0.
+            let list = list.or_else(|| variable("SLURM_NODELIST"));
+            let names = expand(&list.ok_or_else(|| Failure::new(0, "host list is empty"))?)?;
             return Ok(names.into_iter().map(|name| name + "\n").collect());
         }
         Some(entity) => return compress(name.unwrap_or_default(), entity == "hostlistsorted"),
