@@ -146,7 +146,8 @@ convert!(
     proto::SubmitRequest,
     |SubmitRequest { spec, user, key, strict, dry_run, user_is_meant }| proto::SubmitRequest {
         spec: (!has_new_fields(spec)).then(|| spec.to_proto()),
-        remote_spec: has_new_fields(spec).then(|| spec.to_proto()),
+        remote_spec: (has_new_fields(spec) && spec.batch.is_none()).then(|| spec.to_proto()),
+        batch_spec: spec.batch.is_some().then(|| spec.to_proto()),
         user: user.to_proto(),
         key: key.to_proto(),
         strict: *strict,
@@ -154,7 +155,10 @@ convert!(
         user_is_meant: *user_is_meant,
     },
     |request, _| Ok(SubmitRequest {
-        spec: Wire::from_proto(request.remote_spec.or(request.spec), "spec")?,
+        spec: Wire::from_proto(
+            request.batch_spec.or(request.remote_spec).or(request.spec),
+            "spec"
+        )?,
         user: UserName::new(valid_name(request.user, "user")?),
         key: IdempotencyKey::new(valid_name(request.key, "key")?),
         strict: request.strict,
