@@ -1,4 +1,4 @@
-//! The protocol of `drigs exec` and `drigs shell`, spoken inside a stream between the client and a job's worker.
+//! The protocol of `drigs exec`, `drigs shell` and steps, spoken inside a stream between the client and a job's worker.
 //!
 //! A frame is a kind (one byte), a payload length (four bytes, big-endian) and the payload. Running jobs outlive upgrades, so
 //! kinds and request fields may be added but never changed. Receivers skip the ones that they do not know.
@@ -7,6 +7,9 @@ use std::{io, time::Duration};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::model::Millis;
 
 /// Maximum number of input bytes that a client may send before they are acknowledged. The worker can buffer that many, so a
 /// command that does not read its input never delays a signal or a disconnect.
@@ -18,7 +21,7 @@ pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Exit code when DRIGS itself failed, rather than the user's command. `docker exec` and `timeout` use the same code.
 pub(crate) const EXEC_FAILED: u8 = 125;
-const MAX_PAYLOAD: usize = 1 << 20;
+pub(crate) const MAX_PAYLOAD: usize = 1 << 20;
 const HEADER_LEN: usize = 5;
 
 /// A command to run inside a running job.
@@ -32,6 +35,38 @@ pub(crate) struct ExecRequest {
     pub terminal: Option<Terminal>,
     /// Connects to the terminal of a job that `drigs shell` submitted, instead of running `command`.
     pub attach: bool,
+    /// Connects to a step, which is created if it does not exist, instead of running `command`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub step: Option<StepRequest>,
+    /// Sends a signal to processes of the job on the stream's node, instead of running `command`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub signal: Option<SignalRequest>,
+}
+
+/// Identifies a step: a group of processes that a client starts on a job's nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StepRequest {
+    /// A random id that the client chooses, so that a repeated request creates no second step.
+    pub id: Uuid,
+    /// The step is killed if its client stays disconnected for this long while the cluster is available. With `None`, the step
+    /// waits for as long as the job runs.
+    pub abandon_after: Option<Millis>,
+}
+
+/// A signal for processes of a running job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SignalRequest {
+    /// The Linux signal number.
+    pub signal: u8,
+    /// Whether the job's own command gets the signal.
+    pub command: bool,
+    /// Whether the tasks of the job's steps get the signal. In a job that cannot have steps, the command gets it instead.
+    pub steps: bool,
+    /// If set, only the step with this number gets the signal.
+    pub step: Option<u32>,
+    /// Whether the signal is sent because the job is being stopped.
+    pub is_stop: bool,
 }
 
 /// The type and initial size of a pseudo-terminal.
@@ -72,6 +107,12 @@ pub(crate) enum Frame {
     StdinAck(u32),
     /// How the command ended. This is the last frame that the worker sends; the client then closes the stream.
     Exit(ExitStatus),
+    /// A message of a step, with its number. Each side numbers its messages from 0.
+    Message(u64, Bytes),
+    /// Acknowledges this many messages of a step in total.
+    Received(u64),
+    /// Ends a step on one node, and kills its remaining processes. The worker confirms with the same frame.
+    Close,
 }
 
 impl ExitStatus {
@@ -103,6 +144,9 @@ impl Frame {
             Frame::Stderr(bytes) => put(7, &[bytes]),
             Frame::StdinAck(count) => put(8, &[&count.to_be_bytes()]),
             Frame::Exit(status) => put(9, &[&[status.code], status.message.as_bytes()]),
+            Frame::Message(number, bytes) => put(10, &[&number.to_be_bytes(), bytes]),
+            Frame::Received(count) => put(11, &[&count.to_be_bytes()]),
+            Frame::Close => put(12, &[]),
         }
     }
 
@@ -142,6 +186,9 @@ impl Frame {
                     code: payload.try_get_u8()?,
                     message: String::from_utf8_lossy(&payload).into_owned(),
                 }),
+                10 => Frame::Message(payload.try_get_u64()?, payload),
+                11 => Frame::Received(payload.try_get_u64()?),
+                12 => Frame::Close,
                 _ => continue,
             }));
         }
@@ -159,7 +206,7 @@ mod tests {
 
     #[test]
     fn frames_keep_their_encoding_and_may_arrive_in_pieces() {
-        let golden: [(Frame, &[u8]); 9] = [
+        let golden: [(Frame, &[u8]); 12] = [
             (Frame::Ready, b"\0\0\0\0\0"),
             (Frame::Stdin(Bytes::from_static(b"\xff\0")), b"\x02\0\0\0\x02\xff\0"),
             (Frame::StdinEnd, b"\x03\0\0\0\0"),
@@ -169,6 +216,9 @@ mod tests {
             (Frame::Stderr("e".into()), b"\x07\0\0\0\x01e"),
             (Frame::StdinAck(256), b"\x08\0\0\0\x04\0\0\x01\0"),
             (Frame::Exit(ExitStatus::failed("no")), b"\x09\0\0\0\x03\x7dno"),
+            (Frame::Message(1, "m".into()), b"\x0a\0\0\0\x09\0\0\0\0\0\0\0\x01m"),
+            (Frame::Received(2), b"\x0b\0\0\0\x08\0\0\0\0\0\0\0\x02"),
+            (Frame::Close, b"\x0c\0\0\0\0"),
         ];
         for (frame, bytes) in golden {
             assert_eq!(frame.to_bytes(), bytes);

@@ -28,6 +28,7 @@ pub mod records;
 pub mod secret;
 pub mod services;
 pub mod stamps;
+pub(crate) mod step;
 pub mod stream;
 
 pub use self::calls::*;

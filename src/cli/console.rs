@@ -203,7 +203,10 @@ async fn receive(
                 | Frame::Stdin(_)
                 | Frame::StdinEnd
                 | Frame::Resize { .. }
-                | Frame::Signal(_) => {}
+                | Frame::Signal(_)
+                | Frame::Message(..)
+                | Frame::Received(_)
+                | Frame::Close => {}
             }
         }
     }

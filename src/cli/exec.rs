@@ -41,6 +41,7 @@ pub async fn run(args: ExecArgs, session: &mut Session<'_>) -> Result<(), Failur
     let open = StreamRequest { attempt, node: args.node, target: StreamTarget::Exec };
     let stream = session.api.open_stream(open).await?;
     let terminal = args.tty.then(local_terminal);
-    let request = ExecRequest { command: args.words, stdin: args.stdin, terminal, attach: false };
+    let request =
+        ExecRequest { command: args.words, stdin: args.stdin, terminal, ..ExecRequest::default() };
     exit_like(Console::open(&request)?.relay(stream, request).await?)
 }

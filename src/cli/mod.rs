@@ -40,6 +40,7 @@ mod signals;
 mod simulate;
 mod slurm;
 mod status;
+mod step;
 mod storage;
 mod submit;
 mod table;

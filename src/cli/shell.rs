@@ -210,10 +210,10 @@ async fn wait_for_start(job: JobId, session: &mut Session<'_>) -> Result<Attempt
 /// Connects the local terminal to the job's terminal. Reconnects if a controller or the worker daemon goes away.
 async fn attach(attempt: AttemptId, session: &mut Session<'_>) -> Result<ExitStatus, Failure> {
     let request = || ExecRequest {
-        command: Vec::new(),
         stdin: true,
         terminal: Some(local_terminal()),
         attach: true,
+        ..ExecRequest::default()
     };
     let mut stream = open_stream(attempt, ATTACH_TIMEOUT, session).await?;
     let mut console = Console::open(&request())?;

@@ -15,7 +15,7 @@ use crate::api::exec::{ExecRequest, Frame};
 use crate::api::{ApiError, ErrorKind, stream::Duplex};
 use crate::worker::{
     attempt_dir::AttemptDir,
-    shim::exec::{ATTACH_SOCKET, EXEC_SOCKET},
+    shim::exec::{ATTACH_SOCKET, EXEC_SOCKET, NEW_STEP_SOCKET, socket_name},
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -67,8 +67,15 @@ async fn connect(dir: &AttemptDir, request: &ExecRequest) -> io::Result<UnixStre
         io::ErrorKind::NotFound => io::ErrorKind::ConnectionRefused.into(),
         _ => error,
     })?;
-    let path = format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
-    let mut socket = UnixStream::connect(&path).await?;
+    let open =
+        |name: &str| UnixStream::connect(format!("/proc/self/fd/{}/{name}", directory.as_raw_fd()));
+    let mut socket = match request.step {
+        Some(step) => match open(&socket_name(step.id)).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => open(NEW_STEP_SOCKET).await?,
+            existing => existing?,
+        },
+        None => open(name).await?,
+    };
     if let Frame::Exit(refusal) = read_frame(&mut socket, &mut BytesMut::new()).await? {
         return Err(io::Error::other(refusal.message));
     }
@@ -94,6 +101,19 @@ async fn read_frame(
 fn explain(error: &io::Error, request: &ExecRequest) -> ApiError {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, NotFound, UnexpectedEof};
 
+    if request.step.is_some() {
+        let (kind, cause) = match error.kind() {
+            NotFound => (
+                ErrorKind::Invalid,
+                "the job was not submitted with `sbatch`, `salloc` or `srun`; use `drigs exec`"
+                    .to_owned(),
+            ),
+            ConnectionRefused => (ErrorKind::Conflict, "the step or its job has ended".to_owned()),
+            // The client retries, and then reaches the step or learns that the step has ended.
+            _ => (ErrorKind::Overloaded, error.to_string()),
+        };
+        return ApiError::new(kind, cause);
+    }
     let cause = match error.kind() {
         NotFound if request.attach => {
             "there is no shell to attach to, because the job was not started by `drigs shell`"

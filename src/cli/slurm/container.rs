@@ -47,7 +47,7 @@ pub fn translate(
 }
 
 /// Converts an image name of the form `[docker://][USER@][REGISTRY#]IMAGE[:TAG]` to Docker's form.
-fn image(text: &str) -> Result<String, String> {
+pub fn image(text: &str) -> Result<String, String> {
     if text.starts_with(['/', '.']) || text.ends_with(".sqsh") || text.ends_with(".sif") {
         return Err(format!(
             "the image file `{text}` is not supported: name an image in a registry, or one that the workers' Docker has"

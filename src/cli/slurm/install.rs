@@ -64,7 +64,9 @@ pub fn create_links(dir: &Path, program: &Path) -> io::Result<()> {
             Ok(_) if !is_foreign(&link, program) => fs::remove_file(&link)?,
             Ok(_) | Err(_) => {}
         }
-        symlink(program, &link)?;
+        // The tasks of a step create the same links at the same time.
+        let is_created = || fs::read_link(&link).is_ok_and(|target| target == program);
+        symlink(program, &link).or_else(|error| if is_created() { Ok(()) } else { Err(error) })?;
     }
     Ok(())
 }

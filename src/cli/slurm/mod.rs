@@ -1,11 +1,14 @@
 //! Slurm's commands, implemented on the public API. A link with the name of a command, such as `sbatch`, runs that command, and so
 //! does `drigs slurm sbatch`.
 
+mod allocation;
 mod constraint;
 mod container;
 mod context;
 mod directives;
 mod export;
+mod guard;
+mod hold;
 mod hostlist;
 mod ids;
 mod install;
@@ -17,8 +20,11 @@ mod options;
 mod pattern;
 mod query;
 mod resources;
+mod salloc;
 mod sbatch;
 pub(super) mod script;
+mod signal;
+mod srun;
 mod timing;
 pub(super) mod translation;
 mod variables;
@@ -31,8 +37,9 @@ use clap::{Args, Subcommand};
 use crate::cli::{Failure, code};
 use crate::telemetry::{print_stderr, sanitize::sanitize};
 
-/// The subcommands of `drigs slurm` that only workers run.
-const WRAPPERS: [&str; 2] = [wrapper::JOB_WRAPPER, wrapper::TASK_WRAPPER];
+/// The subcommands of `drigs slurm` that only workers and the other commands run.
+const INTERNAL: [&str; 4] =
+    [wrapper::JOB_WRAPPER, srun::task::COMMAND, hold::COMMAND, guard::COMMAND];
 
 /// The arguments of `drigs slurm`.
 #[derive(Args, Debug)]
@@ -77,12 +84,12 @@ fn find_command(args: &[OsString]) -> Option<(&str, &[OsString])> {
     }
     let [_, group, name, rest @ ..] = args else { return None };
     let name =
-        name.to_str().filter(|it| install::COMMANDS.contains(it) || WRAPPERS.contains(it))?;
+        name.to_str().filter(|it| install::COMMANDS.contains(it) || INTERNAL.contains(it))?;
     (group == "slurm").then_some((name, rest))
 }
 
 fn run_command(name: &str, args: &[OsString]) -> Result<(), Failure> {
-    if WRAPPERS.contains(&name) {
+    if name == wrapper::JOB_WRAPPER {
         return Err(wrapper::run(name, args));
     }
     let as_text = |arg: &OsString| {
@@ -102,6 +109,11 @@ fn run_command(name: &str, args: &[OsString]) -> Result<(), Failure> {
 
 async fn dispatch(name: &str, args: Vec<String>) -> Result<(), Failure> {
     match name {
+        "srun" => Box::pin(srun::run(args)).await,
+        "salloc" => Box::pin(salloc::run(args)).await,
+        srun::task::COMMAND => srun::task::run(&args),
+        hold::COMMAND => hold::run(&args),
+        guard::COMMAND => guard::run().await,
         "sbatch" => sbatch::run(args).await,
         "sacct" => Box::pin(query::sacct::run(args)).await,
         "scancel" => Box::pin(query::scancel::run(args)).await,

@@ -23,8 +23,6 @@ use crate::rpc::account::current_user;
 
 /// The subcommand of `drigs slurm` that starts a job's command.
 pub const JOB_WRAPPER: &str = "job-wrapper";
-/// The subcommand of `drigs slurm` that starts a task of a step. It only puts Slurm's commands on the path.
-pub const TASK_WRAPPER: &str = "task-wrapper";
 /// The wrapper option that adds the variables of the user's login shell, where the job does not set them.
 pub const LOGIN: &str = "--login";
 /// Like [`LOGIN`], but the login shell's `PATH` also replaces the worker's.
@@ -35,9 +33,9 @@ pub const COMMANDS_DIR: &str = "slurm-commands";
 /// `SLURM_*` variables are visible to other users.
 pub const EXPORT_LIST: &str = "_SLURM_EXPORT_ENV";
 
-const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+pub const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
-/// Runs the wrapper `name`. Returns only if the command cannot be started.
+/// Runs the wrapper, which is called `name` in messages. Returns only if the command cannot be started.
 pub fn run(name: &str, args: &[OsString]) -> Failure {
     let split = args.iter().position(|arg| arg == "--").map(|index| args.split_at(index));
     let Some((options, [_, program, args @ ..])) = split else {
@@ -52,12 +50,10 @@ pub fn run(name: &str, args: &[OsString]) -> Failure {
         let replaces_path = option == LOGIN_WITH_PATH;
         added.retain(|name, _| env::var_os(name).is_none() || (name == "PATH" && replaces_path));
     }
-    if name == JOB_WRAPPER {
-        let Some(variables) = script_variables() else {
-            return Failure::failed("the DRIGS_* variables of a job with steps are missing");
-        };
-        added.extend(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
-    }
+    let Some(variables) = script_variables() else {
+        return Failure::failed("the DRIGS_* variables of a job with steps are missing");
+    };
+    added.extend(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
     let path = added.remove(OsStr::new("PATH")).or_else(|| env::var_os("PATH"));
     let path = path.unwrap_or_else(|| DEFAULT_PATH.into());
     let own = |name| env::var_os(name).map(PathBuf::from).unwrap_or_default();
@@ -134,7 +130,7 @@ fn script_variables() -> Option<Vec<(String, String)>> {
 }
 
 /// Returns the indices of the job's GPUs on this node. Counts from 0 if the worker identifies GPUs by UUID.
-fn gpu_indices(count: u32) -> String {
+pub fn gpu_indices(count: u32) -> String {
     let are_indices = |list: &String| list.split(',').all(|index| index.parse::<u32>().is_ok());
     let from_zero = || (0..count).map(|index| index.to_string()).collect::<Vec<_>>().join(",");
     variable("CUDA_VISIBLE_DEVICES").filter(are_indices).unwrap_or_else(from_zero)

@@ -32,6 +32,8 @@ const MAX_PER_WORKER: usize = 512;
 const MAX_PER_CONTROLLER: usize = 2048;
 /// Number of extra streams that `exec`, `shell` and `cp` may open beyond each limit, so that a busy service cannot lock users out.
 const RESERVED: usize = 32;
+/// The limit per user for streams that run commands. It is higher than for other streams, because a step has one for each node.
+const MAX_COMMANDS_PER_USER: usize = 1024;
 
 impl Limits {
     /// Counts a new stream from `user` to `worker`.
@@ -50,6 +52,9 @@ impl Limits {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for scope in &scopes {
             let (holder, limit) = match scope {
+                Scope::User(user) if *target == StreamTarget::Exec => {
+                    (user.as_str(), MAX_COMMANDS_PER_USER)
+                }
                 Scope::User(user) => (user.as_str(), MAX_PER_USER),
                 Scope::Worker(_) => ("the job's worker", MAX_PER_WORKER),
                 Scope::Controller => ("the controller", MAX_PER_CONTROLLER),

@@ -22,8 +22,9 @@ use crate::rpc::{
 
 /// If a controller has not acknowledged a request after this time, the next controller is tried as well.
 const HEDGE_DELAY: Duration = Duration::from_millis(700);
-/// Pause after all controllers have failed, before they are tried again.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// First pause after all controllers have failed. It is short because a job's nodes start within milliseconds of each other.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Time allowed for a controller to connect the stream to the worker after it has acknowledged the request. Longer than the
 /// controller's own timeout for that.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -40,10 +41,12 @@ pub fn open(dialer: Dialer, request: StreamRequest) -> Answer<Duplex> {
     Box::pin(async move {
         let deadline = Instant::now() + dialer.timeout();
         let opener = Opener { dialer, request, forwarded: false };
+        let mut delay = MIN_RETRY_DELAY;
         loop {
             match opener.try_each(deadline).await {
                 Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
-                    sleep(RETRY_DELAY).await;
+                    sleep(delay).await;
+                    delay = MAX_RETRY_DELAY.min(delay * 2);
                 }
                 result => return result,
             }

@@ -37,7 +37,7 @@ use rustix::{
 };
 
 use self::{
-    exec::ExecListener,
+    exec::{ExecListener, StepListener},
     freeze::Freezer,
     mask::Masker,
     members::Members,
@@ -109,6 +109,7 @@ struct Shim {
     launch: Launch,
     members: Members,
     exec: ExecListener,
+    steps: StepListener,
     /// The in-memory file from which the Docker client reads secrets.
     _env_file: Option<File>,
     /// How many of the job's main processes (one per rank) had exited at the last check. Used to notice new exits.
@@ -243,6 +244,7 @@ impl Shim {
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;
+        let steps = StepListener::bind(data, boot_id, &mut launch);
         let mut members = Members::start(proof, dir, &launch)
             .inspect_err(|_| start::remove_temporary_files(proof, &launch))?;
         members.mask_output(masker.as_ref());
@@ -253,6 +255,7 @@ impl Shim {
             launch,
             members,
             exec: ExecListener::bind(dir),
+            steps,
             _env_file: env_file,
             exits_seen: 0,
             started,
@@ -297,7 +300,8 @@ impl Shim {
             }
             self.check_contact(now);
             if !self.freezer.is_frozen() {
-                self.exec.accept(proof, &self.launch);
+                self.exec.accept(proof, &self.dir, &self.launch, self.members.processes());
+                self.steps.accept(proof, &self.launch);
                 self.check_limits(now);
             }
             self.oom_kills.forget_old(now);
@@ -315,8 +319,9 @@ impl Shim {
     /// Copies the job's output to its log until a signal or a `drigs exec` request arrives or `timeout` has passed. Then handles
     /// the next pending signal.
     fn wait_for_signal(&mut self, timeout: Duration) {
-        let exec = self.exec.descriptor().filter(|_| !self.freezer.is_frozen());
-        let wakers: Vec<_> = exec.into_iter().chain([self.signals.as_fd()]).collect();
+        let requests = self.exec.descriptor().into_iter().chain(self.steps.descriptors());
+        let requests = requests.filter(|_| !self.freezer.is_frozen());
+        let wakers: Vec<_> = requests.chain([self.signals.as_fd()]).collect();
         self.members.copy_output_until(&wakers, timeout);
         let signal = sys::wait_signal(Duration::ZERO).and_then(Signal::from_named_raw);
         if matches!(signal, Some(Signal::TERM | Signal::INT)) {
@@ -383,6 +388,7 @@ impl Shim {
     fn update_result(&mut self, has_children: bool) {
         let Some(ended) = self.members.result() else { return };
         self.exec.close();
+        self.steps.close();
         let mut exit = self.exit.take().unwrap_or_else(|| self.new_exit(ended.clone()));
         exit.ended = ended;
         exit.ranks = self.members.rank_ends();
@@ -430,8 +436,8 @@ impl Shim {
         let _ = self.publish_exit(Tree::Draining(pids_alive())).and_then(Unsynced::sync);
         let now = BootTime::now();
         match &mut self.escalation {
-            // Ranks that are being stopped keep their full grace period, whichever exits first.
-            Some(_) if self.members.any_alive() => {}
+            // Ranks and steps that are being stopped keep their full grace period, whichever exits first.
+            Some(_) if self.members.any_alive() || self.steps.has_stopping_steps() => {}
             Some(escalation) => escalation.main_ended(now),
             None if self.members.any_alive() => {
                 self.escalation = Some(Escalation::for_leftovers(now + RANK_FAILURE_DELAY));
@@ -616,7 +622,10 @@ impl Shim {
     fn request_checkpoint(&self) {
         let notice = self.launch.checkpoints.as_ref().and_then(|it| it.notice);
         if let Some(signal) = notice.and_then(|it| Signal::from_named_raw(it.signal)) {
-            tree::signal_handlers(signal);
+            match self.launch.steps.as_ref().is_some_and(|steps| steps.signal_steps) {
+                true => self.steps.signal(signal),
+                false => tree::signal_handlers(signal),
+            }
         }
     }
 
@@ -665,6 +674,7 @@ impl Shim {
         let signal = Signal::from_named_raw(self.launch.stop_signal).unwrap_or(Signal::TERM);
         let step = self.escalation.as_mut()?.advance(now)?;
         self.members.signalled = true;
+        self.steps.stop(signal);
         match step {
             StopStep::SignalMain => self.members.signal(signal),
             StopStep::SignalTree if self.members.any_alive() => tree::signal_all(signal),

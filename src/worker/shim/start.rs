@@ -518,7 +518,7 @@ fn die_with(shim: Pid) -> Result<(), StepError> {
 
 /// Raises the limits on open files (for data loaders) and locked memory (for pinned GPU buffers). Disables core dumps, which are
 /// as large as the job's memory and rarely used.
-fn set_limits() {
+pub fn set_limits() {
     let files = getrlimit(Resource::Nofile);
     let cap = |cap: Option<u64>| cap.unwrap_or(MAX_OPEN_FILES).min(MAX_OPEN_FILES);
     let wanted = files.current.map(|now| now.max(cap(files.maximum)));

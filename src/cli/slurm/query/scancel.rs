@@ -9,8 +9,9 @@ use super::state::JobState;
 use crate::api::{Api as _, ApiError, ErrorKind, JobAction, TargetRef};
 use crate::cli::slurm::context::Context;
 use crate::cli::slurm::ids::JobRef;
+use crate::cli::slurm::signal::{self, Target};
 use crate::cli::{Failure, code};
-use crate::model::{TaskId, TaskState};
+use crate::model::{AttemptId, TaskId, TaskState};
 use crate::spec;
 use crate::telemetry::{print_stderr, sanitize::sanitize};
 
@@ -19,7 +20,7 @@ const CONCURRENT_CALLS: usize = 32;
 /// Cancel or signal jobs
 #[derive(Debug, Parser)]
 struct ScancelArgs {
-    /// Jobs, such as 12, 13_4 or 13_[5-9]
+    /// Jobs, such as 12, 13_4 or 13_[5-9], or steps, such as 12.0
     #[arg(value_name = "ID")]
     ids: Vec<String>,
     /// Only jobs of this user [default without ids: your own, unless you are root]
@@ -81,7 +82,10 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let query = args.query(&context).await?;
     let mut rows = query.rows(&context).await?;
     // SIGKILL ends a job, also one that has not started.
-    let signal = args.signal.filter(|signal| *signal != libc::SIGKILL);
+    let signal = match query.ids.iter().any(|id| id.step.is_some()) {
+        true => args.signal.or(Some(libc::SIGKILL)),
+        false => args.signal.filter(|signal| *signal != libc::SIGKILL),
+    };
     let mut errors = Vec::new();
     if !args.has_filter() && !args.quiet && (signal.is_some() || args.common.verbose > 0) {
         let unknown = query.ids.iter().filter(|id| !rows.iter().any(|row| selects(id, row)));
@@ -90,7 +94,7 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     }
     rows.retain(|row| args.state.is_empty() || states.contains(&row.state()));
     match signal {
-        Some(_) => return Err(Failure::failed("--signal supports only KILL")),
+        Some(signal) => send_signal(&context, &args, &query, &rows, signal, &mut errors).await?,
         None => cancel(&context, &args, &query, &rows, &mut errors).await?,
     }
     if errors.is_empty() { Ok(()) } else { Err(Failure::quiet(code::FAILED)) }
@@ -111,10 +115,10 @@ impl ScancelArgs {
         if ids.is_empty() && !self.ids.is_empty() {
             return Err(Failure::failed("Invalid job id: the id is empty"));
         }
-        if let Some(id) = ids.iter().find(|id| id.step.is_some()) {
-            return Err(Failure::failed(format!(
-                "{id}: single steps cannot be cancelled; signal the step's srun, or all steps with `scancel --signal=TERM JOB`"
-            )));
+        if ids.iter().any(|id| id.step.is_some()) && ids.iter().any(|id| id.step.is_none()) {
+            return Err(Failure::failed(
+                "jobs and steps cannot be mixed; run scancel once for each kind",
+            ));
         }
         // Slurm lets only root cancel the jobs of others. In DRIGS, anyone with an admin token can, so a filter must ask for that.
         let is_own =
@@ -151,6 +155,64 @@ fn report(id: &str, cause: &str, failed: &mut Vec<String>) {
         sanitize(cause)
     ));
     failed.push(id.to_owned());
+}
+
+/// Sends a signal to the steps or scripts of the rows that are running.
+async fn send_signal(
+    context: &Context,
+    args: &ScancelArgs,
+    query: &Query,
+    rows: &[Row],
+    number: i32,
+    failed: &mut Vec<String>,
+) -> Result<(), Failure> {
+    let default = match (args.full, args.batch) {
+        (true, _) => Target::Both,
+        (false, true) => Target::Script,
+        (false, false) => Target::Steps,
+    };
+    let mut requests = Vec::new();
+    for row in rows {
+        if row.state() == JobState::Pending {
+            // The waiting tasks of an array do not fail a signal to its running tasks.
+            if !args.has_filter() && row.spec().array.is_none() {
+                report(&row.id(), "Job is pending execution", failed);
+            }
+            continue;
+        }
+        let is_meant = |id: &&JobRef| {
+            selects(id, row) && id.indices.as_ref().is_none_or(|it| it.contains(row.index()))
+        };
+        let steps = query.ids.iter().filter(is_meant).filter_map(|id| id.step.as_deref());
+        let mut targets: Vec<Target> = steps.map(step_target).collect::<Result<_, _>>()?;
+        if targets.is_empty() {
+            targets.push(default);
+        }
+        let task = TaskId { job: row.job.job_id, index: row.index() };
+        let attempt = AttemptId { task, number: row.task.attempt };
+        requests.extend(targets.into_iter().map(|target| (row.id(), attempt, target)));
+    }
+    let send = async |(id, attempt, target): (String, AttemptId, Target)| {
+        (id, signal::send(&context.client, attempt, number, target).await)
+    };
+    let mut results = stream::iter(requests).map(send).buffered(CONCURRENT_CALLS);
+    while let Some((id, result)) = results.next().await {
+        match result {
+            Ok(()) => {}
+            Err(ApiError { kind: ErrorKind::Conflict, .. }) if args.quiet || args.has_filter() => {}
+            Err(error) => report(&id, &describe(&error), failed),
+        }
+    }
+    Ok(())
+}
+
+fn step_target(step: &str) -> Result<Target, Failure> {
+    match step {
+        "batch" => Ok(Target::Script),
+        _ => step.parse().map(Target::Step).map_err(|_| {
+            Failure::failed(format!("Invalid step id `{step}`: use a number or `batch`"))
+        }),
+    }
 }
 
 async fn cancel(

@@ -40,6 +40,11 @@ impl Contained {
         Ok(run(&self.client, &args, COMMAND_TIMEOUT)?.trim().to_owned())
     }
 
+    /// Whether the container is running. Returns `false` if Docker does not respond.
+    pub(crate) fn is_running(&self) -> bool {
+        self.inspect("{{.State.Running}}").is_ok_and(|state| state == "true")
+    }
+
     /// Adds flags to `argv`, the `docker run` command line of this container.
     pub(crate) fn add_run_flags(&self, argv: &mut Vec<String>, flags: Vec<String>) {
         let first = self.client.len() + 1;

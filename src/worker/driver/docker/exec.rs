@@ -3,7 +3,8 @@
 use rustix::process::Signal;
 
 use super::container::Contained;
-use crate::api::exec::ExecRequest;
+use crate::api::{exec::ExecRequest, step::PRIVATE_PREFIX};
+use crate::model::submit_context::Variables;
 use crate::worker::process::{Process, Stat, descendants};
 
 /// The Docker flag that sets the keys for detaching from a container to a sequence that nobody types. Detaching cannot be turned
@@ -38,9 +39,26 @@ impl ExecProcesses {
     }
 
     /// Returns the `docker exec` command line. Docker applies the container's user, environment and working directory.
-    pub fn command_line(&self, container: &Contained, request: &ExecRequest) -> Vec<String> {
+    ///
+    /// `env` holds further variables for the command. Those that remain in `env` afterwards must be added to the Docker client's
+    /// environment. All others go on the command line, because they could affect the client, which has the worker's privileges.
+    pub fn command_line(
+        &self,
+        container: &Contained,
+        request: &ExecRequest,
+        env: &mut Variables,
+    ) -> Vec<String> {
         let mut argv = container.client.clone();
         argv.extend(["exec".to_owned(), format!("--env={}", self.marker)]);
+        env.retain(|name, value| {
+            let is_private = name.starts_with(PRIVATE_PREFIX);
+            argv.push(if is_private {
+                format!("--env={name}")
+            } else {
+                format!("--env={name}={value}")
+            });
+            is_private
+        });
         argv.extend(stdio_flags(request));
         argv.extend(["--".to_owned(), container.name.clone()]);
         argv.extend_from_slice(&request.command);
@@ -50,10 +68,18 @@ impl ExecProcesses {
     /// Sends `signal` to the process group of the oldest process that `docker exec` started. Returns `false` if no process was
     /// found.
     pub fn signal_group(&mut self, signal: Signal) -> bool {
+        self.signal_main(signal, true)
+    }
+
+    /// Sends `signal` to the oldest process that `docker exec` started and, if `with_group` is set, to its process group. Returns
+    /// `false` if no process was found.
+    pub fn signal_main(&mut self, signal: Signal, with_group: bool) -> bool {
         let found = self.find();
         let first = found.iter().min_by_key(|stat| (stat.process.start, stat.process.pid));
         let Some(first) = first else { return false };
-        for stat in found.iter().filter(|stat| stat.group == first.group) {
+        for stat in found.iter().filter(|stat| {
+            stat.process == first.process || (with_group && stat.group == first.group)
+        }) {
             let _ = stat.process.signal(signal);
         }
         true

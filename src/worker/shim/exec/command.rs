@@ -1,10 +1,11 @@
-//! A command of `drigs exec` or `drigs shell`: its processes, and its pipes or pseudo-terminal.
+//! A command of `drigs exec` or `drigs shell`, or a task of a step: its processes, and its pipes or pseudo-terminal.
 
 use std::{
     fs::File,
     io::{self, Read as _, Write as _},
     os::fd::{AsFd as _, OwnedFd},
     os::unix::fs::fchown,
+    time::Duration,
 };
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -12,9 +13,11 @@ use rustix::{
     event::{PollFd, PollFlags},
     fs::{Mode, OFlags, open},
     io::ioctl_fionbio,
-    process::Signal,
+    process::{Pid, Signal, kill_process_group},
     pty::{OpenptFlags, openpt, ptsname, unlockpt},
-    termios::{InputModes, OptionalActions, Winsize, tcgetattr, tcsetattr, tcsetwinsize},
+    termios::{
+        InputModes, OptionalActions, OutputModes, Winsize, tcgetattr, tcsetattr, tcsetwinsize,
+    },
 };
 
 use super::connection::{READ_BYTES, if_ready};
@@ -29,6 +32,11 @@ use crate::worker::{
 
 /// Ctrl-D, which ends the input of a terminal.
 const END_OF_INPUT: u8 = 4;
+/// Maximum wait for the output of background processes after the command has exited.
+pub const OUTPUT_GRACE: Duration = Duration::from_secs(1);
+/// Maximum number of reads of a command's output after it has ended. Enough to empty the largest pipe (1 MiB) or a pseudo-terminal.
+/// The limit is needed because background processes could write forever.
+pub const FINAL_READS: usize = 32;
 
 pub struct Command {
     main: Main,
@@ -61,13 +69,39 @@ impl Command {
         mut launch: Launch,
         request: &ExecRequest,
     ) -> Result<Command, StartError> {
-        let (mut pipes, streams) = match &request.terminal {
+        let (pipes, streams) = match &request.terminal {
             Some(terminal) => {
                 launch.env.insert("TERM".to_owned(), terminal.term.clone());
                 Pipes::with_terminal(terminal)?
             }
             None => Pipes::new()?,
         };
+        Command::start_on(proof, &launch, request, pipes, streams)
+    }
+
+    /// Starts a command on pipes, except that its stdout is a pseudo-terminal that passes all bytes unchanged. Programs flush their
+    /// output to a terminal after each line.
+    pub fn start_unbuffered(
+        proof: &SingleThreaded,
+        launch: &Launch,
+        request: &ExecRequest,
+    ) -> Result<Command, StartError> {
+        let (mut pipes, mut streams) = Pipes::new()?;
+        let (master, peer) = open_terminal()?;
+        let mut modes = tcgetattr(&peer).map_err(io::Error::from)?;
+        modes.output_modes -= OutputModes::OPOST;
+        tcsetattr(&peer, OptionalActions::Now, &modes).map_err(io::Error::from)?;
+        (pipes.stdout, streams[1]) = (Some(master), peer);
+        Command::start_on(proof, launch, request, pipes, streams)
+    }
+
+    fn start_on(
+        proof: &SingleThreaded,
+        launch: &Launch,
+        request: &ExecRequest,
+        mut pipes: Pipes,
+        streams: [OwnedFd; 3],
+    ) -> Result<Command, StartError> {
         pipes.input_ended = !request.stdin;
         for file in [&pipes.stdin, &pipes.stdout, &pipes.stderr].into_iter().flatten() {
             ioctl_fionbio(file, true).map_err(io::Error::from)?;
@@ -81,8 +115,7 @@ impl Command {
             is_terminal: request.terminal.is_some(),
             shows_notices: request.attach,
         };
-        let main =
-            start::start_with(proof, &launch, &stdio, || start::make_checkpoint_dir(&launch))?;
+        let main = start::start_with(proof, launch, &stdio, || start::make_checkpoint_dir(launch))?;
         Ok(Command { main, status: None, in_container: None, pipes })
     }
 
@@ -90,22 +123,38 @@ impl Command {
     pub fn reap(&mut self) -> bool {
         loop {
             match sys::reap() {
-                Reaped::Child { pid, status, .. }
-                    if pid == self.main.process.pid && self.status.is_none() =>
-                {
-                    let code = match status {
-                        WaitStatus::Exited(code) => code,
-                        WaitStatus::Signaled(signal) => 128 + signal,
-                    };
-                    self.status = Some(match self.main.check_start() {
-                        Ok(()) => ExitStatus { code: code as u8, message: String::new() },
-                        Err(error) => error.into(),
-                    });
-                }
-                Reaped::Child { .. } => {}
+                Reaped::Child { pid, status, .. } => drop(self.record_exit(pid, status)),
                 Reaped::NoneEnded => return true,
                 Reaped::NoChildren => return false,
             }
+        }
+    }
+
+    /// Records the exit of the process `pid` if it is the command's main process, and then returns the command's exit status.
+    pub fn record_exit(&mut self, pid: i32, status: WaitStatus) -> Option<ExitStatus> {
+        if pid != self.main.process.pid || self.status.is_some() {
+            return None;
+        }
+        let code = match status {
+            WaitStatus::Exited(code) => code,
+            WaitStatus::Signaled(signal) => 128 + signal,
+        };
+        self.status = Some(match self.main.check_start() {
+            Ok(()) => ExitStatus { code: code as u8, message: String::new() },
+            Err(error) => error.into(),
+        });
+        self.status.clone()
+    }
+
+    /// Sends `signal` to the command's main process and, if `with_group` is set, to its process group. Unlike [`Command::signal`],
+    /// this does not resume suspended processes.
+    pub fn signal_exactly(&mut self, signal: Signal, with_group: bool) {
+        // An error means that the processes have exited, or belong to another user.
+        match (&mut self.in_container, Pid::from_raw(self.main.process.pid)) {
+            _ if self.status.is_some() => {}
+            (Some(processes), _) => _ = processes.signal_main(signal, with_group),
+            (None, Some(group)) if with_group => _ = kill_process_group(group, signal),
+            (None, _) => _ = self.main.process.signal(signal),
         }
     }
 
@@ -146,11 +195,7 @@ impl Pipes {
 
     /// Creates a pseudo-terminal. Also returns the command's side of it, once for each standard stream.
     fn with_terminal(terminal: &Terminal) -> io::Result<(Pipes, [OwnedFd; 3])> {
-        let master =
-            File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?);
-        unlockpt(&master)?;
-        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let peer = open(ptsname(&master, Vec::new())?, flags, Mode::empty())?;
+        let (master, peer) = open_terminal()?;
         // Backspace should erase a whole character, not one byte of it.
         let mut modes = tcgetattr(&peer)?;
         modes.input_modes |= InputModes::IUTF8;
@@ -215,13 +260,32 @@ impl Pipes {
     /// Returns the messages to send to the client now: an acknowledgement of consumed stdin bytes, and the data from one read each
     /// of stdout and stderr.
     pub fn read_frames(&mut self) -> Vec<Frame> {
-        let consumed = std::mem::take(&mut self.consumed);
+        let (consumed, [stdout, stderr]) = (self.take_consumed(), self.read_output());
         let frames = [
             (consumed > 0).then_some(Frame::StdinAck(consumed as u32)),
-            read(&mut self.stdout).map(Frame::Stdout),
-            read(&mut self.stderr).map(Frame::Stderr),
+            stdout.map(Frame::Stdout),
+            stderr.map(Frame::Stderr),
         ];
         frames.into_iter().flatten().collect()
+    }
+
+    /// Returns the number of bytes that were written to the command's stdin since the last call.
+    pub fn take_consumed(&mut self) -> usize {
+        std::mem::take(&mut self.consumed)
+    }
+
+    pub fn accepts_input(&self) -> bool {
+        self.stdin.is_some() && !self.input_ended
+    }
+
+    /// Returns the number of buffered input bytes that the command may still read.
+    pub fn unwritten_input(&self) -> usize {
+        self.stdin.as_ref().map_or(0, |_| self.input.len())
+    }
+
+    /// Reads once from the command's stdout and once from its stderr.
+    pub fn read_output(&mut self) -> [Option<Bytes>; 2] {
+        [read(&mut self.stdout), read(&mut self.stderr)]
     }
 
     pub fn is_output_closed(&self) -> bool {
@@ -234,6 +298,16 @@ impl Pipes {
         let outputs = outputs.map(|file| PollFd::new(file, PollFlags::IN));
         stdin.map(|file| PollFd::new(file, PollFlags::OUT)).chain(outputs).collect()
     }
+}
+
+/// Creates a pseudo-terminal, and returns its master side and the side for the command.
+fn open_terminal() -> io::Result<(File, OwnedFd)> {
+    let master =
+        File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?);
+    unlockpt(&master)?;
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let peer = open(ptsname(&master, Vec::new())?, flags, Mode::empty())?;
+    Ok((master, peer))
 }
 
 /// Reads the available bytes from one of the command's output streams, and closes it at end of file. A pseudo-terminal reports end

@@ -45,7 +45,8 @@ pub fn if_ready<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 impl Connection {
     /// Tells the worker daemon that its connection was accepted, and waits for the request that says which command to run.
     pub fn handshake(mut socket: UnixStream) -> io::Result<(Connection, ExecRequest)> {
-        socket.write_all(&Frame::Ready.to_bytes())?;
+        // A peer that only delivers a signal may have closed the connection already.
+        let _ = socket.write_all(&Frame::Ready.to_bytes());
         socket.set_nonblocking(true)?;
         let mut connection =
             Connection { socket, received: BytesMut::new(), unsent: BytesMut::new() };

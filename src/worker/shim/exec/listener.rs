@@ -12,10 +12,11 @@ use rustix::process::Signal;
 use super::{
     command::Command,
     connection::{Connection, accept},
-    session::{Session, detach},
+    session::{JOB_ENDED, Session, detach},
+    step::signal_steps,
 };
-use crate::api::exec::{ExecRequest, ExitStatus, Frame};
-use crate::model::submit_context::SCRIPT;
+use crate::api::exec::{ExecRequest, ExitStatus, Frame, SignalRequest};
+use crate::model::submit_context::{SCRIPT, Variables};
 use crate::worker::{
     attempt_dir::{AttemptDir, Launch},
     driver::docker::{Contained, ExecProcesses},
@@ -28,9 +29,6 @@ use crate::worker::{
 pub const EXEC_SOCKET: &str = "exec.sock";
 /// Maximum number of concurrent `drigs exec` commands in one attempt on one worker.
 const MAX_SESSIONS: usize = 64;
-/// The signal with which a job's supervisor tells the processes that serve `drigs exec` that the job has ended. It must differ from
-/// the job's stop and checkpoint signals, which those processes also receive.
-const JOB_ENDED: Signal = Signal::POWER;
 /// How long `drigs exec` waits for the job's container to start. The job counts as running as soon as `docker run` is launched.
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(15);
 const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -54,7 +52,14 @@ impl ExecListener {
     }
 
     /// Accepts a pending `drigs exec` request, if there is one, and forks a process to serve it.
-    pub fn accept(&mut self, proof: &SingleThreaded, job: &Launch) {
+    /// `mains` are the job's main processes.
+    pub fn accept(
+        &mut self,
+        proof: &SingleThreaded,
+        dir: &AttemptDir,
+        job: &Launch,
+        mains: impl Iterator<Item = Process>,
+    ) {
         let Some(mut socket) = self.socket.as_ref().and_then(accept) else { return };
         self.sessions.retain(|session| session.is_alive());
         let refusal = if self.sessions.len() >= MAX_SESSIONS {
@@ -62,7 +67,7 @@ impl ExecListener {
                 "the job already runs the maximum of {MAX_SESSIONS} `drigs exec` commands; wait for one to finish"
             ))
         } else {
-            match start::fork_helper(proof, || serve(proof, &socket, job)) {
+            match start::fork_helper(proof, || serve(proof, &socket, dir, job, mains)) {
                 Ok(session) => return self.sessions.push(session.process),
                 Err(error) => error.into(),
             }
@@ -81,11 +86,47 @@ impl ExecListener {
     }
 }
 
-fn serve(proof: &SingleThreaded, socket: &UnixStream, job: &Launch) -> io::Result<u8> {
+fn serve(
+    proof: &SingleThreaded,
+    socket: &UnixStream,
+    dir: &AttemptDir,
+    job: &Launch,
+    mains: impl Iterator<Item = Process>,
+) -> io::Result<u8> {
     let (client, request) = Connection::handshake(detach(socket.as_fd())?.into())?;
     let mut session = Session::new(Some(client), vec![JOB_ENDED.as_raw()])?;
-    let started = start_command(proof, &mut session, job, &request);
+    let started = match request.signal {
+        Some(signal) => Err(send_signal(signal, dir, job, mains)),
+        None => start_command(proof, &mut session, job, &request),
+    };
     Ok(session.run(started).code)
+}
+
+/// Sends a signal to the job's steps or main processes, and returns the status to report to the client.
+fn send_signal(
+    request: SignalRequest,
+    dir: &AttemptDir,
+    job: &Launch,
+    mains: impl Iterator<Item = Process>,
+) -> ExitStatus {
+    let Some(signal) = Signal::from_named_raw(request.signal.into()) else {
+        return ExitStatus::failed(format!(
+            "signal {} cannot be sent; use a signal from 1 to 31",
+            request.signal
+        ));
+    };
+    if request.steps {
+        signal_steps(dir, SignalRequest { is_stop: false, ..request });
+    }
+    // In a job with steps, the command runs only on the first node.
+    let is_for_command = match job.steps {
+        Some(_) => request.command && !job.is_standby(),
+        None => request.command || request.steps,
+    };
+    match mains.filter(|_| is_for_command).try_for_each(|main| main.signal(signal)) {
+        Ok(()) => ExitStatus { code: 0, message: String::new() },
+        Err(error) => ExitStatus::failed(format!("cannot signal the job's command: {error}")),
+    }
 }
 
 fn start_command(
@@ -99,7 +140,11 @@ fn start_command(
     let mut in_container = None;
     if let Some(container) = &job.container {
         wait_for_container(session, container)?;
-        launch.argv = in_container.insert(ExecProcesses::new()).command_line(container, request);
+        launch.argv = in_container.insert(ExecProcesses::new()).command_line(
+            container,
+            request,
+            &mut Variables::new(),
+        );
     }
     let mut command = Command::start(proof, launch, request)?;
     command.in_container = in_container;
@@ -108,7 +153,7 @@ fn start_command(
 
 fn wait_for_container(session: &mut Session, container: &Contained) -> Result<(), ExitStatus> {
     let began = Instant::now();
-    while !container.inspect("{{.State.Running}}").is_ok_and(|state| state == "true") {
+    while !container.is_running() {
         session.sleep(CONTAINER_POLL_INTERVAL);
         if session.is_job_ending || began.elapsed() > CONTAINER_TIMEOUT {
             return Err(ExitStatus::failed(

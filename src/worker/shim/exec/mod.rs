@@ -1,4 +1,4 @@
-//! Runs the commands of `drigs exec` and `drigs shell` inside a job.
+//! Runs the commands of `drigs exec` and `drigs shell`, and the tasks of steps, inside a job.
 //!
 //! The job's supervising process (shim) forks one *session* process per command. The session starts the command in the same way as
 //! the job, and relays its input and output over a Unix socket to the agent. A slow client therefore never delays the shim, and
@@ -9,6 +9,8 @@ mod connection;
 mod listener;
 mod session;
 mod shell;
+mod step;
 
 pub use self::listener::{EXEC_SOCKET, ExecListener};
 pub use self::shell::{ATTACH_SOCKET, start_shell};
+pub use self::step::{NEW_STEP_SOCKET, StepListener, socket_name};

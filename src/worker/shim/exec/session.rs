@@ -14,21 +14,19 @@ use rustix::{
 };
 
 use super::{
-    command::{Command, Pipes},
+    command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes},
     connection::{Connection, accept},
 };
 use crate::api::exec::{ExecRequest, ExitStatus, Frame, RECONNECT_TIMEOUT};
 use crate::worker::{shim::tree, sys};
 
 /// Time between asking a command to exit and killing it.
-const KILL_AFTER: Duration = Duration::from_secs(1);
-/// Maximum wait for the output of background processes after the command has exited.
-const OUTPUT_GRACE: Duration = Duration::from_secs(1);
+pub const KILL_AFTER: Duration = Duration::from_secs(1);
 /// How long a job that is ending waits for the client to receive the command's exit status.
-const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of reads of a command's output after it has ended. Enough to empty the largest pipe (1 MiB) or a pseudo-terminal.
-/// The limit is needed because background processes could write forever.
-const FINAL_READS: usize = 32;
+pub const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+/// The signal with which a job's supervisor tells the processes that serve `drigs exec` and steps that the job has ended. It must
+/// differ from the job's stop and checkpoint signals, which those processes also receive.
+pub const JOB_ENDED: Signal = Signal::POWER;
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The exit code with which a shell reports SIGHUP.
 const HUNG_UP: u8 = 129;
@@ -168,7 +166,10 @@ impl Session {
                 | Frame::Stdout(_)
                 | Frame::Stderr(_)
                 | Frame::StdinAck(_)
-                | Frame::Exit(_) => return Err(io::ErrorKind::InvalidData.into()),
+                | Frame::Exit(_)
+                | Frame::Message(..)
+                | Frame::Received(_)
+                | Frame::Close => return Err(io::ErrorKind::InvalidData.into()),
             }
         }
         command.pipes.write_input();

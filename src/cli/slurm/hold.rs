@@ -1,0 +1,75 @@
+//! The command of a job that `salloc` or `srun` has submitted. The command only holds the job's resources until the client is done.
+//!
+//! The client runs a step on the job's first node, whose task copies its input to a named pipe. The job's command reads the job's
+//! exit code from that pipe. If the step is killed because the client is gone, the pipe closes and the job fails.
+
+use std::{
+    fs::{File, OpenOptions},
+    io,
+    path::PathBuf,
+    sync::mpsc,
+    thread,
+};
+
+use rustix::{
+    fs::{CWD, FileType, Mode, mknodat},
+    io::Errno,
+};
+
+use crate::cli::{Failure, outage::MAX_OUTAGE};
+
+/// The subcommand of `drigs slurm` for both processes. Its first argument is one of the three modes below.
+pub const COMMAND: &str = "hold";
+/// The mode of a job's command that ends with its client.
+pub const FOR_CLIENT: &str = "for-client";
+/// The mode of a job's command that runs until the job is cancelled or reaches its time limit.
+pub const FOREVER: &str = "forever";
+/// The mode of the client's task.
+pub const CONNECT: &str = "connect";
+
+pub fn run(args: &[String]) -> Result<(), Failure> {
+    let failed = |error: io::Error| {
+        Failure::failed(format!("cannot use the pipe between the job and its client: {error}"))
+    };
+    match args.first().map(String::as_str) {
+        Some(FOREVER) => loop {
+            thread::park();
+        },
+        Some(FOR_CLIENT) => match read_exit_code().map_err(failed)? {
+            Some(0) => Ok(()),
+            Some(code) => Err(Failure::quiet(code)),
+            None => {
+                Err(Failure::failed("the srun or salloc command that submitted this job is gone"))
+            }
+        },
+        Some(CONNECT) => connect().map_err(failed),
+        _ => Err(Failure::failed("this command is for internal use")),
+    }
+}
+
+/// Returns the exit code that the client sends, or `None` if the client never connects or leaves without sending one.
+fn read_exit_code() -> io::Result<Option<u8>> {
+    let path = create_pipe()?;
+    let (sender, opened) = mpsc::channel();
+    // Opening a named pipe blocks until its other end is open.
+    thread::spawn(move || sender.send(File::open(path)));
+    let Ok(pipe) = opened.recv_timeout(MAX_OUTAGE) else { return Ok(None) };
+    Ok(io::read_to_string(pipe?)?.parse().ok())
+}
+
+fn connect() -> io::Result<()> {
+    let mut pipe = OpenOptions::new().write(true).open(create_pipe()?)?;
+    // Closing the pipe ends the job, so the exit code is written in one piece.
+    let code = io::read_to_string(io::stdin())?;
+    io::Write::write_all(&mut pipe, code.as_bytes())
+}
+
+fn create_pipe() -> io::Result<PathBuf> {
+    let dir = std::env::var_os("DRIGS_TMPDIR")
+        .ok_or_else(|| io::Error::other("DRIGS_TMPDIR is not set"))?;
+    let path = PathBuf::from(dir).join("client.pipe");
+    match mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0) {
+        Ok(()) | Err(Errno::EXIST) => Ok(path),
+        Err(error) => Err(error.into()),
+    }
+}

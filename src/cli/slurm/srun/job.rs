@@ -1,0 +1,142 @@
+//! The running job in which `srun` starts its step, and the environment that the step's tasks get.
+
+use super::task::is_node_specific;
+use crate::api::{Api as _, Consistency, TargetRef};
+use crate::cli::running::{Progress, progress};
+use crate::cli::slurm::allocation::{JobFacts, host_names};
+use crate::cli::slurm::context::{Context, variable};
+use crate::cli::slurm::ids::JobRef;
+use crate::cli::slurm::options::{Opt, Options};
+use crate::cli::slurm::{container, variables::is_descriptive};
+use crate::cli::{Failure, step::Step};
+use crate::model::submit_context::Variables;
+use crate::model::{AllocatedNode, AttemptId, TaskId, TaskState};
+
+/// Variables that describe the step in which `srun` itself runs, and that the new step does not always set.
+const STALE: [&str; 3] = ["SLURM_STEP_GPUS", "SLURM_GPUS_ON_NODE", "SLURMD_TRES_BIND"];
+
+/// How `srun` is related to the job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Relation {
+    /// `srun` is one of the job's processes.
+    Inside,
+    /// `srun` runs elsewhere, as under `salloc` or with `--jobid`.
+    Outside,
+    /// `srun` has submitted the job for this step.
+    Owner,
+}
+
+pub struct Job {
+    pub relation: Relation,
+    pub nodes: Vec<AllocatedNode>,
+    /// The nodes' names in Slurm's variables.
+    pub names: Vec<String>,
+    /// The job's `SLURM_*` variables.
+    pub variables: Variables,
+    /// Whether the environment and the working directory of `srun` apply to the tasks.
+    pub shares_environment: bool,
+}
+
+/// Finds the running attempt that `--jobid` or `SLURM_JOB_ID` names. Needs no controller if this process belongs to that attempt.
+pub async fn find(context: &Context, id: &str) -> Result<(AttemptId, Relation), Failure> {
+    if variable("DRIGS_TASK_NUMBER").as_deref() == Some(id)
+        && let Some(attempt) = variable("DRIGS_ATTEMPT_ID").and_then(|text| text.parse().ok())
+    {
+        return Ok((attempt, Relation::Inside));
+    }
+    let api = context.retrying();
+    let failed = |cause: &str| {
+        Failure::failed(format!("Unable to confirm allocation for job {id}: {cause}"))
+    };
+    let reference = id.parse::<JobRef>().map_err(|error| failed(&error.to_string()))?;
+    let selection = reference.resolve(&api).await.map_err(|error| failed(&error.message))?;
+    let indices = selection.indices.unwrap_or_else(|| selection.job.spec.indices());
+    let task = TaskId { job: selection.job.job.job_id, index: indices.iter().next().unwrap_or(0) };
+    let Progress { state, attempt } = progress(&api, TargetRef::Task(task)).await?;
+    match state {
+        TaskState::Scheduled | TaskState::Running | TaskState::Recovering => {
+            Ok((attempt, Relation::Outside))
+        }
+        _ => Err(failed(&format!(
+            "the job is {state}; to allocate a new job, omit --jobid and unset SLURM_JOB_ID"
+        ))),
+    }
+}
+
+impl Job {
+    pub async fn describe(
+        context: &Context,
+        step: &mut Step,
+        relation: Relation,
+    ) -> Result<Job, Failure> {
+        if relation != Relation::Inside {
+            let JobFacts { spec, nodes, names, variables } = JobFacts::fetch(context, step).await?;
+            // A job that `srun` submitted has its environment already, and a container has its own paths.
+            let shares_environment = relation == Relation::Outside && spec.container.is_none();
+            return Ok(Job { relation, nodes, names, variables, shares_environment });
+        }
+        let nodes = variable("DRIGS_NODE_LIST").and_then(|json| serde_json::from_str(&json).ok());
+        let nodes: Vec<AllocatedNode> = nodes.filter(|it: &Vec<_>| !it.is_empty()).ok_or_else(|| {
+            Failure::failed("this job cannot run steps, because DRIGS_NODE_LIST is not set; submit it with `sbatch`")
+        })?;
+        let mut variables = own_environment();
+        variables.retain(|name, _| name.starts_with("SLURM"));
+        Ok(Job { relation, names: host_names(&nodes), nodes, variables, shares_environment: true })
+    }
+
+    /// Returns the variables to send to all tasks, and whether they replace the job's environment on the nodes.
+    pub fn environment(&self, options: &Options) -> (Variables, bool) {
+        let own = own_environment();
+        let entries: Vec<&str> = options.text(Opt::Export).unwrap_or("ALL").split(',').collect();
+        let is_all = entries.iter().any(|entry| entry.eq_ignore_ascii_case("ALL"));
+        let mut env = Variables::new();
+        if self.shares_environment {
+            let is_exported = |name: &str| is_all || name == "PATH" || name.starts_with("SLURM");
+            env.extend(own.clone().into_iter().filter(|(name, _)| is_exported(name)));
+        }
+        // `srun` may belong to another job.
+        if env.get("SLURM_JOB_ID") != self.variables.get("SLURM_JOB_ID") {
+            env.retain(|name, _| !is_descriptive(name));
+        }
+        env.extend(self.variables.clone());
+        env.retain(|name, _| !STALE.contains(&name.as_str()));
+        for entry in entries {
+            match entry.split_once('=') {
+                Some((name, value)) => _ = env.insert(name.to_owned(), value.to_owned()),
+                None => env.extend(
+                    own.get_key_value(entry).map(|(name, value)| (name.clone(), value.clone())),
+                ),
+            }
+        }
+        env.retain(|name, _| !name.is_empty() && !is_node_specific(name));
+        (env, self.shares_environment && (self.relation == Relation::Inside || !is_all))
+    }
+
+    /// Fails if `--container-image` names another image than the job's. Steps run in the job's own container.
+    pub async fn check_image(
+        &self,
+        context: &Context,
+        options: &Options,
+        attempt: AttemptId,
+    ) -> Result<(), Failure> {
+        let image = options.parse(Opt::ContainerImage, container::image)?;
+        let Some(wanted) = image.filter(|_| self.relation != Relation::Owner) else {
+            return Ok(());
+        };
+        let spec = context.retrying().job(attempt.task.job, Consistency::Linearizable).await?.spec;
+        match spec.container.is_some_and(|container| container.image == wanted) {
+            true => Ok(()),
+            false => Err(Failure::failed(
+                "--container-image is not supported for a single step: give the same image to `sbatch` or `salloc`, and the whole job runs in it",
+            )),
+        }
+    }
+}
+
+/// Returns the variables of this process whose names and values are UTF-8.
+fn own_environment() -> Variables {
+    let as_text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+        name.into_string().ok().zip(value.into_string().ok())
+    };
+    std::env::vars_os().filter_map(as_text).collect()
+}

@@ -1,0 +1,271 @@
+//! The tasks of one step on this node: their processes, input and output.
+
+use std::{
+    io,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use rustix::{event::PollFd, process::Signal};
+
+use crate::api::exec::{ExecRequest, ExitStatus};
+use crate::api::step::{Event, INPUT_WINDOW, MAX_TASKS_PER_NODE, OutputStream, Start, Task};
+use crate::model::submit_context::SCRIPT;
+use crate::worker::{
+    attempt_dir::Launch,
+    driver::docker::ExecProcesses,
+    shim::exec::command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes},
+    shim::tree,
+    sys::{self, Reaped, SingleThreaded, WaitStatus},
+};
+
+/// The signals that go to a task's whole process group, as they would from a terminal. Any other signal goes only to the task's
+/// main process, because the signal would kill child processes that do not expect it.
+const GROUP_SIGNALS: [Signal; 8] = [
+    Signal::HUP,
+    Signal::INT,
+    Signal::QUIT,
+    Signal::TERM,
+    Signal::KILL,
+    Signal::STOP,
+    Signal::TSTP,
+    Signal::CONT,
+];
+/// A second SIGTERM within this time is dropped. When a job stops, both the worker and the step's client send that signal.
+const DUPLICATE_WINDOW: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub struct Tasks {
+    all: Vec<(u32, Command)>,
+    /// The events to send to the client, each with its data.
+    pub events: Vec<(Event, Bytes)>,
+    input_received: u64,
+    input_reported: u64,
+    terminated_at: Option<Instant>,
+    /// When the step's remaining processes are killed.
+    kill_at: Option<Instant>,
+    /// The position in `all` of the task whose output is read first next time, so that no task is starved.
+    next_to_read: usize,
+    pub is_finished: bool,
+}
+
+impl Tasks {
+    /// Starts the tasks. A task that cannot start is reported as exited.
+    pub fn start(proof: &SingleThreaded, job: &Launch, start: &Start) -> Tasks {
+        let mut tasks = Tasks::default();
+        for (task, count) in start.tasks.iter().zip(1..) {
+            let started = match count <= MAX_TASKS_PER_NODE {
+                true => start_task(proof, job, start, task),
+                false => Err(ExitStatus::failed(format!(
+                    "a step can have at most {MAX_TASKS_PER_NODE} tasks on one node"
+                ))),
+            };
+            match started {
+                Ok(command) => tasks.all.push((task.id, command)),
+                Err(status) => tasks.events.push(exited(task.id, status, None)),
+            }
+        }
+        tasks
+    }
+
+    /// Reaps exited processes, writes input, and reads about `capacity` bytes of output. Once all tasks have exited, kills the
+    /// processes that they left behind.
+    pub fn advance(&mut self, capacity: usize) {
+        if self.is_finished {
+            return;
+        }
+        let has_children = self.reap();
+        self.write_input();
+        self.read_output(capacity);
+        if self.all.iter().all(|(_, command)| command.status.is_some()) {
+            self.kill_after(OUTPUT_GRACE);
+            let is_closed = self.all.iter().all(|(_, command)| command.pipes.is_output_closed());
+            if is_closed || !has_children || self.is_kill_due() {
+                return self.finish(has_children);
+            }
+        }
+        if self.is_kill_due() {
+            self.kill();
+            self.kill_at = None;
+        }
+    }
+
+    /// Buffers input for each task that reads it. Fails if the client ignores flow control.
+    pub fn queue_input(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.input_received += bytes.len() as u64;
+        if self.input_received - self.input_reported > INPUT_WINDOW {
+            return Err(io::Error::other("the client sent too much unacknowledged input"));
+        }
+        self.pipes().filter(|it| it.accepts_input()).try_for_each(|it| it.queue_input(bytes))
+    }
+
+    pub fn pipes(&mut self) -> impl Iterator<Item = &mut Pipes> {
+        self.all.iter_mut().map(|(_, command)| &mut command.pipes)
+    }
+
+    pub fn signal(&mut self, signal: Signal) {
+        if signal == Signal::TERM {
+            if self.terminated_at.is_some_and(|at| at.elapsed() < DUPLICATE_WINDOW) {
+                return;
+            }
+            self.terminated_at = Some(Instant::now());
+        }
+        for (_, command) in &mut self.all {
+            command.signal_exactly(signal, GROUP_SIGNALS.contains(&signal));
+        }
+    }
+
+    /// Sends `signal` to the tasks, and kills the step's processes that remain after `grace`.
+    pub fn terminate(&mut self, signal: Signal, grace: Duration) {
+        self.signal(signal);
+        self.signal(Signal::CONT);
+        self.kill_after(grace);
+    }
+
+    pub fn kill(&mut self) {
+        self.kill_in_container();
+        tree::kill();
+    }
+
+    /// Returns when [`Tasks::advance`] must be called, even if nothing happens until then.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.kill_at.filter(|_| !self.is_finished)
+    }
+
+    pub fn poll_fds(&self, wants_output: bool) -> Vec<PollFd<'_>> {
+        self.all.iter().flat_map(|(_, command)| command.pipes.poll_fds(wants_output)).collect()
+    }
+
+    fn kill_after(&mut self, delay: Duration) {
+        self.kill_at = self.kill_at.into_iter().chain(Instant::now().checked_add(delay)).min();
+    }
+
+    fn is_kill_due(&self) -> bool {
+        self.kill_at.is_some_and(|at| Instant::now() >= at)
+    }
+
+    fn kill_in_container(&mut self) {
+        let contained = self.all.iter_mut().filter_map(|(_, it)| it.in_container.as_mut());
+        contained.for_each(|processes| processes.signal_all(Signal::KILL));
+    }
+
+    /// Reports the tasks that have exited, and returns whether any child process remains.
+    fn reap(&mut self) -> bool {
+        loop {
+            let (pid, status) = match sys::reap() {
+                Reaped::Child { pid, status, .. } => (pid, status),
+                Reaped::NoneEnded => return true,
+                Reaped::NoChildren => return false,
+            };
+            let signal = match status {
+                WaitStatus::Signaled(signal) => Some(signal as u8),
+                WaitStatus::Exited(_) => None,
+            };
+            for (id, command) in &mut self.all {
+                if let Some(status) = command.record_exit(pid, status) {
+                    read_remaining(*id, command, &mut self.events);
+                    self.events.push(exited(*id, status, signal));
+                }
+            }
+        }
+    }
+
+    fn write_input(&mut self) {
+        let unread = self.pipes().map(|pipes| {
+            pipes.write_input();
+            pipes.take_consumed();
+            pipes.unwritten_input()
+        });
+        let unread = unread.max().unwrap_or(0) as u64;
+        // The Ctrl-D that ends a terminal's input was not received from the client.
+        let total = self.input_received.saturating_sub(unread);
+        if total > self.input_reported {
+            self.input_reported = total;
+            self.events.push((Event::InputRead { total }, Bytes::new()));
+        }
+    }
+
+    fn read_output(&mut self, capacity: usize) {
+        let mut count = 0;
+        for _ in 0..self.all.len() {
+            if count >= capacity {
+                return;
+            }
+            let (id, command) = &mut self.all[self.next_to_read];
+            count += read_once(*id, command, &mut self.events);
+            self.next_to_read = (self.next_to_read + 1) % self.all.len();
+        }
+    }
+
+    fn finish(&mut self, has_children: bool) {
+        match has_children {
+            true => self.kill(),
+            false => self.kill_in_container(),
+        }
+        for (id, mut command) in self.all.drain(..) {
+            read_remaining(id, &mut command, &mut self.events);
+        }
+        self.events.push((Event::Finished, Bytes::new()));
+        self.is_finished = true;
+    }
+}
+
+fn start_task(
+    proof: &SingleThreaded,
+    job: &Launch,
+    start: &Start,
+    task: &Task,
+) -> Result<Command, ExitStatus> {
+    let program = job.env.get("DRIGS_PROGRAM").filter(|_| !start.wrapper.is_empty());
+    let request = ExecRequest {
+        command: program.into_iter().chain(&start.wrapper).chain(&start.command).cloned().collect(),
+        stdin: task.input,
+        terminal: task.terminal.clone(),
+        ..ExecRequest::default()
+    };
+    let mut launch = Launch { argv: request.command.clone(), ..job.clone() };
+    let mut env = start.env.clone();
+    env.extend(task.env.clone());
+    let in_container = job.container.as_ref().map(|container| {
+        let processes = ExecProcesses::new();
+        launch.argv = processes.command_line(container, &request, &mut env);
+        processes
+    });
+    launch.env.extend(env);
+    launch.env.remove(SCRIPT);
+    let mut command = match task.unbuffered && task.terminal.is_none() && in_container.is_none() {
+        true => Command::start_unbuffered(proof, &launch, &request)?,
+        false => Command::start(proof, launch, &request)?,
+    };
+    command.in_container = in_container;
+    Ok(command)
+}
+
+fn exited(
+    task: u32,
+    ExitStatus { code, message }: ExitStatus,
+    signal: Option<u8>,
+) -> (Event, Bytes) {
+    let error = Some(message).filter(|message| !message.is_empty());
+    (Event::Exited { task, code, signal, error }, Bytes::new())
+}
+
+/// Reads once from a task's stdout and stderr, and returns the number of bytes read.
+fn read_once(task: u32, command: &mut Command, events: &mut Vec<(Event, Bytes)>) -> usize {
+    let mut count = 0;
+    let streams = [OutputStream::Stdout, OutputStream::Stderr];
+    for (stream, bytes) in streams.into_iter().zip(command.pipes.read_output()) {
+        count += bytes.as_ref().map_or(0, Bytes::len);
+        events.extend(bytes.map(|bytes| (Event::Output { task, stream }, bytes)));
+    }
+    count
+}
+
+/// Reads what an exited task has left in its pipes.
+fn read_remaining(task: u32, command: &mut Command, events: &mut Vec<(Event, Bytes)>) {
+    for _ in 0..FINAL_READS {
+        if read_once(task, command, events) == 0 {
+            return;
+        }
+    }
+}
