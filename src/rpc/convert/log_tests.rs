@@ -352,6 +352,7 @@ fn batch_job() -> JobSpec {
         },
         no_requeue: true,
         numbered_tasks: true,
+        needs_owner_token: false,
         annotations: [("account".into(), "lab".into())].into(),
     };
     JobSpec { batch: Some(Box::new(batch)), ..JobSpec::default() }
