@@ -189,10 +189,24 @@ class Containers(unittest.TestCase):
                 srun -l sh -c 'test ! -e /usr && echo $DRIGS_NODE' </dev/null | sort
                 squeue -h -j $SLURM_JOB_ID -o %T"""
             flags = ("-N2", "--container-image=small", "-i", "in", "-o", "out", "-e", "err")
-            wait_for("Docker on both workers", lambda: cluster.run("sbatch", "--test-only", *flags, input=script, check=False).returncode == 0)
-            job = cluster.sbatch(*flags, input=script, token=cluster.token("daemon"))
+            wait_for(
+                "Docker on both workers", lambda: cluster.run("sbatch", "--test-only", *flags, input=script, check=False).returncode == 0
+            )
+            token = cluster.token("daemon")
+            job = cluster.sbatch(*flags, input=script, token=token)
             cluster.wait_for_state(job, "COMPLETED")
             uid = pwd.getpwnam("daemon").pw_uid
             self.assertEqual((cluster.read("out"), cluster.read("err")), (f"input\n#!/bin/sh\n{uid}\n0: 0\n1: 1\nRUNNING\n", "error\n"))
+
+            flags = "-N2", "--container-image=small", f"--container-mounts={cluster.cwd}:/work", "--container-workdir=/work"
+            done = cluster.run("srun", *flags, "sh", "-c", 'echo "$GIVEN"; exit 4', env={"GIVEN": "a b"}, token=token, check=False)
+            self.assertEqual((done.returncode, done.stdout), (4, "a b\na b\n"))
+
+            task = 'trap "touch stopped-$SLURM_PROCID; exit" TERM; touch started-$SLURM_PROCID; while :; do sleep 0.1; done'
+            job = cluster.sbatch(*flags, input=f"#!/bin/sh\nsrun sh -c '{task}'", token=token)
+            wait_for("both tasks", lambda: len(list(cluster.cwd.glob("started-*"))) == 2)
+            cluster.run("scancel", job)
+            cluster.wait_for_state(job, "CANCELLED")
+            self.assertEqual(sorted(path.name for path in cluster.cwd.glob("stopped-*")), ["stopped-0", "stopped-1"])
             for worker in workers:
                 shell(f'test -z "$(docker --host {worker.env["DOCKER_HOST"]} ps --quiet)"')
