@@ -22,7 +22,7 @@ class ScriptTest(SlurmTest):
         """Cancels a job, and returns its nodes, and its CPUs, GiB of memory and GPUs per node."""
         self.cluster.drigs("cancel", job, check=False)
         view = self.cluster.json("inspect", job)
-        return view["nodes"], view["cpus"], view["memory"] / 2**30, view["gpus_per_node"]
+        return (view["nodes"], view["cpus"], view["memory"] / 2**30, view["gpus_per_node"])
 
 
 class Sbatch(ScriptTest):
@@ -30,7 +30,7 @@ class Sbatch(ScriptTest):
         return self.cluster.sbatch("--hold", *args, script="true", **options)
 
     def test_install_repeats_and_never_overwrites_another_program(self):
-        cluster, links, real = self.cluster, self.cluster.cwd / "new" / "bin", self.cluster.cwd / "real"
+        cluster, links, real = (self.cluster, self.cluster.cwd / "new" / "bin", self.cluster.cwd / "real")
         for _ in range(2):
             cluster.drigs("slurm", "install", links)
         self.assertEqual({it.name: it.resolve() for it in links.iterdir()}, dict.fromkeys(COMMANDS, DRIGS.resolve()))
@@ -63,7 +63,13 @@ class Sbatch(ScriptTest):
 
     def test_the_environment_has_functions_and_not_the_submitters_token(self):
         token = self.cluster.token("root")
-        env = {"COPY": f"Bearer {token}", "TEXT": "50%\nb", "SLURM_NTASKS": "9", "SLURM_MINE": "mine", "BASH_FUNC_greet%%": "() { echo hello\n}"}
+        env = {
+            "COPY": f"Bearer {token}",
+            "TEXT": "50%\nb",
+            "SLURM_NTASKS": "9",
+            "SLURM_MINE": "mine",
+            "BASH_FUNC_greet%%": "() { echo hello\n}",
+        }
         output = self.cluster.batch(script='greet; echo "$TEXT $SLURM_MINE [$SLURM_NTASKS] [$COPY]"; env >env', token=token, env=env)
         self.assertEqual(output, "hello\n50%\nb mine [] []\n")
         self.assertNotIn(token, self.cluster.read("env"))
@@ -74,7 +80,9 @@ class Sbatch(ScriptTest):
         home = self.cluster.cwd
         (home / ".profile").write_text("echo noise; export SITE=site KEPT=profile\n")
         script = 'echo "$SITE $KEPT [$OTHER]"'
-        self.assertEqual(self.cluster.batch(f"--export=HOME={home},KEPT", script=script, env={"KEPT": "mine", "OTHER": "1"}), "site mine []\n")
+        self.assertEqual(
+            self.cluster.batch(f"--export=HOME={home},KEPT", script=script, env={"KEPT": "mine", "OTHER": "1"}), "site mine []\n"
+        )
         (home / "variables").write_text("KEPT=a,b\0")
         self.assertEqual(self.cluster.batch("--export-file=variables", script=script, env={"OTHER": "1"}), " a,b []\n")
 
@@ -105,7 +113,9 @@ class Sbatch(ScriptTest):
     def test_a_reservation_selects_its_workers(self):
         self.cluster.drigs("reserve", "class", "--workers", "worker-2", "--users", "root", "--duration", "1h")
         self.addCleanup(self.cluster.drigs, "reserve", "class", "--cancel")
-        self.assertEqual(self.cluster.batch("--reservation=class", script="echo $SLURMD_NODENAME $SLURM_JOB_RESERVATION"), "worker-2 class\n")
+        self.assertEqual(
+            self.cluster.batch("--reservation=class", script="echo $SLURMD_NODENAME $SLURM_JOB_RESERVATION"), "worker-2 class\n"
+        )
 
     def test_bookkeeping_is_stored_without_a_warning(self):
         done = self.cluster.run("sbatch", "--parsable", "-H", "-A", "lab", "--comment=a b", "--wckey=key", "--wrap", "true")
@@ -135,7 +145,7 @@ class Sbatch(ScriptTest):
             (["-C", "quantum"], "no worker has the features quantum"),
             (["-c5"], "5 CPUs requested, but the largest worker has 4"),
             (["-n12"], "3 nodes requested, but the cluster has only 2"),
-            (["-n4000000000", "-c4000000000"], "--cpus-per-task"),
+            (["-n4000000000", "-c4000000000"], "CPUs per node"),
             (["-a", "0-100000"], "exceed the limit of 100000"),
             (["--reservation=none"], "no reservation `none`"),
             (["--container-image=./a.sqsh"], "name an image in a registry"),
@@ -146,6 +156,7 @@ class Sbatch(ScriptTest):
         self.assertIn("must start with `#!`", self.cluster.refused("sbatch", input="true\n"))
         self.assertIn("the limit is 128K", self.cluster.refused("sbatch", self.write("#" * 200_000)))
         self.assertIn("would use 2 nodes", self.cluster.run("sbatch", "--test-only", "-n8", "--wrap", "true").stderr)
+        self.assertIn("unset the largest, `BIG`", self.cluster.refused("sbatch", "--wrap", "true", env={"BIG": "\n" * 100_000}))
         self.assertEqual(self.cluster.json("status")["jobs_submitted"], submitted)
 
     def test_wait_survives_the_loss_of_the_leader(self):
@@ -165,7 +176,7 @@ class Submit(ScriptTest):
         """Runs a script that must succeed, and returns its job's id, its log and the warnings."""
         done = self.cluster.drigs("submit", "--parsable", "--wait", *flags, self.write(text), **options)
         job = int(done.stdout)
-        return job, self.cluster.drigs("logs", job).stdout, "".join(line for line in done.stderr.splitlines() if "warning" in line)
+        return (job, self.cluster.drigs("logs", job).stdout, "".join(line for line in done.stderr.splitlines() if "warning" in line))
 
     def test_resources_follow_slurms_arithmetic_and_flags_override_them(self):
         for body in ["true", "srun true"]:

@@ -49,6 +49,7 @@ pub fn select(options: &Options, token: Option<&str>) -> Result<Exported, Failur
         shell.insert(wrapper::EXPORT_LIST.to_owned(), list.to_owned());
     }
     let env = encode(shell, &assigned, token);
+    check_size(&env)?;
     Ok(Exported {
         env,
         login: (needs_login && options.program == Program::Sbatch).then_some(login),
@@ -85,6 +86,21 @@ fn encode(mut shell: Variables, assigned: &Variables, token: Option<&str>) -> Va
     });
     env.extend(shell);
     env
+}
+
+/// Fails if the variables do not fit in a job, and names the largest.
+fn check_size(env: &Variables) -> Result<(), Failure> {
+    let size = |(name, value): &(&String, &String)| name.len() + 1 + value.len();
+    let Some(largest) = env.iter().max_by_key(size) else { return Ok(()) };
+    if size(&largest) <= JobSpec::MAX_WORD
+        && env.iter().map(|it| size(&it)).sum::<usize>() <= JobSpec::MAX_SIZE
+    {
+        return Ok(());
+    }
+    let name = largest.0.strip_prefix("DRIGS_EXPORT_").unwrap_or(largest.0);
+    Err(Failure::failed(format!(
+        "the environment exceeds the limit of 128K for one variable or 1M for all; unset the largest, `{name}`, or select variables with --export"
+    )))
 }
 
 /// Whether a value can be stored plainly in a job: it has no control characters and does not reveal the access token.

@@ -164,18 +164,15 @@ async fn exit_code(api: &dyn Api, job: &JobView) -> Result<u8, Failure> {
             sanitize(message)
         ));
     }
-    let mut after = None;
-    while job.tasks.failed > 1 {
+    let (mut has_more, mut after) = (job.tasks.failed > 1, None);
+    while has_more {
         let states = vec![TaskState::Failed];
         let filter =
             TaskFilter { job: job.job_id, index: None, states, limit: TASKS_PER_PAGE, after };
         let page = api.tasks(filter, Consistency::Linearizable).await?;
         highest =
             highest.max(page.tasks.iter().filter_map(|task| code_of(task.ended.as_ref()?)).max());
-        after = page.next;
-        if after.is_none() {
-            break;
-        }
+        (has_more, after) = (page.next.is_some(), page.next);
     }
     Ok(highest.unwrap_or(0).max(code::FAILED))
 }

@@ -448,7 +448,8 @@ mod tests {
 
     #[test]
     fn options_without_a_flag_are_taken_from_a_directive() {
-        let line = "-J=a --job b -Hc4 -p a,b -n 2 --gres=gpu:1,nvme:9 --new x -t 0-0 -d afterok:1_2 -o out";
+        let line =
+            "-J=a --job b -Hc4 -p a,b -n 2 --gres=gpu:1,nvme:9 --new x -t 0-0 -b noon -o out";
         let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let mut options = Options::new(Program::Sbatch);
         let remaining = take_options(&words, &Span::new("job.sh:2"), &mut options).join(" ");
@@ -457,6 +458,6 @@ mod tests {
             "--job-name=a --job-name=b --cpus-per-task=4 --hold --gres=gpu:1 --gres=nvme:9 --new x"
         );
         let taken: Vec<&str> = options.iter().map(|(option, _)| option.name()).collect();
-        assert_eq!(taken, ["cpus-per-task", "dependency", "ntasks", "output", "partition", "time"]);
+        assert_eq!(taken, ["begin", "cpus-per-task", "ntasks", "output", "partition", "time"]);
     }
 }

@@ -19,14 +19,12 @@ use crate::spec::{self, Begin, Draft, Nodes, Span};
 const ANNOTATIONS: [Opt; 5] = [Opt::Account, Opt::Comment, Opt::Wckey, Opt::Qos, Opt::Reservation];
 
 /// The options that errors in a job's fields refer to, by the field's name.
-const PLACES: [(&str, Opt); 12] = [
+const PLACES: [(&str, Opt); 10] = [
     ("name", Opt::JobName),
     ("array", Opt::Array),
     ("depends_on", Opt::Dependency),
     ("begin", Opt::Begin),
     ("exclude", Opt::Exclude),
-    ("cpus", Opt::CpusPerTask),
-    ("memory", Opt::Mem),
     ("nodes", Opt::Nodes),
     ("working_dir", Opt::Chdir),
     ("checkpoint_signal", Opt::Signal),
@@ -294,6 +292,10 @@ fn read_settings(options: &Options, draft: &mut Draft) -> Result<(), Failure> {
     draft.time_limit = options.parse(Opt::Time, timing::time_limit)?.flatten();
     draft.checkpoint.notice = options.parse(Opt::Signal, timing::signal)?.map(|(notice, _)| notice);
     draft.working_dir = options.text(Opt::Chdir).map(str::to_owned);
+    // These amounts are computed from several options.
+    for (field, name) in [("cpus", "CPUs"), ("memory", "memory"), ("gpus", "GPUs")] {
+        draft.places.insert(field, Span::new(format!("{name} per node")));
+    }
     for (field, option) in PLACES {
         draft.places.insert(field, Span::new(options.place(option)));
     }
