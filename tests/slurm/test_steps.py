@@ -20,8 +20,8 @@ SLEEPER = "echo $$ >pid.$SLURM_PROCID.new; mv pid.$SLURM_PROCID.new pid.$SLURM_P
 
 
 class StepTest(SlurmTest):
-    def batch(self, options, script):
-        return self.cluster.batch(*options.split(), script=AWAIT + script).splitlines()
+    def batch(self, options, script, **others):
+        return self.cluster.batch(*options.split(), script=AWAIT + script, **others).splitlines()
 
     def submit(self, options, script):
         return self.cluster.sbatch("-o", "out", *options.split(), script=AWAIT + script)
@@ -50,7 +50,7 @@ class InJob(StepTest):
             srun -n1 --export=X=1 --cpu-bind=cores --mpi=none sh -c 'echo $SLURM_STEP_ID $X [$ADDED]'
             srun -n1 -w worker-2 srun --overlap -n1 -w worker-1 hostname"""
         expected = [f"{task}: worker-{task // 2 + 1} {task // 2}.{task % 2} 0 a b=c [] sub 0027" for task in range(4)]
-        self.assertEqual(self.batch("-N2 --ntasks-per-node=2 --export=ALL,REMOVED=1", script), [*expected, "1 1 []", "worker-1"])
+        self.assertEqual(self.batch("-N2 --ntasks-per-node=2", script, env={"REMOVED": "1"}), [*expected, "1 1 []", "worker-1"])
 
     def test_large_input_reaches_every_task_and_lines_do_not_mix(self):
         data = os.urandom(3 << 20)
@@ -66,15 +66,15 @@ class InJob(StepTest):
 
     def test_files(self):
         script = """
-            echo old | tee all node-0 node-1 task-0 >/dev/null; echo first >in-0; echo second >in-1
-            srun -o all -e 'err-%2t' sh -c 'echo out; echo err >&2'
+            echo old | tee joined node-0 node-1 task-0 >/dev/null; echo first >in-0; echo second >in-1
+            srun -o joined -e 'err-%2t' sh -c 'echo out; echo err >&2'
             srun -o 'node-%n' printenv SLURM_NODEID
             srun -n2 -o 'task-%t' --open-mode=append -i 'in-%t' cat
             srun -n2 -l -o 'label-%t' printf text
             srun -o 2 printenv SLURM_PROCID; srun -o none echo lost
             srun -n1 -o missing/file true 2>&1 | grep -c 'cannot open the output file'"""
         self.assertEqual(self.batch("-N2 -n4", script), ["2", "1"])
-        files = {"all": "out\n" * 4, "err-03": "err\n", "node-0": "0\n0\n", "node-1": "1\n1\n", "task-0": "old\nfirst\n"}
+        files = {"joined": "out\n" * 4, "err-03": "err\n", "node-0": "0\n0\n", "node-1": "1\n1\n", "task-0": "old\nfirst\n"}
         files |= {"task-1": "second\n", "label-1": "1: text\n"}
         self.assertEqual({name: self.cluster.read(name) for name in files}, files)
 
@@ -176,7 +176,7 @@ class OutsideJob(StepTest):
 
     def test_pty(self):
         terminal = Terminal(self.cluster, "slurm", "srun", "-w", "worker-2", "--pty", "bash", "--norc", env={"PS1": "ready> "})
-        terminal.expect("bash")
+        terminal.expect("ready> ")
         self.assertEqual(terminal.evaluate("$(hostname) $TERM $(stty size)"), "worker-2 vt100 30 100")
         terminal.resize(40, 90)
         wait_for("the new size", lambda: terminal.evaluate("$(stty size)") == "40 90")
@@ -291,8 +291,10 @@ class Containers(unittest.TestCase):
             script = """#!/bin/sh
                 echo text | LD_X=1 srun -l sh -c 'echo $(cat) $LD_X' | sort
                 srun -K sh -c '[ $SLURM_PROCID = 1 ] || exit 5; exec sleep 3600' 2>/dev/null; echo $?"""
-            token = cluster.token("daemon")
-            job = cluster.sbatch("-N2", "--container-image=small", "-o", "out", input=script, token=token)
+            token, flags = cluster.token("daemon"), ("-N2", "--container-image=small", "-o", "out")
+            check = ("sbatch", "--test-only", *flags, "--wrap=true")
+            wait_for("both workers to find Docker", lambda: cluster.run(*check, check=False).returncode == 0)
+            job = cluster.sbatch(*flags, input=script, token=token)
             cluster.wait_for_state(job, "COMPLETED")
             self.assertEqual(cluster.read("out"), "0: text 1\n1: text 1\n5\n")
             self.assertEqual(cluster.out("srun", "--container-image=small", "sh", "-c", "test -e /usr || echo inside", token=token), "inside")

@@ -29,14 +29,11 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let default_signal = if io::stdin().is_terminal() { SIGHUP } else { SIGTERM };
     let kill_signal =
         options.parse(Opt::KillCommand, crate::spec::signal)?.unwrap_or(default_signal);
-    // Lightning recognizes an interactive job by its name.
-    let name =
-        command.first().map_or("interactive", |it| it.rsplit('/').next().unwrap_or(it)).to_owned();
     if command.is_empty() {
         command.push(variable("SHELL").unwrap_or_else(|| "/bin/sh".to_owned()));
     }
     let context = Context::connect()?;
-    let work = Work { name, command: command.clone(), script: None };
+    let work = Work { name: "interactive".to_owned(), command: command.clone(), script: None };
     let Some(mut allocation) = Allocation::acquire(&context, &options, work).await? else {
         return Ok(());
     };

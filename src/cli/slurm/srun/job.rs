@@ -70,7 +70,11 @@ impl Job {
         relation: Relation,
     ) -> Result<Job, Failure> {
         if relation != Relation::Inside {
-            let JobFacts { spec, nodes, names, variables } = JobFacts::fetch(context, step).await?;
+            let JobFacts { spec, nodes, names, mut variables } =
+                JobFacts::fetch(context, step).await?;
+            if relation == Relation::Owner {
+                variables.remove("SLURM_NODE_ALIASES");
+            }
             // A job that `srun` submitted has its environment already, and a container has its own paths.
             let shares_environment = relation == Relation::Outside && spec.container.is_none();
             return Ok(Job { relation, nodes, names, variables, shares_environment });

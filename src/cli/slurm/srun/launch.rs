@@ -17,7 +17,8 @@ use crate::cli::slurm::{hostlist, variables::repeated};
 use crate::model::submit_context::Variables;
 
 /// The options of a step whose values its tasks get as variables.
-const OPTION_VARIABLES: [(Opt, &str); 3] = [
+const OPTION_VARIABLES: [(Opt, &str); 4] = [
+    (Opt::JobName, "SLURM_JOB_NAME"),
     (Opt::CpusPerTask, "SLURM_CPUS_PER_TASK"),
     (Opt::NtasksPerNode, "SLURM_NTASKS_PER_NODE"),
     (Opt::NtasksPerGpu, "SLURM_NTASKS_PER_TRES"),
@@ -122,7 +123,12 @@ impl Launch<'_> {
             'A' => number("SLURM_ARRAY_JOB_ID").or_else(|| number("SLURM_JOB_ID")),
             'a' => number("SLURM_ARRAY_TASK_ID").or(Some(Field::Number(NO_ARRAY_INDEX))),
             'u' => text("SLURM_JOB_USER").map(Field::Text),
-            'x' => text("SLURM_JOB_NAME").map(Field::Text),
+            'x' => self
+                .options
+                .text(Opt::JobName)
+                .map(str::to_owned)
+                .or_else(|| text("SLURM_JOB_NAME"))
+                .map(Field::Text),
             _ => None,
         }
     }
@@ -155,7 +161,11 @@ impl Launch<'_> {
         let default =
             if self.task_count() as usize > self.parts.len() { "block" } else { "cyclic" };
         let distribution = self.options.text(Opt::Distribution).unwrap_or(default);
-        variables.push(("SLURM_DISTRIBUTION", distribution.to_owned()));
+        // Slurm leaves the default distribution unset for a step that has allocated its own job.
+        let is_chosen = self.options.has(Opt::Distribution) || self.options.has(Opt::NtasksPerNode);
+        if is_chosen || self.job.relation != Relation::Owner {
+            variables.push(("SLURM_DISTRIBUTION", distribution.to_owned()));
+        }
         for (option, name) in OPTION_VARIABLES {
             let applies = option != Opt::NtasksPerNode || self.tasks_per_node.is_some();
             variables.extend(

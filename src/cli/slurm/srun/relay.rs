@@ -28,6 +28,8 @@ use crate::telemetry::sanitize::sanitize;
 
 /// Maximum number of items that are queued for the thread that prints.
 const BACKLOG: usize = 16;
+/// A task that signal N has ended has the exit code 128 + N.
+const SIGNAL_BASE: u8 = 128;
 /// The time between two interrupts that makes `srun` kill the step. Interrupts that are closer together count as one, because
 /// programs such as `timeout` signal both their child and its process group.
 const SECOND_INTERRUPT: std::ops::Range<Duration> =
@@ -210,7 +212,7 @@ impl<'a> Relay<'a> {
                     .unwrap_or_else(|| format!("Exited with exit code {code}"));
                 let message = format!("{}: task {task}: {how}", state.name);
                 self.unprinted.push_back(Item::Exited(task));
-                self.on_exit(code, signal.is_some(), &message);
+                self.on_exit(code, &message);
             }
             Ok((Event::Finished, _)) => _ = self.nodes.remove(&node),
             Ok((Event::Failed { message }, _)) => self.on_lost_node(node, &message),
@@ -222,9 +224,10 @@ impl<'a> Relay<'a> {
         }
     }
 
-    fn on_exit(&mut self, code: u8, was_signalled: bool, message: &str) {
+    fn on_exit(&mut self, code: u8, message: &str) {
         // A task that `srun` has stopped does not hide the exit code of the task that failed first.
-        if !(self.is_terminating && was_signalled && self.code != 0) {
+        // In a container, only the exit code shows that a signal ended the task.
+        if !(self.is_terminating && code > SIGNAL_BASE && self.code != 0) {
             self.code = self.code.max(code);
         }
         if code != 0 {

@@ -177,6 +177,10 @@ fn environment(settings: &Settings) -> BTreeMap<OsString, OsString> {
         |name: &str| env.get(&OsString::from(name)).map(|it| it.to_string_lossy().into_owned());
     let mut changes = settings.env.clone();
     changes.extend(gpu_variables(&settings.gpus));
+    // As in Slurm, only the steps of a batch script have this variable.
+    if text("SLURM_JOB_GPUS").is_none() {
+        changes.remove("SLURM_JOB_GPUS");
+    }
     changes.insert("SLURM_TASK_PID".to_owned(), std::process::id().to_string());
     changes.insert("SLURM_JOB_UID".to_owned(), getuid().as_raw().to_string());
     changes.insert("SLURM_JOB_GID".to_owned(), getgid().as_raw().to_string());
