@@ -93,6 +93,7 @@ class InJob(StepTest):
             srun --wait=1 sh -c '[ $SLURM_PROCID = 0 ] || exec sleep 3600'; echo $?
             srun sh -c 'sleep 3600 & echo $! >pid.$SLURM_PROCID'; echo $?"""
         self.assertEqual(self.batch("-N2", script), ["3", "139", "2", "5", "143", "0"])
+        self.wait_until_sleepers_end(2)
         self.assertIn("srun: error: worker-2: task 1: Exited with exit code 2\n", self.cluster.read("errors"))
         self.assertIn("execve(): no-such-program: No such file", self.cluster.read("errors"))
 
@@ -297,4 +298,5 @@ class Containers(unittest.TestCase):
             job = cluster.sbatch(*flags, input=script, token=token)
             cluster.wait_for_state(job, "COMPLETED")
             self.assertEqual(cluster.read("out"), "0: text 1\n1: text 1\n5\n")
-            self.assertEqual(cluster.out("srun", "--container-image=small", "sh", "-c", "test -e /usr || echo inside", token=token), "inside")
+            command = ("srun", "--container-image=small", "sh", "-c", "test -e /usr || echo inside")
+            self.assertEqual(cluster.out(*command, token=token), "inside")
