@@ -51,7 +51,7 @@ def array():
 
 
 def timeout():
-    executor.update_parameters(timeout_min=1, slurm_signal_delay_s=45)
+    executor.update_parameters(timeout_min=1, slurm_signal_delay_s=40)
     job = executor.submit(Resumable(), "timeout")
     return job.result(), job.stdout().count("Starting with JobEnvironment")
 
