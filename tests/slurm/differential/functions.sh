@@ -37,7 +37,7 @@ held() {
 # running OPTION...: submits a job that does not end, and prints its id once the script has started.
 running() {
   local id
-  id=$(sbatch --parsable --mem=100M "$@" --wrap 'touch "started-$SLURM_JOB_ID"; exec sleep 600') || return
+  id=$(sbatch --parsable --mem=100M "$@" --wrap "touch started-\$SLURM_JOB_ID; exec sleep 600") || return
   eventually test -e "started-$id"
   reaches RUNNING "$id"
   echo "$id"
