@@ -55,7 +55,7 @@ def compare(systems: list[System], runs: int, command: str, lines: int, when_idl
     rounds = [[system.measure(command, lines, when_idle) for system in systems] for _ in range(runs)]
     drigs, slurm = (statistics.median(times) * 1000 for times in zip(*rounds, strict=True))
     print(f"{command}: drigs {drigs:.1f} ms, slurm {slurm:.1f} ms, ratio {drigs / slurm:.2f} (median of {runs})", flush=True)
-    return drigs / slurm
+    return float(drigs / slurm)
 
 
 def main() -> None:

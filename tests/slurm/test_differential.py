@@ -31,7 +31,7 @@ def expected_answer(case):
 
 
 def start_cluster():
-    cluster = SlurmCluster(workers=0)
+    cluster = SlurmCluster(controllers=1, workers=0)
     try:
         for features in FEATURES.values():
             cluster.add_worker(["--label", ",".join(f"{feature}=yes" for feature in features)])
