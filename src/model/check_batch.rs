@@ -16,14 +16,22 @@ impl JobSpec {
     /// Maximum number of tasks in a job array that reserves a job id for each task.
     pub const MAX_NUMBERED_TASKS: u64 = 100_000;
 
+    /// Checks the size of a job array that reserves a job id for each task.
+    pub(crate) fn check_numbered_tasks(tasks: u64) -> Result<(), String> {
+        if tasks > JobSpec::MAX_NUMBERED_TASKS {
+            return Err(format!(
+                "{tasks} tasks exceed the limit of {} for an array whose tasks have their own job ids; split the array",
+                JobSpec::MAX_NUMBERED_TASKS
+            ));
+        }
+        Ok(())
+    }
+
     pub(super) fn check_batch(&self) -> Check {
         let Some(batch) = &self.batch else { return Ok(()) };
-        if batch.numbered_tasks && self.tasks() > JobSpec::MAX_NUMBERED_TASKS {
-            let message = format!(
-                "{} tasks exceed the limit of {} for an array whose tasks have their own job ids; split the array",
-                self.tasks(),
-                JobSpec::MAX_NUMBERED_TASKS
-            );
+        if batch.numbered_tasks
+            && let Err(message) = JobSpec::check_numbered_tasks(self.tasks())
+        {
             return invalid("array", message);
         }
         if let Some(steps) = &batch.steps {

@@ -56,6 +56,45 @@ class Sbatch(ScriptTest):
         self.cluster.run("sbatch", "-W", "-o", "out", f"--export=ALL,HOME={self.cluster.cwd}", "job.sh")
         self.assertEqual(self.cluster.read("out"), f"{DRIGS.resolve()}\n[]\n")
 
+    def test_a_login_shell_in_a_step_finds_the_commands(self):
+        home = self.cluster.cwd
+        (home / ".bash_profile").write_text("PATH=/usr/bin:/bin\n")
+        (home / "own").write_text("WORD=own\n")
+        step = """bash -lc 'echo "$(readlink "$(command -v srun)") $WORD $BASH_ENV"'"""
+        output = self.cluster.batch("-N2", "-n4", script=f"HOME={home} BASH_ENV={home}/own srun {step}")
+        self.assertEqual(output, f"{DRIGS.resolve()} own {home}/own\n" * 4)
+
+    def test_a_script_can_submit_itself_from_another_directory(self):
+        (self.cluster.cwd / "scripts").mkdir()
+        script = self.cluster.cwd / "scripts/c.sh"
+        for shell in ["bash", "sh"]:
+            script.write_text(f'#!/bin/{shell}\necho "$0"; cd ..; sbatch --test-only "$0" 2>/dev/null\n')
+            self.cluster.run("sbatch", "-W", "-o", "out", "scripts/c.sh")
+            self.assertEqual(self.cluster.read("out"), f"{script}\n")
+
+    def test_a_missing_output_directory_is_a_warning(self):
+        (self.cluster.cwd / "work/logs").mkdir(parents=True)
+        for args, missing in [
+            (["-o", "logs/%j.out", "-e", "logs/%j.err"], ["logs"]),
+            (["-D", "work", "-o", "logs/%j.out", "-e", "errors/%j"], ["work/errors"]),
+            (["-o", "logs/%j.out", "--quiet"], []),
+            (["-o", "logs/%j/out", "-e", "/err"], []),
+        ]:
+            with self.subTest(args):
+                done = self.cluster.run("sbatch", "--parsable", "-H", *args, "--wrap", "true")
+                self.cluster.drigs("cancel", int(done.stdout))
+                warned = [line.partition(" does not exist")[0] for line in done.stderr.splitlines()]
+                self.assertEqual(warned, [f"sbatch: warning: the output directory `{name}`" for name in missing])
+
+    def test_each_command_refuses_a_job_in_slurms_words(self):
+        for command, work, words in [
+            ("sbatch", "--wrap=true", "Batch job submission failed"),
+            ("srun", "true", "Unable to allocate resources"),
+            ("salloc", "true", "Job submit/allocate failed"),
+        ]:
+            error = self.cluster.refused(command, "--gres=gpu:8", work)
+            self.assertRegex(error, f"^{command}: error: {words}: no worker can run this job: 8 GPUs")
+
     def test_other_users_cannot_read_exported_values(self):
         job = self.held("--export=ALL,KEY=hidden-1", "--container-image=a", "--container-env=OTHER", env={"OTHER": "hidden-2"})
         self.assertNotIn("hidden-", self.cluster.drigs("inspect", job, "-o", "json", token=self.cluster.token("eve")).stdout)
@@ -146,7 +185,8 @@ class Sbatch(ScriptTest):
             (["-c5"], "5 CPUs requested, but the largest worker has 4"),
             (["-n12"], "3 nodes requested, but the cluster has only 2"),
             (["-n4000000000", "-c4000000000"], "CPUs per node"),
-            (["-a", "0-100000"], "exceed the limit of 100000"),
+            (["-a", "0-100000"], "--array: 100001 tasks exceed the limit of 100000 "),
+            (["-a", "0-9999999"], "--array: 10000000 tasks exceed the limit of 100000 "),
             (["--reservation=none"], "no reservation `none`"),
             (["--container-image=./a.sqsh"], "name an image in a registry"),
         ]:
@@ -195,8 +235,30 @@ class Submit(ScriptTest):
         text = "#SBATCH -N2 -t 1h -c 0.5 -A lab\necho $SLURM_NODEID ${MASTER_ADDR:+master} [$WORD]"
         job, log, warnings = self.finished(text, env={"WORD": "pear"})
         self.assertEqual(sorted(log.splitlines()), ["[0] 0 master []", "[1] 1 master []"])
-        self.assertEqual((warnings, os.listdir(self.cluster.cwd)), ("", ["job.sh"]))
+        self.assertRegex(warnings, "runs once on each node.*`drigs slurm sbatch`")
+        self.assertEqual(os.listdir(self.cluster.cwd), ["job.sh"])
         self.assertEqual(self.shape(job), (2, 0.5, 0, 0))
+
+    def test_a_script_that_would_behave_differently_on_slurm_gets_a_warning(self):
+        for directives, body, flags, expected in [
+            ("-N2", "bash inner.sh", [], "once on each node"),
+            ("-J a", "bash inner.sh", ["-N", "2"], None),
+            ("-a 0-1", "mkdir ${SLURM_JOB_ID}", [], "`SLURM_JOB_ID` has the form"),
+            ("-a 0-1", "echo $SLURM_ARRAY_JOB_ID # $SLURM_JOB_ID", [], None),
+            ("-J a", "echo $SLURM_JOB_ID", [], None),
+            ("-J a", "cd . && module load cuda", [], "`module` may be undefined"),
+            ("--export=ALL", "module load cuda", [], None),
+            ("-J a", ". /etc/profile.d/modules.sh\nmodule load cuda", [], None),
+            ("-J a", "echo module load", [], None),
+            ("-N2 -a 0-1", "module load cuda; srun echo $SLURM_JOB_ID", [], None),
+        ]:
+            with self.subTest(directives=directives, body=body):
+                done = self.cluster.drigs("submit", "--parsable", "--hold", *flags, self.write(f"#SBATCH {directives}\n{body}"))
+                self.cluster.drigs("cancel", int(done.stdout))
+                warnings = [line for line in done.stderr.splitlines() if "warning" in line]
+                self.assertEqual(len(warnings), 1 if expected else 0, warnings)
+                if expected:
+                    self.assertRegex(warnings[0], f"{expected}.*`drigs slurm sbatch`")
 
     def test_unsupported_options_warn_unless_the_script_calls_srun(self):
         directives = "#SBATCH --tmp=1G --gres=gpu:1,nvme:9 -C quantum --site-option\n"
@@ -214,7 +276,8 @@ class Submit(ScriptTest):
 
     def test_named_output_files_are_written(self):
         job, _, warnings = self.finished("#SBATCH -a 3 -o %j.out -e %A-%a.err\necho $SLURM_JOB_ID; echo error >&2")
-        self.assertEqual((self.cluster.read(f"{job}_3.out"), self.cluster.read(f"{job}-3.err"), warnings), (f"{job}_3\n", "error\n", ""))
+        self.assertEqual((self.cluster.read(f"{job}_3.out"), self.cluster.read(f"{job}-3.err")), (f"{job}_3\n", "error\n"))
+        self.assertIn("`SLURM_JOB_ID` has the form", warnings)
 
     def test_an_output_file_that_cannot_be_opened_is_a_warning(self):
         _, log, _ = self.finished("#SBATCH -o missing/out\necho result")

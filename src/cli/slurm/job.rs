@@ -3,7 +3,7 @@
 use crate::api::{Api as _, ErrorKind, SubmitRequest, new_key};
 use crate::cli::Failure;
 use crate::cli::slurm::context::{Context, now, warn};
-use crate::cli::slurm::options::{Opt, Options};
+use crate::cli::slurm::options::{Opt, Options, Program};
 use crate::cli::slurm::translation::{Submitter, Translation};
 use crate::cli::submit::context::capture;
 use crate::model::{JobId, JobSpec, counted, submit_context::SCRIPT};
@@ -44,7 +44,7 @@ pub async fn submit(
             ErrorKind::Unavailable => {
                 format!("Unable to contact slurm controller: {}", error.message)
             }
-            _ => format!("Batch job submission failed: {}", error.message),
+            _ => refusal(options.program, &error.message),
         };
         error
     })?;
@@ -57,6 +57,17 @@ pub async fn submit(
         print_stderr(format_args!("{program}: the job is valid, and would use {summary}"));
     }
     Ok(submitted.job_id)
+}
+
+/// Returns the error for a job that the controller refused. Slurm's words replace the controller's own introduction.
+fn refusal(program: Program, message: &str) -> String {
+    let introduction = match program {
+        Program::Sbatch => "Batch job submission failed",
+        Program::Srun => "Unable to allocate resources",
+        Program::Salloc => "Job submit/allocate failed",
+    };
+    let reason = message.strip_prefix("job not submitted, because it could never start: ");
+    format!("{introduction}: {}", reason.unwrap_or(message))
 }
 
 async fn build(

@@ -60,16 +60,17 @@ pub fn is_login_bash(program: &OsStr, args: &[OsString]) -> bool {
 }
 
 /// Writes a file for `BASH_ENV` that puts the directory `commands` first on the path, and returns the file's path. Bash reads that
-/// file after the profile, which may have replaced the path. The file then restores the job's own `BASH_ENV`.
-pub fn write_bash_env(commands: &Path) -> io::Result<PathBuf> {
+/// file after the profile, which may have replaced the path. The file then restores `own`, the command's own `BASH_ENV`.
+pub fn write_bash_env(commands: &Path, own: Option<&str>) -> io::Result<PathBuf> {
     let quote = |text: &str| shlex::try_quote(text).map(String::from).map_err(io::Error::other);
-    let restore = match variable("BASH_ENV") {
+    let restore = match own {
         Some(own) => {
-            format!("BASH_ENV={}; [ ! -r \"$BASH_ENV\" ] || . \"$BASH_ENV\"", quote(&own)?)
+            format!("BASH_ENV={}; [ ! -r \"$BASH_ENV\" ] || . \"$BASH_ENV\"", quote(own)?)
         }
         None => String::from("unset BASH_ENV"),
     };
-    let file = commands.with_extension("sh");
+    // Each command gets its own file, because tasks start concurrently.
+    let file = commands.with_extension(format!("{}.sh", uuid::Uuid::new_v4()));
     fs::write(&file, format!("PATH={}:$PATH\n{restore}\n", quote(&commands.to_string_lossy())?))?;
     Ok(file)
 }

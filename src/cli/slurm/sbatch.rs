@@ -1,6 +1,11 @@
 //! `sbatch`: submits a batch script.
 
-use std::{fs, io, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use tokio::time::{Instant, sleep};
 
@@ -54,13 +59,35 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
             .encode();
     let work = Work { name, command, script: Some(script_path(&file)) };
     let context = Context::connect()?;
-    let Some(id) = job::submit(&context, &options, work, |_| ()).await? else { return Ok(()) };
+    let id = job::submit(&context, &options, work, |_| ()).await?;
+    if !options.has(Opt::Quiet) {
+        for directory in missing_output_directories(&options) {
+            let message = format!(
+                "the output directory `{}` does not exist on this machine; the job fails unless its node has that directory when the job starts",
+                directory.display()
+            );
+            warn("sbatch", &message);
+        }
+    }
+    let Some(id) = id else { return Ok(()) };
     match (options.has(Opt::Parsable), options.has(Opt::Quiet)) {
         (true, _) => print(&format!("{id}\n"))?,
         (false, false) => print(&format!("Submitted batch job {id}\n"))?,
         (false, true) => {}
     }
     if options.has(Opt::Wait) { wait(&context.client, id).await } else { Ok(()) }
+}
+
+/// Returns the directories in `--output` and `--error` that do not exist on this machine, except those with a `%` pattern.
+fn missing_output_directories(options: &Options) -> BTreeSet<PathBuf> {
+    let working_dir = Path::new(options.text(Opt::Chdir).unwrap_or_default());
+    [Opt::Output, Opt::Error]
+        .into_iter()
+        .filter_map(|option| Some(options.text(option)?.rsplit_once('/')?.0))
+        .filter(|directory| !directory.is_empty() && !directory.contains('%'))
+        .map(|directory| working_dir.join(directory.replace('\\', "")))
+        .filter(|directory| matches!(directory.try_exists(), Ok(false)))
+        .collect()
 }
 
 /// Reads the script from `--wrap`, from the named file, or else from standard input.

@@ -10,7 +10,8 @@ use crate::cli::slurm::context::variable;
 use crate::cli::slurm::options::{Opt, Options, Program, Source};
 use crate::cli::slurm::resources::{self, Demand};
 use crate::cli::slurm::translation::{Submitter, Translation};
-use crate::cli::slurm::{constraint, directives, timing};
+use crate::cli::slurm::{constraint, directives, login, timing};
+use crate::model::submit_context::Export;
 use crate::model::submit_context::script::{ScriptCommand, normalize};
 use crate::model::{Backend, Capabilities, JobSpec, NodeRequirements, StdioFiles, is_default};
 use crate::spec::{self, Draft, Nodes, Span};
@@ -202,9 +203,23 @@ impl SlurmScript<'_> {
             let cpus = cpus_per_task.unwrap_or_else(|| String::from("1"));
             draft.env.entry(String::from("SLURM_CPUS_PER_TASK")).or_insert(cpus);
         }
-        if shape.tasks.is_some() && shape.nodes > 1 {
+        // Whoever asks for nodes in DRIGS's own terms expects the script to run on each of them.
+        let expects_each_node = is_distributed || self.flags.nodes.is_some();
+        if shape.nodes > 1 && (shape.tasks.is_some() || !expects_each_node) {
             warnings.push(format!(
-                "{}: the script runs once on each node, because it does not call `srun`",
+                "{}: the script runs once on each node, because it does not call `srun` itself; submit it with `drigs slurm sbatch` to run it only on the first node",
+                self.file
+            ));
+        }
+        if draft.array.is_some() && self.code().iter().any(|it| it.contains("SLURM_JOB_ID")) {
+            warnings.push(format!(
+                "{}: in an array, `SLURM_JOB_ID` has the form `16_1`; submit the script with `drigs slurm sbatch` to give each task a number",
+                self.file
+            ));
+        }
+        if draft.export != Some(Export::All) && self.needs_exported_module() {
+            warnings.push(format!(
+                "{}: `module` may be undefined, because the job does not get your environment; add `#SBATCH --export=ALL`, or submit the script with `drigs slurm sbatch`",
                 self.file
             ));
         }
@@ -242,10 +257,37 @@ impl SlurmScript<'_> {
     fn calls_srun(&self) -> bool {
         let text = normalize(self.text);
         let is_shell = ScriptCommand { name: self.file, text: &text, args: &[] }.is_shell();
-        let code = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
-        let mut commands =
-            code.filter_map(|line| line.split(" #").next()).flat_map(simple_commands);
-        (is_shell || self.has_directives()) && commands.any(names_srun)
+        (is_shell || self.has_directives()) && self.code().iter().any(|it| names_srun(it))
+    }
+
+    /// Whether the script calls `module` of Environment Modules or Lmod, without first reading a profile that may define it.
+    fn needs_exported_module(&self) -> bool {
+        let text = normalize(self.text);
+        let script = ScriptCommand { name: self.file, text: &text, args: &[] };
+        if !script.is_shell() || login::is_login_bash(script.interpreter().join(" ").as_ref(), &[])
+        {
+            return false;
+        }
+        let is_profile =
+            |file: &str| ["profile", "bashrc", "/init/"].iter().any(|it| file.contains(it));
+        for command in self.code() {
+            let is_keyword = |word: &&str| ["if", "then", "else", "do", "{"].contains(word);
+            let mut words = command.split_whitespace().skip_while(is_keyword);
+            match (words.next(), words.next()) {
+                (Some("source" | "."), Some(file)) if is_profile(file) => return false,
+                (Some("module"), Some(_)) => return true,
+                _ => {}
+            }
+        }
+        false
+    }
+
+    /// Returns the script's simple commands, without comments.
+    fn code(&self) -> Vec<String> {
+        let text = normalize(self.text);
+        let lines = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
+        let lines = lines.filter_map(|line| line.split(" #").next());
+        lines.flat_map(simple_commands).map(str::to_owned).collect()
     }
 }
 

@@ -92,6 +92,9 @@ impl Translation {
 
     /// Gives the job the behaviour of a Slurm job: its command runs once, with the submitter's environment, and can start steps.
     pub fn enable_steps(&mut self, submitter: Submitter<'_>) -> Result<(), Failure> {
+        // Checked here, because building the spec would first report the higher limit of other arrays.
+        JobSpec::check_numbered_tasks(self.draft.array.as_ref().map_or(0, |it| it.indices.len()))
+            .map_err(|it| Failure::failed(format!("{}: {it}", self.options.place(Opt::Array))))?;
         let mut words = vec!["slurm", wrapper::JOB_WRAPPER];
         if self.draft.export.is_none() {
             let mut exported = export::select(&self.options, submitter.token)?;

@@ -66,14 +66,20 @@ pub fn run(name: &str, args: &[OsString]) -> Failure {
     command.args(args).envs(added).env("PATH", path).env_remove(EXPORT_LIST);
     command.envs(env::var_os(EXPORT_LIST).map(|list| ("SLURM_EXPORT_ENV", list)));
     if login::is_login_bash(program, args) {
-        match login::write_bash_env(&own("DRIGS_TMPDIR").join(COMMANDS_DIR)) {
-            Ok(file) => _ = command.env("BASH_ENV", file),
-            Err(error) => warn(name, &format!("the login shell may not find srun: {error}")),
-        }
+        command.envs(login_variable(name, variable("BASH_ENV").as_deref()));
     }
     let error = command.exec();
     let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
     Failure::new(code, format!("cannot run `{}`: {error}", program.to_string_lossy()))
+}
+
+/// Returns the variable that keeps Slurm's commands on the path of a bash login shell, or warns under `name` and returns `None`.
+/// `own` is the `BASH_ENV` that the shell would otherwise have.
+pub fn login_variable(name: &str, own: Option<&str>) -> Option<(OsString, OsString)> {
+    let commands = Path::new(&env::var_os("DRIGS_TMPDIR")?).join(COMMANDS_DIR);
+    let file = login::write_bash_env(&commands, own)
+        .inspect_err(|error| warn(name, &format!("the login shell may not find srun: {error}")));
+    Some(("BASH_ENV".into(), file.ok()?.into()))
 }
 
 /// Creates Slurm's commands in `tmpdir` as links to `program`, and returns `path` with their directory added. The directory comes

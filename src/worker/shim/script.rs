@@ -190,7 +190,9 @@ impl<'a> Script<'a> {
             let _ = write_once(original, text);
         }
         let typed = Path::new(self.typed);
-        let path = if is_same_directory(typed, original) { typed } else { original };
+        // As on other schedulers, a batch script's path stays valid after the script changes its directory.
+        let keeps_typed = self.launch.steps.is_none() && is_same_directory(typed, original);
+        let path = if keeps_typed { typed } else { original };
         let current = read_script(path);
         let is_identical = current.as_deref() == Some(text);
         let is_unchanged = current.is_some_and(|current| normalize(&current) == text);

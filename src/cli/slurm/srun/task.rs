@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
     os::unix::process::CommandExt as _,
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::step::{LOCAL_SOCKET, PRIVATE_PREFIX};
 use crate::cli::Failure;
 use crate::cli::slurm::context::{variable, warn};
-use crate::cli::slurm::wrapper;
+use crate::cli::slurm::{login, wrapper};
 use crate::model::submit_context::Variables;
 
 /// The subcommand of `drigs slurm` that runs a task.
@@ -86,7 +86,12 @@ pub fn run(command: &[String]) -> Result<(), Failure> {
     settings.umask.iter().for_each(|mask| _ = umask(Mode::from_bits_truncate(*mask)));
     enter_dir(&settings)?;
     redirect(&settings)?;
-    let env = environment(&settings);
+    let mut env = environment(&settings);
+    if login::is_login_bash(program.as_ref(), args.first().map(OsString::from).as_slice()) {
+        let own = env.get(OsStr::new("BASH_ENV")).and_then(|file| file.to_str());
+        let replacement = wrapper::login_variable("srun", own);
+        env.extend(replacement);
+    }
     let exec = |program: &str| Command::new(program).args(args).env_clear().envs(&env).exec();
     let mut error = exec(program);
     // Slurm also looks for a command in the working directory.
