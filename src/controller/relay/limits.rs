@@ -22,7 +22,12 @@ pub struct Permit {
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
+    /// A user's streams that do not run commands.
     User(UserName),
+    /// A user's streams that run commands.
+    Commands(UserName),
+    /// A user's streams that run commands on one worker.
+    CommandsOnWorker(UserName, Uuid),
     Worker(Uuid),
     Controller,
 }
@@ -34,6 +39,8 @@ const MAX_PER_CONTROLLER: usize = 2048;
 const RESERVED: usize = 32;
 /// The limit per user for streams that run commands. It is higher than for other streams, because a step has one for each node.
 const MAX_COMMANDS_PER_USER: usize = 1024;
+/// The part of [`MAX_PER_WORKER`] that one user's commands may take.
+const MAX_COMMANDS_PER_USER_AND_WORKER: usize = 256;
 
 impl Limits {
     /// Counts a new stream from `user` to `worker`.
@@ -46,14 +53,20 @@ impl Limits {
         worker: Uuid,
         target: &StreamTarget,
     ) -> Result<Permit, ApiError> {
-        let user = user.cloned().map(Scope::User);
-        let scopes: Vec<Scope> =
-            user.into_iter().chain([Scope::Worker(worker), Scope::Controller]).collect();
+        let mut scopes = match user.cloned() {
+            Some(user) if *target == StreamTarget::Exec => {
+                vec![Scope::Commands(user.clone()), Scope::CommandsOnWorker(user, worker)]
+            }
+            Some(user) => vec![Scope::User(user)],
+            None => Vec::new(),
+        };
+        scopes.extend([Scope::Worker(worker), Scope::Controller]);
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for scope in &scopes {
             let (holder, limit) = match scope {
-                Scope::User(user) if *target == StreamTarget::Exec => {
-                    (user.as_str(), MAX_COMMANDS_PER_USER)
+                Scope::Commands(user) => (user.as_str(), MAX_COMMANDS_PER_USER),
+                Scope::CommandsOnWorker(user, _) => {
+                    (user.as_str(), MAX_COMMANDS_PER_USER_AND_WORKER)
                 }
                 Scope::User(user) => (user.as_str(), MAX_PER_USER),
                 Scope::Worker(_) => ("the job's worker", MAX_PER_WORKER),
@@ -61,8 +74,13 @@ impl Limits {
             };
             let limit = if target.is_port() { limit } else { limit + RESERVED };
             if counts.get(scope).is_some_and(|open| *open >= limit) {
+                let place = if matches!(scope, Scope::CommandsOnWorker(..)) {
+                    " on one worker"
+                } else {
+                    ""
+                };
                 let message = format!(
-                    "{holder} has reached the limit of {limit} open connections to jobs; close some and retry"
+                    "{holder} has reached the limit of {limit} open connections to jobs{place}; close some and retry"
                 );
                 return Err(ApiError::new(ErrorKind::Overloaded, message));
             }
@@ -107,5 +125,20 @@ mod tests {
         assert!(limits.acquire(Some(&ann), Uuid::from_u128(1), &StreamTarget::Exec).is_ok());
         drop(held);
         assert!(limits.0.lock().unwrap().is_empty());
+    }
+
+    #[test]
+    fn the_commands_of_one_user_leave_room_for_other_streams_and_users() {
+        let limits = Limits::default();
+        let open = |user: &str, worker, target| {
+            limits.acquire(Some(&UserName::from(user)), Uuid::from_u128(worker), &target).ok()
+        };
+        let fill = |worker| -> Vec<Permit> {
+            std::iter::from_fn(|| open("ann", worker, StreamTarget::Exec)).collect()
+        };
+        let held: Vec<_> = (1..=5).map(fill).collect();
+        assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [288, 288, 288, 192, 0]);
+        assert!(open("ann", 1, StreamTarget::Port(80)).is_some());
+        assert!(open("bob", 1, StreamTarget::Exec).is_some());
     }
 }
