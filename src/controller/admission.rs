@@ -108,7 +108,7 @@ impl Admission {
         identity: Identity,
         caller: &Credentials,
     ) -> Result<Principal, ApiError> {
-        let check: CredentialCheck = match identity {
+        let identity_check: CredentialCheck = match identity {
             Identity::Token(..) => {
                 let (this, token) = (self.clone(), caller.token.clone());
                 Arc::new(move || this.revalidate(token.as_deref()))
@@ -118,6 +118,15 @@ impl Admission {
                 Arc::new(move || job_tokens.revalidate(attempt))
             }
             Identity::Cluster | Identity::LocalUser { .. } => Arc::new(|| Ok(())),
+        };
+        let check: CredentialCheck = match &identity {
+            Identity::Job(job) => {
+                let (this, job) = (self.clone(), job.clone());
+                Arc::new(move || this.job_tokens.revalidate_role(&job, this.clock.now()))
+            }
+            Identity::Token(..) | Identity::Cluster | Identity::LocalUser { .. } => {
+                identity_check.clone()
+            }
         };
         let subject = match identity {
             Identity::Cluster => Subject::Client(Caller::Cluster),
@@ -132,7 +141,7 @@ impl Admission {
             Identity::Token(name, Grant::Join { .. }) => return Err(not_a_user_token(&name)),
         };
         let (audit, raft) = (self.audit.clone(), self.raft.clone());
-        Ok(Principal { subject, from: caller.peer.address, check, audit, raft })
+        Ok(Principal { subject, from: caller.peer.address, check, identity_check, audit, raft })
     }
 
     /// Identifies a caller by its token or uid, and counts the call against its rate limit.

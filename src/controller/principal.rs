@@ -19,7 +19,10 @@ use crate::raft::Raft;
 pub struct Principal {
     pub(super) subject: Subject,
     pub(super) from: Option<IpAddr>,
+    /// Fails once the caller's token is invalid or has lost its role.
     pub(super) check: CredentialCheck,
+    /// Fails once the caller's token is invalid. A job's token stays valid when it drops to the role `viewer`.
+    pub(super) identity_check: CredentialCheck,
     pub(super) audit: AuditLog,
     pub(super) raft: Raft,
 }
@@ -47,7 +50,16 @@ impl Principal {
     /// Returns `api`, restricted to the calls that this client may make.
     pub fn restrict(&self, api: Arc<dyn Api>) -> Result<Access, ApiError> {
         let caller = self.caller()?.clone();
-        Ok(Access::new(api, caller, self.from, self.audit.clone(), self.check.clone()))
+        // The calls that last, such as following a log, only need the role `viewer`.
+        Ok(Access::new(api, caller, self.from, self.audit.clone(), self.identity_check.clone()))
+    }
+
+    /// Returns the caller as the client of a stream to the attempt `id`. A job needs no role to reach its own attempt.
+    pub fn for_stream_to(mut self, id: AttemptId) -> Principal {
+        if self.is_attempt(id) {
+            self.check = self.identity_check.clone();
+        }
+        self
     }
 
     /// Whether the caller presented the job token of the attempt `id`.

@@ -75,7 +75,7 @@ impl Relay {
 
     /// Opens a stream if `client` owns the job or is an admin, and audits the request. The stream ends if the token is revoked.
     pub fn connect_as(&self, client: Principal, request: StreamRequest) -> Answer<Duplex> {
-        let this = self.clone();
+        let (this, client) = (self.clone(), client.for_stream_to(request.attempt));
         Box::pin(async move {
             let result = this.establish(&request, Origin::Client(&client)).await;
             // `port-forward` checks its access by asking for port 0, on which nothing can listen. Only a denial is worth recording.

@@ -95,6 +95,20 @@ impl JobTokens {
         }
     }
 
+    /// Checks that a verified token is still valid, and still has the role with which it was verified.
+    pub fn revalidate_role(&self, job: &JobIdentity, now: Timestamp) -> Result<(), ApiError> {
+        self.revalidate(job.attempt)?;
+        let needs_token = job.needs_owner_token && job.role >= Role::User;
+        if needs_token && !self.keyring.raft.read(|state| has_token(state, &job.user, now)) {
+            let message = format!(
+                "this job has lost its access, because all tokens of its owner {} were revoked or have expired; ask an admin for another",
+                job.user
+            );
+            return Err(ApiError::new(ErrorKind::Denied, message));
+        }
+        Ok(())
+    }
+
     /// Returns the cluster's current key, or `None` if this controller's state names no key.
     async fn key(&self) -> Result<Option<Key>, ApiError> {
         let Some(id) = self.keyring.current_id() else { return Ok(None) };
