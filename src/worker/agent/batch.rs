@@ -182,6 +182,11 @@ pub fn stdio_files(
         worker: &work.worker,
     };
     let expand = |path: &Option<String>| path.as_deref().map(|it| values.expand(it)).transpose();
+    let elsewhere = PathValues { node: node + 1, worker: "", ..values };
+    let mut outputs = files.stdout.iter().chain(&files.stderr);
+    let is_shared = launch.steps.is_none()
+        && *nodes > 1
+        && outputs.any(|path| values.expand(path) == elsewhere.expand(path));
     let files = StdioFiles {
         stdin: expand(&files.stdin)?,
         stdout: expand(&files.stdout)?,
@@ -202,7 +207,6 @@ pub fn stdio_files(
                 .collect()
         }
     };
-    let is_shared = launch.steps.is_none() && (*nodes > 1 || launch.ranks.len() > 1);
     Ok(Some(Box::new(JobStdio { files, dirs, account: work.account.clone(), is_shared })))
 }
 

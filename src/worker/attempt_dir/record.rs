@@ -102,7 +102,7 @@ pub struct JobStdio {
     pub dirs: Vec<String>,
     /// The Unix account that opens the files; `None` for the worker's own user.
     pub account: Option<Account>,
-    /// Whether several nodes or ranks of the job may open the same output file.
+    /// Whether an output file may already have the output of another node or rank of the job, and so must not be truncated.
     pub is_shared: bool,
 }
 

@@ -94,6 +94,8 @@ impl Members {
             let mut own = launch.clone();
             own.env.extend(rank.env.clone());
             own.log_limit /= launch.ranks.len() as u64;
+            // Only the first rank truncates the output files, which it does before any rank runs.
+            own.stdio.iter_mut().for_each(|stdio| stdio.is_shared |= !members.all.is_empty());
             match Member::start(proof, dir, &own, Some(rank.rank)) {
                 Ok(member) => members.all.push(member),
                 Err(error) if members.all.is_empty() => return Err(error),

@@ -34,9 +34,6 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The amount of unwritten output for one file at which the shim stops reading the job's output, so that the job waits.
 const MAX_BACKLOG_BYTES: usize = 4 << 20;
 const COPY_BYTES: usize = 256 << 10;
-/// A file that several processes of a job open is not truncated if it was modified this recently, because the file may already have
-/// the output of another of those processes.
-const SHARED_FILE_WINDOW: Duration = Duration::from_secs(60);
 
 /// A file that receives a copy of a job's output. No method but [`open`](Self::open) and [`close`](Self::close) blocks.
 #[derive(Debug)]
@@ -234,11 +231,7 @@ fn enter(stdio: &JobStdio) -> Result<(), String> {
 
 /// Opens an output file. Writes always append, so that processes that share the file do not overwrite each other's output.
 fn create(path: &str, stdio: &JobStdio) -> io::Result<File> {
-    let is_old = || {
-        let age = std::fs::metadata(path).ok().and_then(|it| it.modified().ok()?.elapsed().ok());
-        age.is_some_and(|age| age > SHARED_FILE_WINDOW)
-    };
-    let truncates = !stdio.files.append && (!stdio.is_shared || is_old());
+    let truncates = !stdio.files.append && !stdio.is_shared;
     let truncate = if truncates { libc::O_TRUNC } else { 0 };
     OpenOptions::new().append(true).create(true).custom_flags(truncate | libc::O_NOCTTY).open(path)
 }
