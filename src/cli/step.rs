@@ -134,7 +134,7 @@ impl Step {
 
 impl Link {
     /// Connects and reconnects until the step is closed, or cannot be reached any more.
-    async fn run(mut self, client: Client, attempt: AttemptId, socket: Option<String>) {
+    async fn run(mut self, client: Client, attempt: AttemptId, mut socket: Option<String>) {
         let (mut backoff, mut refusals) = (MIN_BACKOFF, 0);
         let error = loop {
             let local = socket.as_deref().and_then(|name| connect_locally(name).ok());
@@ -153,6 +153,9 @@ impl Link {
                     break ApiError::new(ErrorKind::Conflict, "the step or its job has ended");
                 }
                 (backoff, refusals) = (MIN_BACKOFF, 0);
+            } else if is_local && error.kind == ErrorKind::Unavailable {
+                // The node refuses a process that has the job's environment but is not one of the job's processes.
+                socket = None;
             }
             match error.kind {
                 ErrorKind::Unavailable | ErrorKind::Internal => {}

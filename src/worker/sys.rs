@@ -209,6 +209,11 @@ pub fn signal_fd() -> io::Result<OwnedFd> {
 
 /// Returns the uid that the socket's peer had when it connected.
 pub fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
+    Ok(peer_credentials(stream)?.uid)
+}
+
+/// Returns the ids that the socket's peer had when it connected. The pid is 0 if the peer is outside this PID namespace.
+pub fn peer_credentials(stream: &UnixStream) -> io::Result<libc::ucred> {
     let mut peer = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
     let mut length = size_of::<libc::ucred>() as libc::socklen_t;
     // SAFETY: the buffer is a ucred and `length` says so.
@@ -221,7 +226,7 @@ pub fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
             &raw mut length,
         )
     })?;
-    Ok(peer.uid)
+    Ok(peer)
 }
 
 /// Returns the number of clock ticks per second, the unit of process start times.

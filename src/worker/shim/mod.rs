@@ -675,8 +675,13 @@ impl Shim {
         let step = self.escalation.as_mut()?.advance(now)?;
         self.members.signalled = true;
         self.steps.stop(signal);
+        // The signal would end the `docker exec` client of each task, and the step would then kill the task.
+        let spares_steps = self.launch.container.is_some()
+            && self.stopped.is_some()
+            && self.steps.has_stopping_steps();
         match step {
             StopStep::SignalMain => self.members.signal(signal),
+            StopStep::SignalTree if spares_steps => self.members.signal(signal),
             StopStep::SignalTree if self.members.any_alive() => tree::signal_all(signal),
             StopStep::SignalTree => {
                 if self.stopped.is_none() && self.members.result() == Some(Ended::Exit(0)) {

@@ -463,6 +463,9 @@ fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
     }
 }
 
+/// The `oom_score_adj` of a job's processes. The OOM killer should choose the job before its shim.
+pub const JOB_OOM_SCORE: i16 = 500;
+
 /// A failed setup step in the forked child, and its error.
 type StepError = (Step, io::Error);
 
@@ -473,8 +476,7 @@ fn prepare(launch: &Launch, stdio: &Stdio<'_>) -> io::Result<()> {
     } else {
         setpgid(None, None)?;
     }
-    // The OOM killer should choose the job before its shim.
-    sys::set_oom_score(500);
+    sys::set_oom_score(JOB_OOM_SCORE);
     set_limits();
     for (number, stream) in (0..).zip(stdio.streams) {
         sys::duplicate_onto(stream, number)?;

@@ -14,6 +14,16 @@ pub fn alive() -> Vec<Process> {
     descendants(&Stat::read_all(), own.as_slice(), Process::is_there)
 }
 
+/// Whether the process `pid` is one of the job's processes.
+pub fn contains(pid: i32) -> bool {
+    let own = std::process::id().cast_signed();
+    // A parent that is younger than its child has only reused the pid of the real parent.
+    let parent = |child: &Stat| {
+        Stat::read(child.parent).filter(|it| it.process.start <= child.process.start)
+    };
+    std::iter::successors(Stat::read(pid), parent).any(|stat| stat.parent == own)
+}
+
 /// Signals all of the job's processes. Errors are ignored, because the caller sees which processes survive.
 pub fn signal_all(signal: Signal) {
     for process in alive() {

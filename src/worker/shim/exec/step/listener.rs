@@ -20,7 +20,7 @@ use crate::worker::{
     attempt_dir::{AttemptDir, DataDir, Launch},
     process::Process,
     shim::exec::{connection::accept, session::JOB_ENDED},
-    shim::start,
+    shim::{start, tree},
     sys::{self, SingleThreaded},
 };
 
@@ -65,14 +65,16 @@ impl StepListener {
         self.remote.iter().chain(&self.local).map(|socket| socket.as_fd())
     }
 
-    /// Accepts a pending request on each socket, if there is one. Only the job's user may use the socket for local clients.
+    /// Accepts a pending request on each socket, if there is one. Only the job's own processes may use the socket for local
+    /// clients. The uid alone does not identify them, because the jobs of several users can share a Unix account.
     pub fn accept(&mut self, proof: &SingleThreaded, launch: &Launch) {
         if let Some(socket) = self.remote.as_ref().and_then(accept) {
             self.fork(proof, launch, socket, false);
         }
         let user = launch.account.as_ref().map_or(getuid().as_raw(), |account| account.uid);
         if let Some((socket, _)) = self.local.as_ref().and_then(|it| it.accept().ok())
-            && sys::peer_uid(&socket).is_ok_and(|peer| peer == user)
+            && sys::peer_credentials(&socket)
+                .is_ok_and(|it| it.uid == user && tree::contains(it.pid))
         {
             self.fork(proof, launch, socket, true);
         }
@@ -83,7 +85,8 @@ impl StepListener {
         signal_steps(&self.dir, request(signal));
     }
 
-    /// Sends the job's stop signal to the tasks of all steps. Each step then ends as soon as its tasks have exited.
+    /// Sends the job's stop signal to the tasks of all steps. Each step then ends once its tasks have exited and its client has
+    /// their output.
     pub fn stop(&mut self, signal: Signal) {
         if !std::mem::replace(&mut self.is_stopping, true) && !self.steps.is_empty() {
             signal_steps(&self.dir, SignalRequest { is_stop: true, ..request(signal) });

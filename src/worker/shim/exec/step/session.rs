@@ -30,12 +30,16 @@ use crate::worker::{
 
 /// Amount of unacknowledged output at which the tasks' pipes are no longer read, which pauses tasks that keep writing.
 const MAX_BUFFERED_OUTPUT: usize = 8 << 20;
+/// Maximum memory for instructions that wait for the job's container. A client that sends more loses its step.
+const MAX_PENDING_BYTES: usize = 16 << 20;
 /// Interval at which a step checks for released resources, for its container, and for contact with the controllers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// A longer time between two contacts of the worker with the leader counts as an outage.
 const MAX_CONTACT_GAP: Millis = Millis::from_secs(20);
+/// How long a stopped step waits for a disconnected client, while the worker has contact with the leader. Clients retry every second.
+const RETURN_TIMEOUT: Millis = Millis::from_secs(4);
 
 /// The job in which a step runs.
 #[derive(Clone, Copy)]
@@ -57,13 +61,17 @@ struct Session<'a> {
     channel: Channel<Event, Instruction>,
     /// The instructions that have arrived but are not yet carried out, because the job's container is not running.
     pending: VecDeque<(Instruction, Bytes)>,
+    /// The memory that has been added to `pending` since that queue was last empty.
+    pending_bytes: usize,
     /// The version of the job's reservations that the client has seen, while the client waits for resources.
     watched: Option<u64>,
     has_reservation: bool,
     number: Option<u32>,
     tasks: Option<Tasks>,
     is_job_ending: bool,
-    /// When to stop waiting for the client to receive the last output, because the job is ending.
+    /// Whether the job is ending because it was stopped, and not because its command has exited.
+    is_stopped: bool,
+    /// When to end the step because the job is ending, unless the step is stopped and [`Session::awaits_client`].
     flush_deadline: Option<Instant>,
     /// How long the client may stay away while the cluster is available; `None` for as long as the job runs.
     abandon_after: Option<Millis>,
@@ -97,6 +105,8 @@ pub fn serve(
     let listener = UnixListener::bind(&path)?;
     listener.set_nonblocking(true)?;
     start::set_limits();
+    // The job determines how much memory this process uses, so the process must not share the shim's protection.
+    sys::set_oom_score(start::JOB_OOM_SCORE);
     let mut session = Session {
         proof,
         job,
@@ -106,11 +116,13 @@ pub fn serve(
         is_local,
         channel: Channel::new(),
         pending: VecDeque::new(),
+        pending_bytes: 0,
         watched: None,
         has_reservation: false,
         number: None,
         tasks: None,
         is_job_ending: false,
+        is_stopped: false,
         flush_deadline: None,
         abandon_after: request.abandon_after,
         absence: None,
@@ -194,6 +206,7 @@ impl Session<'_> {
         let is_meant = self.number.is_some_and(|own| request.step.is_none_or(|it| it == own));
         if request.is_stop {
             // The shim kills the tasks when the job's grace period is over.
+            self.is_stopped |= !self.is_job_ending;
             self.end_with_job(signal, Duration::MAX);
         } else if is_meant {
             self.tasks.iter_mut().for_each(|tasks| tasks.signal(signal));
@@ -210,11 +223,21 @@ impl Session<'_> {
     fn receive(&mut self) -> io::Result<bool> {
         let Some(client) = &mut self.client else { return Ok(false) };
         let is_connected = client.read().is_ok();
+        if self.pending.is_empty() {
+            self.pending_bytes = 0;
+        }
         while let Some(frame) = client.next_frame()? {
             if frame == Frame::Close {
                 return Ok(true);
             }
-            self.pending.extend(self.channel.receive(frame)?);
+            let size = if let Frame::Message(_, message) = &frame { message.len() } else { 0 };
+            let Some((instruction, data)) = self.channel.receive(frame)? else { continue };
+            self.pending_bytes += size + size_of::<(Instruction, Bytes)>();
+            if self.pending_bytes > MAX_PENDING_BYTES {
+                return Err(io::Error::other("the client sent too many instructions"));
+            }
+            // The copy does not keep the connection's whole receive buffer allocated.
+            self.pending.push_back((instruction, Bytes::copy_from_slice(&data)));
         }
         if !is_connected {
             self.client = None;
@@ -275,16 +298,18 @@ impl Session<'_> {
 
     fn start(&mut self, start: &Start) -> io::Result<()> {
         if self.is_job_ending {
-            return self
-                .channel
-                .send(&Event::Failed { message: "the job is ending".to_owned() }, &[]);
+            return self.answer(Ok(Event::Failed { message: "the job is ending".to_owned() }));
         }
         self.number = start.number;
         self.tasks = Some(Tasks::start(self.proof, self.job.launch, start));
         Ok(())
     }
 
+    /// Queues the answer to an instruction. Fails if the buffer is full: a client asks before its tasks start, and reads each answer.
     fn answer(&mut self, answer: io::Result<Event>) -> io::Result<()> {
+        if self.output_capacity() == 0 {
+            return Err(io::Error::other("the client does not acknowledge answers"));
+        }
         let event = answer.unwrap_or_else(|error| Event::Failed {
             message: format!("the worker cannot update its record of the job's steps: {error}"),
         });
@@ -302,7 +327,10 @@ impl Session<'_> {
         if self.is_job_ending && self.tasks.as_ref().is_none_or(|tasks| tasks.is_finished) {
             let now = Instant::now();
             if now >= *self.flush_deadline.get_or_insert(now + FLUSH_TIMEOUT) {
-                return Some(End::Aborted);
+                if !(self.is_stopped && self.awaits_client()) {
+                    return Some(End::Aborted);
+                }
+                self.flush_deadline = Some(now + FLUSH_TIMEOUT);
             }
         }
         // The tasks of a stopping job keep their grace period, even if the stop signal has killed the client.
@@ -310,13 +338,30 @@ impl Session<'_> {
             .then_some(End::Aborted)
     }
 
-    /// Whether the disconnected client is gone for good. An outage starts the wait anew, because no client can connect during it.
+    /// Whether a stopped step whose tasks have ended must stay for its client. The shim kills the step when the grace period is over.
+    ///
+    /// A local client may still be receiving output from other nodes, and keeps the job's grace period only while this step exists.
+    fn awaits_client(&mut self) -> bool {
+        if self.is_local {
+            return self.client.is_some();
+        }
+        self.channel.unacknowledged_bytes() > 0
+            && (self.client.is_some() || !self.is_absent_for(RETURN_TIMEOUT, RETURN_TIMEOUT))
+    }
+
+    /// Whether the disconnected client is gone for good.
     fn is_abandoned(&mut self) -> bool {
         let Some(limit) = self.abandon_after.filter(|_| !self.is_local) else {
             return self.is_local;
         };
+        self.is_absent_for(limit, MAX_CONTACT_GAP)
+    }
+
+    /// Whether the client has been disconnected for `limit`. An outage, which is more than `max_gap` between two contacts of the
+    /// worker with the leader, starts the wait anew, because no client can connect during it.
+    fn is_absent_for(&mut self, limit: Millis, max_gap: Millis) -> bool {
         let contact = contact::last_contact(self.job.data, self.job.boot_id).unwrap_or_default();
-        let unbroken = self.absence.filter(|(_, latest)| contact.since(*latest) <= MAX_CONTACT_GAP);
+        let unbroken = self.absence.filter(|(_, latest)| contact.since(*latest) <= max_gap);
         let first = unbroken.map_or(contact, |(first, _)| first);
         self.absence = Some((first, contact));
         contact.since(first) >= limit

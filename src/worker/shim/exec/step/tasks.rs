@@ -75,7 +75,7 @@ impl Tasks {
             return;
         }
         let has_children = self.reap();
-        self.write_input();
+        self.write_input(capacity > 0);
         self.read_output(capacity);
         if self.all.iter().all(|(_, command)| command.status.is_some()) {
             self.kill_after(OUTPUT_GRACE);
@@ -170,7 +170,8 @@ impl Tasks {
         }
     }
 
-    fn write_input(&mut self) {
+    /// Writes buffered input to the tasks. Reports the progress only if `can_report`, because each report takes buffer space.
+    fn write_input(&mut self, can_report: bool) {
         let unread = self.pipes().map(|pipes| {
             pipes.write_input();
             pipes.take_consumed();
@@ -179,7 +180,7 @@ impl Tasks {
         let unread = unread.max().unwrap_or(0) as u64;
         // The Ctrl-D that ends a terminal's input was not received from the client.
         let total = self.input_received.saturating_sub(unread);
-        if total > self.input_reported {
+        if can_report && total > self.input_reported {
             self.input_reported = total;
             self.events.push((Event::InputRead { total }, Bytes::new()));
         }
