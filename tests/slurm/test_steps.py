@@ -39,9 +39,7 @@ except ConnectionError:
 
 class StepTest(SlurmTest):
     def batch(self, options, script, **others):
-        return self.cluster.batch(
-            *options.split(), script=AWAIT + script, **others
-        ).splitlines()
+        return self.cluster.batch(*options.split(), script=AWAIT + script, **others).splitlines()
 
     def submit(self, options, script):
         return self.cluster.sbatch("-o", "out", *options.split(), script=AWAIT + script)
@@ -56,9 +54,7 @@ class StepTest(SlurmTest):
     def wait_until_sleepers_end(self, count):
         for task in range(count):
             process = Path("/proc", self.cluster.read(f"pid.{task}").strip(), "stat")
-            wait_for(
-                f"task {task} to end", lambda process=process: not process.exists()
-            )
+            wait_for(f"task {task} to end", lambda process=process: not process.exists())
 
     def last_job(self):
         return max(job["job_id"] for job in self.cluster.json("jobs", "--all"))
@@ -71,14 +67,8 @@ class InJob(StepTest):
             srun -l sh -c 'echo $(hostname) $SLURM_NODEID.$SLURM_LOCALID $SLURM_STEP_ID $ADDED [$REMOVED] ${PWD##*/} $(umask)' | sort
             srun -n1 --export=X=1 --cpu-bind=cores --mpi=none sh -c 'echo $SLURM_STEP_ID $X [$ADDED]'
             srun -n1 -w worker-2 srun --overlap -n1 -w worker-1 hostname"""
-        expected = [
-            f"{task}: worker-{task // 2 + 1} {task // 2}.{task % 2} 0 a b=c [] sub 0027"
-            for task in range(4)
-        ]
-        self.assertEqual(
-            self.batch("-N2 --ntasks-per-node=2", script, env={"REMOVED": "1"}),
-            [*expected, "1 1 []", "worker-1"],
-        )
+        expected = [f"{task}: worker-{task // 2 + 1} {task // 2}.{task % 2} 0 a b=c [] sub 0027" for task in range(4)]
+        self.assertEqual(self.batch("-N2 --ntasks-per-node=2", script, env={"REMOVED": "1"}), [*expected, "1 1 []", "worker-1"])
 
     def test_large_input_reaches_every_task_and_lines_do_not_mix(self):
         data = os.urandom(3 << 20)
@@ -90,10 +80,7 @@ class InJob(StepTest):
             srun yes | head -1; echo ${PIPESTATUS[0]}"""
         digest = f"{hashlib.sha256(data).hexdigest()}  -"
         sizes = ["0: 0", "1: 0", "2: 0", f"3: {len(data)}"]
-        self.assertEqual(
-            self.batch("-N2 -n4", script),
-            [*[digest] * 4, *sizes, digest, "200 00 200 11 200 22 200 33", "y", "141"],
-        )
+        self.assertEqual(self.batch("-N2 -n4", script), [*[digest] * 4, *sizes, digest, "200 00 200 11 200 22 200 33", "y", "141"])
 
     def test_files(self):
         script = """
@@ -105,13 +92,7 @@ class InJob(StepTest):
             srun -o 2 printenv SLURM_PROCID; srun -o none echo lost
             srun -n1 -o missing/file true 2>&1 | grep -c 'cannot open the output file'"""
         self.assertEqual(self.batch("-N2 -n4", script), ["2", "1"])
-        files = {
-            "joined": "out\n" * 4,
-            "err-03": "err\n",
-            "node-0": "0\n0\n",
-            "node-1": "1\n1\n",
-            "task-0": "old\nfirst\n",
-        }
+        files = {"joined": "out\n" * 4, "err-03": "err\n", "node-0": "0\n0\n", "node-1": "1\n1\n", "task-0": "old\nfirst\n"}
         files |= {"task-1": "second\n", "label-1": "1: text\n"}
         self.assertEqual({name: self.cluster.read(name) for name in files}, files)
 
@@ -131,13 +112,8 @@ class InJob(StepTest):
             srun sh -c 'sleep 3600 & echo $! >pid.$SLURM_PROCID'; echo $?"""
         self.assertEqual(self.batch("-N2", script), ["3", "139", "2", "5", "143", "0"])
         self.wait_until_sleepers_end(2)
-        self.assertIn(
-            "srun: error: worker-2: task 1: Exited with exit code 2\n",
-            self.cluster.read("errors"),
-        )
-        self.assertIn(
-            "execve(): no-such-program: No such file", self.cluster.read("errors")
-        )
+        self.assertIn("srun: error: worker-2: task 1: Exited with exit code 2\n", self.cluster.read("errors"))
+        self.assertIn("execve(): no-such-program: No such file", self.cluster.read("errors"))
 
     def test_requests_that_cannot_be_met_are_refused(self):
         for options, message in [
@@ -151,9 +127,7 @@ class InJob(StepTest):
             ("-O -n600", "at most 512 tasks"),
         ]:
             with self.subTest(options):
-                self.assertIn(
-                    message, self.batch("-N1 -n2", f"! srun {options} true")[0]
-                )
+                self.assertIn(message, self.batch("-N1 -n2", f"! srun {options} true")[0])
 
     def test_concurrent_steps_get_their_own_resources_or_wait(self):
         script = """
@@ -168,10 +142,7 @@ class InJob(StepTest):
             touch go; wait; sort a b
             for step in $(seq 20); do srun -Q -n1 --exact --gres=none printenv SLURM_STEP_ID & done | sort -n | xargs"""
         ids = " ".join(map(str, range(4, 24)))
-        self.assertEqual(
-            self.batch("-N1 -n4 --gres=gpu:2", script),
-            ["0,1", "busy", "go", "0", "1", ids],
-        )
+        self.assertEqual(self.batch("-N1 -n4 --gres=gpu:2", script), ["0,1", "busy", "go", "0", "1", ids])
 
     def test_signals_reach_the_tasks(self):
         task = """trap "touch usr1.$SLURM_PROCID" USR1; trap "touch usr2.$SLURM_PROCID" USR2; trap "exit 9" TERM
@@ -193,10 +164,7 @@ class InJob(StepTest):
         self.assertEqual(self.batch("-N2", script), ["137", "0"])
 
     def test_a_killed_srun_ends_its_step_and_frees_the_resources(self):
-        job = self.submit(
-            "-N2",
-            f"srun sh -c '{SLEEPER}' & await pid.0 pid.1; kill -KILL $!; srun -Q touch next; await go",
-        )
+        job = self.submit("-N2", f"srun sh -c '{SLEEPER}' & await pid.0 pid.1; kill -KILL $!; srun -Q touch next; await go")
         self.wait_for_files("next")
         self.wait_until_sleepers_end(2)
         self.touch("go")
@@ -217,28 +185,17 @@ class InJob(StepTest):
 
     def test_the_memory_of_a_step_is_limited_and_not_protected(self):
         (self.cluster.cwd / "client.py").write_text(UNACKNOWLEDGING_CLIENT)
-        script = (
-            f"{sys.executable} client.py; srun sh -c 'cat /proc/$PPID/oom_score_adj'"
-        )
+        script = f"{sys.executable} client.py; srun sh -c 'cat /proc/$PPID/oom_score_adj'"
         self.assertEqual(self.batch("-n1", script), ["disconnected", "500"])
 
     def test_a_process_outside_the_job_must_go_through_a_controller(self):
         (self.cluster.cwd / "client.py").write_text(UNACKNOWLEDGING_CLIENT)
         job = self.submit("-n1", "env -0 >env; echo $$ >new; mv new pid; await go")
         self.wait_for_files("pid")
-        env = dict(
-            entry.split("=", 1)
-            for entry in self.cluster.read("env").split("\0")
-            if entry
-        )
+        env = dict(entry.split("=", 1) for entry in self.cluster.read("env").split("\0") if entry)
         on_node = ("nsenter", "--net", "--target", self.cluster.read("pid").strip())
-        self.assertEqual(
-            self.cluster.refused(*on_node, sys.executable, "client.py", env=env),
-            "refused\n",
-        )
-        self.assertEqual(
-            self.cluster.out(*on_node, "srun", "echo", "task", env=env), "task"
-        )
+        self.assertEqual(self.cluster.refused(*on_node, sys.executable, "client.py", env=env), "refused\n")
+        self.assertEqual(self.cluster.out(*on_node, "srun", "echo", "task", env=env), "task")
         self.touch("go")
         self.cluster.wait_for_state(job, "COMPLETED")
 
@@ -247,19 +204,8 @@ class OutsideJob(StepTest):
     def test_a_slow_client_gets_the_last_output_of_a_cancelled_job(self):
         job = self.submit("-n1", "await never")
         self.cluster.wait_for_state(job, "RUNNING")
-        task = (
-            AWAIT + 'trap "seq 900000; touch done; exit 7" TERM; touch up; await never'
-        )
-        client = self.cluster.spawn(
-            "srun",
-            "--jobid",
-            job,
-            "bash",
-            "-c",
-            task,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-        )
+        task = AWAIT + 'trap "seq 900000; touch done; exit 7" TERM; touch up; await never'
+        client = self.cluster.spawn("srun", "--jobid", job, "bash", "-c", task, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
         self.wait_for_files("up")
         client.send_signal(signal.SIGSTOP)
         self.cluster.run("scancel", job)
@@ -267,52 +213,21 @@ class OutsideJob(StepTest):
         # The client must be slower than the half second for which a step waits at the normal end of a job.
         time.sleep(1.5)
         client.send_signal(signal.SIGCONT)
-        self.assertEqual(
-            (len(client.communicate(timeout=TIMEOUT)[0].split()), client.returncode),
-            (900000, 7),
-        )
+        self.assertEqual((len(client.communicate(timeout=TIMEOUT)[0].split()), client.returncode), (900000, 7))
         self.cluster.wait_for_state(job, "CANCELLED")
 
     def test_srun_allocates_a_job_that_ends_with_its_exit_code(self):
-        command = (
-            "sh",
-            "-c",
-            "echo $(cat) $WORD $SLURM_JOB_NAME $SLURM_JOB_NODELIST $CUDA_VISIBLE_DEVICES; exit $SLURM_PROCID",
-        )
-        done = self.cluster.run(
-            "srun",
-            "-N2",
-            "--gres=gpu:1",
-            *command,
-            input="in",
-            env={"WORD": "w"},
-            check=False,
-        )
-        self.assertEqual(
-            (done.returncode, done.stdout),
-            (1, "in w sh worker-[1-2] 0\n" * 2),
-            done.stderr,
-        )
+        command = ("sh", "-c", "echo $(cat) $WORD $SLURM_JOB_NAME $SLURM_JOB_NODELIST $CUDA_VISIBLE_DEVICES; exit $SLURM_PROCID")
+        done = self.cluster.run("srun", "-N2", "--gres=gpu:1", *command, input="in", env={"WORD": "w"}, check=False)
+        self.assertEqual((done.returncode, done.stdout), (1, "in w sh worker-[1-2] 0\n" * 2), done.stderr)
         self.cluster.wait_for_state(self.last_job(), "FAILED")
         self.cluster.run("srun", "true")
         self.cluster.wait_for_state(self.last_job(), "COMPLETED")
 
     def test_pty(self):
-        terminal = Terminal(
-            self.cluster,
-            "slurm",
-            "srun",
-            "-w",
-            "worker-2",
-            "--pty",
-            "bash",
-            "--norc",
-            env={"PS1": "ready> "},
-        )
+        terminal = Terminal(self.cluster, "slurm", "srun", "-w", "worker-2", "--pty", "bash", "--norc", env={"PS1": "ready> "})
         terminal.expect("ready> ")
-        self.assertEqual(
-            terminal.evaluate("$(hostname) $TERM $(stty size)"), "worker-2 vt100 30 100"
-        )
+        self.assertEqual(terminal.evaluate("$(hostname) $TERM $(stty size)"), "worker-2 vt100 30 100")
         terminal.resize(40, 90)
         wait_for("the new size", lambda: terminal.evaluate("$(stty size)") == "40 90")
         self.cluster.kill_leader()
@@ -321,14 +236,10 @@ class OutsideJob(StepTest):
         self.assertEqual(terminal.wait(), 3)
 
     def test_a_killed_client_frees_its_job_whether_it_runs_or_waits(self):
-        running = self.cluster.spawn(
-            "srun", "-N2", "--exclusive", "sh", "-c", SLEEPER, stdin=subprocess.DEVNULL
-        )
+        running = self.cluster.spawn("srun", "-N2", "--exclusive", "sh", "-c", SLEEPER, stdin=subprocess.DEVNULL)
         self.wait_for_files("pid.0", "pid.1")
         first = self.last_job()
-        self.assertIn(
-            "Requested nodes are busy", self.cluster.refused("srun", "-I", "true")
-        )
+        self.assertIn("Requested nodes are busy", self.cluster.refused("srun", "-I", "true"))
         waiting = self.cluster.spawn("salloc", "true", stderr=subprocess.PIPE)
         self.assertIn("queued and waiting for resources", waiting.stderr.readline())
         for client, job in [(waiting, self.last_job()), (running, first)]:
@@ -337,24 +248,11 @@ class OutsideJob(StepTest):
         self.wait_until_sleepers_end(2)
 
     def test_salloc(self):
-        done = self.cluster.run(
-            "salloc",
-            "-N2",
-            "sh",
-            "-c",
-            "echo $SLURM_NNODES $(hostname); X=1 srun -l printenv X | sort",
-        )
+        done = self.cluster.run("salloc", "-N2", "sh", "-c", "echo $SLURM_NNODES $(hostname); X=1 srun -l printenv X | sort")
         self.assertEqual(done.stdout, f"2 {os.uname().nodename}\n0: 1\n1: 1\n")
         self.cluster.wait_for_state(self.last_job(), "COMPLETED")
 
-        client = self.cluster.spawn(
-            "salloc",
-            "-Q",
-            "sh",
-            "-c",
-            "touch up; exec sleep 3600",
-            stdin=subprocess.DEVNULL,
-        )
+        client = self.cluster.spawn("salloc", "-Q", "sh", "-c", "touch up; exec sleep 3600", stdin=subprocess.DEVNULL)
         self.wait_for_files("up")
         self.cluster.run("scancel", self.last_job())
         self.assertEqual(client.wait(TIMEOUT), 128 + signal.SIGTERM)
@@ -362,27 +260,15 @@ class OutsideJob(StepTest):
     def test_jobid_enters_a_job_of_the_same_user_only(self):
         self.cluster.run("salloc", "--no-shell", "-N2")
         job = self.last_job()
-        self.assertEqual(
-            self.cluster.out("srun", "--jobid", job, "-w", "worker-2", "hostname"),
-            "worker-2",
-        )
-        self.assertIn(
-            "root",
-            self.cluster.refused(
-                "srun", "--jobid", job, "true", token=self.cluster.token("daemon")
-            ),
-        )
-        client = self.cluster.spawn(
-            "srun", "--jobid", str(job), "sh", "-c", SLEEPER, stdin=subprocess.DEVNULL
-        )
+        self.assertEqual(self.cluster.out("srun", "--jobid", job, "-w", "worker-2", "hostname"), "worker-2")
+        self.assertIn("root", self.cluster.refused("srun", "--jobid", job, "true", token=self.cluster.token("daemon")))
+        client = self.cluster.spawn("srun", "--jobid", str(job), "sh", "-c", SLEEPER, stdin=subprocess.DEVNULL)
         self.wait_for_files("pid.0", "pid.1")
         client.kill()
         self.wait_until_sleepers_end(2)
         self.cluster.run("scancel", job)
         self.cluster.wait_for_state(job, "CANCELLED")
-        self.assertIn(
-            "the job is CANCELLED", self.cluster.refused("srun", "--jobid", job, "true")
-        )
+        self.assertIn("the job is CANCELLED", self.cluster.refused("srun", "--jobid", job, "true"))
 
 
 class Outages(StepTest):
@@ -396,10 +282,7 @@ class Outages(StepTest):
         def wait_for_more():
             path = self.cluster.cwd / "lines"
             size = path.stat().st_size if path.exists() else 0
-            wait_for(
-                "more lines from node 1",
-                lambda: "\n1: " in self.cluster.read("lines")[size:],
-            )
+            wait_for("more lines from node 1", lambda: "\n1: " in self.cluster.read("lines")[size:])
 
         wait_for_more()
         outage(wait_for_more)
@@ -409,10 +292,7 @@ class Outages(StepTest):
         lines = self.cluster.read("lines").splitlines()
         expected = list(range(1, int(self.cluster.read("count")) + 1))
         for task in "01":
-            self.assertTrue(
-                [int(line[3:]) for line in lines if line[0] == task] == expected,
-                f"task {task} lost or repeated lines",
-            )
+            self.assertTrue([int(line[3:]) for line in lines if line[0] == task] == expected, f"task {task} lost or repeated lines")
 
     def in_job(self, script):
         job = self.submit("-N2", script)
@@ -449,10 +329,7 @@ class Outages(StepTest):
         self.cluster.start_controllers()
         self.cluster.wait_for_state(job, "COMPLETED")
         self.assertEqual(self.cluster.read("out"), "7\n")
-        self.assertEqual(
-            self.cluster.read("lines").split(),
-            [str(number) for number in range(1, 100001)],
-        )
+        self.assertEqual(self.cluster.read("lines").split(), [str(number) for number in range(1, 100001)])
 
 
 class Containers(unittest.TestCase):
@@ -464,23 +341,11 @@ class Containers(unittest.TestCase):
             script = """#!/bin/sh
                 echo text | LD_X=1 srun -l sh -c 'echo $(cat) $LD_X' | sort
                 srun -K sh -c '[ $SLURM_PROCID = 1 ] || exit 5; exec sleep 3600' 2>/dev/null; echo $?"""
-            token, flags = (
-                cluster.token("daemon"),
-                ("-N2", "--container-image=small", "-o", "out"),
-            )
+            token, flags = cluster.token("daemon"), ("-N2", "--container-image=small", "-o", "out")
             check = ("sbatch", "--test-only", *flags, "--wrap=true")
-            wait_for(
-                "both workers to find Docker",
-                lambda: cluster.run(*check, check=False).returncode == 0,
-            )
+            wait_for("both workers to find Docker", lambda: cluster.run(*check, check=False).returncode == 0)
             job = cluster.sbatch(*flags, input=script, token=token)
             cluster.wait_for_state(job, "COMPLETED")
             self.assertEqual(cluster.read("out"), "0: text 1\n1: text 1\n5\n")
-            command = (
-                "srun",
-                "--container-image=small",
-                "sh",
-                "-c",
-                "test -e /usr || echo inside",
-            )
+            command = ("srun", "--container-image=small", "sh", "-c", "test -e /usr || echo inside")
             self.assertEqual(cluster.out(*command, token=token), "inside")
