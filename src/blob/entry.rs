@@ -176,7 +176,7 @@ pub fn relative_path(path: &Path) -> Result<PathBuf> {
     let bytes = path.as_os_str().as_bytes();
     if bytes.len() > MAX_PATH_LEN || path.components().count() > MAX_DEPTH {
         return refuse(&format!(
-            "is too long a path: it exceeds the limit of {MAX_PATH_LEN} bytes or {MAX_DEPTH} levels of directories"
+            "exceeds the path limit of {MAX_PATH_LEN} bytes or {MAX_DEPTH} directory levels; shorten the path"
         ));
     }
     if bytes.contains(&0) {

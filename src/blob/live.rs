@@ -61,7 +61,7 @@ pub fn receive_files(input: &mut dyn Read, sink: &mut dyn Sink) -> Result<Walked
     let mut frames = FrameReader { input: Read::take(input, 0), walked: None };
     read_tar(&mut frames, Limits::default(), sink)?;
     io::copy(&mut frames.by_ref().take(DATA_FRAME_SIZE as u64), &mut io::sink())
-        .map_err(|error| Error::io("cannot read from the worker", error))?;
+        .map_err(|error| Error::io("cannot read the job's files from the worker", error))?;
     frames.walked.ok_or_else(interrupted)
 }
 

@@ -90,7 +90,7 @@ impl<'a> Packer<'a> {
         };
         let bytes = root.encode();
         if bytes.len() > MAX_CHUNK_SIZE {
-            let message = "the files have too many chunks for one upload; leave out large files";
+            let message = "the files are too large for one upload (their list of chunks exceeds the size limit); leave out large files";
             return Err(Error::Refused(message.into()));
         }
         Ok(root.summary(self.encoder.emit(bytes, 0)?.hash))

@@ -76,7 +76,7 @@ async fn gpus_of(tasks: &[TaskView], session: &Session<'_>) -> Result<Vec<GpuVie
 fn batch_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
     let batch = spec.batch();
     let options = [
-        (batch.steps.is_some(), "runs on the first node and starts steps"),
+        (batch.steps.is_some(), "the command runs on the first node and starts steps with `srun`"),
         (batch.nodes.exclusive, "exclusive nodes"),
         (batch.nodes.all_memory, "all memory of each node"),
         (batch.no_requeue, "not requeued"),

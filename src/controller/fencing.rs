@@ -63,7 +63,7 @@ impl Fencer {
                 let result = self.fence(term, member.id, &member.address, &workers).await;
                 let error = result.err().filter(|_| !workers.is_empty());
                 if let Some(error) = error.as_ref().filter(|_| last.is_none_or(|it| !it.has_failed)) {
-                    warn!(controller = member.id, %error, "failover of an unreachable worker's jobs is delayed: a controller has not confirmed that it stopped renewing the worker's lease. The jobs are requeued when that controller confirms, or after their lost_after timeout");
+                    warn!(controller = member.id, %error, "cannot requeue an unreachable worker's jobs yet, because another controller may still be renewing the worker's lease; waiting for that controller's confirmation or the jobs' lost_after timeout");
                 }
                 (member.id, Asked { at: Instant::now(), has_failed: error.is_some() })
             })
@@ -89,7 +89,7 @@ impl Fencer {
         term.observe(|seen| {
             seen.record_machine(controller, reply.machine);
             for ((worker, lease), age) in workers.iter().zip(reply.ages) {
-                info!(%worker, controller, "a controller confirmed that it no longer renews an unreachable worker's lease, a precondition for requeueing that worker's jobs");
+                info!(%worker, controller, "a controller confirmed that it stopped renewing an unreachable worker's lease");
                 let renewed = Timestamp(now.0.saturating_sub(age.0));
                 seen.record_fence(*worker, controller, lease.version, renewed);
             }

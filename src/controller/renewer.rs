@@ -54,7 +54,7 @@ impl Renewer {
     pub fn open(raft: Raft, admission: Admission) -> Renewer {
         let path = raft.dir().join(FILE);
         let fences = read(&path, &raft.cluster_id()).unwrap_or_else(|error| {
-            error!(path = %path.display(), %error, "cannot read the file that lists fenced workers (those whose leases the leader has revoked), so this controller refuses to renew any worker's lease to run jobs; when all workers are reachable, delete the file and restart the controller");
+            error!(path = %path.display(), %error, "cannot read the file of revoked worker leases, so this controller will not renew any lease; when all workers are reachable, delete the file and restart the controller");
             Fences::refuse_all()
         });
         let machine = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
@@ -86,7 +86,7 @@ impl Renewer {
         if to.controller == self.0.raft.id() && to.cluster_id == self.0.raft.cluster_id() {
             return Ok(());
         }
-        let message = "lease request refused: it is meant for another controller than the one that now has this address";
+        let message = "lease request refused: it names a different controller or cluster; this controller may have taken over another's address";
         Err(ApiError::new(ErrorKind::Conflict, message))
     }
 }

@@ -36,7 +36,7 @@ impl JobSpec {
         }
         if let Some(steps) = &batch.steps {
             if self.backend == Backend::Distributed || self.layout == Layout::Anywhere {
-                let message = "a job with steps starts its own processes on a fixed number of nodes; remove `--backend distributed` and `--nodes any`";
+                let message = "a job that runs `srun` steps needs a fixed number of nodes and starts its own processes; remove `--backend distributed` and `--nodes any`";
                 return invalid("steps", message);
             }
             check_count("steps", steps.wrapper.len(), "wrapper arguments")?;
@@ -47,7 +47,12 @@ impl JobSpec {
             [("stdin", &stdio.stdin), ("stdout", &stdio.stdout), ("stderr", &stdio.stderr)]
         {
             match path.as_deref() {
-                Some("") => return invalid(field, "the file name is empty"),
+                Some("") => {
+                    return invalid(
+                        field,
+                        "the file name for the job's standard input, output or error is empty",
+                    );
+                }
                 Some(path) => {
                     check_text(field, path)?;
                     if let Err(message) = PathValues::default().expand(path) {

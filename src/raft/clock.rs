@@ -145,7 +145,7 @@ impl Readings {
             let direction = if offset > ahead { "ahead of" } else { "behind" };
             warn!(
                 controller,
-                "a controller's clock is off: it is {by} {direction} the time that the cluster agreed on, so the cluster ignores that clock; synchronize it, for example with NTP"
+                "a controller's clock is off: it is {by} {direction} cluster time and is ignored; synchronize the clock, for example with NTP"
             );
         }
         for controller in self.skewed.difference(&skewed) {

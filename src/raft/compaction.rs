@@ -60,7 +60,7 @@ pub async fn transfer_when_too_long(peers: Peers, log: LogStorage, config: Arc<C
             length,
             bytes,
             successor,
-            "the Raft log is too long, because a leader must keep the entries that an unreachable controller lacks; transferring leadership so that this controller can delete those entries"
+            "transferring leadership so that this controller can shorten its Raft log; as the leader, it must keep every entry that an unreachable controller lacks"
         );
         if let Err(error) = peers.transfer_leadership(Some(successor)).await {
             warn!(%error, "cannot transfer leadership, so the Raft log keeps growing with entries kept for an unreachable controller; restart or remove that controller");

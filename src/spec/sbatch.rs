@@ -192,7 +192,7 @@ impl Translated {
                 "TIME_LIMIT" | "TIME_LIMIT_80" | "TIME_LIMIT_50" => {
                     events.push("time-limit");
                     self.warnings
-                        .push(format!("the mail type `{kind}` notifies at 90% of the time limit"));
+                        .push(format!("the mail type `{kind}` is treated as TIME_LIMIT_90, which notifies at 90% of the time limit"));
                 }
                 _ => self.warnings.push(format!("unsupported mail type `{kind}` is ignored")),
             }

@@ -399,7 +399,7 @@ fn zoned(now: Timestamp, zone: &TimeZone) -> Parsed<jiff::ZonedDateTime> {
 }
 
 fn out_of_range(_: jiff::Error) -> String {
-    String::from("the time is out of range")
+    String::from("the given date or time is too far in the past or future")
 }
 
 impl Begin {

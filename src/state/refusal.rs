@@ -16,7 +16,7 @@ pub enum InvalidValue {
     )]
     PriorityAboveMax { queue: QueueName, max: u32 },
     #[error(
-        "queue `{queue}` gives jobs a time limit of {limit}, but the job asks for its checkpoint signal at least that long before the limit; set a longer --time, or a shorter time after `@` in --checkpoint-signal"
+        "the checkpoint signal would be due before the job starts, because queue `{queue}` gives jobs a time limit of {limit}; set a longer --time, or a shorter time after `@` in --checkpoint-signal"
     )]
     LeadTimeAboveDefault { queue: QueueName, limit: Millis },
     #[error("cannot depend on {condition}: job {} has no task {}", task.job, task.index)]

@@ -213,7 +213,9 @@ fn describe(database: &Path) -> Result<Contents, Error> {
     let applied = load::applied(&connection, database)?;
     let empty = || Error::Backup {
         path: database.to_owned(),
-        problem: String::from("the state is empty because the controller has not joined a cluster"),
+        problem: String::from(
+            "there is nothing to back up: the controller has not joined a cluster",
+        ),
     };
     let Position { term, index } = applied.position.ok_or_else(empty)?;
     let counters = load::counters(&connection, database)?;

@@ -94,7 +94,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let mut agent = Agent {
         streams: Listener::start(supervisor.dir().clone(), dialer.clone(), &identity),
         renewal: Renewal::start(supervisor.dir().clone(), dialer.clone(), &identity).context(
-            "cannot write the file that records renewals of the worker's lease to run jobs",
+            "cannot start the worker: cannot write the lease renewal file in its data directory",
         )?,
         credential,
         dialer,

@@ -105,7 +105,7 @@ fn explain(error: &io::Error, request: &ExecRequest) -> ApiError {
         let (kind, cause) = match error.kind() {
             NotFound => (
                 ErrorKind::Invalid,
-                "the job was not submitted with `sbatch`, `salloc` or `srun`; use `drigs exec`"
+                "cannot run a step, because the job was not submitted with `sbatch`, `salloc` or `srun`; use `drigs exec`"
                     .to_owned(),
             ),
             ConnectionRefused => (ErrorKind::Conflict, "the step or its job has ended".to_owned()),

@@ -119,7 +119,7 @@ impl Server {
                     }
                 }
                 Err(error) => {
-                    debug!(controller = address, %error, "cannot listen for client connections to jobs (exec, port forwarding) relayed by a controller; retrying");
+                    debug!(controller = address, %error, "cannot open the channel through which a controller relays `drigs exec` and port forwarding to this worker; retrying");
                     let is_denied = error.kind == ErrorKind::Denied;
                     backoff = if is_denied { DENIED_BACKOFF } else { MAX_BACKOFF.min(backoff * 2) };
                 }

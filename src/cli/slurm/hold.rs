@@ -38,9 +38,9 @@ pub fn run(args: &[String]) -> Result<(), Failure> {
         Some(FOR_CLIENT) => match read_exit_code().map_err(failed)? {
             Some(0) => Ok(()),
             Some(code) => Err(Failure::quiet(code)),
-            None => {
-                Err(Failure::failed("the srun or salloc command that submitted this job is gone"))
-            }
+            None => Err(Failure::failed(
+                "ending the job, because the srun or salloc command that submitted this job is gone",
+            )),
         },
         Some(CONNECT) => connect().map_err(failed),
         _ => Err(Failure::failed("this command is for internal use")),

@@ -44,9 +44,12 @@ pub fn run(args: &InstallArgs) -> Result<(), Failure> {
     let path = env::var_os("PATH").unwrap_or_default();
     let first = env::split_paths(&path).map(|dir| dir.join("sbatch")).find(|file| file.exists());
     match first {
-        None => print_stderr(format_args!("drigs: add {} to PATH to use them", dir.display())),
+        None => print_stderr(format_args!(
+            "drigs: add {} to PATH to use the installed Slurm commands",
+            dir.display()
+        )),
         Some(first) if is_foreign(&first, &program) => print_stderr(format_args!(
-            "drigs: PATH finds {} instead; put {} first on PATH to use them",
+            "drigs: PATH finds {} instead of the DRIGS version; put {} first on PATH to use the installed Slurm commands",
             first.display(),
             dir.display()
         )),

@@ -158,7 +158,7 @@ impl Demand {
             let cause = match needed {
                 _ if needed == required => "--nodelist names",
                 _ if Some(needed) == for_tasks => "--ntasks and --ntasks-per-node need",
-                _ => "the total of GPUs and the GPUs per node need",
+                _ => "the requested total of GPUs and GPUs per node need",
             };
             return Err(Failure::failed(format!(
                 "{cause} {needed} nodes, but --nodes allows at most {max}"

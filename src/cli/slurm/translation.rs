@@ -349,7 +349,7 @@ fn check_values(options: &Options) -> Result<(), Failure> {
     check(
         Opt::NtasksPerCore,
         &|it| it == "1",
-        "each task gets its own CPU; use --overcommit to share CPUs",
+        "only 1 task per core is supported; use --overcommit to share CPUs",
     )
 }
 

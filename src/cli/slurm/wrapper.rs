@@ -51,7 +51,9 @@ pub fn run(name: &str, args: &[OsString]) -> Failure {
         added.retain(|name, _| env::var_os(name).is_none() || (name == "PATH" && replaces_path));
     }
     let Some(variables) = script_variables() else {
-        return Failure::failed("the DRIGS_* variables of a job with steps are missing");
+        return Failure::failed(
+            "cannot set up the job's Slurm environment: the DRIGS_* variables that the worker sets are missing",
+        );
     };
     added.extend(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
     let path = added.remove(OsStr::new("PATH")).or_else(|| env::var_os("PATH"));

@@ -110,7 +110,7 @@ impl Client {
         let result = match &self.scope {
             Some(owner) if *owner != service.owner => {
                 let message = format!(
-                    "this browser session is valid only for the services of {owner}; use a private window"
+                    "this browser session is valid only for the services of {owner}; open other users' services in a private window"
                 );
                 Err(ApiError::new(ErrorKind::Denied, message))
             }

@@ -56,7 +56,9 @@ impl KeyInstaller {
         }
         match lost {
             Some(error) if self.replica.raft.read(has_encrypted_values) => return Err(error),
-            Some(_) => warn!("replacing the lost secrets key, which encrypts no stored value"),
+            Some(_) => warn!(
+                "the key that encrypts secrets was lost; creating a new key, which is safe because no secrets are stored"
+            ),
             None => {}
         }
         self.install(&mut candidate, known).await.map_err(|error| unavailable(error.message))

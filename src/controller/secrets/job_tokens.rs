@@ -75,7 +75,7 @@ impl JobTokens {
         };
         if key.is_none() {
             return Err(unavailable(
-                "this controller does not know the key of job tokens yet; retry",
+                "this controller cannot verify job tokens yet, because it does not have the signing key; retry",
             ));
         }
         if attempt.submitted_at != claim.submitted_at {

@@ -343,7 +343,9 @@ impl RaftNetworkV2<Types> for Peer {
         let answer = tokio::time::timeout(timeout, answers.next()).await;
         match answer.map_err(|_| unreachable("request timed out"))? {
             Some(answer) => answer.map(AppendEntriesResponse::from),
-            None => Err(unreachable("the peer closed the stream")),
+            None => Err(unreachable(
+                "the other controller closed the Raft replication stream without answering",
+            )),
         }
     }
 

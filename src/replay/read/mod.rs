@@ -88,7 +88,7 @@ fn unknown_format(text: &str) -> String {
             "this is a JSON array; a trace has one JSON object per line (convert it with `jq -c '.[]'`)",
         ),
         _ if text.trim_start().starts_with("JobID ") => format!(
-            "this is a table of sacct, which cuts values off; write the trace with `{}`",
+            "this file is sacct's default table output, which truncates values; write the trace with `{}`",
             sacct::COMMAND
         ),
         (_, Some(table)) => format!(

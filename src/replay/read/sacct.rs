@@ -97,7 +97,9 @@ fn run_time(table: &Table<'_>, row: &Row<'_>) -> Result<Option<Millis>, ReadErro
         }
         () if table.has("elapsed") => duration(row, "elapsed")?,
         () => match (start, time(row, "end")?) {
-            (None, _) => return Err(table.header_error("the column End needs the column Start")),
+            (None, _) => return Err(table.header_error(
+                "cannot compute run times: the sacct output has an End column but no Start column",
+            )),
             (Some(start), Some(end)) => end.since(start),
             (Some(_), None) => return Ok(None),
         },
@@ -281,7 +283,7 @@ JobID|JobName|User|Partition|Submit|Eligible|Start|ElapsedRaw|Timelimit|AllocTRE
             (format!("{header}1|2026-01-02T10:00:00|00:01:00|cpu=x\n"), "line 2: cpu `x` is not"),
             (
                 String::from("JobID   State\n----- -------\n1      FAILED\n"),
-                "line 1: this is a table of sacct",
+                "line 1: this file is sacct's default table output",
             ),
         ] {
             assert!(describe(&text).starts_with(expected), "{}", describe(&text));

@@ -67,7 +67,10 @@ pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String>
         return Some(format!("missing label {key}={value}"));
     }
     if !class.requirements.has_features(&worker.labels) {
-        return Some(format!("no labels for the features {}", class.requirements.features_text()));
+        return Some(format!(
+            "has no labels that match the required features {}",
+            class.requirements.features_text()
+        ));
     }
     if let Some(taint) = class.taint(worker) {
         return Some(format!("tainted, so usable only by jobs with the label taint={taint}"));

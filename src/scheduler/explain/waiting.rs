@@ -232,7 +232,7 @@ impl Waiting<'_> {
                 false => String::new(),
             };
             let end = relative_time(reservation.until, now);
-            format!("{workers}: reserved for other users ({name}: {begin}ends {end})")
+            format!("{workers}: reserved for other users (reservation {name}: {begin}ends {end})")
         };
         let leaves = |(id, obstacle): (WorkerId, Obstacle)| {
             let worker = state.workers.get(&id)?;

@@ -575,7 +575,7 @@ fn no_preemption_on_workers_that_the_job_cannot_use() {
             2.0 -> b
             2 wait: RESOURCES
             3: QUEUED RESOURCES
-              b: reserved for other users (demo: ends in 2h)
+              b: reserved for other users (reservation demo: ends in 2h)
               a shuts down in 30m, but the job's time limit is 1h, so the job might not finish there in time
               2 workers (a, b): insufficient CPUs (2 requested, 0 free)
               1.0.1 is using 2 CPUs on a; ends in 10m at the latest

@@ -83,7 +83,7 @@ fn slurm_mail_options_never_fail_a_script() {
             env.SLURM_SUBMIT_DIR = "/home/ada"
             name = "job.sh"
             notify = {"on":["start","time-limit"],"optional":true,"to":["a@example.org"]}
-            ! bin/job.sh:1: the mail type `TIME_LIMIT_80` notifies at 90% of the time limit
+            ! bin/job.sh:1: the mail type `TIME_LIMIT_80` is treated as TIME_LIMIT_90, which notifies at 90% of the time limit
             ! bin/job.sh:1: unsupported mail type `REQUEUE` is ignored
             ! bin/job.sh:1: `bob` in `--mail-user` is ignored: expected up to 8 addresses such as ann@example.org
         "##]],

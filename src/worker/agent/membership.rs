@@ -68,7 +68,7 @@ impl Membership {
         }
         let identity = Identity { renewal, ..self.identity.clone() };
         if let Err(error) = identity.save(&self.data_dir) {
-            warn!(%error, "cannot save which controllers renew this worker's lease to run jobs; jobs may pause while the cluster has no leader");
+            warn!(%error, "cannot save the worker's lease renewal settings; jobs may pause while the cluster has no leader");
             return false;
         }
         self.identity = identity;

@@ -76,7 +76,7 @@ impl Runner {
     ) -> anyhow::Result<Runner> {
         let dir = supervisor.dir();
         let contact = Contact::open(dir, boot_id)
-            .context("cannot write the file that records the last contact with the leader")?;
+            .context("cannot start the worker: cannot write the file that records its last contact with the leader")?;
         let gpus = Gpus::open(&config.gpus, config.vram_guard, dir.root(), *uuid, boot_id).await?;
         info!(name = %config.name, %uuid, %epoch, attempts = found.len(), "worker starting");
         let docker = docker::Monitor::start(config.gpus.is_real()).await;
@@ -210,7 +210,7 @@ impl Runner {
 
     pub fn record_contact(&mut self, sent: BootTime) {
         if let Err(error) = self.contact.record(sent) {
-            warn!(%error, "cannot record the last contact with the leader on disk; jobs may be stopped as if contact were lost, because their disconnect timeout counts from the saved time");
+            warn!(%error, "cannot save the time of the last contact with the leader; jobs may be stopped as if the worker were disconnected");
         }
     }
 

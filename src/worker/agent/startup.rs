@@ -34,7 +34,7 @@ pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     let left = left.await?.len();
     anyhow::ensure!(
         left == 0,
-        "cannot kill all processes of the previous worker in this data directory (processes still running: {left})"
+        "cannot kill all processes left by the previous worker that used this data directory; {left} still running"
     );
     Ok(())
 }

@@ -48,7 +48,7 @@ impl DeviceFilter {
         match denied? {
             true => Ok(filter),
             false => Err(io::Error::other(
-                "the device filter has no effect: a test process could open a denied device",
+                "cannot restrict jobs' access to GPUs: the cgroup device filter has no effect (a test process could open a denied device)",
             )),
         }
     }

@@ -73,7 +73,9 @@ pub fn open_input(
     let _ = reader.read_to_string(&mut reply);
     match reader.descriptors.pop_front() {
         Some(file) => Ok(file.into()),
-        None if reply.is_empty() => Err(StartError::new(failed("the file does not respond"))),
+        None if reply.is_empty() => {
+            Err(StartError::new(failed("opening the file timed out; check its file system")))
+        }
         None => Err(StartError::new(reply.trim_end())),
     }
 }

@@ -104,7 +104,7 @@ impl Download {
         let can_enter = move || Ok(submit_dir.is_some_and(|dir| dir.join(".").is_dir()));
         let probed = tokio::time::timeout(PROBE_TIMEOUT, user::run(account, can_enter)).await;
         let has_submit_dir =
-            probed.context("the directory from which the job was submitted does not respond")??;
+            probed.context("timed out accessing the directory from which the job was submitted; check its file system on this worker")??;
         let (plan, directories) =
             Plan::new(&self.assignment, account.cloned(), &target, has_submit_dir)
                 .map_err(anyhow::Error::msg)?;

@@ -83,7 +83,11 @@ impl Upload {
     ) {
         let Some(plan) = plan else {
             mark(dir, KEEP).await;
-            return fail(outcome, true, "the worker cannot read its list of the job's artifacts");
+            return fail(
+                outcome,
+                true,
+                "cannot upload the job's artifacts: the worker cannot read its record of which paths to upload",
+            );
         };
         // The checkpoint goes first, because the machine may be about to terminate.
         if let Some(mut checkpoints) = checkpoints
@@ -174,7 +178,7 @@ fn describe_omissions(walked: Walked, expects_all: bool) -> Option<String> {
     if problems.len() > MAX_PATHS_LISTED {
         problems.truncate(MAX_PATHS_LISTED);
         problems
-            .push(String::from("further artifact paths were also not uploaded (list truncated)"));
+            .push(String::from("more artifact paths were not uploaded, but are not listed here"));
     }
     if !problems.is_empty() && walked.entries > 0 {
         problems.push(String::from("the other artifacts were uploaded"));
@@ -186,6 +190,6 @@ fn describe_omissions(walked: Walked, expects_all: bool) -> Option<String> {
 async fn mark(dir: &AttemptDir, name: &str) {
     let path = dir.path().join(name);
     if let Ok(Err(error)) = spawn_blocking(move || create_private(&path)).await {
-        warn!(path = %dir.path().display(), %error, "cannot record the state of a job's upload");
+        warn!(path = %dir.path().display(), %error, "cannot write the marker file that records the state of a job's artifact upload; check the worker's disk");
     }
 }

@@ -266,7 +266,7 @@ fn whole_job(spec: &JobSpec, indices: Option<&IndexSet>) -> Result<(), ApiError>
         true => Ok(()),
         false => Err(ApiError::new(
             ErrorKind::Invalid,
-            "holds and settings apply to all tasks of an array; give the array's id",
+            "cannot change a single task: holds and settings apply to all tasks of an array; give the array's id",
         )),
     }
 }
@@ -406,12 +406,14 @@ async fn update_jobs(ids: String, settings: &[(String, String)]) -> Result<(), F
 fn changed_limit(limit: Option<Millis>, sign: char, change: Millis) -> Result<Millis, ApiError> {
     let invalid = |message| Err(ApiError::new(ErrorKind::Invalid, message));
     match (limit, sign) {
-        (None, _) => {
-            invalid("the job has no time limit to change; give the new limit without a sign")
-        }
+        (None, _) => invalid(
+            "the job has no time limit to add to or subtract from; give the new limit without `+` or `-`",
+        ),
         (Some(limit), '+') => Ok(limit + change),
         (Some(limit), _) if change < limit => Ok(Millis(limit.0 - change.0)),
-        (Some(_), _) => invalid("no time would be left; subtract less, or cancel the job"),
+        (Some(_), _) => invalid(
+            "the reduction is at least as long as the job's time limit; subtract less, or cancel the job",
+        ),
     }
 }
 

@@ -236,10 +236,8 @@ impl<'a> Relay<'a> {
         if code != 0 && self.rules.kill_on_bad_exit {
             self.terminate("a task has failed");
         } else if let Some(wait) = self.rules.wait.take().filter(|_| !self.is_terminating) {
-            let own = (
-                Instant::now() + wait,
-                "the time that --wait allows after the first task's exit is over",
-            );
+            let own =
+                (Instant::now() + wait, "the --wait timeout expired after the first task exited");
             self.deadline = self.deadline.into_iter().chain([own]).min();
         }
     }

@@ -135,7 +135,7 @@ fn is_cyclic(text: &str) -> Result<bool, String> {
     match text.split([':', ',']).next() {
         Some("cyclic") => Ok(true),
         Some("block" | "*") => Ok(false),
-        _ => Err(format!("`{text}` is not supported; use block or cyclic")),
+        _ => Err(format!("the task distribution `{text}` is not supported; use block or cyclic")),
     }
 }
 

@@ -71,7 +71,7 @@ impl Stdio {
         let append = options.parse(Opt::OpenMode, |text| match text {
             "append" | "a" => Ok(true),
             "truncate" | "t" => Ok(false),
-            _ => Err(format!("`{text}` is not append or truncate")),
+            _ => Err(format!("`{text}` is not a file open mode; use append or truncate")),
         })?;
         Ok(Stdio {
             input: route(Opt::Input).unwrap_or(default),
@@ -96,7 +96,7 @@ impl Stdio {
                 && *task >= tasks
             {
                 return Err(Failure::failed(format!(
-                    "--{name}={task} names a task, but the last task is {}; for a file, write ./{task}",
+                    "--{name}={task} is read as a task number, but the last task is {}; to name a file, write ./{task}",
                     tasks - 1
                 )));
             }

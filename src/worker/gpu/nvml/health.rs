@@ -60,8 +60,7 @@ pub struct Poll {
     unknown: Vec<String>,
 }
 
-const RESET_HINT: &str =
-    "reboot, or stop the worker, run `nvidia-smi -r` and delete gpus.json in its data directory";
+const RESET_HINT: &str = "to reset the GPU, reboot the machine; or stop the worker, run `nvidia-smi -r` and delete gpus.json in the worker's data directory";
 const MIN_COOLDOWN: Millis = Millis::from_secs(30);
 const MAX_COOLDOWN: Millis = Millis::from_secs(600);
 const NOT_LISTED: &str = "the NVIDIA driver no longer lists the GPU";
