@@ -209,8 +209,8 @@ pub fn server(args: ServerArgs) -> ExitCode {
     })
 }
 
-/// Whether jobs run as root or as the user who runs `drigs server`. If so, anyone who can submit a job has full access to the
-/// server.
+/// Whether jobs run as root or as the user who runs `drigs server`. Both accounts can change the server's files, so anyone who can
+/// submit a job then has full control of the server.
 fn runs_jobs_as_admin(run_as: &RunAs) -> bool {
     match run_as {
         RunAs::Agent => true,

@@ -29,7 +29,7 @@ pub struct Assignments {
 )]
 pub struct AssignmentStamp {
     pub term: u64,
-    /// Index of the last log entry that was applied when the assignments were computed.
+    /// Index of the last Raft log entry that the leader had applied when it computed this worker's assignments.
     pub index: u64,
 }
 
@@ -38,7 +38,7 @@ pub struct Assignment {
     pub attempt: AttemptId,
     pub slice: Slice,
     pub spec: Arc<JobSpec>,
-    /// How long the attempt keeps running without contact with a leader.
+    /// How long the attempt (this run of the task) keeps running after its worker loses contact with the leader.
     pub lost_after: LostAfter,
     /// How long the attempt (this run of the task) may execute without contact with any controller before the worker pauses it. Set
     /// only with fast failover. It also changes what happens when the leader has been unreachable for `lost_after`: the attempt is
@@ -52,7 +52,8 @@ pub struct Assignment {
     pub node: u32,
     pub nodes: u32,
     pub world_size: u32,
-    /// The address at which the processes of a distributed job find each other, or `None` for a standalone task.
+    /// The address at which rank 0 of a distributed job listens, so that the job's other processes can connect to it. `None` if the
+    /// task is not distributed.
     pub master: Option<Master>,
     /// Whether this attempt (run of a task) dates from before the cluster was recovered or restored from a backup. If so, it may
     /// already have run, so the worker must not start it. The worker only reports whether the attempt is running, has ended or is
@@ -73,8 +74,8 @@ pub struct Master {
     pub port: u16,
 }
 
-/// A worker's status report for one attempt (run of a task). The worker repeats it until the leader no longer assigns it that
-/// attempt.
+/// A worker's status report for one attempt (run of a task). The worker keeps sending the report to the leader until the leader
+/// removes the attempt from the worker's assignments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttemptReport {
     pub attempt: AttemptId,

@@ -112,16 +112,16 @@ pub struct Ending {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tail {
     pub text: String,
-    /// Size of the task's complete output, of which only the last lines are kept here.
+    /// Size of the task's complete output. This record holds only the last lines of that output.
     pub of: Bytes,
-    /// The rank that wrote the lines, if ranks have separate outputs.
+    /// The rank (process number in a distributed job) that wrote these output lines. Set only if each rank has its own output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rank: Option<u32>,
 }
 
 named_enum! {
-    /// The reason why a task, an attempt, or an attempt's processes on one node ended. [`Ending`] records the exit code and
-    /// signal separately.
+    /// The reason why a task ended. Also used for one attempt (run of a task), and for the part of an attempt on one node. The exit
+    /// code and signal are stored separately, in [`Ending`].
     pub enum EndReason {
         /// The process exited with code 0.
         Success = "SUCCESS",
@@ -145,7 +145,7 @@ named_enum! {
         SupervisorLost = "SUPERVISOR_LOST",
         /// The rendezvous port of a distributed job was in use.
         Rendezvous = "RENDEZVOUS",
-        /// A multi-node job failed on another of its nodes.
+        /// The processes on this node were stopped because the same multi-node job failed on another node.
         GangFailed = "GANG_FAILED",
         /// A user cancelled the task.
         User = "USER",
@@ -162,7 +162,7 @@ pub enum StopReason {
     Preempted,
     /// A user requeued the task.
     Requeue,
-    /// A multi-node job failed on one node, so its other nodes must stop too.
+    /// The attempt is being stopped because it runs on several nodes and has failed on one of them.
     GangFailed,
 }
 
@@ -294,7 +294,7 @@ impl EndReason {
         }
     }
 
-    /// Returns the state of a task that ended for this reason and is not retried.
+    /// Returns the final state (completed, failed or cancelled) of a task that ended for this reason and will not be retried.
     pub fn final_state(self) -> TaskState {
         match self {
             EndReason::Success => TaskState::Completed,

@@ -68,8 +68,8 @@ pub struct StdioFiles {
 /// Which workers a job needs, and whether the job takes each worker whole.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeRequirements {
-    /// Whether the job is allocated all CPUs of each of its workers, so that no other job runs there. The job also gets all
-    /// suitable GPUs there, unless its user or queue has a GPU quota.
+    /// Whether the job is allocated all CPUs of each of its workers, so that no other job runs there. The job then also gets all
+    /// GPUs of those workers that match its request, unless its user or queue has a GPU quota.
     #[serde(default, skip_serializing_if = "is_default")]
     pub exclusive: bool,
     /// Whether the job is allocated all memory of each of its workers.
@@ -78,7 +78,8 @@ pub struct NodeRequirements {
     /// Workers that must all be among the job's nodes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub required: BTreeSet<WorkerName>,
-    /// Alternative sets of features. If there are any, each of the job's workers must have all features of at least one set.
+    /// The worker features that the job requires, as a list of alternatives. Each of the job's workers must have all features of at
+    /// least one alternative. An empty list requires nothing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub features: Vec<Features>,
 }
@@ -91,20 +92,20 @@ pub struct Features {
     pub all: BTreeSet<String>,
 }
 
-/// One node of a running job with steps, and the resources that the job has there. The job's command gets all its nodes, in order,
-/// as a JSON array in `DRIGS_NODE_LIST`.
+/// One node of a running job, and the resources that the job has there. A job that starts steps (groups of processes, as with
+/// Slurm's `srun`) gets the ordered list of its nodes as a JSON array in `DRIGS_NODE_LIST`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllocatedNode {
     pub worker: WorkerId,
     pub name: WorkerName,
-    /// The address at which the other nodes reach this node.
+    /// The network address at which the job's other nodes can reach this node.
     pub address: String,
     pub cpus: MilliCpus,
     pub memory: Bytes,
     pub gpus: u32,
 }
 
-/// The batch settings of a job that uses none of them.
+/// The empty default, for jobs that use no batch script settings such as steps or output files.
 pub(super) static NO_BATCH: Batch = Batch {
     steps: None,
     stdio: StdioFiles { stdin: None, stdout: None, stderr: None, append: false, optional: false },

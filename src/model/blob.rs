@@ -74,26 +74,28 @@ pub struct BlobCommit {
     pub sequence: u64,
     /// For a log, whether it includes the end of the attempt's output.
     pub complete: bool,
-    /// The number of garbage collections that had started before the leader verified the uploaded data. If another has started
-    /// since, it may have deleted that data, so this request is rejected.
+    /// The number of garbage collections that had started when the leader verified that the uploaded data exists. The upload's
+    /// commit is rejected if another collection has started since, because it may have deleted that data.
     pub gc_epoch: u64,
 }
 
-/// A change to the records of stored job data.
+/// A Raft command that changes the records of what jobs have uploaded to the blob store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobChange {
     Commit(BlobCommit),
-    /// Deletes a finished job's uploads of one kind, or of all kinds. One command deletes at most 10,000.
+    /// Deletes a finished job's uploads of one kind (such as artifacts or logs), or of all kinds. One such command deletes at most
+    /// 10,000 uploads.
     Delete {
         job: JobId,
         kind: Option<BlobKind>,
     },
-    /// Deletes up to 10,000 uploads of a job if its retention period has passed, and otherwise does nothing.
+    /// Deletes up to 10,000 of a finished job's uploads if the period for which job data is kept has passed. Otherwise does
+    /// nothing.
     Expire {
         job: JobId,
     },
-    /// Starts a garbage collection of the blob store by incrementing its epoch, the counter of collections. Rejected unless `from`
-    /// is the current epoch.
+    /// Starts a garbage collection of the blob store by incrementing the counter of collections. The command is rejected unless
+    /// `from` equals the counter's current value.
     AdvanceGcEpoch {
         from: u64,
     },
@@ -103,8 +105,8 @@ pub enum BlobChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Downloads {
     pub inputs: Vec<InputTree>,
-    /// The task's latest checkpoints, one from each of its nodes (machines). The first is that of the node that this worker will
-    /// run; the others follow in node order.
+    /// The checkpoints from which the task resumes: the latest one that each of its nodes saved. The checkpoint for this worker's
+    /// node comes first, and the others follow in node order.
     pub checkpoints: Vec<TreeRef>,
 }
 

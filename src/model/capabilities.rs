@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 pub struct Capabilities(pub u32);
 
 impl Capabilities {
-    /// The first feature level at which the cluster stores the capabilities of its workers.
+    /// The first feature level (version of the replicated state machine) at which the cluster records which optional features each
+    /// worker supports.
     pub(crate) const FIRST_LEVEL: u32 = 9;
 
     pub const NONE: Self = Self(0);

@@ -7,9 +7,11 @@ use crate::model::{
     path_pattern::PathValues,
 };
 
-/// Maximum number of annotations, of node features, and of wrapper arguments.
+/// Maximum length of each list in a job's batch settings: its annotations, the node features that it requires, and the arguments of
+/// the wrapper program that starts its command.
 const MAX_ITEMS: usize = 64;
-/// Maximum length of a path pattern, an annotation's value or a wrapper argument, in bytes.
+/// Maximum length in bytes of each text in a job's batch settings: an input or output file's path, an annotation's value, or an
+/// argument of the wrapper program that starts the job's command.
 const MAX_TEXT: usize = 4096;
 
 impl JobSpec {

@@ -45,7 +45,8 @@ impl JobSpec {
         remote.service.iter().try_for_each(check_service)
     }
 
-    /// Validates a checkpoint directory that is relative to the working directory, which `--checkpoint-sync` allows.
+    /// Validates a checkpoint directory that is given as a path relative to the job's working directory. Such a path is allowed
+    /// with `--checkpoint-sync`.
     pub(super) fn check_relative_checkpoint_dir(dir: &str) -> Check {
         check_relative_path("checkpoint_dir", dir)
     }

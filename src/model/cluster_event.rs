@@ -26,7 +26,7 @@ pub enum EventKind {
         attempt: AttemptId,
         workers: Vec<WorkerName>,
     },
-    /// An attempt ended. `again` is set if the task will be retried.
+    /// An attempt (one run of a task) ended. The `again` field says whether the task will be retried.
     Ended {
         attempt: AttemptId,
         workers: Vec<WorkerName>,
@@ -50,7 +50,7 @@ pub struct Note {
     pub event: &'static str,
     pub job: Option<JobId>,
     pub worker: Option<WorkerName>,
-    /// The user who requested the change.
+    /// The user whose request caused this event, if any.
     pub by: Option<UserName>,
     pub text: String,
 }

@@ -64,7 +64,7 @@ pub struct Blocker {
     pub tasks: IndexSet,
 }
 
-/// A job's unsatisfied dependency conditions, each with what it is waiting for.
+/// Maps each dependency of a job that is not yet satisfied to the other job that it is waiting for.
 pub type Blockers = BTreeMap<Condition, Blocker>;
 
 impl Condition {

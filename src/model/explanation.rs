@@ -39,7 +39,7 @@ named_enum! {
         Resources = "RESOURCES",
         /// Other jobs are ahead in the queue.
         Priority = "PRIORITY",
-        /// The free resources are reserved for a job that has waited longer.
+        /// The task cannot use the free resources, because the scheduler has reserved them for a job that has waited longer.
         Reserved = "RESERVED",
         /// No worker in the cluster can satisfy the request, even when idle.
         Infeasible = "INFEASIBLE",

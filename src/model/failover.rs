@@ -53,8 +53,8 @@ pub struct RenewalReport {
     pub version: u64,
 }
 
-/// The intended receiver of a request to renew, or to stop renewing, a worker's lease. Any other controller at the same address
-/// must reject the request.
+/// Names the cluster and controller that a request about workers' run leases (time-limited permissions to run jobs) is meant for.
+/// If a different controller is listening at the same address, it must reject the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recipient {
     pub cluster_id: String,
@@ -74,7 +74,8 @@ pub struct RunLease {
 pub struct FenceReply {
     /// The kernel's boot id on the controller's machine.
     pub machine: String,
-    /// For each worker lease that the controller was asked to stop renewing, the time since it may last have renewed that lease.
+    /// How long ago this controller may last have renewed each run lease (a worker's time-limited permission to run jobs). There is
+    /// one entry for each lease that the controller was asked to stop renewing.
     pub ages: Vec<Millis>,
 }
 

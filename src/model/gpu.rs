@@ -21,7 +21,7 @@ pub struct Gpu {
 #[serde(rename_all = "snake_case")]
 pub enum GpuHealth {
     Healthy,
-    /// The GPU gets no new jobs until the fault is cleared.
+    /// The GPU is quarantined because of a fault. It gets no new jobs until the fault is cleared.
     Quarantined {
         reason: String,
     },

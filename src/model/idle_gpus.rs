@@ -7,9 +7,10 @@ use crate::model::Millis;
 /// How long all of an attempt's GPUs on one worker may be idle without interruption. The default is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdleGpuRule {
-    /// The idle time after which a warning is written to the job's output. Defaults to half of `timeout`.
+    /// How long a job's GPUs may be idle before a warning is written to the job's output. Defaults to half of the idle time after
+    /// which the job is stopped (`timeout`).
     pub warning: Option<Millis>,
-    /// The idle time after which the attempt is stopped. If `None`, it keeps running.
+    /// How long an attempt's GPUs may be idle before the attempt is stopped. If `None`, idle GPUs never cause it to be stopped.
     pub timeout: Option<Millis>,
 }
 
@@ -30,7 +31,8 @@ impl IdleGpuRule {
         }
     }
 
-    /// Returns an error message if the warning would not come before the timeout.
+    /// Returns an error message unless a job with idle GPUs would be warned before it is stopped. Returns `None` if either time is
+    /// unset.
     pub(crate) fn conflict(self) -> Option<String> {
         let (warning, timeout) = self.warning.zip(self.timeout).filter(|it| it.0 >= it.1)?;
         Some(format!(

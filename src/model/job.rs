@@ -35,8 +35,8 @@ pub struct Job {
     /// The highest attempt (run) number that any of the job's tasks has used. When finished tasks are requeued, their numbering
     /// continues after it, so that no number is reused.
     pub highest_attempt: u32,
-    /// The number after which the runs (attempts) of the job's queued tasks are numbered: if it is 3, each task's next run is
-    /// attempt 4. It starts at 0, and is raised when finished tasks are requeued, so that no attempt number is used twice.
+    /// Offset for numbering the attempts (runs) of the job's queued tasks: with an offset of 3, a task's next run is attempt 4. The
+    /// offset starts at 0. Requeueing finished tasks raises it, so that no attempt number is used twice.
     pub attempt_base: u32,
     /// Total run time of the job's finished tasks.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -68,8 +68,8 @@ struct ParsedId<'a> {
 }
 
 impl ParsedId<'_> {
-    /// Returns the random tag that one disaster recovery appended to this cluster ID, or `None` if the ID does not contain it. Pass
-    /// `generation` 2 for the first recovery, 3 for the second, and so on.
+    /// Each disaster recovery appends a random tag to the cluster ID. Returns the tag of one recovery, or `None` if this ID does
+    /// not contain it. `generation` selects the recovery: 2 is the first, 3 the second, and so on.
     fn tag(&self, generation: u64) -> Option<&str> {
         let later = usize::try_from(self.generation.checked_sub(generation)?).ok()?;
         self.tags.iter().rev().nth(later).copied()
@@ -77,8 +77,9 @@ impl ParsedId<'_> {
 
     /// Whether this cluster may have been rebuilt from the cluster `earlier` by disaster recovery.
     ///
-    /// Each recovery appends a random tag to the cluster ID, so a descendant has its ancestor's tags. Returns false only if both
-    /// IDs have a tag for the last recovery of `earlier`, and the two tags differ.
+    /// Each recovery appends a random tag to the cluster ID, so a rebuilt cluster's ID also has the tags of the original. This
+    /// function looks up the last tag of `earlier` in both IDs. It returns false if the two differ, and true if they match or one
+    /// is missing.
     fn descends_from(&self, earlier: &ParsedId<'_>) -> bool {
         let tags = self.tag(earlier.generation).zip(earlier.tag(earlier.generation));
         tags.is_none_or(|(own, others)| own == others)

@@ -74,7 +74,7 @@ pub struct Destination {
 pub struct EncryptedUrl {
     /// The URL's scheme, host and port, in plain text.
     pub server: String,
-    /// The id of the key that encrypted the URL. It is the cluster's key for users' secrets.
+    /// The id of the key with which the URL was encrypted. The cluster uses the same key to encrypt users' secrets.
     pub key_id: String,
     /// The nonce and the encrypted URL, in Base64.
     pub ciphertext: String,

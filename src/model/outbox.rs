@@ -13,7 +13,7 @@ use crate::model::{
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OutboxKey {
     pub destination: String,
-    /// The notification's sequence number in the cluster.
+    /// The notification's sequence number. All notifications of the cluster are numbered in one sequence.
     pub number: u64,
 }
 

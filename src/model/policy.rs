@@ -10,7 +10,8 @@ use crate::model::{HalfLife, Millis};
 pub struct Policy {
     pub order: QueueOrder,
     pub placement: PlacementRule,
-    /// With [`QueueOrder::Priority`], the waiting time that earns a job one priority point. `None` disables ageing.
+    /// How long a job must wait to gain one priority point. Applies only if jobs are ordered by priority
+    /// ([`QueueOrder::Priority`]). If `None`, waiting does not raise a job's priority.
     #[serde(serialize_with = "raw_millis")]
     pub ageing: Option<Millis>,
     /// Maximum number of preemptions per task. 0 disables preemption.
@@ -41,8 +42,8 @@ named_enum! {
         /// Least attained service, for jobs whose run time is unknown. The scheduler estimates each job's remaining GPU time from
         /// how long the job has run so far, and starts the job with the smallest estimate first.
         Las = "las",
-        /// The queue, and then the user, with the smallest dominant share of past usage goes first. Past usage decays with the
-        /// policy's half-life.
+        /// Schedules jobs first from the queue, and within it the user, that has used the least recently. Usage is measured as the
+        /// largest fraction of any one cluster resource (the dominant share), and decays with the policy's half-life.
         FairShare = "fair-share",
     }
 }

@@ -68,8 +68,9 @@ pub(super) static EMPTY: Remote = Remote {
 };
 
 impl Remote {
-    /// Returns the TCP port on which the job's HTTP server must listen, or `None` if the job is not a service. If the job declares
-    /// no port, the port is derived from the attempt's id, so that array tasks on one worker get different ports.
+    /// Returns the TCP port on which the job's HTTP server must listen, or `None` if the job is not a service. This is the first
+    /// port that the job declares. If it declares none, a port is computed from the attempt's id, so that array tasks on the same
+    /// worker get different ports.
     pub fn service_port(&self, AttemptId { task, number }: AttemptId) -> Option<u16> {
         // This range lies between the rendezvous ports of distributed jobs and the kernel's ephemeral ports.
         const FIRST: u16 = 29_600;

@@ -77,9 +77,10 @@ impl Rules {
         self.users.get(user).cloned().unwrap_or_default()
     }
 
-    /// Finds an existing reservation that would keep a user of the given reservation off its workers: one that covers some of the
-    /// same workers at the same time, but does not list that user. Returns (the existing reservation's name, that reservation, the
-    /// user).
+    /// Checks a new or changed reservation of workers for conflicts with the other reservations. Two conflict if they cover the
+    /// same worker at the same time, and the new one has a user that the other does not allow.
+    ///
+    /// Returns the first conflict as (the other reservation's name, that reservation, the user that it excludes).
     pub fn find_conflict(
         &self,
         name: &str,

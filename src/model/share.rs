@@ -54,12 +54,13 @@ pub struct Standing {
     /// The position in the fair-share ranking, from 1. Tied queues or users have the same rank.
     pub rank: u32,
     pub weight: u32,
-    /// The fraction of the resources that this queue or user is entitled to, in millionths. It is the queue's or user's weight
-    /// divided by the total weight of all that it competes with.
+    /// The target share of this queue or user, in millionths: its weight divided by the total weight of all queues, or of all users
+    /// in the same queue.
     #[serde(rename = "target_percent", serialize_with = "percent")]
     pub target: u32,
-    /// The fraction of recent usage that is due to this queue or user, in millionths. Each competing queue or user is measured by
-    /// its dominant share: its largest share of any one resource. This is its dominant share divided by the sum of all of theirs.
+    /// The share of recent usage that belongs to this queue or user, in millionths. Usage is measured as the largest fraction used
+    /// of any one resource (the dominant share). This value is that usage divided by the total for all queues, or for all users in
+    /// the same queue.
     #[serde(rename = "usage_percent", serialize_with = "percent")]
     pub usage: u32,
     /// Allocated GPU time, after decay.
@@ -91,8 +92,8 @@ impl HalfLife {
         past.usage.map(|amount| multiply(amount, factor))
     }
 
-    /// Returns the length of the period `from..to` after decay, as seen at the time `now`. Each moment counts half as much for
-    /// every half-life that has passed since, so the result is the integral of the decay factor over the period.
+    /// Returns how much of the period `from..to` still counts as usage at the time `now`. Each moment counts half as much for every
+    /// half-life that has passed since, so the result is shorter than the period itself.
     pub fn decayed_length(self, from: Timestamp, to: Timestamp, now: Timestamp) -> Millis {
         let difference = self.factor(now.since(to)).saturating_sub(self.factor(now.since(from)));
         let length = u128::from(self.0.0) * u128::from(difference) + u128::from(LN_2 / 2);

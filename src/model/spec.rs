@@ -367,8 +367,9 @@ impl JobSpec {
         if self.batch().numbered_tasks { self.tasks().max(1) } else { 1 }
     }
 
-    /// Returns the job id that identifies one task of the array `job`. The tasks are numbered from the array's own id upwards, in
-    /// the order of their indices. Without [numbered tasks](Batch::numbered_tasks), returns the array's id.
+    /// Returns the job id that belongs to one task of a job array. If the array [reserves an id per task](Batch::numbered_tasks),
+    /// its first task has the array's id (`job`), and the other tasks have the following ids in index order. Otherwise all tasks
+    /// have the array's id.
     pub fn task_number(&self, job: JobId, index: u32) -> u64 {
         let array = self.array.as_ref().filter(|_| self.batch().numbered_tasks);
         let ranges = array.iter().flat_map(|array| array.indices.ranges());
@@ -378,7 +379,8 @@ impl JobSpec {
         job.0 + ranges.map(lower).sum::<u64>()
     }
 
-    /// Returns the index of the task of the array `job` that has this [number](Self::task_number), if there is one.
+    /// Returns the index of the array task whose own job id is `number`, or `None` if no task of the array `job` has that id. This
+    /// is the inverse of [`task_number`](Self::task_number).
     pub fn task_of_number(&self, job: JobId, number: u64) -> Option<u32> {
         let mut position = number.checked_sub(job.0).filter(|it| *it < self.reserved_ids())?;
         for (first, last) in self.indices().ranges() {

@@ -35,9 +35,10 @@ pub const REDACTED: &str = "<redacted>";
 const RESERVED_PREFIX: &str = "DRIGS_";
 const CAPTURED_PREFIX: &str = "DRIGS_EXPORT_";
 const TOKEN_VARIABLES: [&str; 2] = ["DRIGS_TOKEN", "DRIGS_API_KEY"];
-/// Minimum token length for a substring search when keeping the submitter's access token out of a job's environment. A variable is
-/// left out if its value contains the token. A shorter token could appear in a value by chance, so it causes a variable to be left
-/// out only if it is the whole value.
+/// Minimum length at which an access token is also searched for inside longer text.
+///
+/// Environment variables that contain the submitter's token are not copied into a job. A token shorter than this could occur in a
+/// value by chance, so then only variables that equal the token are left out.
 const MIN_EMBEDDED_TOKEN_LEN: usize = 16;
 const GPU_VARIABLES: [&str; 3] =
     ["CUDA_DEVICE_ORDER", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];
@@ -221,7 +222,8 @@ pub fn display_command(spec: &JobSpec) -> Vec<&str> {
     words
 }
 
-/// The rendezvous port that the user chose by setting `MASTER_PORT` explicitly.
+/// Returns the port that the user set in the job's `MASTER_PORT` variable, if any. The processes of a distributed job find each
+/// other at this port.
 pub fn master_port(spec: &JobSpec) -> Option<u16> {
     spec.env.get("MASTER_PORT")?.parse().ok().filter(|port| *port != 0)
 }

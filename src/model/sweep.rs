@@ -46,7 +46,8 @@ impl Sweep {
     }
 }
 
-/// Whether a command argument may be a script, as after `sh -c`. A parameter value inserted there would run as code.
+/// Whether a command argument may be a script, such as the text after `sh -c`. Any argument with whitespace counts. Sweep
+/// parameters must not be substituted into a script, because their values would run as code.
 fn is_program_text(word: &str) -> bool {
     word.contains(char::is_whitespace)
 }

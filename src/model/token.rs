@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::model::{Millis, ParseIdError, Timestamp, TokenName, UserName};
 
 named_enum! {
-    /// A user's role. Each role includes the permissions of the roles before it.
+    /// A user's role: viewer, user or admin. Each role has all permissions of the one before it in that list.
     pub enum Role {
         /// A viewer has read-only access.
         Viewer = "viewer",

@@ -163,7 +163,8 @@ impl ResourceUpdate {
     }
 }
 
-/// Sets an optional setting to a new value, if there is one. The type's default value, such as zero, unsets it.
+/// Applies one field of a job update to an optional job setting. If the update has no value, the setting is kept. If the value is
+/// the type's default, such as zero, the setting is cleared. Any other value replaces it.
 fn replace<T: Clone + Default + PartialEq>(setting: &mut Option<T>, new: &Option<T>) {
     if let Some(new) = new {
         *setting = (!is_default(new)).then(|| new.clone());

@@ -107,11 +107,11 @@ impl Worker {
         self.gpus.iter().find(|gpu| gpu.uuid == *uuid)
     }
 
-    /// Estimates whether this worker, if it were idle, could run a task that is on a failed worker. It must have the labels that
-    /// the job requires, and at least the CPUs, memory and GPUs that the task was allocated (`slice`).
+    /// Estimates whether this worker, if idle, could take over a task from a failed worker. It can if it has the labels that the
+    /// job requires, and at least the CPUs, memory and GPUs that the task holds on the failed worker (`slice`).
     ///
-    /// A wrong answer only makes a failover faster or slower. Still, all replicas must compute the same answer, so changing this
-    /// function requires a new feature level (state machine version).
+    /// The estimate affects only how soon a failover happens, so it need not be exact. But all replicas must compute the same
+    /// result, so changing this function requires a new feature level (state machine version).
     pub fn could_run(&self, spec: &JobSpec, slice: &Slice) -> bool {
         let has_label = |(key, value): (&String, &String)| match self.labels.get(key) {
             Some(own) => own == value,

@@ -36,8 +36,8 @@ impl AddressCheck {
     /// Checks whether the other controllers can reach this leader, and steps down if a majority repeatedly cannot. Call this every
     /// few seconds.
     ///
-    /// Pass `reaches_self` as true to skip the check, when this controller has just connected to its own listed address
-    /// successfully. The `configured` argument is this controller's address from `--peers`; it appears only in the logged warning.
+    /// The check is skipped if `reaches_self` is true, which means that this controller has just connected to its own address in
+    /// the cluster membership. `configured` is its address from `--peers`, and is used only in the logged warning.
     pub async fn run(&mut self, peers: &Peers, configured: &str, reaches_self: bool) {
         let metrics = peers.leader_metrics().ok().filter(|_| !reaches_self);
         let Some(metrics) = metrics else { return *self = AddressCheck::default() };

@@ -40,7 +40,7 @@ enum Step {
     /// cluster.
     Wait(String),
     Initialize,
-    /// This controller has joined a cluster, and the leader will replicate to it.
+    /// Bootstrap is finished: this controller now belongs to a cluster, whose leader will send it the Raft log.
     Joined,
     Rejected(String),
 }

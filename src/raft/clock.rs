@@ -78,8 +78,8 @@ impl Clock {
         Steady { ahead: self.ahead.load(Ordering::Acquire), ..self.steady.clone() }
     }
 
-    /// Advances the clock to at least `seen`, a timestamp from the replicated state, so that new events are not dated before
-    /// stored ones.
+    /// Moves this clock forward to the timestamp `seen`, if the clock is behind it. Callers pass a timestamp from the replicated
+    /// state, so that new events are never dated before stored ones.
     pub fn catch_up(&self, seen: Timestamp) {
         self.set_forward(self.steady.offset_to(seen));
     }
@@ -127,7 +127,8 @@ impl Steady {
         Timestamp(self.ahead) + (self.boot)()
     }
 
-    /// Returns the number of milliseconds to add to the current `CLOCK_BOOTTIME` reading to get the given time.
+    /// Converts a timestamp to an offset in milliseconds from this machine's `CLOCK_BOOTTIME`: adding the offset to the current
+    /// reading of that clock gives the timestamp.
     fn offset_to(&self, time: Timestamp) -> u64 {
         time.0.saturating_sub((self.boot)().0)
     }
@@ -155,11 +156,11 @@ impl Readings {
     }
 }
 
-/// Returns the latest time that a majority of the voters' clocks have reached, or `None` if fewer than a majority have reported
-/// their time. This is the median (the lower one for an even count), so a minority of fast clocks cannot move the time forward. A
-/// voter that has not reported counts as the slowest.
+/// Returns the median of the Raft voters' clocks (the earlier one for an even count), so that a minority of fast clocks cannot move
+/// the cluster's time forward. A voter that has not reported its time counts as the slowest. Returns `None` unless a majority has
+/// reported.
 ///
-/// The clocks and the result are all offsets from this machine's `CLOCK_BOOTTIME`.
+/// The clocks and the result are all given as offsets from this machine's `CLOCK_BOOTTIME`.
 fn quorum_time(voters: &BTreeSet<NodeId>, offsets: &BTreeMap<NodeId, u64>) -> Option<u64> {
     let mut times: Vec<u64> = voters.iter().filter_map(|id| offsets.get(id).copied()).collect();
     times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));

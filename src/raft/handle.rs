@@ -111,7 +111,8 @@ impl Raft {
         self.inner.dir.cluster_id().unwrap_or_default()
     }
 
-    /// Whether this cluster was restored from a backup of the cluster with ID `other`, and so accepts that cluster's workers.
+    /// Whether this cluster was restored from a backup of the cluster whose ID is `other`. If so, workers that joined that cluster
+    /// may connect to this one.
     pub fn adopts(&self, other: &str) -> bool {
         let adopted = self.read(|state| state.counters.adopted_cluster.clone());
         adopted.is_some_and(|adopted| relation(&adopted, other) != Relation::Stranger)
@@ -146,8 +147,8 @@ impl Raft {
         self.inner.leaving.cancel();
     }
 
-    /// Like [`Raft::propose`], but fails with `NotLeader` unless this controller is still the leader in the Raft term of the given
-    /// fencing token. This keeps decisions that were made in an earlier term out of the log.
+    /// Like [`Raft::propose`], but only if this controller is still the leader in the Raft term that `fence` identifies. Otherwise
+    /// fails with `NotLeader`. This keeps a decision that was made in an earlier term from entering the log.
     pub async fn propose_fenced(
         &self,
         fence: Fence,

@@ -46,8 +46,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const INTERVAL_MS: std::ops::Range<u64> = 4000..7000;
 
 impl IdentityCheck {
-    /// Asks all peers once whether this controller is still a valid member. Also detects a diverged state, by comparing this
-    /// controller's state hash at log index `compared` with each peer's hash at that index.
+    /// Asks all peers once whether this controller is still a valid member. Also checks that its replicated state matches theirs,
+    /// by comparing the hashes that each computed after the log entry with index `compared`.
     pub async fn run(&self, compared: u64) -> CheckResult {
         let Some(own) = self.network.dir.cluster_id() else {
             return CheckResult { eviction: None, reaches_self: true };

@@ -19,7 +19,8 @@ pub struct Leadership {
     /// Raft term of the current leader or election. No two leaders share a term.
     pub term: u64,
     pub is_me: bool,
-    /// A token that restricts a proposed command to the current term. Set only while this controller is the leader.
+    /// The fencing token of the current Raft term. A command that is proposed with it is rejected once the term has ended. Set only
+    /// while this controller is the leader.
     pub fence: Option<Fence>,
 }
 

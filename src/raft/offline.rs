@@ -65,7 +65,8 @@ pub fn backup(data_dir: &Path, target: &Path) -> anyhow::Result<BackupView> {
 pub struct LogEntry {
     pub index: u64,
     pub term: u64,
-    /// The entry's commands. `None` for Raft's own entries: membership changes, and the no-op that each new leader writes.
+    /// The commands in this log entry. `None` if Raft itself wrote the entry: a membership change, or the empty entry with which
+    /// each new leader starts its term.
     pub batch: Option<Batch>,
 }
 

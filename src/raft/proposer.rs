@@ -91,8 +91,8 @@ impl Proposer {
 
 /// Proposals that are committed together as one Raft log entry.
 ///
-/// A proposal may require that it enters the log only during a given Raft term. An entry is accepted or rejected as a whole, so a
-/// batch contains only proposals that require the same term, or only proposals without such a requirement.
+/// A proposal can be restricted to one Raft term, and is rejected in any other. The entry is accepted or rejected as a whole, so
+/// all proposals in a batch must have the same restriction, or all have none.
 #[derive(Default)]
 struct ProposalBatch {
     fence: Option<Fence>,
@@ -188,7 +188,8 @@ impl Log {
     }
 }
 
-/// Waits until the batch is applied and replies to its callers. Resubmits the batch after a temporary rejection.
+/// Waits until a batch of proposals is committed and applied, and then sends each proposal's result to its caller. If Raft rejects
+/// the batch temporarily, submits it again.
 async fn await_commit(
     log: Log,
     batch: Encoded,

@@ -105,8 +105,8 @@ fn watch(watched: &Watched, runtime: &Handle, alarm: &Alarm) {
     }
 }
 
-/// Waits up to `timeout` for a message. The wait is split into ten shorter ones, so that a pause of the whole process, such as a VM
-/// suspend, does not cause a false timeout: however long the pause is, it uses up only one of the ten.
+/// Waits up to `timeout` for a channel message, in ten consecutive waits of a tenth each. If the whole process is paused, as when
+/// its VM is suspended, only one of those waits expires, so the pause does not cause a false timeout.
 fn recv_in_slices<T>(
     answer: &mpsc::Receiver<T>,
     timeout: Duration,

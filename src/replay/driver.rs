@@ -95,7 +95,8 @@ enum SimEvent {
 #[derive(Clone, Copy, Debug)]
 struct Running {
     since: Timestamp,
-    /// Simulated overhead of resuming a preempted task. The attempt holds its resources for this long before it does any work.
+    /// The simulated time that this attempt needs to resume a preempted task. During that time it holds its resources, but the task
+    /// makes no progress.
     restart: Millis,
     used: u64,
 }
@@ -258,9 +259,9 @@ impl<'a> Driver<'a> {
         });
     }
 
-    /// Simulates the scheduler taking an attempt (run of a task) off its workers, whether or not it has started. The attempt ends
-    /// at once, and the task keeps the progress that it has made. Any time needed to stop is assumed to be part of the configured
-    /// restart cost.
+    /// Simulates the scheduler stopping an attempt (run of a task), for example to preempt it. The attempt ends at once, and its
+    /// task keeps the progress made so far. The time that stopping would take is not simulated, because the configured restart cost
+    /// is assumed to include it.
     pub(super) fn stop(&mut self, command: Command, attempt: AttemptId) {
         self.apply(command);
         if !self.running.contains_key(&attempt) {

@@ -40,8 +40,8 @@ pub struct Model {
 pub struct Job {
     pub submitted_at: Timestamp,
     pub user: UserName,
-    /// The run time of each of the job's tasks; the list repeats if there are more tasks than entries. Empty if the trace has no
-    /// times.
+    /// The run time of each of the job's tasks. If the job has more tasks than this list has entries, the list is reused from its
+    /// start. Empty if the trace has no run times.
     pub run_times: Vec<Millis>,
     pub spec: JobSpec,
     /// Whether the job is split over several nodes if it exceeds one machine. Set for formats that give only GPU or CPU totals.

@@ -28,7 +28,7 @@ use crate::model::{
 };
 use crate::spec;
 
-/// Maximum number of jobs in `active_jobs` of `/v1/cluster`, a field from DRIGS 0.1.
+/// Maximum number of jobs that the `/v1/cluster` response lists in its `active_jobs` field, which is kept for DRIGS 0.1 clients.
 const MAX_ACTIVE: u32 = 1000;
 
 /// The settings of a queue.

@@ -116,8 +116,9 @@ pub(super) async fn events(
 
 const NEXT: axum::http::HeaderName = axum::http::HeaderName::from_static("x-next-cursor");
 
-/// Streams the events already fetched and then all new ones, across leader changes. If the caller loses access, the stream ends
-/// with an error event named `broken`.
+/// Streams cluster events as server-sent events: first the page that the caller has already fetched, then each new event. The
+/// stream continues when the leader changes. If the client loses permission to read events, it ends with an error event named
+/// `broken`.
 fn follow(
     api: Arc<dyn Api>,
     filter: EventFilter,

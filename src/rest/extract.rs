@@ -14,7 +14,8 @@ use crate::model::Timestamp;
 use crate::rpc::{auth, peer::Peer};
 use crate::spec;
 
-/// Extractor that authenticates a request. It holds a handle to the cluster API with only the permissions of the caller's token.
+/// Axum extractor that authenticates an HTTP request. It gives the handler a handle to the cluster API that allows only what the
+/// caller's token permits.
 pub struct Caller(pub Arc<dyn Api>);
 
 /// The job or task ID in the request path.

@@ -16,8 +16,8 @@ use crate::api::{Consistency, blob::Scope};
 use crate::blob::{self, Limits, Progress};
 use crate::model::{Bytes, TreeRef};
 
-/// Maximum number of padding bytes that are read after the end marker of an uploaded tar archive, so that the client can finish
-/// sending.
+/// Maximum number of bytes that the server reads and discards after the end marker of an uploaded tar archive. Archives can have
+/// padding there, and reading it lets the client finish its upload.
 const MAX_PADDING: u64 = 1 << 20;
 /// The magic bytes of compression formats, to detect a compressed upload where a plain tar archive is expected.
 const COMPRESSED: [(&str, &[u8]); 4] = [

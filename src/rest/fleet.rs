@@ -102,7 +102,7 @@ async fn act(
     Ok(Json(WorkerResult { message: format!("{worker} {what}"), worker_id: worker }))
 }
 
-/// Text for the permission error of the DRIGS 0.1 agent routes. It says what the caller is not allowed to do.
+/// The action that the "permission denied" error names when a caller may not use the routes for DRIGS 0.1 agents.
 const ACTION: &str = "register legacy agents";
 
 /// Register a DRIGS 0.1 agent. It is listed as a worker but gets no jobs.

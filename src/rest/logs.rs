@@ -123,10 +123,11 @@ pub(super) async fn read(
     Ok(response)
 }
 
-/// Opens a stream of a task's output. If the request follows the output and the task has not started, the stream waits for it to
-/// start.
+/// Opens a stream of a task's output. If the client asked to follow the output and the task has not started, the stream waits for
+/// it to start.
 ///
-/// To merge the output of all ranks or all nodes into the stream, pass `parts`: which of the two to merge, and how many there are.
+/// If `parts` is set, the stream merges several outputs of the task. Its value says whether to merge ranks or nodes, and how many
+/// of them the task has.
 async fn open(
     api: Arc<dyn Api>,
     request: LogRequest,
@@ -243,7 +244,7 @@ fn events<E: fmt::Display>(
     })
 }
 
-/// Returns the `broken` event, which ends a stream with an error.
+/// Builds the server-sent event named `broken`, which tells the client that the stream is ending because of an error.
 pub(super) fn broken(error: &impl fmt::Display) -> Event {
     Event::default().event("broken").data(one_line(&error.to_string()))
 }

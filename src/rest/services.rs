@@ -16,11 +16,11 @@ use crate::api::services::{ServiceView, path_prefix, without_port};
 use crate::api::{Answer, Consistency, ErrorKind};
 use crate::model::UserName;
 
-/// Signs a browser in to the gateway, the controller's reverse proxy for jobs that serve HTTP. Request handlers find the
-/// implementation in the request's extensions, if this controller runs a gateway.
+/// Lets the HTTP API sign a browser in to the gateway, the controller's reverse proxy for jobs that serve HTTP. A controller that
+/// runs a gateway attaches an implementation of this trait to each HTTP request, as a request extension.
 pub(crate) trait GatewaySignIn: Send + Sync {
-    /// Creates a cookie session for the browser that sent the request. Its user must be allowed to use the service whose URL path
-    /// is `prefix`.
+    /// Creates a gateway session for the browser that sent the request, and returns its cookie. Fails unless the browser's user may
+    /// use the service whose URL path starts with `prefix`.
     fn sign_in(self: Arc<Self>, request: Parts, prefix: String) -> Answer<ServiceSession>;
 }
 

@@ -19,12 +19,12 @@ pub struct RaftStatus {
     pub applied: Option<u64>,
 }
 
-/// The client's IP address, as an extension of an HTTP request. It is for servers that know only the address. The controller's own
+/// The client's IP address, attached to an HTTP request by a server that knows nothing else about the client. The controller's own
 /// server attaches a [`crate::rpc::peer::Peer`] instead, which can also hold a local client's uid.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin(pub IpAddr);
 
-/// The controller behind the HTTP API: authenticates callers and reports its Raft status.
+/// The interface through which HTTP handlers use the controller: to authenticate callers and to read its Raft status.
 pub trait Backend: Admit {
     fn pulse(&self) -> BoxFuture<'static, RaftStatus>;
     /// Returns the owner of jobs that are submitted without a user name.
@@ -44,7 +44,7 @@ pub struct AppState {
 const MAX_REQUESTS: usize = 512;
 /// Maximum number of long-lived requests: event streams, log streams and job waits.
 const MAX_WATCHERS: usize = 1024;
-/// Maximum number of file uploads and downloads. Each can take a thread and several MiB.
+/// Maximum number of concurrent file uploads and downloads over HTTP. Each can occupy a thread and several MiB of memory.
 const MAX_TRANSFERS: usize = 32;
 
 impl AppState {

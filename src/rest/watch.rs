@@ -13,10 +13,10 @@ use super::{AppState, Problem, RaftStatus, extract::Caller, logs::broken};
 use crate::api::{Consistency, StatusView};
 use crate::model::Role;
 
-/// Interval for checking for changes, and the minimum time between notifications.
+/// How often a `/v1/watch` stream checks the cluster for changes. A client is therefore notified at most once per interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum time between notifications to a client. Utilization and reachability change without a Raft log entry, so they need
-/// this periodic refresh.
+/// A `/v1/watch` client is notified at least this often, even if no change was detected. Changes in utilization and reachability
+/// write no Raft log entry, so the client would otherwise miss them.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Stream server-sent `change` events with the leader and a cluster summary, at most two per second.

@@ -44,7 +44,8 @@ pub trait AdmitWorker: Send + Sync + 'static {
     }
 }
 
-/// The identity that a worker's connection has proved: one specific worker, any worker, or a new worker that is joining.
+/// The result of authenticating a worker's connection. The connection may act as one specific worker, act as any worker, or only
+/// enrol a new worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WorkerPrincipal {
     /// The caller holds the cluster secret, and so may act as any worker.

@@ -95,7 +95,8 @@ impl Client {
         self.dialer.clone()
     }
 
-    /// Registers a callback that runs once, with the remaining time, when a call has had no response for two seconds.
+    /// Registers a callback for the first time that an API call gets no response for two seconds. The callback runs only once, and
+    /// receives the time left until that call's deadline.
     pub fn on_slow_call(&self, callback: impl FnOnce(Duration) + Send + 'static) {
         *self.sender.listener() = Some(Box::new(callback));
     }

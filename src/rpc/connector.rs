@@ -45,7 +45,7 @@ pub enum TransportError {
     Simulated(#[from] Status),
 }
 
-/// A simulated network that carries HTTP/2 requests, responses and their frames.
+/// A simulated network that gRPC clients can use instead of TCP connections.
 pub trait Simulated: Send + Sync {
     fn open(&self, address: &str) -> GrpcChannel;
 

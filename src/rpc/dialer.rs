@@ -39,7 +39,8 @@ struct Addresses {
     preferred: Option<String>,
 }
 
-/// An executor for an HTTP/2 connection's background tasks. Cancelling its token stops them, which closes the connection.
+/// Spawns the background tasks of an HTTP/2 connection so that they can be cancelled. Triggering the cancellation token stops the
+/// tasks, which closes the connection.
 #[derive(Clone)]
 struct CancellableExecutor(CancellationToken);
 

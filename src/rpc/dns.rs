@@ -21,7 +21,8 @@ const HEAD_START: Duration = Duration::from_millis(25);
 /// How long to wait for DNS when there is no cached address or other host name to use. The caller then gets an error, but the
 /// lookup continues.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// If a DNS lookup is still pending after this long, another may start in parallel, so that a recovered name is found quickly.
+/// How long a DNS lookup may be pending before a second lookup of the same name may start in parallel. The second lookup gets an
+/// answer quickly if the DNS server has recovered in the meantime.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_THREADS_PER_NAME: usize = 32;
 /// Size limit of the DNS cache. Above it, all names without a running lookup are evicted.
@@ -123,9 +124,11 @@ fn start_lookup(name: &str) -> watch::Receiver<NameState> {
 
 /// Resolves `host:port` to socket addresses.
 ///
-/// Calls for the same name share a pending DNS lookup, and `timeout` counts from the start of that lookup. So during a DNS outage,
-/// only the first call waits the full time. A newly started lookup always gets a short wait ([`HEAD_START`]). If the name has
-/// cached addresses, they are returned when that short wait ends.
+/// Concurrent calls for the same name share one DNS lookup, and `timeout` counts from the start of that lookup. During a DNS
+/// outage, only the first call therefore waits for the whole timeout.
+///
+/// A new lookup is always given a short time to answer ([`HEAD_START`]). If it takes longer and the name has cached addresses,
+/// those are returned instead.
 pub async fn resolve(name: &str, timeout: Duration) -> Resolved {
     if let Ok(address) = name.parse() {
         return Ok(vec![address]);

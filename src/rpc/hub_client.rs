@@ -36,9 +36,10 @@ pub struct HubClient {
 
 /// An open worker session. Dropping either half ends the session.
 pub struct Session {
-    /// A small queue of messages to the controller. It fills up when the controller does not keep up.
+    /// The queue of messages that the worker sends to the controller. It is small, and fills up if the controller reads too slowly.
     pub outbound: mpsc::Sender<WorkerMessage>,
-    /// Messages from the controller, until it ends the session. A broken connection or malformed message gives a final error.
+    /// The stream of messages that the worker receives from the controller. It ends when the controller closes the session. If the
+    /// connection breaks or a message is malformed, the last item is an error.
     pub inbound: BoxStream<'static, Result<ControllerMessage, ApiError>>,
 }
 

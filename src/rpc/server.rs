@@ -40,7 +40,8 @@ pub struct Services {
 
 /// Maximum concurrent streams per connection. A follower forwards the calls of all its clients over one connection.
 const MAX_STREAMS: u32 = 16_384;
-/// Time allowed for a new connection to send the HTTP/2 preface.
+/// Time within which a newly connected client must send the bytes that open an HTTP/2 connection (the preface). A slower client is
+/// disconnected.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for the server's tasks to finish after its connections are aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);

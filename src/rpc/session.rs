@@ -32,8 +32,8 @@ pub struct Hello {
     pub incarnation: Uuid,
     /// The cluster that the worker has joined, if any.
     pub cluster_id: Option<String>,
-    /// The results of attempts that ended without the leader learning of it before this worker restarted. The leader records them
-    /// before it registers the worker again, because it would reject them as outdated afterwards.
+    /// The results of attempts that ended before this worker restarted, and that the leader has not yet received. The leader must
+    /// record them before it registers the restarted worker, because after that it would reject them as outdated.
     pub owed: Vec<AttemptReport>,
     /// Milliseconds since the Unix epoch by the worker's clock: used to convert reported end times, and to warn of a wrong clock.
     pub clock: u64,
@@ -47,8 +47,8 @@ pub struct Report {
     pub attempts: Vec<AttemptReport>,
     /// All of the worker's GPUs, or `None` if they have not changed since the worker registered at the start of this session.
     pub gpus: Option<Vec<Gpu>>,
-    /// Whether the worker runs only attempts that the current leader has assigned to it. A cluster that was restored from a backup
-    /// waits for this confirmation, because the backup may lack attempts that are still running.
+    /// Whether every attempt that runs on the worker was assigned by the current leader. After a restore from a backup, the leader
+    /// waits until this is true, because the worker may still be running attempts that the backup does not know about.
     pub settled: bool,
     /// The reason why the worker is unhealthy and cannot start jobs, such as a full disk.
     pub unwell: Option<String>,
@@ -59,8 +59,9 @@ pub struct Report {
     /// The GPU driver's error, if any. When it is set, the worker's list of GPUs may be incomplete.
     pub gpu_trouble: Option<String>,
     pub confinement: Option<Isolation>,
-    /// The worker's boot id, and the version of its saved list of controllers that may extend its permission to run jobs (its run
-    /// lease). The leader uses both to keep that list up to date. `None` if the worker is too old to support run leases.
+    /// The data that the leader needs to decide which controllers may renew this worker's run lease (its time-limited permission to
+    /// run jobs): the machine's boot id, and which version of that list of controllers the worker has saved. `None` if the worker
+    /// is too old to support run leases.
     pub renewal: Option<RenewalReport>,
     /// Resource usage metrics of running attempts. An attempt is included only when its next update is due.
     pub metrics: BTreeMap<AttemptId, Metrics>,

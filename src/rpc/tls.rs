@@ -151,8 +151,9 @@ impl Tls {
         Ok(Tls(Source::Pinned(verifier, Configs { client, server: None })))
     }
 
-    /// Gives a client that trusts the CA by fingerprint the matching CA certificate from `file`. The client normally gets that
-    /// certificate in the TLS handshake, but older controllers do not send it. Other certificates in the file are ignored.
+    /// Loads the CA certificate from `file` for a client that otherwise knows only the CA's fingerprint. Such a client normally
+    /// receives the certificate in the TLS handshake, but older controllers do not send it. Certificates in the file that match no
+    /// trusted fingerprint are ignored.
     pub(crate) fn preload_pinned(&self, file: &Path) -> anyhow::Result<()> {
         if let Source::Pinned(verifier, _) = &self.0 {
             verifier.learn(&certificates(file)?);

@@ -41,9 +41,9 @@ pub(super) struct StartEstimate {
 impl Reservation {
     /// Reserves the workers on which a waiting job can start soonest. The workers of a multi-node job must share a network.
     ///
-    /// Under the `fair-share` order, the reservation avoids, if it can, the resources of the user's own running attempts that are
-    /// at least as large as the job. Reserving those would only replace one of the user's jobs with another, so a user with large
-    /// jobs could never get a larger share of the cluster.
+    /// Under the `fair-share` order, it first tries to do so without resources that the same user's running attempts hold, if those
+    /// attempts are at least as large as the job. Reserving such resources would only swap one of the user's jobs for another, so
+    /// the user's share of the cluster could never grow.
     pub fn backfill<'a>(cx: &mut Context<'a>, candidate: &Candidate<'a>) -> Option<Self> {
         let is_shared = cx.recent_usage.is_some();
         let from_others = is_shared.then(|| Self::soonest(cx, candidate, Some(candidate.job)));
@@ -52,8 +52,8 @@ impl Reservation {
 
     /// Reserves the workers on which a waiting job can start soonest.
     ///
-    /// Pass the waiting job as `kept` to avoid reserving what its user already holds. The search then ignores the end of any
-    /// running attempt that has the same user and queue and is at least as large as the job.
+    /// `kept` is either `None` or the waiting job itself. In the second case, the search does not count on resources freed by
+    /// running attempts that have the job's user and queue and are at least as large as the job.
     fn soonest<'a>(
         cx: &mut Context<'a>,
         candidate: &Candidate<'a>,
@@ -125,8 +125,8 @@ impl Reservation {
         matches!((self.at, until), (Some(at), Some(until)) if until <= at)
     }
 
-    /// Whether another task can use the given resources on a worker, up to the given end time, without delaying the job for which
-    /// the worker is reserved.
+    /// Whether another task may start on a worker that is reserved for a waiting job. It may if it ends (`until`) before the
+    /// waiting job is due to start, or if it leaves enough resources for that job.
     pub fn permits(&self, slot: Slot, resources: &Resources, until: Option<Timestamp>) -> bool {
         self.estimates.get(&slot).filter(|_| !self.starts_after(until)).is_none_or(|estimate| {
             let mut future = estimate.future.clone();

@@ -68,8 +68,8 @@ pub(super) struct Allocation {
 pub(super) enum Deadline {
     Unknown,
     At(Timestamp),
-    /// The attempt has no fixed end time, but will take at most this long. That is its time limit if it has not started yet, or its
-    /// grace period if it is being stopped.
+    /// The attempt will end within this duration, but the moment from which it counts is not fixed yet. The duration is the time
+    /// limit of an attempt that has not started, or the grace period of one that is being stopped.
     In(Millis),
 }
 
@@ -218,7 +218,8 @@ impl Resources {
         Resources { cpus: request.cpus, memory: request.memory, gpus, share: request.gpu_share() }
     }
 
-    /// Returns the resources that a request takes from one worker, with these GPUs.
+    /// Returns the resources that a job takes on one worker: the given GPUs, and the requested CPUs and memory. A job that asks for
+    /// all of the worker's CPUs or memory gets the worker's totals.
     pub fn on_worker(capacity: &Capacity, request: &NodeRequest, gpus: GpuSet) -> Resources {
         Resources {
             cpus: if request.exclusive { capacity.total_cpus } else { request.cpus },

@@ -81,7 +81,8 @@ impl ClassId {
         ClassId(hasher.finish())
     }
 
-    /// Returns this id plus one. It is the next id to try when two different job classes have the same hash.
+    /// Returns this job class id plus one. Ids are hashes, so two different classes can collide; the second class then tries the
+    /// next id.
     pub fn next(self) -> Self {
         ClassId(self.0.wrapping_add(1))
     }
@@ -158,8 +159,8 @@ impl JobClass {
         self.requirements.required.contains(&worker.name)
     }
 
-    /// Moves the candidates on workers that the job requires to the front, keeping the order otherwise. Returns `None` if a
-    /// required worker is not among the candidates.
+    /// Sorts a list of candidate workers so that those that the job requires by name come first. The order is otherwise unchanged.
+    /// Returns `None` if a required worker is missing from the list.
     pub fn required_first<T>(
         &self,
         state: &State,

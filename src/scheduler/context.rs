@@ -83,8 +83,8 @@ impl<'a> Context<'a> {
         SortKey { over_guarantee, queue_priority, shares, position }
     }
 
-    /// Returns the key that gives a waiting job's place in the scheduling order, with the fair-share part set to zero. The
-    /// scheduler compares it with the keys of preempted jobs, so that a job behind them cannot take the resources that they free.
+    /// Returns a waiting job's sort key in the scheduling order, ignoring fair share. The scheduler compares this key with those of
+    /// preempted jobs: a job that sorts after a preempted job may not take the resources that the preemption frees.
     pub fn priority_key(&self, candidate: &Candidate) -> SortKey {
         SortKey { shares: (0, 0), ..self.sort_key(&candidate.subqueue, candidate.position) }
     }
@@ -136,11 +136,11 @@ impl<'a> Context<'a> {
         if others.count() >= hosts.class.nodes() { avoid } else { &NONE }
     }
 
-    /// Returns the resources of each attempt on a worker, with the time by which they will be free, if known. Includes the tasks
-    /// placed in this scheduling round.
+    /// Returns the resources that each attempt holds on a worker, with the time by which they will be free, if known. Includes the
+    /// tasks placed in this scheduling round.
     ///
-    /// If `except` names a job, omits the attempts from earlier rounds that have the same user and queue and are at least as large
-    /// as that job.
+    /// If `except` is a job, the result leaves out that job's user's attempts in the same queue that are at least as large as the
+    /// job. Tasks placed in this round are never left out.
     pub fn held_on(&self, slot: Slot, except: Option<&Job>) -> Vec<(Option<Timestamp>, Resources)> {
         let now = self.view.now;
         let planned = self.planned.get(&slot).into_iter().flatten();

@@ -16,8 +16,8 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct RecentUsage<'a> {
     state: &'a State,
-    /// The total GPUs, CPUs and memory of all registered workers. Each is multiplied by one millisecond, so that it has the same
-    /// unit as usage.
+    /// The cluster's capacity: the total GPUs, CPUs and memory of all registered workers. It is stored as the usage of those
+    /// resources for one millisecond, so that it has the same type as the usage that is compared with it.
     capacity: ResourceTime,
     queues: BTreeMap<&'a QueueName, QueueUsage<'a>>,
 }
@@ -118,9 +118,9 @@ impl<'a> RecentUsage<'a> {
         *queue.users.entry(user).or_default() += usage;
     }
 
-    /// Reduces past GPU, CPU and memory usage to one comparable number, the dominant share. Divides each usage by the cluster's
-    /// capacity for that resource, and returns the largest result in fixed-point milliseconds. For example, using half of all GPUs
-    /// for 10 ms gives 5 ms.
+    /// Converts past GPU, CPU and memory usage to one comparable number, the dominant share. For each resource, it computes how
+    /// long the whole cluster would take to supply the amount used, and returns the longest of these times in fixed-point
+    /// milliseconds. For example, using half of all GPUs for 10 ms gives 5 ms.
     fn dominant_share(&self, usage: ResourceTime) -> u64 {
         let pairs = [
             (usage.milli_gpus, self.capacity.milli_gpus),

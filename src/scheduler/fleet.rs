@@ -18,8 +18,8 @@ use crate::{
 
 /// Index of a worker in the scheduler's cached list of workers, which is in registration order.
 pub(super) type Slot = usize;
-/// Identifies a group of workers with the same GPUs and labels. The scheduler keeps one forecast of future jobs per group, and uses
-/// it to place tasks where they waste the least GPU capacity.
+/// Identifies a group of workers that have the same GPUs and labels. The `fragmentation` placement rule predicts future jobs
+/// separately for each group, to find where a task wastes the least GPU capacity.
 pub(super) type WorkerType = usize;
 
 #[derive(Debug, Default)]
@@ -32,8 +32,8 @@ pub(super) struct Fleet {
     dropped: usize,
     /// Incremented when a worker's configuration or schedulability changes, but not when only its free capacity does.
     pub config_version: u64,
-    /// Each changed worker's free capacity at the start of this scheduling round. It shows whether a waiting job would have fit if
-    /// the jobs ahead of it had not been placed in this round.
+    /// The free capacity that workers had at the start of this scheduling round, saved for those on which the round has placed
+    /// tasks. It tells whether a waiting job would have fit if the jobs ahead of it had not been placed.
     round_start: BTreeMap<Slot, Capacity>,
     /// The workers' connectivity, health and measured VRAM at the last refresh, kept to detect which workers changed.
     last_view: View,
@@ -57,7 +57,8 @@ pub(super) struct Node {
     allocations: OnceLock<Vec<Allocation>>,
     /// Interconnect scores for choosing the best-connected GPUs on this worker. `None` if its GPU topology is unknown.
     pub rings: Option<Arc<Rings>>,
-    /// The group of workers that have the same GPUs and labels as this one. Used to predict which jobs the worker will get.
+    /// The id of this worker's group: all workers with the same GPUs and labels. The `fragmentation` placement rule predicts future
+    /// jobs for each such group.
     pub worker_type: Option<WorkerType>,
 }
 

@@ -30,10 +30,11 @@ const ROLLOUTS: usize = 16;
 /// Maximum number of sampled jobs that are tried when simulating how a worker fills up. It exceeds the number of jobs that a worker
 /// can hold, because many of them do not fit once the worker is nearly full.
 const ROLLOUT_LEN: usize = 40;
-/// Makes the scheduler prefer fuller workers. The cost of placing a task on a worker includes the GPU capacity left free there,
-/// divided by this number, so a smaller number packs jobs more tightly.
+/// Controls how strongly the scheduler prefers fuller workers; a smaller number packs jobs more tightly. The GPU capacity that a
+/// placement leaves free on a worker is divided by this number and added to the placement's cost.
 ///
-/// Without this term, noise in the estimate of wasted capacity would scatter jobs over empty workers, which multi-GPU jobs need.
+/// Without that cost, noise in the estimates of wasted capacity would scatter jobs over empty workers, leaving none for multi-GPU
+/// jobs.
 const PACKING_DIVISOR: i64 = 16;
 /// Maximum number of cached results of simulating how a worker fills up. A full cache is cleared.
 const MAX_CACHED: usize = 1 << 17;

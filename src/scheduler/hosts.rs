@@ -33,9 +33,9 @@ pub(super) struct Hosts {
     pub class: Arc<JobClass>,
     /// For each worker, the GPUs that meet this job class's requirements, or `None` if the worker cannot run such jobs at all.
     eligible: Vec<Option<GpuSet>>,
-    /// The workers that have enough free capacity, in a heap with the best placement score on top. An entry is (score, worker
-    /// index, the worker's change counter when it was scored). Entries are not removed when a worker changes, but skipped if their
-    /// counter is outdated.
+    /// A heap of the workers that have enough free capacity for this job class, with the best placement score on top. Each entry
+    /// holds the score, the worker's index, and the worker's version (a counter of its changes) when it was scored. When a worker
+    /// changes, its old entry stays in the heap and is later skipped because of its outdated version.
     best: BinaryHeap<Reverse<(Score, Slot, u32)>>,
     /// For each worker, the value of its change counter when its placement score was last computed. The score is recomputed only if
     /// the counter has increased since.
@@ -185,10 +185,10 @@ impl Hosts {
     }
 
     /// Splits a `--nodes any` job, which may use any number of nodes, across workers. Returns the resources to take from each
-    /// worker, or `None` if the job does not fit or is of another kind.
+    /// worker, or `None` if the job does not fit or did not ask for `--nodes any`.
     ///
-    /// The callback maps a worker's current capacity to the capacity to assume, for example with all its jobs ended. It returns
-    /// `None` to exclude the worker.
+    /// The `project` callback lets the caller plan ahead. It receives each worker's current capacity and returns the capacity to
+    /// plan with, such as the capacity once all jobs have ended, or `None` to leave the worker out.
     pub fn spread(
         &self,
         state: &State,

@@ -16,8 +16,7 @@ pub(super) struct Rank(i64);
 /// The key that orders waiting jobs across all queues. The smallest key is scheduled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SortKey {
-    /// False if the job fits into the GPUs that are guaranteed to its queue and still unused, and true otherwise. Jobs that fit are
-    /// scheduled first.
+    /// Whether the job does not fit within the unused part of its queue's guaranteed GPUs. Jobs that do fit (`false`) sort first.
     pub over_guarantee: bool,
     pub queue_priority: Reverse<u32>,
     /// The dominant shares (largest fraction held of any cluster resource) of the job's queue and of its user in that queue. The
@@ -30,10 +29,11 @@ pub(super) struct SortKey {
 /// of the expected remaining run time in milliseconds, so a job that will finish sooner is more urgent.
 pub(super) type Utility = f64;
 
-/// Keeps long jobs from starving under shortest-job-first scheduling. After sixteen hours of waiting, a job is sorted as if it
-/// needed one GPU-hour less. This value is that rate, in thousandths of a GPU-hour per hour.
+/// The rate at which waiting moves a job forward under shortest-job-first scheduling, so that long jobs do not starve. For every
+/// sixteen hours of waiting, a job is sorted as if it needed one GPU-hour less. The unit is thousandths of a GPU-hour per hour of
+/// waiting.
 ///
-/// The rate is the same for all jobs, so the order of jobs that are already waiting does not change over time.
+/// All jobs advance at the same rate, so jobs that are already waiting keep their order.
 const AGE_CREDIT_RATE: u64 = 1000 / 16;
 
 pub(super) fn rank(

@@ -44,8 +44,8 @@ const MIN_RUN_TIME: Millis = Millis(5 * 60_000);
 /// Maximum number of candidate sets of workers to score when deciding where to preempt for a waiting job. The workers whose running
 /// attempts are cheapest to preempt are tried first.
 const MAX_VICTIM_SETS: usize = 8;
-/// Number of further waiting jobs that are considered when scoring a preemption. A preemption may free more resources than the job
-/// that triggers it needs, and scores higher if these jobs can use the rest.
+/// Number of additional waiting jobs that the scheduler looks at when it scores a possible preemption. Preempting for one job may
+/// free more resources than that job needs, and the score is higher if these other jobs can use the rest.
 const LOOKAHEAD: usize = 16;
 
 /// The preemptions that are in progress during one scheduling round.
@@ -53,13 +53,14 @@ const LOOKAHEAD: usize = 16;
 pub(super) struct Preemptions {
     /// Resources that stopping attempts will free, and that are already reserved for specific waiting jobs.
     pub reserved: Vec<Reservation>,
-    /// The place in the scheduling order to which each preempted job will return once it has stopped. Only a waiting job that is
-    /// ahead of all of them may reserve the resources that are being freed.
+    /// The sort keys that the jobs now being preempted will have in the scheduling order once they are requeued. A waiting job may
+    /// reserve the resources that they free only if it sorts before all of them.
     victim_keys: BTreeSet<SortKey>,
-    /// The workers on which a preempted multi-node job has already stopped, each with that job's place in the scheduling order.
-    /// Only jobs ahead of that place may use these workers.
+    /// Workers that were freed by a multi-node job that is still being preempted on its other workers. Each maps to the sort key
+    /// that the preempted job will have in the scheduling order, and only jobs that sort before it may use the worker.
     ///
-    /// The job is not requeued until it has stopped on all its workers, and jobs behind it could otherwise take them meanwhile.
+    /// The preempted job is requeued only once it has stopped everywhere. Until then, lower-ranked jobs could otherwise take its
+    /// workers.
     pub vacated: BTreeMap<Slot, SortKey>,
     /// Groups of equivalent jobs for which this round found nothing to preempt, so that the search is not repeated.
     no_victims: BTreeSet<(ClassId, Option<Subqueue>)>,
@@ -294,8 +295,9 @@ impl Search<'_> {
         victims
     }
 
-    /// Applies `change` to temporary copies of the workers' capacities, with the resources that one attempt holds on each.
-    /// `Capacity::release` simulates preempting the attempt, and `Capacity::allocate` undoes that.
+    /// Simulates preempting one attempt, or undoes that, on temporary copies of the workers' capacities. On each worker, calls
+    /// `change` with the resources that the attempt holds there: pass `Capacity::release` to free them, or `Capacity::allocate` to
+    /// take them again.
     fn adjust(
         &self,
         workers: &mut Capacities,

@@ -88,11 +88,11 @@ fn depth(cx: &Context, id: JobId, job: &Job) -> Option<u64> {
     (depth > 0).then_some(depth)
 }
 
-/// Counts the job's tasks on a worker that are expected to finish soon, because they were just placed or started recently. The
-/// caller queues a fixed number of further tasks on the worker for each of them.
+/// Counts the job's tasks on a worker that were just placed or started recently, and so are expected to finish soon. The caller
+/// queues a fixed number of further tasks on the worker behind each of them.
 ///
-/// `enough` is how many running tasks already have their followers queued. If the job has no more tasks there than that, nothing
-/// needs queueing, so this returns 0 without checking start times.
+/// As a shortcut, returns 0 if the job has at most `enough` tasks running or starting there. The caller passes the number of
+/// running tasks that the already queued tasks suffice for.
 fn fresh_slots(cx: &Context, id: JobId, worker: WorkerId, enough: usize) -> usize {
     let planned = cx.plan.placements.iter().filter(|it| it.task.job == id && !it.prefetch);
     let planned = planned.filter(|it| it.slices[0].worker == worker).count();

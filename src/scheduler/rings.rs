@@ -108,11 +108,11 @@ impl Table {
             .min_by_key(|set| Reverse(self.closeness_after(*set, free, held)))
     }
 
-    /// Scores a choice of GPUs for a job by how little it splits up groups of well-connected GPUs; higher is better. Used to break
-    /// ties between equally fast choices.
+    /// Scores a choice of GPUs for a job by how well it keeps groups of well-connected GPUs together; higher is better. Used to
+    /// break ties between equally fast choices.
     ///
-    /// Adds the connectivity scores of three sets: the chosen GPUs, the GPUs left free, and the GPUs that are free after one job
-    /// has ended. The sum is computed once for each job that could end next, and the results are added.
+    /// For each job that could end next, including the new one, it adds up the connectivity scores of three sets: the chosen GPUs,
+    /// the GPUs that stay free, and the GPUs that will be free once that job has ended.
     fn closeness_after(&self, job: Bits, free: Bits, held: &[Bits]) -> u64 {
         let within =
             |set: Bits| u64::from(self.closeness[set as usize & (self.closeness.len() - 1)]);

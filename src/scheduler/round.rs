@@ -48,8 +48,9 @@ pub(super) struct Waits {
     pub jobs: BTreeMap<JobId, WaitReason>,
 }
 
-/// The properties that decide whether a task can be placed: its requirements and time limit and, if any advance reservation
-/// exists, its queue and user. Once one task fails to fit, the round skips all tasks with the same properties.
+/// Identifies tasks that fit on exactly the same workers, so that once one of them does not fit, the scheduling round can skip the
+/// others. It holds the task's requirements and time limit. If any workers are reserved for specific users, it also holds the
+/// task's queue and user.
 type FitKey = (ClassId, Option<Millis>, Option<Owner>);
 
 /// The result of trying to schedule one job.
@@ -57,8 +58,8 @@ enum Progress {
     /// The scheduler placed one of the job's tasks, and must now choose the next job again, because the placement may have changed
     /// the fair-share order.
     Again,
-    /// The scheduler has finished with this job for the round. The value is `None` if all the job's tasks were placed. Otherwise it
-    /// is why the rest must wait, a reason that does not block other jobs.
+    /// The scheduler has finished with this job for the current round. Holds `None` if all the job's tasks were placed. Otherwise
+    /// holds the reason why the remaining tasks must wait. That reason applies only to this job, so later jobs are still tried.
     Done(Option<WaitReason>),
     /// The job cannot be placed. Neither can later jobs with the same queue, user, requirements and time limit.
     Blocked(WaitReason),

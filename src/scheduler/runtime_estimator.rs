@@ -11,19 +11,19 @@ const LEVELS: usize = 48;
 /// Number of job size classes, by powers of two: up to 1 GPU, up to 2, up to 4, and so on.
 const SIZES: usize = 20;
 const FIRST_LEVEL: Millis = Millis(600_000);
-/// Weight of the default run-time distribution, which gives estimates before real jobs have run. Each bucket of the run-time
-/// histogram starts as if this many jobs had reached it, so real jobs soon outweigh the default.
+/// How much the built-in default run times count against observed ones, as a number of jobs. Each bucket of the run-time histogram
+/// starts with this many imaginary jobs. They provide estimates before any real job has run, and real jobs soon outweigh them.
 const PRIOR_JOBS: f64 = 6.0;
 /// In the default run-time distribution, the probability that a job which reaches a histogram bucket finishes within it. Two
 /// buckets span a doubling of the run time, so about half of all jobs finish before their run time has doubled.
 const PRIOR_END_RATE: f64 = 0.3;
-/// Run-time estimates for jobs of one GPU count also use the statistics of all jobs, in case there are few samples. Those overall
-/// statistics get the weight of this many finished jobs.
+/// How much the run times of all jobs count when estimating the run time of jobs with a given GPU count. They count as this many
+/// finished jobs, so they matter only while few jobs with that GPU count have finished.
 const GLOBAL_WEIGHT: f64 = 3.0;
 /// Jobs of one user and size that are submitted at most this far apart count as one parameter sweep.
 const SWEEP_GAP: Millis = Millis(10 * 60_000);
-/// Run-time estimates for the jobs of one parameter sweep also use the statistics of all jobs with a similar GPU count, in case the
-/// sweep has few samples. Those wider statistics get the weight of this many finished jobs.
+/// How much the run times of all jobs with a similar GPU count affect the estimate for one parameter sweep. They count as this many
+/// finished jobs, so they matter only while few of the sweep's own jobs have finished.
 const SIZE_WEIGHT: f64 = 4.0;
 
 /// Predicts a job's remaining run time from how long it has already run, using histograms of past run times.
@@ -210,9 +210,9 @@ fn add_sample(levels: &mut Levels, run_time: Millis, ended: bool) {
     levels[level_of(run_time)].ended += f64::from(u8::from(ended));
 }
 
-/// Returns the weighted sum of two run-time histograms, from bucket `level` on. `own` covers the most similar jobs, and counts in
-/// full. `others` covers a larger set of jobs, and is scaled to count as `weight` finished jobs, so it matters only while `own` has
-/// few samples.
+/// Combines two run-time histograms by adding them bucket by bucket, starting at the bucket with index `level`. `own` describes the
+/// jobs most similar to the one being estimated. `others` describes a wider set of jobs, and is first scaled to a total of `weight`
+/// finished jobs, so that it matters only while `own` has few samples.
 fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Iterator<Item = Level> {
     let ended: f64 = others[level..].iter().map(|it| it.ended).sum();
     let part = weight / ended;
@@ -222,11 +222,13 @@ fn blend(own: &Levels, others: &Levels, weight: f64, level: usize) -> impl Itera
     })
 }
 
-/// Estimates the remaining run time of a job, given the histogram bucket (`level`) that holds its run time so far.
+/// Estimates a job's remaining run time. `level` is the index of the histogram bucket that contains its run time so far.
 ///
-/// Uses the run-time histogram of the most similar jobs (`own`), plus that of a larger set of jobs (`others`) scaled to count as
-/// `weight` finished jobs. For each range of buckets that starts at `level`, computes the run time spent per job that finished in
-/// the range. The estimate is the smallest of these values (the inverse of the Gittins index).
+/// The estimate uses the run-time histogram of the most similar jobs (`own`). The histogram of a wider set of jobs (`others`) is
+/// added to it, scaled to a total of `weight` finished jobs.
+///
+/// For each later bucket, it divides the time that jobs spent between `level` and the end of that bucket by the number of jobs that
+/// finished in that range. The smallest quotient is the estimate (the inverse of the Gittins index).
 fn expected(own: &Levels, others: &Levels, weight: f64, level: usize) -> Millis {
     let mut sum = Level::default();
     let mut min = f64::INFINITY;

@@ -25,7 +25,7 @@ pub(super) struct Subqueue {
     pub limit: Option<Millis>,
 }
 
-/// Identifies the queue and the user that a waiting job belongs to. It is an index into the list of such pairs in `Subqueues`.
+/// A small id for one (queue, user) pair that waiting jobs belong to. It is the pair's index in a list that `Subqueues` keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Owner(u32);
 

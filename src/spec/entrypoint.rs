@@ -42,7 +42,7 @@ struct Token<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     Literal,
-    /// A word with `$NAME` or a command substitution in double quotes.
+    /// A shell word whose variables (`$NAME`) or command substitutions are inside double quotes.
     QuotedExpansion,
     /// A word that needs a shell to expand it: an unquoted variable, command substitution or `~`. Wildcards do not count, because
     /// job files for DRIGS 0.2 rely on patterns reaching the program unexpanded.
@@ -175,8 +175,8 @@ impl<'a> Entrypoint<'a> {
         (!["done", "fi", "esac", "}"].contains(&command[0].text)).then_some(last.end)
     }
 
-    /// Returns the end offset of each `a && b` list that more commands follow. These lists need an explicit status check, because
-    /// `set -e` does not stop the script when `a` fails.
+    /// Finds each `a && b` command chain in the script that is followed by more commands, and returns the byte offset of its end.
+    /// An exit status check must be inserted there, because `set -e` does not stop a script when `a` fails.
     fn unchecked_list_ends(&self) -> Vec<usize> {
         let is_simple = |list: &&[Token<'_>]| {
             list.first().is_some_and(|first| !COMPOUND.contains(&first.text))
@@ -213,8 +213,8 @@ impl Token<'_> {
     }
 }
 
-/// Returns whether a word uses `$` only as in `${lower_case}`. Configuration libraries such as Hydra resolve that syntax
-/// themselves, so it needs no shell.
+/// Whether a word contains `$`, but only in references that start with a lowercase letter, such as `${model.name}`. Configuration
+/// libraries such as Hydra resolve those themselves, so the word needs no shell to expand it.
 fn is_config_interpolation(word: &str) -> bool {
     let is_key =
         |rest: &str| rest.strip_prefix('{').is_some_and(|key| key.starts_with(char::is_lowercase));

@@ -14,8 +14,9 @@ use crate::raft::NodeId;
 pub struct Claims(Arc<Mutex<BTreeMap<NodeId, (u64, u64)>>>);
 
 impl Claims {
-    /// Records a vote request. Returns false if a different process has already requested a vote with the same controller ID and
-    /// term. A restarted controller is not affected, because it always uses a later term.
+    /// Records which process requested a vote. Returns false if a different process has already requested one with the same
+    /// controller ID in the same Raft term. A controller that merely restarted is not rejected, because it always asks in a later
+    /// term.
     pub fn admit(&self, candidate: NodeId, term: u64, incarnation: u64) -> bool {
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let claim = claims.entry(candidate).or_insert((term, incarnation));

@@ -78,8 +78,8 @@ pub struct Peer {
     id: NodeId,
     client: PeerClient<GrpcChannel>,
     network: Network,
-    /// The peer's address, kept to detect that the peer has moved: if the cluster membership lists a different one, this connection
-    /// reconnects there. `None` for a connection that must never switch addresses.
+    /// The address that this connection uses. If the cluster membership later lists a different address for the peer, the
+    /// connection switches to that one. `None` if the connection must never switch.
     tracked_address: Option<String>,
     /// Number of consecutive failed requests, used for backoff.
     failures: u32,

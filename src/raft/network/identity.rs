@@ -63,11 +63,11 @@ impl Identity {
     }
 }
 
-/// Compares the cluster ID in a request's headers with this controller's cluster ID, `own`. Returns their relation, and the
-/// caller's ID.
+/// Compares the calling controller's cluster ID, from the request's headers, with this controller's cluster ID (`own`). Returns how
+/// the two are related, and the caller's cluster ID.
 ///
-/// `drigs cluster recover` gives a cluster a new ID. So besides being equal or unrelated, the caller's ID can be from before or
-/// after a recovery of the same cluster.
+/// The IDs can be equal or unrelated. One can also be a successor of the other, because `drigs cluster recover` gives a cluster a
+/// new ID.
 pub fn relation<'a>(
     metadata: &'a MetadataMap,
     own: Option<&str>,

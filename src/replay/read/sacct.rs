@@ -16,17 +16,19 @@ use crate::{
     },
 };
 
-/// The command that writes a trace, for error messages.
+/// The `sacct` command whose output this module can read. Error messages suggest it to the user.
 pub(super) const COMMAND: &str = "sacct --allusers --allocations --parsable2 --starttime now-30days \
     --format JobID,User,Partition,Submit,Eligible,Start,ElapsedRaw,Timelimit,AllocTRES";
 
-/// The alternative columns for each value that a job needs.
+/// The `sacct` columns that a trace must have. Each entry is a column's usual name, with the lowercase names of all columns that
+/// can supply its value.
 const REQUIRED: [(&str, &[&str]); 3] = [
     ("Submit", &["submit"]),
     ("ElapsedRaw", &["elapsedraw", "elapsed", "end"]),
     ("AllocTRES", &["alloctres", "reqtres", "alloccpus", "ncpus", "reqcpus"]),
 ];
-/// Limit for any count, so that products cannot overflow.
+/// Largest count, such as a number of CPUs or nodes, that is accepted from `sacct` output. The limit keeps the product of two
+/// counts from overflowing.
 const MAX_COUNT: u64 = 1 << 24;
 
 /// A job's resources over all of its nodes.
@@ -216,7 +218,7 @@ fn time(row: &Row<'_>, name: &str) -> Result<Option<Timestamp>, ReadError> {
     }
 }
 
-/// Returns the first of the columns that is not empty.
+/// Returns the row's first non-empty value among the named columns, or an empty string if there is none.
 fn first_text<'a>(row: &'a Row<'_>, names: &[&str]) -> &'a str {
     names.iter().map(|name| row.text(name)).find(|text| !text.is_empty()).unwrap_or_default()
 }

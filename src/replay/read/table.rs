@@ -16,7 +16,8 @@ pub(super) struct Table<'a> {
     pub names: Vec<String>,
     header_line: u64,
     delimiter: u8,
-    /// Whether a quoted field can contain the delimiter and line breaks.
+    /// Whether double quotes are CSV syntax, so that a quoted field can contain delimiters and line breaks. If false, they are
+    /// ordinary characters.
     quoting: bool,
     /// The text below the header.
     body: &'a str,
@@ -35,7 +36,8 @@ fn records(text: &str, delimiter: u8, quoting: bool) -> csv::StringRecordsIntoIt
     builder.quoting(quoting).from_reader(text.as_bytes()).into_records()
 }
 
-/// Removes the quotes that the CSV reader keeps when a space follows the delimiter.
+/// Removes the double quotes around a CSV field. The CSV reader leaves them in place if a space comes before the opening quote, as
+/// in `a, "b"`.
 fn unquoted(field: &str) -> &str {
     field.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(field)
 }
@@ -73,7 +75,8 @@ impl<'a> Table<'a> {
         self.names.iter().any(|name| name == column)
     }
 
-    /// Returns the table with quotes as ordinary characters if its delimiter is `delimiter`.
+    /// Returns a copy of this CSV table in which quotes are ordinary characters if the table's columns are separated by
+    /// `delimiter`. With any other separator, the copy treats quotes as CSV syntax.
     pub fn without_quoting(&self, delimiter: u8) -> Table<'a> {
         Table { quoting: self.delimiter != delimiter, ..self.clone() }
     }

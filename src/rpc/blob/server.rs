@@ -34,7 +34,7 @@ pub trait AdmitBlobs: Send + Sync + 'static {
 }
 
 pub type PeerHandler = Box<dyn Fn(PeerRequest) -> Answer<Response> + Send + Sync>;
-/// Decodes and handles one request.
+/// A function that decodes the body of one blob storage request and handles the request.
 type Handler = Box<dyn Fn(Bytes) -> Result<Answer<Response>, ApiError> + Send + Sync>;
 type Authenticate = Arc<dyn Fn(Credentials) -> Answer<Handler> + Send + Sync>;
 

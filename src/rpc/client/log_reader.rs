@@ -23,8 +23,8 @@ pub(super) struct LogReader {
     connection: Connection,
     chunks: Frames,
     opened_at: Instant,
-    /// Whether any job output has arrived since the log stream was last opened. If so, the retry timeout starts afresh when the
-    /// stream breaks.
+    /// Whether any job output has arrived since the log stream was last opened. If so, and the stream then breaks, the client again
+    /// gets its full timeout for reconnecting.
     received: bool,
     retries: Retries,
     /// When to refresh the list of controller addresses next. A long log stream can outlive all the controllers known at its

@@ -44,10 +44,10 @@ pub(super) struct Route {
 struct Search {
     names: Vec<String>,
     turn: usize,
-    /// Number of controller host names tried since the last response.
+    /// Number of controller host names that the client has tried since any controller last responded.
     tried: usize,
-    /// When the controller that was tried last responded most recently, or `None` if it never did. If it did respond, the count of
-    /// controllers tried is reset when the client next fails over.
+    /// The time of the latest response from the controller that the client tried last, or `None` if that controller never
+    /// responded. At the next failover, a time here resets the count of controllers that were tried without success.
     last_response: Arc<Mutex<Option<Instant>>>,
     name: String,
     addresses: VecDeque<SocketAddr>,

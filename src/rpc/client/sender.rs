@@ -30,7 +30,8 @@ pub(super) struct Sender {
     pub(super) route: Route,
     pub(super) bearer: Option<MetadataValue<Ascii>>,
     pub(super) deadline: Duration,
-    /// Whether a controller uses this client to forward another client's calls. Retries are then left to the original client.
+    /// Whether this client belongs to a controller that forwards its own clients' calls to another controller. If so, this client
+    /// does not retry failed calls.
     pub(super) forwarding: bool,
     /// A callback that runs once, the first time that a call is slow to get a response.
     pub(super) listener: Mutex<Option<Listener>>,
@@ -52,16 +53,16 @@ pub(super) struct Outgoing {
 }
 
 pub(super) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
-/// Time added to the deadline of API calls for which the leader must first contact the other controllers. Nothing is added if the
-/// user chose a timeout shorter than the default.
+/// Extra time allowed for API calls that are slow because the leader must contact the other controllers before it answers. It is
+/// added to the client's timeout, unless the user chose a timeout shorter than the default.
 const SLOW_CALL_TIME: Duration = Duration::from_secs(4);
 /// Margin added to the gRPC timeout that is sent to the server, so that the client times out before the server does.
 const SERVER_GRACE: Duration = Duration::from_millis(100);
 /// Time without any response from a controller after which a pending call is also sent to the next controller. For a long poll or
 /// other slow call, the call's expected duration is added.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
-/// Delay before a call is sent to the next controller after a failure. It applies when the call is already pending on several
-/// controllers: the one tried last has failed, and the others have not answered yet.
+/// Delay before a call is sent to one more controller, after the controller that was tried last has failed while earlier tries of
+/// the same call are still waiting for an answer.
 const HEDGE_DELAY_AFTER_FAILURE: Duration = Duration::from_millis(50);
 /// Time without a response after which a call is reported as slow.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
@@ -227,7 +228,8 @@ impl Sender {
         }
     }
 
-    /// Decides whether a failed try can be retried, and abandons `connection` if another controller should be used.
+    /// Classifies the error of a request to one controller, to decide whether the call is retried. If the controller is unreachable
+    /// or unavailable, also drops `connection`, so that the next try goes to another controller.
     pub(super) fn classify(&self, connection: &Connection, status: &Status) -> TryError {
         let error = match convert::from_status(status) {
             Failure::Answered(error) => error,
@@ -253,7 +255,8 @@ impl Sender {
     }
 }
 
-/// Makes the gRPC request. Returns when a stream has opened, or when a unary response is complete.
+/// Sends one gRPC request to a controller. For a streaming call, returns as soon as the response stream is open. For a unary call,
+/// returns once the whole response has arrived.
 async fn invoke(
     mut stub: Stub,
     method: Method,

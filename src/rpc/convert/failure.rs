@@ -13,8 +13,8 @@ use crate::rpc::{
 /// Header that marks an error as coming from a controller. The status code alone cannot show that, because gRPC libraries use the
 /// same codes for broken connections.
 const KIND_HEADER: &str = "drigs-error";
-/// Name of the gRPC header that tells where in the Raft log a rejected request was committed. It is set only if the state machine
-/// rejected the request, and holds the entry's index, its term and the leader's ID.
+/// Name of the gRPC header that gives the Raft log position of a failed request. It is set only if the request was committed to the
+/// log and the state machine then rejected it. The value holds the log entry's index, its term and the leader's ID.
 const POSITION_HEADER: &str = "drigs-at";
 /// Header with the retry delay in milliseconds, as read by gRPC's built-in retries (gRFC A6).
 const PUSHBACK_HEADER: &str = "grpc-retry-pushback-ms";

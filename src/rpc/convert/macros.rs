@@ -5,8 +5,9 @@
 //! Adding `where check` validates the decoded value with the function `check` (see `checks.rs`). Fields are decoded in the order
 //! listed. Omitting a field of either type is a compile error.
 
-/// Implements the protobuf conversion trait `Wire` from an encoding and a decoding expression. Also implements it for the
-/// `Option` in which prost wraps a required field.
+/// Implements `Wire`, the trait that converts a Rust type to and from protobuf, from one expression that encodes and one that
+/// decodes. Also implements it for an `Option` of the protobuf type, because prost generates an `Option` even for a required
+/// message field.
 macro_rules! convert {
     (
         $model:ty, $proto:ty,

@@ -33,8 +33,9 @@ message!(Standing <=> Standing {
     memory_gib_hours: memory_gib_ms,
 });
 
-/// Encodes the scheduling policy's job order. `fair-share` is sent as `drf` (dominant resource fairness), the closest order that
-/// older clients know. Newer clients tell the two apart by a separate flag in the policy message.
+/// Encodes the order in which the scheduling policy starts jobs. Older clients do not know `fair-share`, so it is sent as the
+/// closest order that they know, `drf` (dominant resource fairness). A separate flag in the policy message tells newer clients that
+/// it is really `fair-share`.
 fn encode_order(order: QueueOrder) -> proto::QueueOrder {
     match order {
         QueueOrder::Fifo => proto::QueueOrder::Fifo,

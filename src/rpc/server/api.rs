@@ -23,8 +23,8 @@ struct ApiService {
     clients: Arc<dyn Admit>,
     forwarded: Arc<dyn Admit>,
     calls: Arc<Semaphore>,
-    /// Limits the number of concurrent long polls and streams. They are cheap but stay open, so they are counted apart from
-    /// ordinary calls, which they would otherwise crowd out.
+    /// Limits the number of concurrent long polls and streaming calls. Such calls are cheap but stay open for a long time. They
+    /// have their own limit, so that they cannot use up the limit for ordinary calls.
     long_calls: Arc<Semaphore>,
 }
 

@@ -37,8 +37,9 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Length of the HTTP/2 connection preface (RFC 9113, 3.4). After the preface, keepalive pings detect dead peers.
 const PREFACE_BYTES: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
 
-/// Returns a stream of the connections that `listener` accepts. At shutdown, closes the listener and then cancels the token
-/// `closed` to tell the caller. Clients that do not begin HTTP/2 within `timeout` are disconnected.
+/// Returns a stream of the connections that `listener` accepts. A client that does not start speaking HTTP/2 within `timeout` is
+/// disconnected. At shutdown, the stream closes the listener, and signals this to the caller by triggering the cancellation token
+/// `closed`.
 pub(crate) fn accept(
     listener: TcpListener,
     tls: Option<Tls>,

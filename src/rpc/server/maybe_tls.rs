@@ -29,13 +29,13 @@ pub enum Trust {
 
 pub struct MaybeTlsStream {
     state: State,
-    /// Whether to close a plaintext connection when TLS is configured.
+    /// Whether to close the connection if the server is configured for TLS but the client sends plaintext.
     strict: bool,
     trust: Arc<OnceLock<Trust>>,
 }
 
 enum State {
-    /// Waiting for the first byte, which shows whether the client uses TLS.
+    /// The server is waiting for the client's first byte, which shows whether the client uses TLS.
     Detecting(TcpStream, Arc<ServerConfig>),
     Handshaking(Box<Accept<TcpStream>>),
     Open(Box<dyn Duplex>),

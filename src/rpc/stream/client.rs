@@ -20,9 +20,11 @@ use crate::rpc::{
     transport::FORWARDED_HEADER,
 };
 
-/// If a controller has not acknowledged a request after this time, the next controller is tried as well.
+/// How long the client waits for a controller to acknowledge a request to open a stream, before it also sends the request to the
+/// next controller.
 const HEDGE_DELAY: Duration = Duration::from_millis(700);
-/// First pause after all controllers have failed. It is short because a job's nodes start within milliseconds of each other.
+/// Initial delay before the client tries again to open a stream, after all controllers have failed to open it. It is short because
+/// the target node may just be starting, and a job's nodes start within milliseconds of each other.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Time allowed for a controller to connect the stream to the worker after it has acknowledged the request. Longer than the
@@ -90,10 +92,11 @@ impl Opener {
         }
     }
 
-    /// Finds a controller that responds to the request to open a stream, and returns its address and gRPC call.
+    /// Sends the request to open a stream to one controller after another, and returns the address and gRPC call of the first that
+    /// responds. The next controller is called as soon as the previous one fails or is slow, and unanswered calls are cancelled at
+    /// the end.
     ///
-    /// Calls the addresses in `untried` in order, starting the next call when one fails or is slow. Once a controller responds,
-    /// cancels the calls that are still pending. Only their addresses, and those not called yet, stay in `untried`.
+    /// `untried` lists the addresses to call, in order. Those that failed or responded are removed from it.
     async fn first_to_respond(
         &self,
         untried: &mut VecDeque<String>,

@@ -33,8 +33,8 @@ pub(super) struct Call {
     pub peer: String,
 }
 
-/// The error for an aborted byte stream whose peer did not end the gRPC call in time. The caller must close the connection, which
-/// frees the data that is still waiting to be sent.
+/// Error: a byte stream was aborted, but the other side did not end the gRPC call in time. The caller must close the connection, to
+/// free the data that is still waiting to be sent.
 pub(super) struct Stalled;
 
 /// Maximum size of a gRPC message of the stream service: a full data frame and its header.

@@ -22,7 +22,7 @@ use crate::rpc::{
 /// Relays byte streams between clients and workers. Every gRPC call is authenticated before its messages are read.
 #[tonic::async_trait]
 pub trait StreamHandler: Send + Sync + 'static {
-    /// An authenticated caller.
+    /// The identity of the client, worker or controller that made a gRPC call, as established by authentication.
     type Principal: Send;
 
     async fn admit_client(&self, credentials: Credentials) -> Result<Self::Principal, ApiError>;

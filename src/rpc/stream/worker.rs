@@ -18,7 +18,8 @@ use crate::rpc::{
 /// A controller's request that this worker open a byte stream to one of its jobs.
 pub struct ReceivedOffer {
     pub id: u64,
-    /// What the client wants to connect to, or `None` if this version of the worker does not understand the request.
+    /// The request for a byte stream, which says what the client wants to connect to in a job. `None` if this version of the worker
+    /// does not understand the request.
     pub request: Option<StreamRequest>,
 }
 

@@ -282,7 +282,8 @@ impl Waiting<'_> {
         class
     }
 
-    /// Lists the attempts that use the resources this job needs, earliest deadline first.
+    /// Returns lines for `drigs explain` that list the attempts holding resources that the waiting job needs. The attempts that
+    /// must end soonest come first.
     fn holders(&self) -> Vec<String> {
         let (state, now) = (self.state, self.now);
         let wants_gpus = self.job.spec.request.gpus.count > 0;
