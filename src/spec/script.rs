@@ -32,8 +32,8 @@ pub fn read_script(
     read_script_with(file, text, args, environment, &mut |words, _| words)
 }
 
-/// Like [`read_script`], for a caller that handles some `#SBATCH` options itself. `select` gets the words of each `#SBATCH` line, and
-/// returns those that are to be translated here.
+/// Parses a job script like [`read_script`], but lets the caller handle some `#SBATCH` options itself. The callback `select`
+/// receives the words of each `#SBATCH` line, and returns the words that this function should still translate to DRIGS flags.
 pub fn read_script_with(
     file: &str,
     text: &str,

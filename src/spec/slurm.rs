@@ -40,8 +40,8 @@ const SUPPORTED: [&str; 20] = [
     "SLURM_RESTART_COUNT",
     "SLURM_SUBMIT_DIR",
 ];
-/// The name of Slurm's task count variable, which DRIGS sets only for scripts that read it. If `SLURM_NTASKS` is set, PyTorch
-/// Lightning assumes that `srun` started one process per GPU and starts none itself.
+/// The name of Slurm's task count variable. DRIGS sets it only for scripts that read it, because PyTorch Lightning takes it as a
+/// sign that `srun` has started one process per GPU, and then starts no processes itself.
 const TASKS: &str = "SLURM_NTASKS";
 
 /// Advice for scripts that use Slurm variables which DRIGS does not set. `SLURM_JOBID` is left unset because it makes Open MPI

@@ -22,7 +22,8 @@ pub struct Gpus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Nodes {
     Count(u32),
-    /// The scheduler chooses the number of nodes. It may use any nodes that have free GPUs and can reach each other.
+    /// The job requests no fixed number of nodes. The scheduler may spread it over any nodes that have free GPUs and can reach each
+    /// other.
     Any,
 }
 
@@ -325,7 +326,7 @@ pub enum Begin {
     In(Millis),
     At(Timestamp),
     Local(civil::DateTime),
-    /// The next occurrence of this local time of day.
+    /// The job may begin the next time that the local clock shows this time of day.
     Next(civil::Time),
 }
 

@@ -24,9 +24,11 @@ pub struct Batch {
 pub enum Command {
     // Requests from users.
     SubmitJob(Box<SubmitJob>),
-    /// Submits a job whose files are in the blob store. The leader checks that the files exist before it proposes this command, and
-    /// records the store's garbage collection count in `gc_epoch`. If the count has changed when the command is applied, the files
-    /// may be gone, so the submission is rejected.
+    /// Submits a job whose files are in the blob store.
+    ///
+    /// Before proposing this command, the leader checks that the files exist, and stores in `gc_epoch` how many garbage collections
+    /// the blob store has started. If another one starts before the command is applied, it may delete the files, so the job is
+    /// rejected.
     SubmitJobWithFiles {
         submission: Box<SubmitJob>,
         gc_epoch: u64,
@@ -110,8 +112,8 @@ pub enum Command {
         worker: WorkerId,
         epoch: Epoch,
     },
-    /// Sets which controllers may extend a worker's time-limited permission to run jobs (its run lease). Each such list has a
-    /// version number, and `confirmed` is the latest version that the worker has reported saving.
+    /// Sets the list of controllers that may renew a worker's run lease (its time-limited permission to run jobs). The list is
+    /// versioned; `confirmed` is the newest version that the worker has reported saving to its disk.
     SetRenewers {
         worker: WorkerId,
         controllers: BTreeSet<u64>,
@@ -326,8 +328,9 @@ pub const FEATURE_LEVEL: u32 = 11;
 pub(super) const RULES: u32 = 3;
 /// First feature level with distributed jobs.
 pub(super) const GANGS: u32 = 4;
-/// First feature level that records who caused an out-of-memory failure. If the job did, it can be retried with more VRAM. If
-/// other processes did, the failure does not count against the job's retry limit.
+/// First feature level (state machine version) that records whether a job or other processes caused an out-of-memory failure. A job
+/// that caused it can be retried with more VRAM. If other processes caused it, the failure does not count against the job's retry
+/// limit.
 pub(super) const OOM_CAUSES: u32 = 5;
 /// First feature level with checkpoint signals, file uploads and [`Command::VacateWorker`].
 pub(super) const CHECKPOINT_SIGNALS: u32 = 5;
@@ -341,8 +344,9 @@ pub(super) const LOG_TAILS: u32 = 7;
 pub(super) const CONTAINER_OPTIONS: u32 = 7;
 /// First feature level at which idempotency keys are scoped to a user.
 pub(super) const PER_USER_KEYS: u32 = 7;
-/// First feature level at which new jobs still number their attempts from 1 after a restore or disaster recovery. At earlier
-/// levels, new jobs skip a range of attempt numbers, as the existing jobs must do to avoid reusing the numbers of lost attempts.
+/// First feature level (state machine version) at which jobs submitted after a restore or disaster recovery number their attempts
+/// from 1. At earlier levels, all jobs skip a range of attempt numbers, although only older jobs can have lost attempts whose
+/// numbers must not be reused.
 pub(super) const ATTEMPTS_FROM_ONE: u32 = 7;
 /// First feature level at which a task's count of cluster-caused failures is reset once an attempt has run for ten minutes.
 /// Otherwise a long job that outlives many machines would run out of retries.

@@ -148,8 +148,8 @@ impl State {
         }
     }
 
-    /// Sums the resources of the attempts placed on a worker since it last registered, to check that they fit its capacity. Older
-    /// attempts are excluded, because the worker may have registered again with less capacity than they hold.
+    /// Sums the resources of the attempts that were placed on a worker after its latest registration. The sum must fit the worker's
+    /// capacity. Earlier attempts need not fit, because the worker may have had more capacity when they were placed.
     fn allocated_since_registration(&self, id: WorkerId, worker: &Worker) -> Used {
         let mut added = Used::default();
         let attempts = self.attempts_on(id).filter_map(|attempt| self.live_attempt(attempt));

@@ -50,7 +50,7 @@ pub struct State {
 /// Cluster-wide counters, settings and the state's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// The highest job id in use: that of the most recently submitted job, or of its last numbered task.
+    /// The highest job id assigned so far. This can exceed the number of jobs, because an array can take one job id per task.
     pub jobs_submitted: u64,
     pub workers_registered: u64,
     /// Total number of successful tasks. Exported as a metric, like the failed and cancelled totals.
@@ -83,12 +83,12 @@ pub struct Counters {
     pub skipped_jobs: IndexSet,
     #[serde(default, skip_serializing_if = "is_default")]
     pub rules: Rules,
-    /// Number of garbage collections that have started in the blob store. Used to detect a collection that starts after an upload's
-    /// data was verified but before the upload is committed. It may have deleted the data, so the upload is rejected.
+    /// Number of garbage collections that the blob store has started. An upload is rejected if this number changes between the
+    /// check that its data exists and its commit, because the collection may have deleted the data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gc_epoch: u64,
-    /// The last version number given to a list of lease-renewing controllers. Each worker has such a list, which names the
-    /// controllers that may extend its time-limited permission to run jobs.
+    /// Counter from which new versions of the workers' lists of lease renewers are numbered. Such a list names the controllers that
+    /// may renew a worker's run lease (its time-limited permission to run jobs).
     #[serde(default, skip_serializing_if = "is_default")]
     pub renewal_version: u64,
     /// The time of the last recovery or restore, at which the retention periods of all uploads restart. Otherwise the data in an
@@ -101,7 +101,8 @@ pub struct Counters {
     /// The sequence number of the newest notification.
     #[serde(default, skip_serializing_if = "is_default")]
     pub notifications: u64,
-    /// Number of job ids that were given to array tasks instead of jobs.
+    /// Number of job ids that identify a task of a job array rather than a job. Needed to derive the number of submitted jobs from
+    /// the highest job id.
     #[serde(default, skip_serializing_if = "is_default")]
     pub task_numbers: u64,
 }

@@ -64,8 +64,8 @@ impl State {
         targets.into_iter().filter_map(|target| self.route_to(target, user)).collect()
     }
 
-    /// Resolves `target`, a mail address or the name of a webhook or mail server, to where the notification is sent. Returns `None`
-    /// if `user` may not notify it.
+    /// Finds the webhook or mail server, and any recipient address, through which to notify `target`. The target is a mail address,
+    /// or the name of a webhook or mail server. Returns `None` if `user` may not send notifications to it.
     fn route_to(&self, target: &str, user: &UserName) -> Option<Route> {
         let (name, destination) = self
             .open_destinations(user)

@@ -45,8 +45,8 @@ impl State {
         self.shares.insert(key, PastUsage { at: now, usage });
     }
 
-    /// Brings all recorded usage up to the current time, using the old fair-share half-life. Call it before the half-life changes
-    /// to `new`, so that the new rate of decay applies only from now on.
+    /// Prepares for a change of the half-life with which past fair-share usage decays. Decays all recorded usage up to now with the
+    /// old half-life, so that the `new` one applies only to the time after the change.
     pub(super) fn prepare_half_life(&mut self, new: HalfLife) {
         let (old, now) = (self.policy().half_life(), self.counters.now);
         if new == old {

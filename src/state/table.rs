@@ -1,9 +1,9 @@
 use std::{borrow::Borrow, collections::BTreeMap, ops::RangeBounds};
 
-/// An ordered map that tracks its changed rows, so that the store writes exactly those.
+/// An ordered map that remembers which rows have changed, so that only those are written to the database.
 ///
-/// Values are boxed by default, because a B-tree filled in key order leaves half its slots empty. To store small values inline,
-/// set the storage type `S` to the value type `V`.
+/// `S` is the type in which each value is stored. It defaults to a `Box`, which saves memory because half of a B-tree's slots stay
+/// empty when it is filled in key order. For small values, use the value type `V` itself.
 #[derive(Clone, Debug)]
 pub struct Table<K, V, S = Box<V>> {
     rows: BTreeMap<K, S>,

@@ -134,7 +134,7 @@ impl State {
         }
     }
 
-    /// Returns the GPUs that an attempt holds on one worker, in thousandths of a GPU.
+    /// Returns how many GPUs an attempt holds on one worker, in thousandths: 1000 per whole GPU, and less for a shared one.
     pub(super) fn milli_gpus(&self, slice: &Slice) -> u64 {
         slice.gpus.iter().map(|grant| self.part_of_gpu(slice.worker, grant)).sum()
     }
@@ -163,9 +163,10 @@ impl Groups {
     }
 }
 
-/// Returns an attempt's resources on each worker, with the start and end of the period for which they are charged. For an attempt
-/// with GPUs, the period begins at placement. For any other, it begins when the attempt starts, because the attempt may first wait
-/// in the worker's queue without holding resources.
+/// Returns an attempt's resources on each worker, with the start and end of the period that counts in usage reports.
+///
+/// An attempt with GPUs counts from when it is placed. An attempt without GPUs counts from when it starts, because it may first
+/// wait in the worker's queue, where it holds no resources.
 pub(super) fn allocations(
     attempt: &Attempt,
     now: Timestamp,

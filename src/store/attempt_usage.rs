@@ -18,8 +18,8 @@ pub struct AttemptQuery {
     pub user: Option<String>,
     /// A time range, as start and end. Matches the attempts that ran at any time within it.
     pub period: Option<(Timestamp, Timestamp)>,
-    /// The (attempt, node index) pairs that the caller has already counted as running. The query skips them, so that an attempt
-    /// which has finished in the meantime is not counted twice.
+    /// Attempts to leave out of the query, each with a node index. The caller has already counted them as running, and would count
+    /// one twice if it has finished since.
     pub running: Vec<(AttemptId, u32)>,
     pub limit: u32,
 }
@@ -155,8 +155,8 @@ fn running_jobs(query: &AttemptQuery) -> String {
     jobs.join(",")
 }
 
-/// Returns the fetched `rows` together with the count and total usage of all records that match `query`, even those beyond its
-/// limit. `counted` is the SQL expression to count, such as `DISTINCT job`.
+/// Completes the result of a usage query: adds to `rows` the count and total usage of all matching records, including those beyond
+/// the query's row limit. `counted` is the argument of SQL's `count()`, such as `DISTINCT job`.
 fn with_total<T>(
     connection: &Connection,
     query: &AttemptQuery,

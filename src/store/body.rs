@@ -27,8 +27,8 @@ pub(super) trait Body: Serialize + DeserializeOwned {
         serde_json::from_str(body)
     }
 
-    /// Makes this record's strings, such as the user name, share their memory with equal strings in the record that was loaded
-    /// before it. This saves memory when millions of records are loaded.
+    /// Saves memory while millions of records are loaded: if a string of this record, such as the user name, equals the one in the
+    /// previously loaded record, both then point to a single copy.
     fn share(&mut self, _before: &Self) {}
 }
 

@@ -41,9 +41,10 @@ struct Identity {
     node_id: u64,
     /// The cluster's ID, or `None` until the controller joins a cluster. Until then, the controller is treated as having no data.
     cluster_id: Option<String>,
-    /// Inode number of the data directory, used to detect that the directory was copied. A controller must not start from a copy,
-    /// which may lack Raft votes and log entries that the original has. `None` if an older DRIGS version wrote the file, or if an
-    /// operator cleared the field after moving the directory.
+    /// Inode number of the data directory, which changes if the directory is copied. A controller refuses to start from a copy,
+    /// because the copy may lack the original's latest Raft votes and log entries.
+    ///
+    /// `None` if an older DRIGS version wrote `node.json`, or if an operator cleared this field after moving the directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     home: Option<String>,
     /// If set, the reason why no controller may start from this directory.
@@ -214,8 +215,8 @@ impl DataDir {
         self.clean
     }
 
-    /// Records that startup has postponed the state database's corruption check, because the database is large. If the controller
-    /// stops before the check passes, the shutdown counts as unclean, so the next start runs the check again.
+    /// Records that the state database has not been checked for corruption yet, because it is too large to check during startup.
+    /// Until the check passes, any shutdown counts as unclean, which makes the next start repeat the check.
     pub(super) fn defer_check(&self) {
         self.check_pending.store(true, Ordering::SeqCst);
     }

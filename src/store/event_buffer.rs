@@ -33,7 +33,7 @@ struct Rings {
     /// The buffer holds every event after this cursor. Earlier events may have been dropped.
     from: EventCursor,
     since: Timestamp,
-    /// Cursor at the end of the buffer. It advances with every applied log entry, even one without events.
+    /// The Raft log position up to which events have been added to the buffer. It also advances for log entries without events.
     end: EventCursor,
     term: u64,
     /// ID of the controller that led in each recent term.

@@ -98,7 +98,8 @@ impl History {
         self.read(move |reader| reader.tasks(&query)).await
     }
 
-    /// Runs the queries in order until `limit` tasks are found, and returns the tasks of each query that ran.
+    /// Fetches the archived tasks of several jobs, with one query per job. Runs the queries in order, and stops once they have
+    /// found `limit` tasks in total. Returns one list of tasks for each query that ran.
     pub async fn tasks_of_jobs(
         &self,
         queries: Vec<TaskQuery>,

@@ -231,9 +231,9 @@ impl HistoryDb {
     }
 }
 
-/// Updates the history database after `drigs cluster recover` has given the cluster a new ID. Deletes the events after the last
-/// applied log position, because the recovered Raft log may have different entries there. The controller records events again as it
-/// applies those entries.
+/// Records the new cluster ID in the history database after `drigs cluster recover`. Also deletes the events beyond the last
+/// applied Raft log position, because the recovery may have replaced their log entries. Events for those positions are recorded
+/// anew as the controller applies the recovered log.
 fn begin_generation(
     db: &Connection,
     cluster_id: &str,

@@ -45,7 +45,7 @@ pub struct Vote {
     pub committed: bool,
 }
 
-/// Raft metadata that is stored with the log entries.
+/// The Raft state that is stored beside the log entries: this controller's vote, and how far the log is compacted and committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogHead {
     pub vote: Option<Vote>,

@@ -65,10 +65,10 @@ impl StateDb {
         StateDb::open_file(files, &path, check, executor)
     }
 
-    /// Opens the state database like [`StateDb::open`], but without the corruption check if the file is larger than `max_bytes`.
+    /// Opens the state database like [`StateDb::open`], but skips the corruption check if the file is larger than `max_bytes`.
     ///
-    /// If the check was skipped and the last shutdown was unclean, also returns a `Check` that the caller must run after startup.
-    /// Every later start returns one too, until a check has passed.
+    /// If the file is that large and the last shutdown was unclean, also returns the check for the caller to run after startup.
+    /// Shutdowns count as unclean until that check has passed.
     pub fn open_and_check_later(
         dir: &Arc<DataDir>,
         executor: &BlockingExecutor,

@@ -63,8 +63,8 @@ struct Agent {
 /// Maximum number of status reports that the leader has not yet acknowledged. At this limit, the worker collects further changes
 /// for its next report.
 const MAX_UNACKED: usize = 2;
-/// Minimum interval between the worker's status reports while it has tasks waiting in its local queue. Each report then carries
-/// many results, which the leader saves in one Raft write. The queued tasks keep the worker busy during the delay.
+/// Minimum interval between status reports to the leader while tasks are queued on this worker. The delay batches many results into
+/// one report, and so into one Raft write. The worker does not idle meanwhile, because it starts the queued tasks.
 const BATCH_DELAY: Duration = Duration::from_millis(40);
 /// Number of heartbeats that the worker sends per lease. The lease is the time without contact after which the worker counts as
 /// unreachable; the leader announces it at registration.

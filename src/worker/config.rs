@@ -251,9 +251,11 @@ impl WorkerArgs {
         })
     }
 
-    /// Returns the controller addresses, token and TLS configuration with which to connect. A join string (a `--join` value from
-    /// `drigs token create`) supplies all three. Its token overrides `DRIGS_TOKEN`, which may be a user's token. `--tls-ca`
-    /// overrides its CA fingerprint, so that the CA can be replaced.
+    /// Returns the controller addresses, token and TLS configuration with which the worker connects.
+    ///
+    /// If `--join` is a join string from `drigs token create`, all three come from that string. `DRIGS_TOKEN` is then ignored,
+    /// because it may hold a user's token. `--tls-ca` still takes precedence over the string's CA fingerprint, so that the CA can
+    /// be replaced.
     fn connection(&self) -> anyhow::Result<(Option<String>, Option<String>, Option<Tls>)> {
         let tls = self.tls_ca.clone().map(Tls::for_client).transpose()?;
         let given = match self.join.as_deref() {

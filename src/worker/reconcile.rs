@@ -87,14 +87,14 @@ fn action_for(
 struct FreeCapacity {
     cpus: MilliCpus,
     memory: Bytes,
-    /// Whether one of the attempts queued on this worker cannot start for lack of CPUs or memory. Queued attempts start in order,
-    /// so all later ones must then wait too.
+    /// Whether an attempt in this worker's local queue is waiting for CPUs or memory. The queue is first in, first out, so the
+    /// attempts behind it must wait too.
     blocked: bool,
     /// Whether an attempt that is no longer assigned to this worker is still running. The controllers consider its resources
     /// free, but its GPUs are still in use.
     leftovers: bool,
-    /// Whether this worker has started one of its queued attempts and the controllers do not know yet. If so, they overestimate the
-    /// worker's free CPUs and memory.
+    /// Whether this worker has started an attempt from its local queue, and the controllers have not learned of it yet. Until they
+    /// do, they overestimate the worker's free CPUs and memory.
     started_ahead: bool,
 }
 
@@ -119,11 +119,11 @@ impl FreeCapacity {
 
     /// Returns whether an assigned attempt can start now, and reserves CPUs and memory for it.
     ///
-    /// Attempts that were queued here in advance (prefetched) start in order, each once it fits. Any other attempt normally starts
-    /// at once, because the controllers have checked that it fits. But their check misses two kinds of running attempt:
+    /// Attempts that were queued here in advance (prefetched) start in order, as soon as they fit. Other attempts start at once,
+    /// because the controllers have checked that they fit. There are two exceptions, in which the controllers' view is outdated:
     ///
-    /// - One that is no longer assigned to this worker. While it runs, a new attempt waits if it does not fit or needs GPUs.
-    /// - A prefetched one whose start they have not heard of yet. While there is one, a new attempt waits if it does not fit.
+    /// - An attempt that is no longer assigned here still runs. A new attempt then waits if it does not fit or needs GPUs.
+    /// - A prefetched attempt has started and the controllers do not know yet. A new attempt then waits if it does not fit.
     fn reserve(&mut self, assignment: &Assignment) -> bool {
         let slice = &assignment.slice;
         let fits = slice.cpus <= self.cpus && slice.memory <= self.memory;

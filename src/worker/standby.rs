@@ -1,14 +1,15 @@
-//! The main process of a job with steps on every node but the first. The process does nothing: it keeps the attempt and its container
-//! alive, so that steps can start there. The shim kills it when the job stops.
+//! An idle placeholder process for multi-node jobs that start steps (as with `srun`). Such a job runs its command only on the first
+//! node. On each other node, this process keeps the attempt and its container alive, so that steps can start there. The job's
+//! supervising process (shim) kills it when the job stops.
 
 use std::{env, ffi::OsStr, thread};
 
 use crate::worker::sys;
 
-/// The first argument with which the worker's program becomes the standby process.
+/// The command-line argument that makes the worker's executable run as the idle placeholder process of a job.
 pub const ARGUMENT: &str = "__standby";
 
-/// If this process was started as the standby process, never returns.
+/// If this process was started as a job's idle placeholder process, sleeps until it is killed. Otherwise returns at once.
 pub fn run_if_asked() {
     if env::args_os().nth(1).as_deref() != Some(OsStr::new(ARGUMENT)) {
         return;

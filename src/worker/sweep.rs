@@ -114,9 +114,9 @@ fn attempt_marker(process: Process) -> Option<(AttemptId, String)> {
     Some((value("DRIGS_ATTEMPT_ID")?.parse().ok()?, value(NONCE)?))
 }
 
-/// Decides whether a process was left behind by a finished attempt, and if so returns that attempt's launch settings. `attempt` and
-/// the random marker `nonce` come from the process's environment. Returns `None` if the marker is not the attempt's, or if the
-/// attempt is unfinished or has only just finished.
+/// Checks whether a process is a leftover of a finished attempt. `attempt` and `nonce` are the attempt id and random marker from
+/// the process's environment. Returns the attempt's launch settings if the marker matches and the attempt finished more than
+/// `SWEEP_DELAY` ago.
 fn record_of_ended(dir: &DataDir, attempt: AttemptId, nonce: &str) -> Option<Prepared> {
     let attempt = dir.find(attempt)?;
     let exit = attempt.exit().filter(Exit::is_final)?;

@@ -16,8 +16,8 @@ use rustix::{
     process::{Pid, Signal},
 };
 
-/// A token that shows that this process has only one thread, and so can fork safely. With more threads, the child could inherit a
-/// lock that is never released.
+/// Proof that this process has only one thread, which the functions that fork require. With more threads, a forked child could
+/// inherit a lock that is never released.
 #[derive(Debug)]
 pub struct SingleThreaded(());
 
@@ -52,7 +52,7 @@ pub enum Reaped {
         status: WaitStatus,
         usage: Usage,
     },
-    /// There are children, but none has exited.
+    /// This process has child processes, but all of them are still running.
     NoneEnded,
     NoChildren,
 }
@@ -92,7 +92,7 @@ impl SingleThreaded {
         }
     }
 
-    /// Forks a process whose parent is this process's parent, which must reap it.
+    /// Forks a sibling of this process (`CLONE_PARENT`). The new process is a child of this process's parent, which must reap it.
     pub fn fork_sibling(&self) -> io::Result<Fork> {
         let (flags, unused) = (libc::c_long::from(libc::CLONE_PARENT | libc::SIGCHLD), 0_usize);
         // SAFETY: no other thread exists. No stack is passed, so the child continues on a copy of this one, as after `fork`.

@@ -25,7 +25,8 @@ impl TokenBucket {
         is_granted
     }
 
-    /// Takes the next token, and returns the time until it may be used.
+    /// Reserves a token, even if the bucket is empty. Returns how long the caller must wait before it performs the rate-limited
+    /// action.
     pub fn reserve(&mut self, now: BootTime) -> Millis {
         self.full_at = self.full_at.max(now) + self.interval;
         self.full_at.since(now + self.window)

@@ -146,10 +146,11 @@ impl State {
         outside.map_or(Ok(()), |id| Err(Rejection::WorkerNotReady(id)))
     }
 
-    /// Whether a task can be queued on a busy worker, to start when one of the running attempts there ends.
+    /// Whether a task can be queued on a busy worker, to start when one of the running attempts there ends. All of these must hold:
     ///
-    /// The task must need no GPU, and the worker's queue must have room and hold only tasks of the same job. The worker must also
-    /// be running an attempt of that job with at least as many CPUs and as much memory, so that the task is sure to fit.
+    /// - The task needs no GPU.
+    /// - The worker's queue has room, and holds only tasks of the same job.
+    /// - The worker runs an attempt of that job with at least as many CPUs and as much memory, so the task will fit in its place.
     fn can_prefetch(&self, task: TaskId, slice: &Slice) -> bool {
         let ahead = |id: AttemptId| {
             let Some(attempt) = self.live_attempt(id) else { return false };
@@ -339,8 +340,8 @@ impl State {
         self.close_attempt(id, attempt, events);
     }
 
-    /// Replaces the provisional start time of an attempt and its job with the time that the worker measured. The provisional time
-    /// is when the start was recorded in the Raft log. With several nodes or tasks, the earliest start counts.
+    /// Corrects the start time of an attempt and its job to the time that the worker measured. Until then, they hold the time at
+    /// which the start was recorded in the Raft log. A job with several nodes or tasks keeps the earliest start.
     fn correct_start(&mut self, id: JobId, attempt: &mut Attempt, start: Timestamp) {
         let Some(logged) = attempt.started_at else { return };
         let start = if attempt.parts.len() == 1 { start } else { start.min(logged) };
@@ -484,9 +485,12 @@ fn part_mut(attempt: &mut Attempt, worker: WorkerId) -> &mut Part {
         .expect("the caller checked that the part exists")
 }
 
-/// Returns an attempt's overall outcome, taken from the node that most likely caused the failure. Other failures are preferred to
-/// exit code 1, because processes also exit with 1 when they merely lose a peer. A job with steps succeeds if its command on the
-/// first node does.
+/// Combines the results of an attempt's nodes into one outcome.
+///
+/// If several nodes failed, returns the failure that most likely caused the others. Exit code 1 is the least likely cause, because
+/// a process also exits with 1 when one of its peers dies.
+///
+/// A job with steps (as started by `srun`) runs its command only on the first node, and succeeds if that command does.
 fn attempt_outcome(attempt: &Attempt, has_steps: bool, level: u32) -> Ending {
     let rank = |ending: &&Ending| match ending.reason {
         EndReason::Success => 3,

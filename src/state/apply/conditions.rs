@@ -14,7 +14,7 @@ use crate::state::{Event, InvalidValue, Rejection, State};
 enum Evaluation {
     Satisfied,
     Waiting(Blocker),
-    /// The condition can no longer be satisfied.
+    /// The dependency condition can never be satisfied, so the tasks that wait for it cannot start.
     Failed,
 }
 

@@ -1,5 +1,7 @@
-//! The replicated records of fast failover: which attempts a worker freezes (pauses) when it cannot reach any controller, and which
-//! controllers can renew its lease to keep running them.
+//! Maintains the replicated state for fast failover, which restarts a task elsewhere soon after its worker becomes unreachable.
+//!
+//! This is safe because the worker pauses an attempt when its run lease (a time-limited permission to run) expires. The state
+//! records which attempts have such a lease, and which controllers may renew it.
 
 use std::collections::BTreeSet;
 
@@ -48,9 +50,9 @@ impl State {
         Ok(Vec::new())
     }
 
-    /// Returns the list of controllers that may extend a worker's permission to run jobs (its run lease), with a new version
-    /// number. A worker that reconnects needs this, because while it was unreachable, controllers may have been told to refuse the
-    /// old version for good.
+    /// Gives a new version number to the list of controllers that may renew a worker's run lease (its permission to run jobs). Used
+    /// when the worker reconnects: while it was unreachable, the controllers may have been told never to renew under the old
+    /// version.
     pub(super) fn reissue(&mut self, renewers: Renewers) -> Renewers {
         match renewers.version {
             0 => renewers,

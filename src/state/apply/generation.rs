@@ -1,10 +1,10 @@
-//! Resumes a cluster after a disaster recovery or a restore from backup, either of which may lose the newest Raft log entries.
-//! Each such restart begins a new generation.
+//! Resumes a cluster after a disaster recovery or a restore from backup. Each of these begins a new generation of the cluster.
 //!
-//! Three rules prevent a task from running twice:
-//! - Existing workers count as unreconciled until they confirm that they run only known attempts. Until then, their attempts
-//!   never time out.
-//! - Existing jobs are not placed while any worker is unreconciled, because that worker may already be running them.
+//! Both can lose the newest Raft log entries, so workers may be running attempts that the cluster has no record of. Three rules
+//! keep a task from running twice:
+//!
+//! - A worker is "unreconciled" until it confirms that it runs only known attempts. Until then, its attempts never time out.
+//! - Jobs that already existed are not scheduled while any worker is unreconciled, because that worker may be running them.
 //! - New jobs and attempts get numbers that the lost log entries cannot have used.
 
 use crate::model::{Epoch, JobId, Link, Worker, WorkerId};
@@ -13,8 +13,8 @@ use crate::state::{Event, Outcome, REMOTE_LEVEL, Rejection, State};
 /// After a recovery or restore, job ids jump ahead to a multiple of this number, so that the ids of lost jobs are not reused.
 const JOBS_SKIPPED: u64 = 1_000_000;
 const ATTEMPTS_SKIPPED: u32 = 1000;
-/// How far the blob store's garbage collection counter jumps ahead after a recovery or restore. Recent increments may have been
-/// lost with the Raft log entries, and the jump keeps the counter from repeating a value.
+/// Amount added to the count of the blob store's garbage collections after a recovery or restore. The count must never repeat a
+/// value, and its latest increments may have been lost with the newest Raft log entries.
 const GC_EPOCHS_SKIPPED: u64 = 1 << 20;
 
 impl State {

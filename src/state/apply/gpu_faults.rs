@@ -3,11 +3,13 @@
 
 use crate::model::{Attempt, GpuFaults, GpuUuid, Timestamp};
 
-/// Returns a job's record of GPU faults, updated with the fault that ended `attempt`.
+/// Adds the GPU fault that ended `attempt` to its job's record of GPU faults, and returns the new record.
 ///
-/// The second fault gives `LimitReached`, which fails the job, because the job is probably causing the faults. A fault is not
-/// counted again if both attempts used only the same GPU. Nor is it counted if the attempt was placed before the first fault,
-/// because one failing machine ends many tasks at once.
+/// A second fault gives `LimitReached`, which fails the job, because the job is probably causing the faults. A later fault does not
+/// count as a second one if:
+///
+/// - both attempts ran on the same single GPU, or
+/// - the attempt was placed before the first fault, because one failing machine ends many tasks at once.
 pub(super) fn record(before: Option<&GpuFaults>, attempt: &Attempt, now: Timestamp) -> GpuFaults {
     let grants = attempt.parts.iter().flat_map(|part| &part.slice.gpus);
     let gpus: Vec<&GpuUuid> = grants.map(|grant| &grant.gpu).collect();

@@ -281,8 +281,8 @@ impl State {
         ending
     }
 
-    /// Fails a job's waiting tasks if they can never start: the job has reached its limit of two GPU faults, or one of its
-    /// dependencies failed while the job was running. Applies from feature level 8 (a version of the state machine's rules).
+    /// Fails a job's waiting tasks if they can never start. That is the case after the job's second GPU fault, or if one of its
+    /// dependencies failed while it was running. Used only from feature level (state machine version) 8 on.
     pub(super) fn fail_blocked_tasks(&mut self, id: JobId, events: &mut Vec<Event>) {
         let job = self.jobs.get(&id).expect("looked up by the caller");
         self.indexes.marked.extend(job.blockers.as_ref().map(|_| id));
@@ -556,8 +556,8 @@ fn is_satisfied(kind: DependencyKind, succeeded: bool) -> bool {
     }
 }
 
-/// Decides which reason wins if an attempt is stopped for several; the highest number wins. Cancellation comes first, then
-/// requeueing, preemption, and a failure on another of the job's nodes.
+/// Returns the priority of a reason for stopping an attempt. If an attempt is stopped for several reasons, the one with the highest
+/// priority is kept. From high to low: cancellation, requeueing, preemption, and a failure on another of the job's nodes.
 fn precedence(reason: StopReason) -> u32 {
     match reason {
         StopReason::User => 3,

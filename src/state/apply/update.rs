@@ -30,8 +30,8 @@ impl State {
         Ok(vec![Event::JobUpdated(id)])
     }
 
-    /// Returns the job's spec with an update applied. Checks only the changed settings against the queue's limits, so that a job
-    /// can still be updated after an admin has lowered a limit below one of its other settings.
+    /// Returns the job's spec with an update applied. Unless the job moves to another queue, only the changed settings are checked
+    /// against the queue's limits. A job can thus still be updated after an admin has lowered a limit that it now exceeds.
     fn updated_spec(&self, job: &Job, update: &JobUpdate) -> Result<JobSpec, Rejection> {
         let mut spec = update.apply_to(&job.spec).map_err(InvalidValue::Spec)?;
         if update.time_limit.is_some() {

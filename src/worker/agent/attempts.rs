@@ -55,8 +55,8 @@ pub enum Stage {
 impl Attempts {
     /// Rebuilds the table of attempts from their directories on disk, after the worker process has restarted.
     ///
-    /// `epoch` is the machine's current reboot count. It is used for attempts whose own count was not saved, because the
-    /// controllers ignore results that carry the count of an earlier boot.
+    /// `epoch` is the machine's current reboot count. Each result is reported with such a count, and the controllers ignore results
+    /// from an earlier boot. An attempt whose directory records no count gets the current one.
     pub fn adopt(found: &[Found], epoch: Epoch) -> Attempts {
         let mut attempts = Attempts::default();
         for Found { attempt, launch, state } in found {
@@ -196,9 +196,8 @@ impl Attempts {
             .insert(*attempt, Entry { held, stage: Stage::Downloading, ..Entry::default() });
     }
 
-    /// Records that an attempt's job has exited and that its results are being uploaded. Until the upload ends, the worker still
-    /// reports the attempt as running. Also clears the attempt's "stopping" flag, so that a new stop request is not ignored as a
-    /// repeat.
+    /// Records that an attempt's process has exited and that its results are being uploaded. The worker reports the attempt as
+    /// running until the upload ends. Any earlier stop request is forgotten, so that a new one is not ignored as a duplicate.
     pub fn set_uploading(&mut self, attempt: AttemptId) {
         if let Some(entry) = self.entries.get_mut(&attempt) {
             (entry.stage, entry.running, entry.stopping) = (Stage::Uploading, true, false);

@@ -1,4 +1,5 @@
-//! Converts a job's settings for batch scripts (steps and files for the standard streams) into its start settings on this worker.
+//! Prepares a job on this worker for two features of batch scripts: steps (commands that the script starts with `srun`), and
+//! redirection of stdin, stdout and stderr to files.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,11 +25,11 @@ use crate::worker::{
     standby,
 };
 
-/// Prepares jobs with steps to run on this worker.
+/// Gives a job what it needs to start steps (as with `srun`): the `drigs` executable, a temporary directory and cluster access.
 pub struct StepPreparer {
     data: DataDir,
     connector: Connector,
-    /// The installed path of the worker's program, if that is known.
+    /// The path at which the worker's own executable is installed, if known.
     program: Option<PathBuf>,
     /// Whether every user can run the worker's program from its installed path.
     is_program_public: bool,
@@ -57,7 +58,8 @@ impl StepPreparer {
         }
     }
 
-    /// Changes `work` to run as a job with `steps`. `controllers` are the addresses at which the job can call the cluster.
+    /// Adds to the job description `work` what the job needs to start steps (as with `srun`), such as the `drigs` executable and
+    /// the addresses of the `controllers`.
     ///
     /// # Errors
     /// The cluster's CA certificate cannot be read.
@@ -137,8 +139,8 @@ impl StepPreparer {
         dir
     }
 
-    /// Chooses how a container runs the worker's program, and returns the container's bind mounts. The image may have an older C
-    /// library than the program needs, or none, so the program runs with the host's loader and libraries.
+    /// Makes the worker's own executable available in a job's container, and returns the bind mounts for that. Where possible, the
+    /// host's dynamic loader and libraries are mounted too, because the image's C library may be too old or missing.
     fn share_with_container(&self, dir: &mut RuntimeDir) -> BTreeMap<String, String> {
         let mut mounts = vec![
             (dir.path.join(steps::TMP), steps::TMP.to_owned()),

@@ -16,8 +16,8 @@ pub struct Cleaner {
     leak_since: Option<BootTime>,
 }
 
-/// How long the worker tries after every GPU poll to kill a finished job's process that still holds VRAM. Must exceed ten seconds,
-/// because such a process is not killed until its job has been finished for that long.
+/// How long the worker keeps trying, once per GPU poll, to kill a process that a finished job left holding VRAM. Must exceed ten
+/// seconds, the time for which the processes of a job that has just finished are left alone.
 const URGENT_PERIOD: Millis = Millis::from_secs(20);
 
 impl Cleaner {
@@ -31,11 +31,11 @@ impl Cleaner {
         self.sweep(dir, groups);
     }
 
-    /// Call this after each GPU poll. If `has_leak` says that a process left behind by a job still holds VRAM, starts killing
-    /// leftover processes.
+    /// Starts killing the processes that finished jobs left behind, if one of them holds VRAM (`has_leak`). Call it after each GPU
+    /// poll.
     ///
-    /// Gives up once the leak has lasted for `URGENT_PERIOD`, because the process must then be unkillable or belong to another
-    /// worker. The periodic cleanup keeps trying.
+    /// Does nothing once the leak has lasted for `URGENT_PERIOD`: the process is then unkillable or belongs to another worker, and
+    /// is left to the periodic cleanup.
     pub fn on_gpu_reading(&mut self, dir: &DataDir, groups: &Arc<Groups>, has_leak: bool) {
         let now = BootTime::now();
         self.leak_since = has_leak.then(|| self.leak_since.unwrap_or(now));

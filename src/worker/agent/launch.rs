@@ -54,10 +54,11 @@ impl LaunchBuilder {
         }
     }
 
-    /// Stores this worker's address and its heartbeat timeout (`lease`) when a session with the leader begins.
+    /// Stores this worker's address when a session with the leader begins, and derives a grace period from the heartbeat timeout
+    /// (`lease`).
     ///
-    /// A job that is stopped for lack of contact gets at most half of that timeout to exit. The controllers wait twice the timeout
-    /// before they give up on the worker, so the job has ended by then.
+    /// A job that is stopped because the worker has lost contact gets at most half of the heartbeat timeout to exit. It has thus
+    /// ended before the controllers give up on the worker, which they do after twice the heartbeat timeout.
     pub fn begin_session(&mut self, own_address: IpAddr, lease: Millis) {
         self.own_address = Some(own_address);
         self.max_lost_grace = Millis(lease.0 / 2);

@@ -24,8 +24,8 @@ impl Membership {
 
     /// Saves the id of the cluster that the worker has joined, and returns whether the id changed.
     ///
-    /// Each restore from backup gives a cluster a new id. Once the worker has joined a restored cluster, this fails for the id from
-    /// before the restore, and for the id of a separate restore of the same cluster.
+    /// A recovery or restore makes a copy of a cluster, with a new id. Fails if the worker already belongs to a newer or
+    /// conflicting copy of `cluster`.
     pub fn join(&mut self, cluster: &str) -> anyhow::Result<bool> {
         let mut identity = Identity { cluster_id: Some(cluster.into()), ..self.identity.clone() };
         match self.identity.cluster_id.as_deref().map(|own| relation(own, cluster)) {

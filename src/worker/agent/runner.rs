@@ -214,11 +214,10 @@ impl Runner {
         }
     }
 
-    /// Writes a kill request for each attempt that may be paused and that the leader no longer assigns to this worker. Returns
-    /// whether all requests were written.
+    /// Requests the kill of attempts that the leader no longer assigns to this worker, if they are of the kind that is paused while
+    /// the controllers are unreachable. Returns whether all requests were written to disk.
     ///
-    /// Jobs are paused while the worker cannot reach the controllers. Without a kill request, such a job would resume when contact
-    /// returns, although its task may now run elsewhere.
+    /// Otherwise a paused attempt would resume when contact returns, although its task may now run on another worker.
     pub async fn kill_unassigned(&mut self) -> bool {
         let mut is_recorded = true;
         for attempt in self.attempts.unassigned() {
@@ -325,8 +324,8 @@ impl Runner {
         }
     }
 
-    /// Finishes the failed attempts whose GPU check is complete, then starts the attempts that were waiting for their resources.
-    /// The worker delays each GPU job's failure until a poll of the driver shows whether a GPU fault caused it.
+    /// Finishes the failed GPU attempts whose cause is now known, then starts the attempts that were waiting for their resources. A
+    /// GPU job's failure is held back until the next poll of the GPU driver, which shows whether a GPU fault caused it.
     pub async fn collect_gpu_outcomes(&mut self) {
         let outcomes = self.gpus.take_outcomes();
         if !outcomes.is_empty() {

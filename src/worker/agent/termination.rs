@@ -91,9 +91,9 @@ impl Termination {
         now >= period.end || (is_idle && now.since(period.start) >= LINGER)
     }
 
-    /// Shortens a job's time to save a checkpoint (`notice`) and its time to exit (`grace`), if the machine would terminate before
-    /// they end, and returns both. A job with results to upload gets only half of the machine's remaining time, leaving the rest
-    /// for the upload.
+    /// Fits the stopping of a job into the time left before the machine terminates. Returns the job's time to save a checkpoint
+    /// (`notice`) and its time to exit (`grace`), both shortened if necessary. If the job has results to upload, half of the time
+    /// left is kept for the upload.
     pub fn fit(&self, notice: Millis, grace: Millis, has_results: bool) -> (Millis, Millis) {
         let Some(period) = &self.period else { return (notice, grace) };
         let left = period.end.since(BootTime::now());

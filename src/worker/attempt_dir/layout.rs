@@ -399,9 +399,8 @@ impl AttemptDir {
         Ok(claim)
     }
 
-    /// Reads a stop request or an exit status, chosen by `T`, that was appended to `shim.json` because the disk was too full for a
-    /// new file. Each record is a line of JSON, and the last one that parses as `T` is returned. Neither record type parses as the
-    /// other.
+    /// Reads the last record of type `T` from `shim.json`. When the disk is too full for a new file, stop requests and exit
+    /// statuses are appended to that file, one JSON line each. The two are told apart by parsing: neither is valid as the other.
     fn read_from_claim<T: DeserializeOwned>(&self) -> Option<T> {
         let claim = fs::read_to_string(self.path.join("shim.json")).ok()?;
         claim.lines().rev().find_map(|line| serde_json::from_str(line).ok())

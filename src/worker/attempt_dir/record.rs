@@ -54,8 +54,8 @@ pub struct Launch {
     pub time_limit: Option<Millis>,
     /// How long the job may keep running after the worker loses contact with the leader; `None` for no limit.
     pub lost_after: Option<Millis>,
-    /// How long the job may run without contact between the worker and any controller before it is paused. A job with this limit is
-    /// also paused, rather than stopped, when it reaches `lost_after`, its limit on running without contact with the leader.
+    /// How long the job may run while the worker cannot reach any controller; it is then paused. If this is set, reaching
+    /// `lost_after` (the time allowed without contact with the leader) also pauses the job instead of stopping it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_lease: Option<Millis>,
     pub stop_signal: i32,
@@ -83,7 +83,8 @@ pub struct Launch {
     #[serde(default, skip_serializing_if = "Hooks::is_empty")]
     pub hooks: Hooks,
     pub held: Held,
-    /// Set on every node of a job that runs steps.
+    /// The settings for running steps (commands started inside the job, as with `srun`). Present on every node of a job that uses
+    /// them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steps: Option<StepSettings>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -96,9 +97,9 @@ pub struct Launch {
 /// The files on the worker for a job's standard streams.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStdio {
-    /// The job's settings, with the placeholders in the paths replaced.
+    /// The files that the user chose for the job's stdin, stdout and stderr, with the placeholders in their paths expanded.
     pub files: StdioFiles,
-    /// Relative paths start at the first of these directories that the job's user can enter.
+    /// Candidate base directories for relative stdin, stdout and stderr paths. The first that the job's user can enter is used.
     pub dirs: Vec<String>,
     /// The Unix account that opens the files; `None` for the worker's own user.
     pub account: Option<Account>,
@@ -135,7 +136,7 @@ pub struct Hooks {
 /// The resources allocated to an attempt, recorded so that the worker can account for them after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// The worker's epoch (a counter that increases with each reboot) when the attempt was assigned.
+    /// The machine's reboot count at the time when the attempt was assigned to this worker.
     pub epoch: Epoch,
     pub cpus: MilliCpus,
     pub memory: Bytes,
@@ -285,8 +286,8 @@ fn is_zero(length: &Millis) -> bool {
 }
 
 impl Portion {
-    /// Whether this worker runs the given rank of the distributed job. If `rank` is `None`, whether this worker is the job's node
-    /// number `node`.
+    /// Whether a requested part of a distributed job runs on this worker. The part is given as a rank or, if `rank` is `None`, as a
+    /// node index.
     pub fn has(&self, node: u32, rank: Option<u32>) -> bool {
         match rank {
             Some(rank) => (self.first_rank..self.first_rank + self.ranks).contains(&rank),
@@ -296,7 +297,8 @@ impl Portion {
 }
 
 impl Launch {
-    /// Whether the job's command runs on another node, and this node only runs the job's steps.
+    /// Whether this node only stands by to run the job's steps (as started by `srun`), while the job's command runs on another
+    /// node.
     pub fn is_standby(&self) -> bool {
         self.steps.as_ref().is_some_and(|steps| steps.is_standby)
     }

@@ -29,8 +29,8 @@ impl Default for Retention {
 /// Name of an empty file that marks an attempt whose results could not be uploaded. Such an attempt is deleted only when it reaches
 /// the maximum age.
 pub const KEEP: &str = "keep";
-/// The disk's size divided by this number is the free space that the worker tries to keep, up to `MAX_RESERVED_BYTES`. The worker
-/// deletes old job output when less is free.
+/// The worker tries to keep 1/N of its disk free, where N is this value, but no more than `MAX_RESERVED_BYTES`. When less is free,
+/// it deletes old job output.
 const RESERVE_DIVISOR: u64 = 20;
 const MAX_RESERVED_BYTES: u64 = 1 << 30;
 

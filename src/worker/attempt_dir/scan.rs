@@ -72,8 +72,8 @@ fn find_state(attempt: &AttemptDir, boot_id: &str) -> io::Result<FoundState> {
     }
 }
 
-/// Marks a job as ended by a system shutdown if it died of a signal that DRIGS did not send, and the machine has rebooted since.
-/// The job's supervising process normally records a shutdown itself, but may have been killed before it could.
+/// Blames a job's exit on a system shutdown if a signal that DRIGS did not send killed the job, and the machine has rebooted since.
+/// This covers shutdowns that killed the job's supervising process before it could record the cause itself.
 fn attribute_to_reboot(attempt: &AttemptDir, mut exit: Exit, boot_id: &str) -> Exit {
     let was_killed = exit.ended == Ended::Signal(libc::SIGKILL) && !exit.oom_killed;
     if exit.stopped.is_none()

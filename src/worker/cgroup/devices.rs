@@ -25,8 +25,8 @@ const DEV_FULL: (u8, u8) = (1, 7);
 #[derive(Clone, Debug)]
 pub struct DeviceFilter {
     pub parent: ParentCgroup,
-    /// The attempts whose cgroups restrict GPU access, and must be skipped by the periodic cleanup. Such a cgroup is created before
-    /// the attempt's directory, so the cleanup would otherwise take it for a leftover and remove it.
+    /// The attempts for which a cgroup with a GPU device filter has been created. The periodic cleanup must skip these cgroups:
+    /// each exists before its attempt's directory does, and so would look like a leftover.
     installed: Arc<Mutex<BTreeSet<AttemptId>>>,
 }
 

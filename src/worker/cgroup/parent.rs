@@ -178,11 +178,10 @@ impl Hierarchy {
         self.own.parent().filter(|parent| *parent != self.mount_point && is_delegated(parent))
     }
 
-    /// Returns the v2 cgroups below which the worker could create its jobs' cgroups. Those that allow CPU or memory limits come
-    /// first.
+    /// Returns the v2 cgroups that could be the parent of the jobs' cgroups, starting with those that allow CPU or memory limits.
     ///
-    /// The kernel allows limits only if the parent is the root cgroup or contains no processes. So the worker's own process must be
-    /// in a sibling of the jobs' cgroups, not in their parent.
+    /// The kernel allows such limits only below the root cgroup, or below a cgroup that has no processes of its own. Limits
+    /// therefore usually require the worker itself to run in a sibling of the jobs' cgroups.
     fn unified(&self, is_delegated: &dyn Fn(&Path) -> bool) -> Vec<ParentCgroup> {
         let own = (self.own.as_path(), self.is_delegated(is_delegated));
         let mut parents = Vec::new();

@@ -180,8 +180,8 @@ impl Gang {
     }
 }
 
-/// Splits a distributed job's command line into the `torchrun` invocation and the job's own command. The first part is empty if the
-/// job does not use `torchrun`.
+/// Splits a distributed job's command line into two parts: `torchrun` with its options, and the user's command. The first part is
+/// empty if the job does not use `torchrun`.
 pub fn split_launcher(argv: &[String]) -> (&[String], &[String]) {
     let is_torchrun = argv.first().is_some_and(|program| program == "torchrun");
     let options = argv.windows(TORCHRUN.len()).position(|words| words == TORCHRUN);

@@ -47,7 +47,7 @@ pub struct Work {
     pub files: Option<Files>,
     /// This worker's node index, ranks and rendezvous settings, if the job is distributed.
     pub gang: Option<Gang>,
-    /// The wrapper command, variables and mounts of a job that runs steps.
+    /// The command prefix, environment variables and mounts that let the job start steps (as with `srun`), if it uses them.
     pub steps: Option<StepSetup>,
 }
 

@@ -126,8 +126,8 @@ fn environment(
     env
 }
 
-/// Returns the variables that a job gets unless it sets them itself. A job with steps gets none, because only its steps know how
-/// many processes share the CPUs.
+/// Returns a job's default environment variables, such as `OMP_NUM_THREADS`, which the user can override. They are not used for a
+/// job that starts steps (as with `srun`), because the number of processes that share the CPUs differs from step to step.
 fn defaults(work: &Work) -> Vec<(String, String)> {
     let processes = work.gang.as_ref().map_or(1, |gang| u64::from(gang.ranks.max(1)));
     let threads = (work.cpus.0 / 1000 / processes).max(1);

@@ -1,4 +1,5 @@
-//! The start settings of a job that runs steps, and the directory that the worker provides for such a job.
+//! Settings and files for a job that starts steps: commands that run inside the job's allocation, as with Slurm's `srun`. The
+//! worker gives such a job this directory:
 //!
 //! ```text
 //! runtime/          in the attempt's directory, or in /tmp if the job's user cannot reach that
@@ -35,10 +36,10 @@ pub const CLIENT: &str = "client";
 pub const PROGRAM: &str = "client/drigs";
 pub const CA: &str = "client/ca.pem";
 
-/// What a job with steps adds to the command, environment and container of an ordinary job.
+/// The additions to a job's command, environment and container mounts that let it start steps (as with `srun`).
 #[derive(Clone, Debug)]
 pub struct StepSetup {
-    /// The words that precede the job's command.
+    /// A wrapper program and its arguments, which are put in front of the job's command.
     pub wrapper: Vec<String>,
     pub env: BTreeMap<String, String>,
     /// Additional bind mounts of a container, from host path to container path.
@@ -46,14 +47,16 @@ pub struct StepSetup {
     pub settings: StepSettings,
 }
 
-/// What the shim (supervising process) must know about a job with steps.
+/// The settings with which a job's supervising process (shim) runs the job's steps (commands started inside it, as with `srun`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepSettings {
     /// The number of words in the command line that precede the job's own command.
     pub wrapper_len: usize,
-    /// Whether the checkpoint signal goes to the running steps, instead of to the job's command.
+    /// Whether the signal that requests a checkpoint is sent to the job's running steps (`srun` commands) instead of to its main
+    /// command.
     pub signal_steps: bool,
-    /// Whether the job's command runs on another node. The main process on this node then only holds the resources for steps.
+    /// Whether this node only stands by to run steps (`srun` commands), while the job's command runs on another node. The main
+    /// process here is then an idle placeholder that keeps the allocation.
     pub is_standby: bool,
     pub dir: RuntimeDir,
 }
@@ -71,7 +74,8 @@ pub struct RuntimeDir {
     pub ca: Option<String>,
 }
 
-/// The contents of the file [`PROGRAM`] in a [`RuntimeDir`].
+/// How the `drigs` executable is provided to a job that starts steps: what, if anything, is written to the file [`PROGRAM`] in its
+/// [`RuntimeDir`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProgramFile {

@@ -163,7 +163,8 @@ impl Violations {
     }
 }
 
-/// Returns how much of this GPU's VRAM is allocated to attempts other than `except`, but is not currently used by them.
+/// Returns how much VRAM on this GPU the other attempts have been allocated but are not using. `except` is the attempt to leave
+/// out.
 fn unused_shares(except: &Tenant, all: &[Tenant], reading: &Reading) -> Bytes {
     let others = all.iter().filter(|tenant| tenant.attempt != except.attempt);
     let unused = others.filter_map(|it| Some(it.share_of(reading)? - it.uses(reading)));
@@ -189,10 +190,10 @@ impl Tenant {
         self.grant(reading).is_some_and(|grant| grant.share.is_some())
     }
 
-    /// Returns the attempt's VRAM usage on the GPU where it uses the most.
+    /// Returns the most VRAM that the attempt uses on any one of its GPUs.
     ///
-    /// If the driver cannot report usage per process for a GPU, all its used VRAM counts when the attempt has the GPU to itself. If
-    /// the GPU is shared, it is skipped.
+    /// Some drivers report only a GPU's total usage, not that of each process. The total then counts if the attempt has the GPU to
+    /// itself, and a shared GPU is ignored.
     pub(crate) fn peak_vram(&self, readings: &[Reading]) -> Option<Bytes> {
         let used = |reading: &Reading| match reading.blind {
             None => Some(self.uses(reading)),

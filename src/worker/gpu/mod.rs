@@ -159,8 +159,8 @@ impl Gpus {
 
     /// Checks the VRAM use of the running attempts (`tenants`), and returns those to warn or stop. Call it after each GPU poll.
     ///
-    /// Set `is_complete` if no running attempt is missing from the list. Only then does this also update the estimate of used VRAM
-    /// that has no known owner, because a missing attempt's VRAM would be counted as having none.
+    /// `is_complete` says that the list has every running attempt. Only then is the estimate of VRAM with no known owner updated,
+    /// because the VRAM of an unlisted attempt would inflate it.
     pub fn guard(&mut self, tenants: &[Tenant], is_complete: bool) -> Vec<(AttemptId, Verdict)> {
         if is_complete {
             self.unclaimed.record(tenants, &self.snapshot.borrow().readings);

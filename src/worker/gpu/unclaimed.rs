@@ -23,8 +23,8 @@ struct Estimate {
 /// Number of consecutive polls that must show VRAM without an owner before it is reported. One poll can mislead, because exiting
 /// processes free VRAM late and the driver lists new processes late.
 const MIN_POLLS: usize = 3;
-/// VRAM that the GPU driver is assumed to use for itself: this much per GPU, plus this much for each process on the GPU. VRAM that
-/// is in use without a known owner is reported only if it exceeds that total.
+/// Allowance for the GPU driver's own use of VRAM. It is granted once per GPU and once more for each process on that GPU. Used VRAM
+/// with no known owner is reported only if it exceeds the sum.
 const DRIVER_OVERHEAD: Bytes = Bytes::from_mib(256);
 
 impl Unclaimed {

@@ -47,8 +47,8 @@ struct Entry {
 
 /// Maximum interval at which a running attempt's metrics are sent to the leader and saved to disk.
 const UPDATE_INTERVAL: Millis = Millis::from_secs(15);
-/// After each round of sampling resource usage, the sampler sleeps for at least this many times the CPU time that the round took.
-/// This limits sampling to 2% of one CPU.
+/// Limits the sampling of jobs' resource usage to 2% of one CPU: after each round, the sampler sleeps for at least the round's CPU
+/// time multiplied by this factor.
 const PAUSE_FACTOR: u32 = 50;
 /// Name of the file in an attempt's directory that holds its metrics so far, so that they survive a worker restart.
 const FILE: &str = "metrics.json";

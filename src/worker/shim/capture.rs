@@ -1,4 +1,5 @@
-//! Reads one pipe of a job's output, masks secrets in it, and copies it to the file that the job names for it.
+//! Reads a job's stdout or stderr from a pipe, and masks secrets in it. Also copies it to the output file that the user chose, if
+//! any.
 
 use std::{fs::File, io::Read as _, time::Instant};
 
@@ -10,7 +11,7 @@ use super::{mask::Masker, stdio::OutputFile};
 /// a user can request.
 const MAX_READ_BYTES: u64 = 1 << 20;
 
-/// The shim's end of a job's stdout, its stderr, or both.
+/// Reads a job's stdout, its stderr, or both from one pipe, in the job's supervising process (shim).
 #[derive(Debug)]
 pub struct Capture {
     /// The non-blocking read end of the pipe.
@@ -25,8 +26,8 @@ impl Capture {
         Capture { pipe, masker: None, file: None }
     }
 
-    /// Appends the job's pending output to `log`, and returns whether there was any. Reads nothing while the output file is too
-    /// far behind.
+    /// Reads the job's pending output into the buffer `log`, and returns whether there was any. Reads nothing while too much
+    /// earlier output is still waiting to be written to the user's output file.
     pub fn read_into(&mut self, log: &mut Vec<u8>) -> bool {
         let limit = if self.is_backlogged() { 0 } else { MAX_READ_BYTES };
         self.read_up_to(limit, log)
@@ -45,7 +46,7 @@ impl Capture {
         }
     }
 
-    /// Returns the events after which [`read_into`](Self::read_into) can make progress.
+    /// Returns the file descriptors to poll to learn when [`read_into`](Self::read_into) has more of the job's output to move.
     pub fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
         let pipe = (!self.is_backlogged()).then(|| PollFd::new(&self.pipe, PollFlags::IN));
         pipe.into_iter().chain(self.file.as_ref().and_then(OutputFile::poll_fd))

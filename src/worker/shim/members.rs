@@ -71,7 +71,8 @@ struct End {
 const ERROR_SCAN_BYTES: u64 = 64 << 10;
 /// Maximum wait for a slow file system to accept the rest of a job's output, after the job has exited.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Replaces [`FLUSH_TIMEOUT`] for a job that was stopped, because other jobs may be waiting for its resources.
+/// Maximum wait for a slow file system to accept the last output of a job that was stopped. Shorter than [`FLUSH_TIMEOUT`], because
+/// other jobs may be waiting for the job's resources.
 const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const PORT_TAKEN: [&str; 2] = ["ddress already in use", "EADDRINUSE"];
 
@@ -152,9 +153,11 @@ impl Members {
 
     /// Returns the job's result, or `None` while no main process has failed and some are still running.
     ///
-    /// If several processes failed, returns the failure that most likely caused the others. Failures from before the job was told
-    /// to stop take precedence. Next, any other failure beats exit code 1, with which ranks usually exit when a peer has died.
-    /// Remaining ties go to the earliest.
+    /// If several processes failed, picks the failure that most likely caused the others. It prefers, in this order:
+    ///
+    /// 1. A failure from before the job was told to stop.
+    /// 2. A failure other than exit code 1, which ranks usually return when a peer has died.
+    /// 3. The earliest failure.
     pub fn result(&self) -> Option<Ended> {
         let failures = self.ends.iter().filter(|end| end.ended != Ended::Exit(0));
         match failures.min_by_key(|end| (end.signalled, end.ended == Ended::Exit(1))) {
@@ -292,7 +295,7 @@ impl Member {
     }
 }
 
-/// Opens the files that the job names for its stdout and stderr, and makes `output` copy to them.
+/// Opens the files that the user chose for the job's stdout and stderr, and arranges for the job's output to be copied to them.
 fn open_output_files(
     proof: &SingleThreaded,
     dir: &AttemptDir,
@@ -318,7 +321,8 @@ fn open_output_files(
     Ok(())
 }
 
-/// Starts a main process with the job's input file, and with the stderr pipe of `output`.
+/// Starts a main process of a job that redirects its standard streams. Its stdin is the user's input file or `/dev/null`, and its
+/// stdout and stderr go to the pipes that the supervising process reads.
 fn start_with_files(
     proof: &SingleThreaded,
     launch: &Launch,

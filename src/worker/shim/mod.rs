@@ -130,8 +130,8 @@ struct Shim {
     escalation: Option<Escalation>,
     /// A signalfd that is readable while a signal is pending.
     signals: OwnedFd,
-    /// Whether the job has had a SIGTERM handler at any time. Such a job can exit with any code, even 0, when a system shutdown
-    /// interrupts it. So after it exits, its supervisor checks for a shutdown before reporting the exit code.
+    /// Whether the job has ever been seen with a SIGTERM handler. During a system shutdown, such a job can exit with any code,
+    /// even 0. Its exit is therefore reported only after checking whether the machine is shutting down.
     handles_sigterm: bool,
 }
 

@@ -24,9 +24,8 @@ struct Source {
     is_own: bool,
 }
 
-/// Interval at which old kills by the OOM killer are forgotten, if only the machine-wide kill counter is available. A kill is
-/// remembered for one to two intervals. An older one is unlikely to explain this job's failure, because a job fails soon after
-/// losing a process.
+/// How often earlier OOM kills are forgotten when the kernel counts them only for the whole machine. Each kill is remembered for
+/// one to two such intervals. A job fails soon after losing a process, so an older kill is unlikely to be the cause of its failure.
 const FORGET_AFTER: Millis = Millis::from_secs(60);
 
 impl OomKills {

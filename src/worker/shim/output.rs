@@ -35,9 +35,8 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DROPPED: &str = "dropped";
 /// Extension of the file with the beginning of an output that exceeded its limit.
 const HEAD: &str = "head";
-/// Upper limit on the bytes that are copied when a job's log exceeds `--log-limit` and old output is dropped. It applies to the
-/// log's beginning, which is saved in a separate file, and to the newest output, which is copied if the log file has to be
-/// truncated.
+/// Maximum number of bytes in each of the two copies that are made when a job's log exceeds `--log-limit`. One copy saves the log's
+/// beginning in a separate file. The other preserves the newest output if the log file has to be truncated.
 const MAX_SAVED_BYTES: u64 = 8 << 20;
 /// Maximum output buffered in memory while the disk is full.
 const MAX_UNWRITTEN_BYTES: usize = 4 << 20;
@@ -66,7 +65,8 @@ pub struct Output {
     attempt: AttemptDir,
     rank: Option<u32>,
     file: File,
-    /// The job's stdout. Its stderr shares that pipe, unless it has a file of its own and is the second entry.
+    /// The readers of the job's output pipes. The first reads stdout, and normally stderr too. If stderr is redirected to its own
+    /// file, a second one reads stderr.
     captures: Vec<Capture>,
     /// Bytes read from the pipe but not yet written to the file.
     unwritten: Vec<u8>,
@@ -124,12 +124,14 @@ impl Output {
         self.captures[self.captures.len() - 1].pipe.as_fd()
     }
 
-    /// Copies the job's stdout to `file`, and also its stderr if that has no pipe of its own.
+    /// Sets the user's file to which the job's stdout is copied from now on. The file also gets stderr, unless that has its own
+    /// pipe.
     pub(super) fn copy_stdout_to(&mut self, file: Option<OutputFile>) {
         self.captures[0].file = file;
     }
 
-    /// Gives the job's stderr its own pipe, which is copied to `file`.
+    /// Separates the job's stderr from its stdout: creates a second pipe for stderr, whose contents are copied to the user's
+    /// `file`.
     pub(super) fn separate_stderr(&mut self, file: Option<OutputFile>) -> io::Result<()> {
         let pipe = pipe::create(&self.attempt.output_of(self.rank))?;
         self.captures.push(Capture { file, ..Capture::new(pipe) });
@@ -141,7 +143,8 @@ impl Output {
         self.captures.iter_mut().for_each(|capture| capture.masker = masker.cloned());
     }
 
-    /// Returns the events after which [`copy_from_pipe`](Self::copy_from_pipe) can make progress.
+    /// Returns the file descriptors to poll to learn when [`copy_from_pipe`](Self::copy_from_pipe) has more of the job's output to
+    /// move.
     pub(super) fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
         self.captures.iter().flat_map(Capture::poll_fds)
     }
@@ -163,8 +166,8 @@ impl Output {
         self.keep_to_limit(now);
     }
 
-    /// Writes the end of the output, which may have been held back because it looked like the start of a secret. Waits for the
-    /// job's own output files until `deadline`.
+    /// Writes the job's last output, including bytes that were held back as the possible start of a secret. Then waits, at most
+    /// until `deadline`, for the output files that the user chose to be fully written.
     pub(super) fn finish(&mut self, deadline: Instant) {
         self.captures.iter_mut().for_each(|capture| capture.finish(&mut self.unwritten, deadline));
         self.flush();

@@ -3,8 +3,8 @@
 //! The job runs a copy of the script, so that edits after submission do not affect it. Scripts often locate nearby files through
 //! `$0` or `__file__`, so for shells and Python, DRIGS sets these to the path of the original script.
 //!
-//! In two cases, the script instead sees the path of a hidden copy in the original's directory: if it uses another interpreter, and
-//! if the original has been edited, since the script might read its own file. See `docs/JOBS.md`.
+//! That is not done for other interpreters, or if the original has been edited, because a script may read its own file. The script
+//! then sees the path of a hidden copy next to the original. See `docs/JOBS.md`.
 
 use std::{
     fs::{self, DirBuilder, OpenOptions},

@@ -1,8 +1,8 @@
-//! The files that a job names for its standard streams.
+//! Connects a job's stdin, stdout and stderr to files that the user chose.
 //!
-//! Each file is opened and written by a helper process that runs as the job's user, so the shim never follows a user's path with its
-//! own privileges and never waits for a slow file system. The shim sends the output through a socket. The helper answers with an
-//! empty line when the file is open, and with one line for each problem.
+//! A helper process that runs as the job's user opens and writes each file. The job's supervising process (shim) thus never opens a
+//! user's path with its own privileges, and never waits for a slow file system. The shim sends the output to the helper through a
+//! socket. The helper answers with an empty line once the file is open, and with one line for each problem.
 
 use std::{
     collections::VecDeque,
@@ -31,20 +31,22 @@ use crate::worker::{
 
 /// Maximum wait for a file to open. A job then starts without knowing whether its output file can be opened.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The amount of unwritten output for one file at which the shim stops reading the job's output, so that the job waits.
+/// Maximum number of bytes that may wait to be written to one of a job's output files. At this limit, the job's output is no longer
+/// read, so the job blocks when it prints.
 const MAX_BACKLOG_BYTES: usize = 4 << 20;
 const COPY_BYTES: usize = 256 << 10;
 
-/// A file that receives a copy of a job's output. No method but [`open`](Self::open) and [`close`](Self::close) blocks.
+/// A file, chosen by the user, to which a helper process writes a copy of a job's output. Only [`open`](Self::open) and
+/// [`close`](Self::close) can block.
 #[derive(Debug)]
 pub struct OutputFile {
     path: String,
     helper: Helper,
-    /// Output that the helper has not received yet.
+    /// Job output that has not yet been sent to the helper process that writes the file.
     backlog: VecDeque<u8>,
-    /// Text from the helper that has not been returned as a problem yet.
+    /// Error text received from the helper process that writes the file, and not yet passed on to the caller.
     replies: Vec<u8>,
-    /// Whether the helper has closed its socket, which the helper does only by exiting.
+    /// Whether the helper process that writes the file has exited, as shown by its socket closing.
     has_exited: bool,
 }
 
@@ -112,7 +114,8 @@ impl OutputFile {
         }
     }
 
-    /// Queues `bytes`, and passes as much queued output to the helper as the helper accepts.
+    /// Adds job output to the queue for this file. Sends as much of the queue as possible, without blocking, to the helper process
+    /// that writes the file.
     pub fn write(&mut self, bytes: &[u8]) {
         self.backlog.extend(bytes);
         while !self.backlog.is_empty() {
@@ -124,18 +127,20 @@ impl OutputFile {
         }
     }
 
-    /// Whether so much output is waiting for the file that the job must wait.
+    /// Whether the queue of output for this file is full. The caller must then stop reading the job's output until the queue
+    /// drains.
     pub fn is_backlogged(&self) -> bool {
         self.backlog.len() >= MAX_BACKLOG_BYTES
     }
 
-    /// Returns the event after which [`write`](Self::write) or [`take_problems`](Self::take_problems) can make progress.
+    /// Returns the socket to poll to learn when to call [`write`](Self::write) or [`take_problems`](Self::take_problems) again.
+    /// Returns `None` once the process that writes the file has exited.
     pub fn poll_fd(&self) -> Option<PollFd<'_>> {
         let write = if self.backlog.is_empty() { PollFlags::empty() } else { PollFlags::OUT };
         (!self.has_exited).then(|| PollFd::new(&self.helper.socket, PollFlags::IN | write))
     }
 
-    /// Returns the messages for the user about failures since the last call.
+    /// Returns the errors in writing this output file that have occurred since the last call, as messages for the user.
     pub fn take_problems(&mut self) -> Vec<String> {
         let was_running = !self.has_exited;
         let mut problems = self.receive();
@@ -145,7 +150,8 @@ impl OutputFile {
         problems
     }
 
-    /// Waits until all output is in the file, or until `deadline`. Returns the messages for the user about failures.
+    /// Waits until the job's remaining output has been written to this file, or until `deadline`. Returns any errors as messages
+    /// for the user.
     pub fn close(mut self, deadline: Instant) -> Vec<String> {
         let mut problems = Vec::new();
         loop {
@@ -177,10 +183,11 @@ impl OutputFile {
 }
 
 impl Helper {
-    /// Forks a process that runs `main` as the job's user in the job's working directory, and sends any error as a line of text.
+    /// Forks a helper process that runs the closure `main` as the job's user, in the job's working directory. The helper reports
+    /// any error as a line of text on its socket.
     ///
-    /// The process is a sibling of the shim, because all descendants of the shim count as the job's processes: they delay the job's
-    /// end, and they are killed with the job.
+    /// It is forked as a sibling of the job's supervising process (shim). A child would count as one of the job's processes, and so
+    /// would delay the job's end and be killed with the job.
     fn start(
         proof: &SingleThreaded,
         stdio: &JobStdio,
@@ -206,7 +213,8 @@ impl Drop for Helper {
     }
 }
 
-/// Closes every descriptor of the shim but `socket`, so that a path such as `/proc/self/fd/2` cannot reach the worker's files.
+/// Closes all file descriptors that the helper process has inherited, except `socket`. Otherwise a user could choose a path such as
+/// `/proc/self/fd/2` to reach the worker's own files.
 fn isolate(socket: UnixStream) -> io::Result<UnixStream> {
     let null = OpenOptions::new().write(true).open("/dev/null")?;
     sys::duplicate_onto(socket.as_fd(), 0)?;

@@ -30,8 +30,8 @@ pub struct Times {
     /// How many bytes the job had printed when the last timestamp was saved.
     marked: u64,
     count: usize,
-    /// The earliest time at which another timestamp may be written to the `.times` file. It starts at one second after the job's
-    /// start, so that very short jobs create no such file; all their output is dated at their exit.
+    /// The earliest time at which the next timestamp may be written to the `.times` file. The first is written no sooner than one
+    /// second after the job starts. A shorter job thus needs no such file, and all its output gets the time of its exit.
     next: BootTime,
     interval: Millis,
 }

@@ -44,7 +44,7 @@ pub struct Staged {
     pub plan: Plan,
     pub directories: Directories,
     pub secrets: Option<SecretEnv>,
-    /// The addresses at which a job with steps calls the cluster. Empty for other jobs.
+    /// The controller addresses that the job uses to start steps (as with `srun`). Empty for a job that does not use steps.
     pub controllers: Vec<String>,
     pub draft: Arc<Draft>,
 }
@@ -148,7 +148,8 @@ impl Download {
         Ok(Staged { plan, directories, secrets, controllers, draft })
     }
 
-    /// Fetches the job's secret variables. The URL of the `proxy` to the controllers is one of them, because it may hold a password.
+    /// Fetches the job's secrets from the controllers, as environment variables. If the job reaches the controllers through a
+    /// `proxy`, that URL is added as a secret too, because it may contain a password.
     async fn secrets(&self, proxy: Option<&str>) -> blob::Result<Option<SecretEnv>> {
         if !needs_secrets(&self.assignment.spec) {
             return Ok(None);
@@ -310,10 +311,11 @@ fn explain_denial(error: blob::Error, plan: &Plan) -> blob::Error {
     ))
 }
 
-/// Downloads the path `part` of the upload `tree`, or all of it if `part` is empty, into the directory `base/below`.
+/// Downloads stored files into the directory `base/below`. `tree` identifies the upload, and `part` is the path within it to
+/// download, or empty for all of it.
 ///
-/// `rules` decides which existing files may be overwritten. It is returned with the downloaded paths added, for use with the next
-/// upload of the same input.
+/// `rules` says which existing files may be overwritten. Returns `rules` extended with the downloaded paths, to pass to the next
+/// call if the same job input consists of several uploads.
 async fn extract(
     store: &Arc<dyn ChunkStore>,
     tree: TreeRef,

@@ -76,9 +76,10 @@ impl Budget {
         })
     }
 
-    /// Whether a finished job may upload the rest of its output, which delays the report of its result. Returns `false` for a while
-    /// after any log upload has timed out. Jobs that ended before their first periodic upload (`is_short`) are also subject to a
-    /// rate limit.
+    /// Whether to upload the last output of a finished job, which delays the report of its result. The upload is skipped:
+    ///
+    /// - for a while after any log upload has timed out;
+    /// - if the job ended before its first periodic upload (`is_short`), and too many such jobs have uploaded recently.
     pub fn admits_last_batch(&self, is_short: bool) -> bool {
         let now = BootTime::now();
         now.0 >= self.paused_until.load(Ordering::Relaxed)

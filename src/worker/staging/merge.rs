@@ -15,8 +15,8 @@ use crate::blob::{self, Dir, Entry, Kind, Sink};
 pub struct MergeRules {
     /// Whether files that already exist in the target directory belong to the user, and so must not be overwritten.
     pub protects_existing: bool,
-    /// The paths downloaded so far, when merging the artifacts of several nodes of one job. If two nodes uploaded the same path,
-    /// only the first file is written. `None` if there is only one node.
+    /// The paths that have already been downloaded, tracked when the artifacts of a multi-node job are merged into one directory.
+    /// If several nodes uploaded the same path, the first copy is kept. `None` for the artifacts of a single-node job.
     pub supplied: Option<BTreeSet<PathBuf>>,
 }
 

@@ -42,8 +42,8 @@ pub struct Directories {
     pub volumes: BTreeMap<String, String>,
 }
 
-/// Whether a job needs the staging step before it starts. Staging downloads the job's files, inputs and secrets, and saves where
-/// its files are, for later uploads and `drigs cp`.
+/// Whether a job must be staged before it starts. Staging downloads the job's files, inputs and secrets. It also records the job's
+/// directories on this worker, which later uploads and `drigs cp` need.
 pub fn needs_staging(spec: &JobSpec) -> bool {
     // `drigs cp` reads a container's directory with the rights of an account that only the plan records.
     let has_container_dir = spec.uses_container() && spec.working_dir.is_some();

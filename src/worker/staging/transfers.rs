@@ -230,8 +230,8 @@ impl Transfers {
     }
 }
 
-/// Whether an attempt's log need not be uploaded, because its result already carries the whole output as its last lines. The log is
-/// still needed if the task may be retried, because the controllers keep those lines only for the latest attempt.
+/// Whether uploading an attempt's log can be skipped, because the last lines that are reported with its result are its whole
+/// output. Returns `false` if the task may be retried, because the controllers keep those lines only for a task's latest attempt.
 fn tail_suffices(outcome: &Ending, assignment: Option<&Assignment>) -> bool {
     if outcome.reason == EndReason::SupervisorLost
         || assignment.is_some_and(|it| it.slice.ranks > 1)

@@ -165,8 +165,8 @@ impl Owner {
         Err(failure)
     }
 
-    /// Checks that the server's end of the TCP connection `stream` belongs to the attempt. The caller passes the listening sockets
-    /// and processes that the attempt had just before the connection was made.
+    /// Checks that a new TCP connection, `stream`, has reached the attempt and not another program that took over the port.
+    /// `listeners` and `processes` are the attempt's listening sockets and processes from just before the connection was made.
     fn verify(
         &self,
         stream: &TcpStream,

@@ -20,7 +20,8 @@ pub struct PortTable(Vec<Socket>);
 #[derive(Default)]
 pub struct OpenSockets {
     pub inodes: BTreeSet<u64>,
-    /// Whether the kernel hid the descriptors of a process, as it does for setuid programs.
+    /// Whether some open sockets may be missing from the set, because the kernel denied access to a process's file descriptors. It
+    /// does so for setuid programs.
     pub is_incomplete: bool,
 }
 

@@ -29,8 +29,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of unanswered start requests to the job launcher process. More could fill the socket buffers in both
-/// directions.
+/// Maximum number of requests to start an attempt that the launcher (the helper process that starts jobs) has not answered yet.
+/// With more, the socket buffers could fill in both directions, blocking both sides.
 const MAX_IN_FLIGHT: usize = 256;
 /// Maximum number of state-change notifications from supervising processes (shims) that are handled in one batch.
 const MAX_HINTS: usize = 256;

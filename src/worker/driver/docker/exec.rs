@@ -40,8 +40,9 @@ impl ExecProcesses {
 
     /// Returns the `docker exec` command line. Docker applies the container's user, environment and working directory.
     ///
-    /// `env` holds further variables for the command. Those that remain in `env` afterwards must be added to the Docker client's
-    /// environment. All others go on the command line, because they could affect the client, which has the worker's privileges.
+    /// `env` holds extra variables for the command. Most are moved from `env` to the command line, so that they cannot affect the
+    /// Docker client, which has the worker's privileges. The caller must put those left in `env` into the Docker client's
+    /// environment.
     pub fn command_line(
         &self,
         container: &Contained,

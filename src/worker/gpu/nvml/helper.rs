@@ -123,8 +123,8 @@ pub struct Driver {
     helper: Option<Helper>,
     /// Helper processes that were killed but have not exited.
     stuck: Vec<Child>,
-    /// Number of GPUs on which NVML calls hang. The limit on helper processes that are stuck in the driver is raised by this
-    /// number, because each such GPU can trap one.
+    /// Number of GPUs on which NVML calls hang. Each can leave a helper process stuck in the driver, so this many extra stuck
+    /// helpers are tolerated.
     hung_cards: usize,
 }
 

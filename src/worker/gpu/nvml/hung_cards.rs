@@ -51,7 +51,7 @@ impl HungCards {
         });
     }
 
-    /// Decides, at the end of a poll, whether the GPUs that timed out are themselves at fault. They are if at least one other GPU
+    /// Records at the end of a poll whether to blame the GPUs that timed out, or the driver. The GPUs are blamed if any other GPU
     /// responded (`has_others`). If none did, the whole driver may be hung.
     pub fn finish_poll(&mut self, has_others: bool) {
         self.alone = if has_others { self.cards.borrow().clone() } else { BTreeSet::new() };

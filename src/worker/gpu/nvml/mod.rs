@@ -156,9 +156,9 @@ impl Watcher {
 
     /// Reads the status of every GPU from the driver.
     ///
-    /// If `after_timeout` is false, one GPU's timeout fails the whole call, because the driver itself may be hung. The caller then
-    /// retries with `after_timeout` set. That call skips the GPUs that time out, and publishes the status of each GPU as soon as it
-    /// has been read.
+    /// Normally the call fails as soon as one GPU times out, because the whole driver may be hung. The caller then repeats it with
+    /// `after_timeout` set. In that mode, GPUs that time out are skipped, and each other GPU's status is published as soon as it is
+    /// read.
     async fn read_cards(&mut self, after_timeout: bool) -> Result<(), DriverError> {
         let began = BootTime::now();
         self.start().await?;
@@ -328,8 +328,8 @@ impl Watcher {
     }
 }
 
-/// Returns the most VRAM that a desktop session is assumed to use. Graphics programs outside DRIGS that use more, such as a game,
-/// count as real users of the GPU. The value is 2 GiB, but at least a quarter and at most half of the GPU's total VRAM.
+/// Returns how much VRAM graphics programs outside DRIGS may use and still count as just a desktop session. Above that, as with a
+/// game, they count as real users of the GPU. The threshold is 2 GiB, clamped to between 25% and 50% of the GPU's `total` VRAM.
 fn max_desktop_vram(total: Bytes) -> Bytes {
     Bytes::from_gib(2).clamp(Bytes(total.0 / 4), Bytes(total.0 / 2))
 }

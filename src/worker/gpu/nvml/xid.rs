@@ -11,10 +11,10 @@ pub enum Remedy {
 }
 
 /// Returns the description and remedy of an XID (NVIDIA driver error code), or `None` if it does not indicate a GPU fault. XID 109
-/// never counts as a fault, because applications can cause it.
+/// is not a fault, because applications can cause it.
 ///
-/// Set `reports_recovery_action` if the driver can be asked directly whether a GPU needs a reset. XIDs 144 to 150 and 154 then give
-/// `None` too: they are often harmless, and the driver's answer is more reliable.
+/// `reports_recovery_action` says that the driver itself reports when a GPU needs a reset. In that case, the often harmless XIDs
+/// 144 to 150 and 154 are not treated as faults, because the driver's report is more reliable.
 pub fn classify(xid: u64, reports_recovery_action: bool) -> Option<(&'static str, Remedy)> {
     use Remedy::{Reset, Unknown};
 

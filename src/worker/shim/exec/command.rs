@@ -48,7 +48,8 @@ pub struct Command {
     pub pipes: Pipes,
 }
 
-/// This process's non-blocking ends of the command's stdin, stdout and stderr. Each is `None` once it is closed.
+/// The non-blocking descriptors through which this process writes a command's stdin and reads its stdout and stderr. Each is `None`
+/// once closed.
 #[derive(Default)]
 pub struct Pipes {
     stdin: Option<File>,
@@ -278,7 +279,7 @@ impl Pipes {
         self.stdin.is_some() && !self.input_ended
     }
 
-    /// Returns the number of buffered input bytes that the command may still read.
+    /// Returns how many bytes of the client's input are still waiting to be written to the command's stdin; 0 once stdin is closed.
     pub fn unwritten_input(&self) -> usize {
         self.stdin.as_ref().map_or(0, |_| self.input.len())
     }

@@ -102,7 +102,8 @@ fn serve(
     Ok(session.run(started).code)
 }
 
-/// Sends a signal to the job's steps or main processes, and returns the status to report to the client.
+/// Handles a client's request to signal a job. Sends the signal to the job's steps (`srun` commands), its main processes or both,
+/// as requested, and returns the status to report to the client.
 fn send_signal(
     request: SignalRequest,
     dir: &AttemptDir,

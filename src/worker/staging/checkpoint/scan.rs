@@ -137,8 +137,8 @@ impl Entry {
         self.files.keys().any(|path| formats::is_weights(path))
     }
 
-    /// Whether this checkpoint's files are a strict subset of those in the checkpoint `other`, compared by relative path. If so,
-    /// this checkpoint is probably only partly written.
+    /// Whether this checkpoint directory has only some of the file names that the checkpoint `other` has, and no others. If so, it
+    /// is probably still being written.
     pub fn is_part_of(&self, other: &Entry) -> bool {
         let is_shared =
             |path: &PathBuf| path.strip_prefix(&self.name).is_ok_and(|it| other.has(it));

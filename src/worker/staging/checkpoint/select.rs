@@ -11,11 +11,12 @@ use super::scan::{Entry, Listing};
 const PART_WORDS: [&str; 9] =
     ["fold", "layer", "node", "of", "part", "rank", "seed", "shard", "rng_state"];
 
-/// Chooses which entries of a checkpoint directory to upload, and returns them oldest first. Entries whose names differ only in the
-/// training step form a series, and the newest `depth` complete entries of each series are chosen. Returns nothing while a part of
-/// the checkpoint is being rewritten.
+/// Chooses which files and directories of a checkpoint directory to upload, and returns them oldest first.
 ///
-/// The callback `is_complete` decides whether an entry is fully written, given that entry and the one before it in its series.
+/// Entries whose names differ only in the training step, such as `model-100.pt` and `model-200.pt`, form a series. From each
+/// series, the newest `depth` complete entries are chosen. Returns nothing while a part of the checkpoint is being rewritten.
+///
+/// `is_complete` receives an entry and its predecessor in the series, and says whether the entry is fully written.
 pub fn select<'a>(
     listing: &'a Listing,
     depth: usize,

@@ -50,8 +50,8 @@ struct Observation {
     open: BTreeSet<String>,
     /// The files of the newest complete checkpoint; empty if there is none.
     chosen: Listing,
-    /// Whether the checkpoint directory was unchanged since the previous poll, and had no file open for writing. If so, the choice
-    /// of files to upload stays valid until the directory changes.
+    /// Whether the job has stopped writing to the checkpoint directory: nothing changed since the previous poll, and no file was
+    /// open for writing. The files to upload then need not be chosen again until the directory changes.
     is_settled: bool,
     /// When the job started. Files older than this were restored from an earlier attempt or submitted with the job.
     started: Option<SystemTime>,
@@ -60,8 +60,8 @@ struct Observation {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Writer {
     Running,
-    /// The job exited with code 0, or exited without being killed after a stop request. It is assumed to have finished writing its
-    /// checkpoint.
+    /// The job exited in an orderly way, so its checkpoint is assumed to be complete. It either returned code 0, or obeyed a stop
+    /// request before it had to be killed.
     Finished,
     /// The job crashed or was killed at this time.
     Interrupted(SystemTime),

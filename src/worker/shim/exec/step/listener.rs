@@ -31,17 +31,18 @@ pub struct StepListener {
     data: DataDir,
     dir: AttemptDir,
     boot_id: String,
-    /// The socket to which the worker daemon connects for remote clients.
+    /// The socket for requests to start a step that come from outside this node or job, relayed by the worker daemon.
     remote: Option<UnixListener>,
-    /// The socket to which the job's own processes connect.
+    /// The socket on which the job's own processes on this node request new steps.
     local: Option<UnixListener>,
     steps: Vec<Process>,
-    /// Whether the steps have been sent the job's stop signal.
+    /// Whether the job is being stopped, and its stop signal has been forwarded to its running steps.
     is_stopping: bool,
 }
 
 impl StepListener {
-    /// Starts listening if the job has steps, and adds the name of the socket for local clients to the job's environment.
+    /// Starts listening for requests to start steps, if the job uses steps. Unless the job runs in a container, also adds an
+    /// environment variable that tells its processes which socket to use.
     pub fn bind(data: &DataDir, boot_id: &str, launch: &mut Launch) -> StepListener {
         let dir = data.attempt(launch.attempt);
         let usable = |socket: &UnixListener| socket.set_nonblocking(true).is_ok();
@@ -98,7 +99,8 @@ impl StepListener {
         self.is_stopping && self.steps.iter().any(|step| step.is_alive())
     }
 
-    /// Refuses new steps, and ends the running steps, except those that are already stopping.
+    /// Stops accepting new steps, and tells the running ones that the job has ended. A step that is already stopping keeps its
+    /// grace period.
     pub fn close(&mut self) {
         (self.remote, self.local) = (None, None);
         for step in &self.steps {

@@ -21,14 +21,15 @@ const RELEASED: Signal = Signal::IO;
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Reservations {
     next_number: u32,
-    /// Increases each time that resources are released.
+    /// A counter that increases whenever a step releases its CPUs and GPUs. Waiting steps compare it to notice a release.
     version: u64,
     /// The process that serves each step, and the step's resources. A step whose process has died holds nothing.
     held: Vec<(Process, Vec<Share>)>,
     waiting: Vec<Process>,
 }
 
-/// Reserves `shares` for the calling process and assigns a step number, unless other steps hold too much of the job's `nodes`.
+/// Reserves CPUs and GPUs (`shares`) on the job's `nodes` for the step that the calling process serves, and returns the step's
+/// number. If other steps leave too little free, reserves nothing and returns the resources in use.
 pub fn reserve(dir: &AttemptDir, nodes: &[AllocatedNode], shares: Vec<Share>) -> io::Result<Event> {
     update(dir, |all, own| {
         if !all.has_free(nodes, &shares) {
@@ -42,8 +43,8 @@ pub fn reserve(dir: &AttemptDir, nodes: &[AllocatedNode], shares: Vec<Share>) ->
     })
 }
 
-/// Returns the resources in use, if any were released since `version`. Otherwise, the next release sends a signal to the calling
-/// process.
+/// Checks whether any step has released CPUs or GPUs since the reservations had the given `version`. If so, returns the resources
+/// still in use. If not, registers the calling process to get a signal at the next release.
 pub fn changes_since(dir: &AttemptDir, version: u64) -> io::Result<Option<Event>> {
     update(dir, |all, own| {
         if all.version == version && !all.waiting.contains(&own) {
@@ -58,7 +59,8 @@ pub fn release(dir: &AttemptDir) -> io::Result<()> {
     update(dir, |all, own| all.release(|holder| holder == own))
 }
 
-/// Calls `change` with the locked record and the calling process, and saves the result.
+/// Locks the file of step reservations, lets `change` modify them, and saves the result. `change` also receives the identity of the
+/// calling process.
 fn update<T>(
     dir: &AttemptDir,
     change: impl FnOnce(&mut Reservations, Process) -> T,

@@ -36,7 +36,8 @@ const MAX_PENDING_BYTES: usize = 16 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// A longer time between two contacts of the worker with the leader counts as an outage.
+/// If the worker has no contact with the leader for longer than this, the cluster counts as having been unavailable. A step's
+/// disconnected client then gets its full time to reconnect again.
 const MAX_CONTACT_GAP: Millis = Millis::from_secs(20);
 /// How long a stopped step waits for a disconnected client, while the worker has contact with the leader. Clients retry every second.
 const RETURN_TIMEOUT: Millis = Millis::from_secs(4);
@@ -56,10 +57,12 @@ struct Session<'a> {
     listener: UnixListener,
     signals: OwnedFd,
     client: Option<Connection>,
-    /// Whether the client is a process of the job on this node. Its connection ends only when that process does.
+    /// Whether the step was started by one of the job's own processes on this node. Such a client disconnects only by exiting, so
+    /// it never reconnects.
     is_local: bool,
     channel: Channel<Event, Instruction>,
-    /// The instructions that have arrived but are not yet carried out, because the job's container is not running.
+    /// The client's instructions for this step that have not been carried out yet. They wait here until the job's container is
+    /// running.
     pending: VecDeque<(Instruction, Bytes)>,
     /// The memory that has been added to `pending` since that queue was last empty.
     pending_bytes: usize,
@@ -73,18 +76,20 @@ struct Session<'a> {
     is_stopped: bool,
     /// When to end the step because the job is ending, unless the step is stopped and [`Session::awaits_client`].
     flush_deadline: Option<Instant>,
-    /// How long the client may stay away while the cluster is available; `None` for as long as the job runs.
+    /// How long the step waits for a disconnected client to reconnect before it is aborted. An outage of the cluster restarts the
+    /// wait. `None` waits until the job ends.
     abandon_after: Option<Millis>,
-    /// While the client is away: the worker's first and latest contact with the leader since the client left or an outage ended.
+    /// The period for which the step's client has been disconnected while the cluster was reachable. Its start and end are times at
+    /// which the worker had contact with the leader. `None` while the client is connected.
     absence: Option<(BootTime, BootTime)>,
 }
 
 /// Why a step ends on this node.
 #[derive(PartialEq, Eq)]
 enum End {
-    /// The client has closed the step, or has left without giving an instruction.
+    /// The client ended the step normally, or disconnected before asking the step to do anything.
     Closed,
-    /// The job has ended, or the client is gone or has violated the protocol.
+    /// The step was cut short: the job ended, or the client did not reconnect in time or violated the protocol.
     Aborted,
 }
 
@@ -156,7 +161,8 @@ impl Session<'_> {
         }
     }
 
-    /// Does everything that is possible without blocking.
+    /// Runs one pass of the step's event loop without blocking: handles signals, connections, the client's instructions and the
+    /// tasks' I/O. Returns why the step has ended, or `None` if it continues.
     fn advance(&mut self) -> io::Result<Option<End>> {
         // The shim sends a stop request before it signals the job's end, and the two must be handled in that order.
         let signals: Vec<i32> = std::iter::from_fn(|| sys::wait_signal(Duration::ZERO)).collect();
@@ -188,7 +194,8 @@ impl Session<'_> {
         Ok(self.check_end())
     }
 
-    /// Accepts pending connections. Each one carries a signal, or replaces the client's connection.
+    /// Accepts pending connections to this step's socket. A connection either delivers a signal for the step's tasks, or comes from
+    /// the reconnecting client and replaces its old connection.
     fn accept(&mut self) {
         while let Some(socket) = accept(&self.listener) {
             let Ok((connection, request)) = Connection::handshake(socket) else { continue };
@@ -256,7 +263,8 @@ impl Session<'_> {
         }
     }
 
-    /// Returns the next instruction, unless it must wait. A job counts as running while its container image is being pulled.
+    /// Takes the client's next instruction from the queue. An instruction to start tasks stays queued until the job's container is
+    /// running, because it can arrive while Docker is still pulling the image.
     fn next_instruction(&mut self) -> Option<(Instruction, Bytes)> {
         let starts_tasks = matches!(self.pending.front()?, (Instruction::Start(_), _));
         let container = self.job.launch.container.as_ref().filter(|_| starts_tasks);

@@ -19,8 +19,8 @@ use crate::worker::{
     sys::{self, Reaped, SingleThreaded, WaitStatus},
 };
 
-/// The signals that go to a task's whole process group, as they would from a terminal. Any other signal goes only to the task's
-/// main process, because the signal would kill child processes that do not expect it.
+/// The signals that are sent to a task's whole process group, as a terminal would send them. Other signals are sent only to the
+/// task's main process, because they would kill child processes that have no handler for them.
 const GROUP_SIGNALS: [Signal; 8] = [
     Signal::HUP,
     Signal::INT,
@@ -31,26 +31,29 @@ const GROUP_SIGNALS: [Signal; 8] = [
     Signal::TSTP,
     Signal::CONT,
 ];
-/// A second SIGTERM within this time is dropped. When a job stops, both the worker and the step's client send that signal.
+/// A step's tasks get only one SIGTERM within this time. When a job stops, both the worker and the step's client send SIGTERM, and
+/// the duplicate is dropped.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct Tasks {
     all: Vec<(u32, Command)>,
-    /// The events to send to the client, each with its data.
+    /// Task output and exit notifications that are waiting to be sent to the step's client. Each event is paired with its payload
+    /// bytes.
     pub events: Vec<(Event, Bytes)>,
     input_received: u64,
     input_reported: u64,
     terminated_at: Option<Instant>,
-    /// When the step's remaining processes are killed.
+    /// The deadline at which any remaining processes of the step get SIGKILL; `None` if no kill is scheduled.
     kill_at: Option<Instant>,
-    /// The position in `all` of the task whose output is read first next time, so that no task is starved.
+    /// Index of the task whose output is read first in the next round. It rotates, so that one task's output cannot starve the
+    /// others.
     next_to_read: usize,
     pub is_finished: bool,
 }
 
 impl Tasks {
-    /// Starts the tasks. A task that cannot start is reported as exited.
+    /// Starts a step's tasks on this node, one process each. A task that cannot start is reported to the client as having exited.
     pub fn start(proof: &SingleThreaded, job: &Launch, start: &Start) -> Tasks {
         let mut tasks = Tasks::default();
         for (task, count) in start.tasks.iter().zip(1..) {
@@ -68,8 +71,8 @@ impl Tasks {
         tasks
     }
 
-    /// Reaps exited processes, writes input, and reads about `capacity` bytes of output. Once all tasks have exited, kills the
-    /// processes that they left behind.
+    /// Does the pending work for a step's tasks: reaps exited processes, writes to their stdin, and reads up to about `capacity`
+    /// bytes of their output. Once all tasks have exited, kills any processes that they left behind.
     pub fn advance(&mut self, capacity: usize) {
         if self.is_finished {
             return;
@@ -127,7 +130,8 @@ impl Tasks {
         tree::kill();
     }
 
-    /// Returns when [`Tasks::advance`] must be called, even if nothing happens until then.
+    /// Returns when the step's remaining processes are due to be killed, if ever. The caller must call [`Tasks::advance`] at that
+    /// time.
     pub fn deadline(&self) -> Option<Instant> {
         self.kill_at.filter(|_| !self.is_finished)
     }
