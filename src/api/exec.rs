@@ -1,7 +1,8 @@
-//! The protocol of `drigs exec`, `drigs shell` and steps, spoken inside a stream between the client and a job's worker.
+//! The protocol between a client and a job's worker for `drigs exec`, `drigs shell` and steps (groups of processes that `srun`
+//! starts).
 //!
-//! A frame is a kind (one byte), a payload length (four bytes, big-endian) and the payload. Running jobs outlive upgrades, so
-//! kinds and request fields may be added but never changed. Receivers skip the ones that they do not know.
+//! A frame is a kind (one byte), a payload length (four bytes, big-endian) and the payload. Running jobs outlive upgrades, so kinds
+//! and request fields may be added but never changed. Receivers skip the ones that they do not know.
 
 use std::{io, time::Duration};
 
@@ -35,10 +36,11 @@ pub(crate) struct ExecRequest {
     pub terminal: Option<Terminal>,
     /// Connects to the terminal of a job that `drigs shell` submitted, instead of running `command`.
     pub attach: bool,
-    /// Connects to a step, which is created if it does not exist, instead of running `command`.
+    /// If set, the request runs no single command. It connects to this `srun` step, and creates the step if it does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub step: Option<StepRequest>,
-    /// Sends a signal to processes of the job on the stream's node, instead of running `command`.
+    /// If set, the request runs no command. It sends this signal to the job's processes on the node that the client is connected
+    /// to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signal: Option<SignalRequest>,
 }
@@ -107,11 +109,11 @@ pub(crate) enum Frame {
     StdinAck(u32),
     /// How the command ended. This is the last frame that the worker sends; the client then closes the stream.
     Exit(ExitStatus),
-    /// A message of a step, with its number. Each side numbers its messages from 0.
+    /// A message between `srun` and a node, with its sequence number. Each side numbers its messages from 0.
     Message(u64, Bytes),
-    /// Acknowledges this many messages of a step in total.
+    /// Acknowledges the messages of an `srun` step. The value is the total number of messages received so far.
     Received(u64),
-    /// Ends a step on one node, and kills its remaining processes. The worker confirms with the same frame.
+    /// The client's request to end an `srun` step on one node and kill its remaining processes. The worker echoes it to confirm.
     Close,
 }
 

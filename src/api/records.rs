@@ -11,7 +11,8 @@ pub struct RecordFilter {
     /// Job ids. The [number](JobSpec::task_number) of an array task selects the whole array.
     pub ids: Vec<JobId>,
     pub user: Option<String>,
-    /// Whether `user` stands for the caller. If so, a caller who is not an admin gets the jobs of the token's user instead.
+    /// Whether the request asks for the caller's own jobs. If so, for a non-admin the user filter is replaced by the authenticated
+    /// user.
     pub own: bool,
     /// A substring of the job name.
     pub name: Option<String>,
@@ -21,7 +22,7 @@ pub struct RecordFilter {
     pub archived: bool,
     /// Pagination cursor: the `next` field of the previous page.
     pub from: Option<TaskId>,
-    /// Maximum number of jobs, and of finished tasks that have run; 1 to 10,000.
+    /// Page size, from 1 to 10,000. It limits the number of jobs, and separately the number of finished tasks that had started.
     pub limit: u32,
 }
 
@@ -31,7 +32,7 @@ pub struct RecordPage {
     pub jobs: Vec<JobRecord>,
     /// The first task of the next page, if there is one.
     pub next: Option<TaskId>,
-    /// The cluster's time.
+    /// The current time on the cluster's clock.
     pub now: Timestamp,
 }
 
@@ -51,7 +52,8 @@ pub struct JobRecord {
     pub tasks: Vec<TaskRecord>,
 }
 
-/// One task that has been placed on workers, or all tasks of a job that are in one state and never were.
+/// An entry in a job's list of tasks. A task that has been placed on workers has its own entry. Tasks that were never placed share
+/// one entry per state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskRecord {
     pub indices: IndexSet,
@@ -66,10 +68,12 @@ pub struct TaskRecord {
     pub memory: Bytes,
     /// Allocated GPUs over all nodes.
     pub gpus: u32,
-    /// The time at which the task got its resources. `None` while it waits, also if it waits on a worker for an earlier task to end.
+    /// The time at which the task got its resources. `None` while the task waits, even if it is already queued on a specific
+    /// worker.
     pub placed_at: Option<Timestamp>,
     pub started_at: Option<Timestamp>,
-    /// For tasks that finished without starting, this is the latest time at which any task of the job finished.
+    /// The time at which the task finished. If it never started, this is approximated by the latest finish time of any task of its
+    /// job.
     pub ended_at: Option<Timestamp>,
     pub stopping: bool,
     /// The reason why the task finished. `None` until then.

@@ -12,10 +12,11 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::api::exec::{Frame, MAX_PAYLOAD, Terminal};
 use crate::model::{AllocatedNode, submit_context::Variables};
 
-/// The environment variable with the name of an abstract Unix socket. Through that socket, a job's processes start steps on their
-/// own node without a controller.
+/// The environment variable that names the Unix socket (in Linux's abstract namespace) through which `srun` inside a job starts
+/// processes on its own node, without going through a controller.
 pub(crate) const LOCAL_SOCKET: &str = "DRIGS_STEP_SOCKET";
-/// The prefix of the environment variables that a step may pass to a container without showing their values on a command line.
+/// The name prefix of the environment variables whose values a worker keeps off the container runtime's command line when it starts
+/// a step's task, because command lines are visible to other users.
 pub(crate) const PRIVATE_PREFIX: &str = "DRIGS_STEP_";
 /// Maximum number of input bytes that a client may send to a node before the node reports them as read.
 pub(crate) const INPUT_WINDOW: u64 = 512 << 10;
@@ -28,19 +29,21 @@ const MAX_MESSAGE_BYTES: usize = MAX_PAYLOAD - size_of::<u64>();
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub(crate) enum Instruction {
-    /// Asks for [`Event::Nodes`].
+    /// Asks for the list of the job's nodes. The answer is [`Event::Nodes`].
     ListNodes,
-    /// Asks node 0 for a step number and for resources on any of the job's nodes. The step holds the resources until the client
-    /// closes the step on node 0. The answer is [`Event::Reserved`] or [`Event::InUse`].
+    /// Asks the job's first node, which tracks the resources of all `srun` steps, to reserve resources for this step and give it a
+    /// number. The reservation lasts until the client closes the step on that node. The answer is [`Event::Reserved`] or
+    /// [`Event::InUse`].
     Reserve {
         shares: Vec<Share>,
     },
-    /// Asks node 0 for another [`Event::InUse`], as soon as the reservations differ from those with this version.
+    /// Asks the job's first node to report when the resources that other steps hold have changed, so that a waiting step can try
+    /// again. The request carries the last version that the client saw. The answer is [`Event::InUse`].
     Watch {
         version: u64,
     },
     Start(Start),
-    /// The message's data is input for the tasks.
+    /// Sends the message's binary data to the standard input of the step's tasks.
     Input,
     InputEnd,
     Resize {
@@ -65,11 +68,11 @@ pub(crate) enum Event {
     Nodes { nodes: Vec<AllocatedNode> },
     /// The step has the requested resources. A job's steps are numbered from 0.
     Reserved { number: u32 },
-    /// The resources that other steps hold.
+    /// The resources that the job's other steps have reserved, and a version number that changes when those reservations do.
     InUse { shares: Vec<Share>, version: u64 },
-    /// The message's data is output of a task.
+    /// The message's binary data is text that a task wrote to its stdout or stderr.
     Output { task: u32, stream: OutputStream },
-    /// The tasks that still read input have all read this many bytes.
+    /// Acknowledges standard input, for flow control: every task that is still reading has consumed this many bytes in total.
     InputRead { total: u64 },
     /// A task's main process has ended. `code` is 128 + N if signal N killed the process. `error` explains a failed start.
     Exited { task: u32, code: u8, signal: Option<u8>, error: Option<String> },
@@ -93,7 +96,7 @@ pub(crate) enum OutputStream {
 pub(crate) struct Share {
     pub node: u32,
     pub cpus: u32,
-    /// Positions in the list of the job's GPUs on the node.
+    /// The GPUs that the step reserves, as indices into the list of the job's GPUs on this node.
     pub gpus: Vec<u32>,
 }
 
@@ -101,9 +104,11 @@ pub(crate) struct Share {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Start {
-    /// The step's number. A step without a number only gets signals from its client and when the job stops.
+    /// The step's number within its job. If `None`, the step cannot be signalled by other clients, such as `scancel`; it is
+    /// signalled only by its own client and when the job stops.
     pub number: Option<u32>,
-    /// If not empty, the node starts its own program with these arguments, followed by the command.
+    /// Arguments for wrapping each task's command. If not empty, the node runs `drigs ARGUMENTS… COMMAND…` instead of the bare
+    /// command.
     pub wrapper: Vec<String>,
     pub command: Vec<String>,
     /// Environment variables for all tasks, in addition to the job's.
@@ -139,7 +144,8 @@ pub(crate) struct Channel<Out, In> {
     /// The number of the next message to send on the current stream.
     next_to_send: u64,
     received: u64,
-    /// The last count of received messages that was sent on the current stream.
+    /// The number of received messages that this side last acknowledged to the peer. `None` until it has done so on the current
+    /// stream.
     reported: Option<u64>,
     types: PhantomData<fn(Out) -> In>,
 }
@@ -218,7 +224,7 @@ impl<Out: Serialize, In: DeserializeOwned> Channel<Out, In> {
         }
     }
 
-    /// Starts over on a new stream, on which all unacknowledged messages are sent again.
+    /// Resets the send position after a reconnection, so that all unacknowledged messages are sent again.
     pub fn reconnect(&mut self) {
         (self.next_to_send, self.reported) = (self.acknowledged, None);
     }

@@ -25,19 +25,21 @@ use crate::model::AttemptId;
 use crate::rpc::client::Client;
 use crate::telemetry::{print_stderr, sanitize::sanitize};
 
-/// Maximum number of events that are queued for the caller. Beyond that, the nodes keep them.
+/// Maximum number of events from a step's nodes that the client buffers. When the buffer is full, further events wait on the nodes.
 const BACKLOG: usize = 16;
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Number of consecutive refusals by an overloaded controller or worker after which the user is told why the step waits.
 const REFUSALS_BEFORE_NOTICE: u32 = 8;
 
-/// A step, and the connections to its nodes. Dropping it leaves the step running on the nodes that were reached through a controller.
+/// The client's handle to a step (a group of processes in a running job), with a connection to each of its nodes. Dropping the
+/// handle does not stop the processes on nodes that are connected through a controller.
 pub struct Step {
     client: Client,
     pub attempt: AttemptId,
     pub request: StepRequest,
-    /// The node on which this process runs and the name of that node's socket, if this process belongs to the attempt.
+    /// If this client itself runs inside the job: the index of its node, and the name of the Unix socket for starting steps on that
+    /// node.
     local: Option<(u32, String)>,
     links: BTreeMap<u32, LinkHandle>,
     sender: mpsc::Sender<Update>,
@@ -52,7 +54,7 @@ pub struct Update {
 }
 
 struct LinkHandle {
-    /// The protocol's input window bounds the size of this queue.
+    /// The queue of instructions to send to the node. The channel is unbounded, but flow control of standard input limits its size.
     instructions: mpsc::UnboundedSender<(Instruction, Bytes)>,
     task: AbortOnDropHandle<()>,
 }
@@ -67,7 +69,7 @@ struct Link {
     /// An event that has arrived, but for which the caller's queue has no space yet.
     undelivered: Option<(Event, Bytes)>,
     closing: CancellationToken,
-    /// Whether the step's process on the node has answered on the current stream.
+    /// Whether the node has replied since the connection to it was last opened.
     is_attached: bool,
 }
 
@@ -86,7 +88,8 @@ impl Step {
         Step { client, attempt, request, local, links, sender, updates, closing }
     }
 
-    /// Whether this process runs on `node`, and so needs no controller to reach it. The step ends there when this process does.
+    /// Whether this client runs on the job's node `node`, and so connects to it directly instead of through a controller. On that
+    /// node, the step's processes are killed when this client exits.
     pub fn is_local(&self, node: u32) -> bool {
         self.local.as_ref().is_some_and(|(own, _)| *own == node)
     }
@@ -231,7 +234,8 @@ impl Link {
         }
     }
 
-    /// Decodes frames up to the next event. Returns whether the node has confirmed that the step is closed.
+    /// Decodes the bytes received from a node, stopping once an event is ready for the caller. Returns whether the node has
+    /// confirmed that the step is closed.
     fn decode(&mut self, received: &mut BytesMut) -> Result<bool, ApiError> {
         let invalid = |error| {
             ApiError::new(ErrorKind::Invalid, format!("invalid data from the worker: {error}"))
@@ -255,8 +259,8 @@ impl Link {
     }
 }
 
-/// Connects to the abstract socket of this node's supervising process. Any user can take such a name once it is free, so the
-/// socket must belong to root or to this process's user.
+/// Connects to the Unix socket of the process that supervises the job on this node. Fails unless the listener is root or the
+/// current user, because any user can bind a name in Linux's abstract socket namespace once it is free.
 fn connect_locally(name: &str) -> io::Result<UnixStream> {
     let socket = net::UnixStream::connect_addr(&net::SocketAddr::from_abstract_name(name)?)?;
     socket.set_nonblocking(true)?;

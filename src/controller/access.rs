@@ -20,7 +20,7 @@ pub enum Caller {
     Person { token: TokenName, user: UserName, role: Role },
     /// A user of the controller's machine who presented no token.
     LocalUser { uid: u32, user: UserName, role: Role },
-    /// A running job that presented its own token. The job acts for its owner, and never as an admin.
+    /// A running job that authenticated with the access token issued to it. It acts as the job's owner, but never has admin rights.
     Job(JobIdentity),
 }
 
@@ -208,7 +208,8 @@ impl Caller {
         }
     }
 
-    /// Whether the caller's rights come from a token of `owner`, directly or through a job that was submitted with one.
+    /// Whether the caller's access depends on the user `owner` having a valid token. That is so if the caller presented such a
+    /// token, or is a job that was submitted with one.
     fn depends_on_token_of(&self, owner: &UserName) -> bool {
         match self {
             Caller::Person { user, .. } => user == owner,

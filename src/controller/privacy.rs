@@ -9,7 +9,7 @@ use crate::model::{
     Explanation, JobSpec, StdioFiles, TaskState, UserName, WaitReason, submit_context::REDACTED,
 };
 
-/// Runs a call for a user who is not an admin. If jobs are private, hides the details of other users' jobs.
+/// Runs an API call for a non-admin user. If the cluster's `private_jobs` setting is on, hides the details of other users' jobs.
 pub(super) async fn dispatch(
     api: &dyn Api,
     user: &UserName,

@@ -31,7 +31,8 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// Creates the handler. `token` and `connector` are for calls to other controllers.
+    /// Creates the handler of the API calls that manage secrets. It uses `connector` to reach other controllers, and the cluster
+    /// secret `token` to authenticate to them.
     pub fn new(replica: Replica, token: Option<String>, connector: Connector) -> Secrets {
         let keyring = Keyring { raft: replica.raft.clone(), token, connector };
         let installer = KeyInstaller::new(replica.clone(), keyring.clone());

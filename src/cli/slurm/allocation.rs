@@ -19,19 +19,22 @@ use crate::model::submit_context::Variables;
 use crate::model::{AllocatedNode, AttemptId, JobId, JobSpec, Millis, TaskState};
 use crate::telemetry::{print_stderr, sanitize::sanitize};
 
-/// A step whose client is outside the job is killed once the client has been disconnected from an available cluster for this long.
+/// How long `srun` may stay disconnected before the worker kills its step. Applies only if `srun` runs outside the job, and only
+/// while the cluster is available.
 pub const ABANDON_AFTER: Millis = Millis::from_secs(600);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A job that has not started after this time is reported as queued.
 const QUEUED_AFTER: Duration = Duration::from_secs(1);
-/// Maximum wait for the job to receive its exit code. After that, the job is cancelled in the background.
+/// How long `salloc` or `srun` waits to deliver its exit code to the job that holds its allocation. After that, the job is
+/// cancelled in the background.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running job that belongs to this process. Dropping it cancels the job.
 pub struct Allocation {
     pub attempt: AttemptId,
-    /// The step through which the job learns that this process is done or gone.
+    /// A helper step that connects this process to the job. The job ends when this process sends an exit code through it, or
+    /// disappears.
     step: Step,
     guard: Guard,
     has_ended: bool,
@@ -41,7 +44,7 @@ pub struct Allocation {
 pub struct JobFacts {
     pub spec: JobSpec,
     pub nodes: Vec<AllocatedNode>,
-    /// The nodes' names in Slurm's variables.
+    /// The name of each of the job's nodes, as it appears in variables such as `SLURM_JOB_NODELIST`.
     pub names: Vec<String>,
     /// The job's `SLURM_*` variables.
     pub variables: Variables,
@@ -78,7 +81,7 @@ impl Allocation {
         Ok(Some(Allocation { attempt, step, guard, has_ended: false }))
     }
 
-    /// Waits until the job ends for another reason than [`Allocation::release`], such as its time limit. Cancel safe.
+    /// Waits until the job ends without this process having released it, for example at its time limit. Cancel safe.
     pub async fn ended(&mut self) {
         while !self.has_ended {
             let event = self.step.next().await.event;
@@ -134,7 +137,7 @@ pub fn host_names(nodes: &[AllocatedNode]) -> Vec<String> {
     nodes::host_names(&nodes.iter().map(nodes::Node::from).collect::<Vec<_>>())
 }
 
-/// Returns the error for a node's answer that is not the one asked for.
+/// Converts an unexpected reply from a job's worker to an error, using the worker's own error message if it sent one.
 pub fn unexpected(event: Event) -> Failure {
     match event {
         Event::Failed { message } => Failure::failed(message),

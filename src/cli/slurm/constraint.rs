@@ -33,7 +33,8 @@ pub fn parse(text: &str, is_multi_node: bool) -> Result<Vec<Features>, String> {
     }
 }
 
-/// Reads operands and the operators between them. Keeps at most one alternative more than the limit.
+/// Parses a `--constraint` expression into its alternative feature sets. To bound memory use, the list is cut off just above the
+/// maximum number of alternatives, so that the caller can still detect that there are too many.
 fn expression(rest: &mut &str) -> Option<Vec<Features>> {
     let mut sets = operand(rest)?;
     while let Some(after) = rest.strip_prefix(['&', ',', '|']) {

@@ -30,7 +30,7 @@ impl Context {
         connect().map_err(|failure: Failure| Failure { code: code::FAILED, ..failure })
     }
 
-    /// Returns a client that repeats submissions and job queries for minutes while the cluster is unavailable.
+    /// Returns an API client that survives a cluster outage by retrying submissions and job queries for several minutes.
     pub fn retrying(&self) -> RetryingClient {
         RetryingClient::new(self.client.clone())
     }

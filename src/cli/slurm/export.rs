@@ -14,9 +14,9 @@ const GPU_VARIABLES: [&str; 3] =
 
 /// The part of the submitter's environment that a job gets.
 pub struct Exported {
-    /// The entries for the job's `env`.
+    /// The environment variables to store in the job spec.
     pub env: Variables,
-    /// The option with which the job's wrapper adds the login environment, if the job needs that environment.
+    /// If the job needs the variables of the user's login shell, the option that tells `drigs slurm job-wrapper` to load them.
     pub login: Option<&'static str>,
 }
 
@@ -56,8 +56,9 @@ pub fn select(options: &Options, token: Option<&str>) -> Result<Exported, Failur
     })
 }
 
-/// Returns the entries for a job's `env` that copy the submitter's variables in `names` into a container. A container does not take
-/// search paths from an exported environment, so those are stored plainly.
+/// Returns the job spec variables that pass some of the submitter's variables (`names`, comma-separated) into a container.
+/// Variables whose names end in `PATH` are set directly in the spec, because containers ignore them in a captured shell
+/// environment.
 pub fn for_container(names: &str, token: Option<&str>) -> Variables {
     let copy = |name: &str| Some((name.to_owned(), env::var(name).ok()?));
     let named = names.split(',').filter(|name| !name.is_empty()).filter_map(copy);
@@ -68,8 +69,10 @@ pub fn for_container(names: &str, token: Option<&str>) -> Variables {
     paths
 }
 
-/// Converts variables to entries of a job's `env`. Most are stored in the form that other users cannot read. That form leaves out
-/// `SLURM_*` and variables such as `HOME`, so those are stored plainly if the user set them.
+/// Encodes the submitter's environment for storage in a job spec.
+///
+/// Most variables go into the captured shell environment, which other users cannot read. That capture omits `SLURM_*` and variables
+/// such as `HOME`, so if the user set those explicitly, they are stored as ordinary job variables.
 fn encode(mut shell: Variables, assigned: &Variables, token: Option<&str>) -> Variables {
     shell.extend(token.map(|token| (String::from("DRIGS_TOKEN"), token.to_owned())));
     let mut env = Variables::new();

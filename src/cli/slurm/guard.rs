@@ -31,7 +31,8 @@ pub enum Cleanup {
 }
 
 impl Guard {
-    /// Sets what happens if this process ends before [`Guard::dismiss`]. The first call starts the child process.
+    /// Tells the cleanup process what to do if this process dies before calling [`Guard::dismiss`]. The first call starts that
+    /// process.
     pub fn set(&mut self, cleanup: &Cleanup) -> Result<(), Failure> {
         self.send(cleanup).map_err(|error| {
             Failure::failed(format!(

@@ -18,13 +18,13 @@ use rustix::{
 
 use crate::cli::{Failure, outage::MAX_OUTAGE};
 
-/// The subcommand of `drigs slurm` for both processes. Its first argument is one of the three modes below.
+/// The `drigs slurm` subcommand that keeps an allocation of `salloc` or `srun` alive. Its first argument selects a mode.
 pub const COMMAND: &str = "hold";
-/// The mode of a job's command that ends with its client.
+/// The `drigs slurm hold` mode that keeps the job running until the `salloc` or `srun` that submitted it exits.
 pub const FOR_CLIENT: &str = "for-client";
-/// The mode of a job's command that runs until the job is cancelled or reaches its time limit.
+/// The `drigs slurm hold` mode that keeps the job running until it is cancelled or reaches its time limit.
 pub const FOREVER: &str = "forever";
-/// The mode of the client's task.
+/// The `drigs slurm hold` mode that `salloc` or `srun` runs inside its job, to pass its exit code to the job's main process.
 pub const CONNECT: &str = "connect";
 
 pub fn run(args: &[String]) -> Result<(), Failure> {
@@ -47,7 +47,7 @@ pub fn run(args: &[String]) -> Result<(), Failure> {
     }
 }
 
-/// Returns the exit code that the client sends, or `None` if the client never connects or leaves without sending one.
+/// Waits for `salloc` or `srun` to send its exit code through the named pipe. Returns `None` if it never connects or sends none.
 fn read_exit_code() -> io::Result<Option<u8>> {
     let path = create_pipe()?;
     let (sender, opened) = mpsc::channel();

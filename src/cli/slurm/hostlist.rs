@@ -148,7 +148,8 @@ fn split_number(name: &str) -> Option<(&str, Range)> {
     Some((prefix, Range::parse(&name[prefix.len()..]).ok()?))
 }
 
-/// Appends a name to groups of a prefix and its numbers. A name without a number is a group without ranges.
+/// Adds a host name to a host list that is being compressed. A name such as `gpu3` joins the last group if that has the same
+/// prefix, such as `gpu[1-2]`. Any other name starts a new group.
 fn add_name(groups: &mut Vec<(String, Vec<Range>)>, name: &str) {
     let Some((prefix, number)) = split_number(name) else {
         return groups.push((name.to_owned(), Vec::new()));

@@ -24,7 +24,7 @@ pub struct Inventory {
 pub struct Needs<'a> {
     pub demand: &'a Demand,
     pub node_counts: RangeInclusive<u32>,
-    /// Whether to take as many nodes as are free, instead of as few as the job needs.
+    /// Whether a job that accepts a range of node counts should get as many nodes as are free, instead of the minimum.
     pub prefers_many: bool,
     pub requirements: &'a NodeRequirements,
     pub draft: &'a Draft,
@@ -59,8 +59,10 @@ impl Inventory {
         Ok((found, unknown))
     }
 
-    /// Returns the first queue in `names` that exists and can run the job, and the job's shape there. If no queue can, returns the
-    /// first that exists, so that the controller explains why. An empty list means the default queue.
+    /// Chooses the first of the named queues that can run the job. Returns it with the job's node count and resources per node.
+    ///
+    /// If none can, returns the first queue that exists, so that the submission fails with the controller's explanation. An empty
+    /// list of names means the default queue.
     pub fn choose(&self, names: &[&str], needs: &Needs<'_>) -> Result<(String, Shape), Failure> {
         let default = QueueName::default();
         let default = [default.as_str()];
@@ -82,7 +84,7 @@ impl Inventory {
         Ok((queue.name.clone(), *shape))
     }
 
-    /// Returns the job's shape in a queue, and whether the queue has enough workers for that shape.
+    /// Chooses the job's node count and resources per node for a queue. Also returns whether the queue has enough suitable workers.
     fn shape_in(&self, queue: &QueueView, needs: &Needs<'_>) -> (Shape, bool) {
         let eligible = self.workers.iter().filter(|worker| is_eligible(worker, queue, needs));
         let eligible: Vec<_> =
@@ -140,7 +142,8 @@ fn is_eligible(worker: &WorkerView, queue: &QueueView, needs: &Needs<'_>) -> boo
         && (labels.contains_key("taint") || !worker.labels.contains_key("taint"))
 }
 
-/// Whether one node of the job fits on a worker that has `gpus` suitable GPUs: on the idle worker, or beside its current jobs.
+/// Whether a worker has the CPUs, memory and GPUs that the job needs per node. `gpus` is the worker's number of GPUs of the right
+/// model. With `must_be_free`, only unallocated resources count; otherwise the worker's whole capacity does.
 fn fits(worker: &WorkerView, gpus: u32, shape: &Shape, must_be_free: bool) -> bool {
     let (cpus_used, memory_used, gpus_used) = match must_be_free {
         true if worker.status != "READY" => return false,

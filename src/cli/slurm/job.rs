@@ -19,9 +19,10 @@ pub struct Work {
     pub script: Option<String>,
 }
 
-/// Submits a job with steps, and prints any warnings. `change` can adjust the finished spec. Returns `None` for `--test-only`.
+/// Submits the job for `sbatch`, `srun` or `salloc`, and prints any warnings. The callback `change` may edit the job spec first.
+/// Returns the job's id, or `None` for `--test-only`.
 ///
-/// As in Slurm, a job that no worker could run is refused, unless it is held and so can still be changed.
+/// As in Slurm, a job that no worker could run is refused. A held job is accepted, because the user can still change its settings.
 pub async fn submit(
     context: &Context,
     options: &Options,

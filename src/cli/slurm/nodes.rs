@@ -19,7 +19,8 @@ use crate::model::{AllocatedNode, WorkerId, WorkerName};
 /// Time limit for all DNS lookups of one command. A worker whose name is not resolved by then is shown by its address.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 const LOOKUP_THREADS: usize = 16;
-/// Workers on loopback get this address plus their id.
+/// The base for giving distinct addresses to workers that share one machine over loopback. Each gets this address plus its worker
+/// id.
 const LOOPBACK_BASE: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 0);
 
 /// A worker's identity and the address at which other workers reach it.
@@ -65,8 +66,8 @@ impl Node {
         self.address.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
     }
 
-    /// Whether other workers can use the worker's name as a host name. Many machines map their own name to loopback, which says
-    /// nothing about other machines.
+    /// Whether the worker's name resolves to an address at which other workers can reach it. A loopback result counts only if the
+    /// worker itself uses loopback, because many machines map their own name to loopback in `/etc/hosts`.
     fn name_resolves(&self, lookup: fn(&str) -> Vec<IpAddr>) -> bool {
         let name = self.name.as_str();
         // The resolver would read a name such as `7` as an address.

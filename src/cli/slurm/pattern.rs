@@ -22,7 +22,8 @@ pub struct BatchNames<'a> {
     pub numbered_tasks: bool,
 }
 
-/// Replaces each `%` symbol by the value that `field` gives for its letter. An unknown symbol stays as it is.
+/// Expands a Slurm file name pattern such as `%x-%j.out`. The callback `field` returns the value for each `%` letter. Unknown
+/// letters are left unexpanded.
 pub fn expand(pattern: &str, field: &dyn Fn(char) -> Option<Field>) -> String {
     replace(pattern, &str::to_owned, &|letter, width| match field(letter)? {
         Field::Number(number) => Some(format!("{number:0width$}")),
@@ -30,7 +31,8 @@ pub fn expand(pattern: &str, field: &dyn Fn(char) -> Option<Field>) -> String {
     })
 }
 
-/// Converts a pattern to a path for [`StdioFiles`](crate::model::StdioFiles), in which the worker fills in the ids.
+/// Converts a Slurm file name pattern such as `%j.out` to a DRIGS path template such as `{job}.out`, which the worker expands when
+/// the job starts. See [`StdioFiles`](crate::model::StdioFiles).
 pub fn to_stdio_path(pattern: &str, names: &BatchNames<'_>) -> String {
     replace(pattern, &escape, &|letter, width| {
         let id =
@@ -56,8 +58,8 @@ pub fn escape(text: &str) -> String {
     text.replace('{', "{{").replace('}', "}}")
 }
 
-/// Converts a pattern's plain text with `literal`, and its symbols with `symbol`, which gets the letter and the width. As in Slurm,
-/// a backslash anywhere turns all symbols off.
+/// Rewrites a Slurm file name pattern using two callbacks: `literal` converts plain text, and `symbol` converts each placeholder
+/// such as `%6j`, given its letter and width. As in Slurm, a pattern that contains a backslash is treated as plain text.
 fn replace(
     pattern: &str,
     literal: &dyn Fn(&str) -> String,

@@ -141,7 +141,8 @@ impl Demand {
         demand.check_gpus(options).map(|()| demand)
     }
 
-    /// Returns the numbers of nodes that satisfy the options, for a job that names `required` of its nodes.
+    /// Returns the range of node counts that satisfy the job's options. `required` is the number of nodes that the user named
+    /// explicitly.
     pub fn node_counts(&self, required: u32) -> Result<RangeInclusive<u32>, Failure> {
         let tasks = self.total_tasks();
         let gpus = self.gpus.or(tasks.zip(self.gpus_per_task).map(|(a, b)| a.saturating_mul(b)));

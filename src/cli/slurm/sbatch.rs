@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const TASKS_PER_PAGE: u32 = 1000;
 
 struct Script {
-    /// The default name of the job.
+    /// The job's name if `--job-name` is not given.
     name: String,
     /// The script's file as the user typed it, or `-` if there is none.
     file: String,

@@ -19,7 +19,7 @@ use crate::spec::{self, Draft, Nodes, Span};
 /// The feature level (the version that all controllers support) from which a cluster stores a job's batch settings.
 const BATCH_LEVEL: u32 = 11;
 
-/// The options that have a DRIGS flag with the same meaning.
+/// The `#SBATCH` options for which `drigs submit` has an equivalent flag.
 const WITH_FLAG: [Opt; 21] = [
     Opt::Array,
     Opt::Begin,
@@ -44,7 +44,8 @@ const WITH_FLAG: [Opt; 21] = [
     Opt::Time,
 ];
 
-/// The options that have a meaning only for `sbatch` or for steps.
+/// The `#SBATCH` options that matter only to `sbatch` or `srun`, and so do not apply to a script that runs as an ordinary DRIGS
+/// job.
 const FOR_SBATCH: [Opt; 11] = [
     Opt::Clusters,
     Opt::Distribution,
@@ -65,7 +66,7 @@ pub struct SlurmScript<'a> {
     pub file: &'a str,
     pub text: &'a str,
     pub args: &'a [String],
-    /// The settings from the flags of `drigs submit`, which override the script's.
+    /// The job settings from the command line of `drigs submit`. They override the script's `#SBATCH` lines.
     pub flags: &'a Draft,
 }
 
@@ -75,7 +76,8 @@ impl SlurmScript<'_> {
         self.has_directives() || self.calls_srun()
     }
 
-    /// Reads the script's settings. Build the job from the result's draft, and then call [`complete`].
+    /// Translates the script's `#SBATCH` lines into job settings. The caller builds a job spec from the returned draft, and then
+    /// passes it to [`complete`] to add the Slurm-specific settings.
     pub async fn translate(&self, submitter: Submitter<'_>) -> Result<Translation, Failure> {
         let as_usage = |failure: Failure| {
             if failure.kind.is_none() { Failure::usage(failure.message) } else { failure }
@@ -137,8 +139,8 @@ impl SlurmScript<'_> {
         Ok(translation)
     }
 
-    /// Translates the script into a job that runs on each of its nodes. With `may_add_nodes`, the job gets more than one node if
-    /// its tasks need them.
+    /// Translates a script into an ordinary DRIGS job, which runs the script on every node and has no `srun` steps. If
+    /// `may_add_nodes` is set, the node count is raised when the requested tasks do not fit on one node.
     async fn without_steps(
         &self,
         submitter: Submitter<'_>,
@@ -227,7 +229,8 @@ impl SlurmScript<'_> {
         Ok(translation)
     }
 
-    /// Translates `options` under the settings in `given`. The job's name is the file's name only if nothing else gives one.
+    /// Translates Slurm options into job settings. The settings in `given`, such as flags of `drigs submit`, take precedence,
+    /// except that `--job-name` replaces a default name taken from the script's file name.
     async fn translate_options(
         &self,
         submitter: Submitter<'_>,
@@ -361,8 +364,9 @@ async fn drop_unknown_constraint(
     Ok(Some(warning))
 }
 
-/// Moves the options of one `#SBATCH` line that have no DRIGS flag to `options`, and returns the remaining words. CPUs, memory and
-/// a single node name go both ways, because their meaning depends on other options.
+/// Splits the words of one `#SBATCH` line in two. Options that have no `drigs submit` equivalent are added to `options`; the other
+/// words are returned. Options for CPUs, memory or a single node name go to both places, because their meaning depends on other
+/// options.
 fn take_options(mut words: &[String], span: &Span, options: &mut Options) -> Vec<String> {
     let (source, mut remaining) = (Source::Directive(span.to_string()), Vec::new());
     while let Some(first) = words.first() {
@@ -402,7 +406,8 @@ fn take_options(mut words: &[String], span: &Span, options: &mut Options) -> Vec
     remaining
 }
 
-/// Makes the options agree with the resources in `given`, which override them. The other resources are then computed from these.
+/// Overwrites a script's `#SBATCH` resource options with the values in `given`, which come from the flags of `drigs submit`.
+/// Amounts that derive from those options, such as GPUs per node, are then computed from the new values.
 fn apply_overrides(given: &mut Draft, options: &mut Options) -> Result<(), Failure> {
     if let Some(Nodes::Count(nodes @ 1..)) = given.nodes {
         options.set(Opt::Nodes, &nodes.to_string());

@@ -15,10 +15,10 @@ use crate::model::{
 };
 use crate::spec::{self, Begin, Draft, Nodes, Span};
 
-/// The options that are only stored with the job, under their own names.
+/// The Slurm options, such as `--comment`, that are saved as job annotations named after the option.
 const ANNOTATIONS: [Opt; 5] = [Opt::Account, Opt::Comment, Opt::Wckey, Opt::Qos, Opt::Reservation];
 
-/// The options that errors in a job's fields refer to, by the field's name.
+/// Maps job spec fields to the Slurm options that set them, so that an error about a field can name the option that the user typed.
 const PLACES: [(&str, Opt); 10] = [
     ("name", Opt::JobName),
     ("array", Opt::Array),
@@ -43,7 +43,8 @@ pub struct Submitter<'a> {
     pub directory: &'a str,
 }
 
-/// The result of translating the options. [`complete`](Self::complete) adds the settings that a [`Draft`] cannot hold.
+/// The job settings derived from the options of `sbatch`, `srun` or `salloc`. Most are in a [`Draft`] of the job spec;
+/// [`complete`](Self::complete) adds the rest once the spec is built.
 pub struct Translation {
     pub options: Options,
     pub draft: Draft,
@@ -51,12 +52,13 @@ pub struct Translation {
     pub shape: Shape,
     pub warnings: Vec<String>,
     user: UserName,
-    /// The directory from which the names of output files count.
+    /// The directory against which relative output file names are resolved.
     directory: String,
 }
 
 impl Translation {
-    /// Translates `options`, and chooses the queue and the number of nodes. The settings in `given` take precedence.
+    /// Translates Slurm options into job settings, and chooses the job's queue and node count. Settings that are already in the
+    /// draft job spec `given` override the options.
     pub async fn new(
         submitter: Submitter<'_>,
         options: Options,
@@ -110,7 +112,8 @@ impl Translation {
         Ok(())
     }
 
-    /// Adds the batch settings and the `SLURM_*` variables to the spec that was built from [`draft`](Self::draft).
+    /// Adds the Slurm-specific settings, such as output files, and the `SLURM_*` variables to a job spec that was built from this
+    /// translation's [`draft`](Self::draft).
     pub fn complete(&self, spec: &mut JobSpec) -> Result<(), Failure> {
         let mut batch = self.batch.clone();
         batch.numbered_tasks = batch.steps.is_some() && spec.array.is_some();
@@ -278,7 +281,8 @@ impl Translation {
         }
     }
 
-    /// Makes the names of output files count from the job's own working directory, such as a copy of its uploaded files.
+    /// Leaves output file names relative, so that the worker resolves them against the job's working directory. This is needed when
+    /// the job runs in a copy of its uploaded files rather than in the submitter's directory.
     pub fn use_relative_paths(&mut self) {
         self.directory.clear();
     }

@@ -7,7 +7,8 @@ use crate::cli::slurm::options::{Opt, Options, Program};
 use crate::cli::slurm::{hostlist, resources};
 use crate::model::{AllocatedNode, JobId, JobSpec, submit_context::SUBMIT_DIR};
 
-/// The variables that repeat the value of an option, if the option is given.
+/// The `SLURM_*` variables that give a job the value of a submit option, each with its option. They are set only if the option is
+/// given.
 const FROM_OPTIONS: [(&str, Opt); 15] = [
     ("SLURM_CPUS_PER_GPU", Opt::CpusPerGpu),
     ("SLURM_CPUS_PER_TASK", Opt::CpusPerTask),
@@ -32,7 +33,7 @@ const MEMORY_OPTIONS: [(&str, Opt); 3] = [
     ("SLURM_MEM_PER_NODE", Opt::Mem),
 ];
 
-/// What follows `SLURM_` in the names of the variables that describe a job, a step or a Slurm installation.
+/// Name prefixes, without the leading `SLURM_`, of the environment variables that describe a job, a step or a Slurm installation.
 const DESCRIPTIVE_PREFIXES: &str = "ARRAY_ CLUSTER_NAME CONF CPUS_ DISTRIBUTION EXPORT_ENV GPU GTIDS JOB JWT LAUNCH_ LOCALID MEM_PER_ \
     NNODES NODE NPROCS NTASKS OPEN_MODE OVERCOMMIT PRIO_PROCESS PROCID PTY_ RESTART_COUNT SRUN_ STEP SUBMIT_ TASK THREADS_PER_CORE \
     TOPOLOGY_ UMASK WORKING_CLUSTER";
@@ -42,7 +43,7 @@ pub struct Placement<'a> {
     pub job: JobId,
     /// The task's index in its array.
     pub task: u32,
-    /// The task's own job id.
+    /// The value of `SLURM_JOB_ID`. As in Slurm, each task of a job array has a job id of its own.
     pub number: u64,
     /// The attempt's number, from 1.
     pub attempt: u32,
@@ -94,7 +95,8 @@ pub fn of_request(options: &Options, spec: &JobSpec, tasks: Option<u32>) -> Vec<
     owned(set)
 }
 
-/// Returns the variables that describe a running job as a whole. `env` looks up the variables from [`of_request`].
+/// Returns the `SLURM_*` variables that are known only once a job starts, such as its id and node list. The callback `env` reads
+/// the variables that [`of_request`] set at submission.
 pub fn of_job(
     env: &dyn Fn(&str) -> Option<String>,
     placement: &Placement<'_>,

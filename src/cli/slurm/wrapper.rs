@@ -29,8 +29,8 @@ pub const LOGIN: &str = "--login";
 pub const LOGIN_WITH_PATH: &str = "--login-with-path";
 /// The directory in a job's `DRIGS_TMPDIR` that holds the links for Slurm's commands.
 pub const COMMANDS_DIR: &str = "slurm-commands";
-/// The exported variable that the wrapper renames to `SLURM_EXPORT_ENV`. The list of `--export` can hold secret values, and a job's
-/// `SLURM_*` variables are visible to other users.
+/// The private variable that carries the value of `--export` to the worker, where the job wrapper renames it to `SLURM_EXPORT_ENV`.
+/// The value can contain secrets, so it must not be stored under a `SLURM_*` name, which other users can read.
 pub const EXPORT_LIST: &str = "_SLURM_EXPORT_ENV";
 
 pub const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";

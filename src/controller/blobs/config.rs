@@ -107,7 +107,7 @@ impl Bucket {
     }
 }
 
-/// Debug output omits the client, which holds credentials.
+/// Formats an S3 bucket's settings for debugging. Omits the S3 client, because it holds credentials.
 impl fmt::Debug for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Bucket").field("prefix", &self.prefix).finish_non_exhaustive()

@@ -25,10 +25,10 @@ use crate::store::{self, JobQuery, TaskQuery};
 const MAX_PAGE_BYTES: usize = 8 << 20;
 const MAX_COMMAND_BYTES: usize = 1024;
 
-/// A job's record, before the finished tasks that have run are read from the database.
+/// A partly built job record for the response. The details of its finished tasks must still be read from the database.
 struct Entry {
     record: JobRecord,
-    /// The finished tasks, with one record for each final state.
+    /// The job's finished tasks, grouped into one record per final state: completed, failed or cancelled.
     finished: Vec<TaskRecord>,
 }
 
@@ -60,8 +60,8 @@ pub(super) async fn list(
     Ok(page)
 }
 
-/// Returns the matching jobs in memory, with one more than the limit if there are more. Also returns the ids of the filter that
-/// belong to no job in memory.
+/// Returns the jobs in memory that match the filter, up to one more than the page size, so that the caller can tell whether another
+/// page follows. Also returns the requested job ids that were not found in memory.
 fn in_memory(
     state: &State,
     reasons: &Reasons,
@@ -90,7 +90,8 @@ fn in_memory(
     (jobs.into_iter().filter(is_selected).map(entry).collect(), unknown_ids)
 }
 
-/// Returns the matching archived jobs. If the filter has ids, only `unknown_ids` are looked up.
+/// Reads the finished jobs that match the filter from the database. If the filter lists job ids, reads only `unknown_ids`: those
+/// that were not found in memory.
 async fn archived(
     store: &store::History,
     filter: &RecordFilter,
@@ -122,7 +123,7 @@ async fn archived(
     Ok(jobs)
 }
 
-/// Completes the entries with their finished tasks, and adds them to the page until the page is full.
+/// Reads each job's finished tasks from the database, and adds the completed job records to the response page until it is full.
 async fn add_entries(
     page: &mut RecordPage,
     entries: Vec<Entry>,
@@ -165,7 +166,7 @@ async fn add_entries(
 }
 
 impl Entry {
-    /// Creates an entry without unfinished tasks.
+    /// Starts a job's record with its settings and a summary of its finished tasks. The caller adds the unfinished tasks.
     fn new(job_id: JobId, job: &Job, filter: &RecordFilter) -> Entry {
         let failure = job.first_failure.as_ref().map(|failure| failure.ending.reason);
         let sets = [
@@ -192,7 +193,8 @@ impl Entry {
         Entry { record, finished: finished.collect() }
     }
 
-    /// Returns the record with the tasks whose indices are in `window`. `rows` are the database's rows of those tasks.
+    /// Completes a job's record with the task details read from the database (`rows`). Keeps only the tasks whose indices are in
+    /// `window`, which are those that belong on the current page.
     fn finish(
         self,
         rows: &[(TaskId, Task)],
@@ -227,7 +229,8 @@ fn matches(filter: &RecordFilter, id: JobId, job: &Job) -> bool {
         && filter.name.as_ref().is_none_or(|name| job.spec.name.contains(name.as_str()))
 }
 
-/// Whether `number` is the job's id or the number of one of its tasks.
+/// Whether the job id `number` refers to this job, or to one of its array tasks. As in Slurm, each array task has a job id of its
+/// own.
 fn has_number(id: JobId, job: &Job, number: JobId) -> bool {
     id == number || job.spec.task_of_number(id, number.0).is_some()
 }
@@ -281,7 +284,8 @@ fn placed(id: TaskId, task: &Task, status: TaskState) -> TaskRecord {
     record
 }
 
-/// Returns the part of a spec that a [`JobRecord`] has.
+/// Returns a reduced copy of a job spec for listing in a [`JobRecord`]: without environment, container or uploads, and with a long
+/// command shortened.
 fn abridged(spec: &JobSpec) -> JobSpec {
     let mut words = submit_context::display_command(spec);
     let (script, directory) = (spec.env.get(SCRIPT), spec.env.get(SUBMIT_DIR));
@@ -317,7 +321,7 @@ fn abridged(spec: &JobSpec) -> JobSpec {
     }
 }
 
-/// Estimates the encoded size of a record from above.
+/// Returns an upper estimate of a job record's encoded size in bytes, used to keep a response page under the message size limit.
 fn estimated_bytes(JobRecord { spec, tasks, waits_for, .. }: &JobRecord) -> usize {
     let (batch, constraints) = (spec.batch(), spec.constraints());
     let files = [&spec.working_dir, &batch.stdio.stdin, &batch.stdio.stdout, &batch.stdio.stderr];

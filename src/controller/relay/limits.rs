@@ -37,7 +37,8 @@ const MAX_PER_WORKER: usize = 512;
 const MAX_PER_CONTROLLER: usize = 2048;
 /// Number of extra streams that `exec`, `shell` and `cp` may open beyond each limit, so that a busy service cannot lock users out.
 const RESERVED: usize = 32;
-/// The limit per user for streams that run commands. It is higher than for other streams, because a step has one for each node.
+/// Maximum number of open streams per user that run commands, as for `drigs exec` and `srun`. It is higher than the limit for other
+/// streams, because `srun` opens one stream per node.
 const MAX_COMMANDS_PER_USER: usize = 1024;
 /// The part of [`MAX_PER_WORKER`] that one user's commands may take.
 const MAX_COMMANDS_PER_USER_AND_WORKER: usize = 256;

@@ -35,11 +35,13 @@ impl KeyInstaller {
         self.keyring.get(&id).await
     }
 
-    /// Returns the cluster's key, for signing a job's token. Creates a key if there is none, or if the key is lost and encrypts
-    /// nothing, as after restoring a backup of a cluster without secrets. Works on any controller if a key exists.
+    /// Returns the cluster's secrets key, in order to sign a job's access token. Any controller can return an existing key.
+    ///
+    /// Creates a new key if none exists yet. Also creates one if the key is lost but no stored value was encrypted with it, as
+    /// after restoring a backup of a cluster that had no secrets.
     ///
     /// # Errors
-    /// `Conflict` if the key is lost and encrypts stored values. `Unavailable` if a retry or another controller may succeed.
+    /// `Conflict` if the key is lost and stored values need it. `Unavailable` if a retry or another controller may succeed.
     pub async fn signing_key(&self) -> Result<Key, ApiError> {
         let known = self.keyring.current_id();
         let lost = match &known {

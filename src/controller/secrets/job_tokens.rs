@@ -14,15 +14,17 @@ use crate::state::State;
 
 const PREFIX: &str = "drigsjob_";
 
-/// The attempt that presented a job token, and its rights.
+/// The identity and permissions of a running job that authenticated with its access token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobIdentity {
     pub attempt: AttemptId,
     /// The job's owner.
     pub user: UserName,
-    /// [`Role::User`], or [`Role::Viewer`] if the job depends on its owner's tokens and the owner has no valid token left.
+    /// The role that the job's token grants, normally [`Role::User`]. It drops to the read-only [`Role::Viewer`] if the job was
+    /// submitted with its owner's token and the owner no longer has any valid token.
     pub role: Role,
-    /// The job's [`needs_owner_token`](crate::model::Batch::needs_owner_token) setting, which the jobs that it submits inherit.
+    /// Whether the job's token becomes read-only while its owner has no valid token. Jobs that this job submits inherit the
+    /// setting. See [`needs_owner_token`](crate::model::Batch::needs_owner_token).
     pub needs_owner_token: bool,
 }
 
@@ -30,11 +32,11 @@ pub struct JobIdentity {
 #[derive(Clone, Debug)]
 pub struct JobTokens {
     keyring: Keyring,
-    /// The key that was last read from disk.
+    /// A cached copy of the secrets key, which signs job tokens, so that verifying a token need not read the key from disk.
     cached: Arc<Mutex<Option<Key>>>,
 }
 
-/// The signed contents of a job token.
+/// The data that a job's access token contains and that its signature covers: the attempt's id and the job's submission time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Claim {
     pub attempt: AttemptId,
@@ -123,7 +125,7 @@ impl JobTokens {
 }
 
 impl Claim {
-    /// Returns the token for this claim.
+    /// Signs the attempt's id and submission time with the secrets key, and returns the resulting job access token.
     pub(super) fn sign(&self, key: &Key) -> String {
         format!("{}_{}", self.text(), self.signature(key).to_hex())
     }

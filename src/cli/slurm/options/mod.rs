@@ -17,7 +17,8 @@ pub use self::table::{Opt, Program};
 /// The exit code of Slurm's commands for an invalid option.
 pub const INVALID_OPTION: u8 = 255;
 
-/// Options of which only one applies. An option replaces the others of its group that a source of lower precedence gave.
+/// Groups of mutually exclusive options. For example, an option on the command line cancels the other options of its group that an
+/// `#SBATCH` line set.
 const ALTERNATIVES: [&[Opt]; 6] = [
     &[Opt::Gres, Opt::GpusPerNode],
     &[Opt::Mem, Opt::MemPerCpu, Opt::MemPerGpu],
@@ -86,8 +87,8 @@ impl Options {
         options
     }
 
-    /// Parses the options in the first of `words`, and advances `words` past them and their value, also after an error. Returns
-    /// `false` at the end of the options.
+    /// Parses the next command-line word as options, and removes it and any option value from `words`, even if parsing fails.
+    /// Returns `false` when there are no more options.
     pub fn parse_next(&mut self, words: &mut &[String], source: &Source) -> Result<bool, Failure> {
         let Some((word, rest)) = words.split_first() else { return Ok(false) };
         if word == "-" || !word.starts_with('-') {
@@ -122,7 +123,8 @@ impl Options {
         }
     }
 
-    /// Fails if an option is not supported, and prints a warning for each preference that DRIGS ignores.
+    /// Fails if an unsupported Slurm option was given. Prints a warning for each given option that is only a hint and that DRIGS
+    /// ignores.
     pub fn check_support(&self) -> Result<(), Failure> {
         let refused: Vec<String> = self.refusals().collect();
         if !refused.is_empty() {
@@ -144,7 +146,7 @@ impl Options {
         })
     }
 
-    /// Returns a message for each preference that DRIGS ignores.
+    /// Returns a warning for each given Slurm option that is only a hint and that DRIGS ignores.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.given.keys().filter_map(|option| match option.definition().support {
             Support::Warned(reason) => {

@@ -24,9 +24,9 @@ pub enum Support {
     Used,
     /// The option is accepted, because DRIGS can ignore it without an effect on the job's resources, placement or results.
     Accepted,
-    /// The option is a preference that DRIGS ignores, with this reason in a warning.
+    /// DRIGS ignores the option, and prints a warning that contains this explanation.
     Warned(&'static str),
-    /// The option is an error. The text gives the alternative.
+    /// DRIGS rejects the option. The string tells the user what to use instead.
     Refused(&'static str),
 }
 
@@ -274,7 +274,7 @@ options! {
     X11 "x11", ' ', Optional, SRUN_SALLOC, Refused("forward a port with `drigs port-forward`");
 }
 
-/// The variables that all three commands read, without the command's prefix.
+/// The environment variables that set options of `sbatch`, `srun` and `salloc` alike. Names omit the prefix, such as `SBATCH_`.
 const SHARED_VARIABLES: &[(&str, Opt)] = &[
     ("ACCOUNT", Opt::Account),
     ("CLUSTERS", Opt::Clusters),

@@ -64,7 +64,7 @@ pub fn parse<P: Parser>(program: &'static str, args: Vec<String>) -> Result<P, F
     )))
 }
 
-/// Prints an error without the usual prefix, as Slurm does for many, and returns the failure.
+/// Prints an error without a prefix such as `squeue: error:`, to match Slurm's output. Returns a failure that prints nothing more.
 pub fn plain_error(message: &str) -> Failure {
     print_stderr(format_args!("{}", sanitize(message)));
     Failure::quiet(code::FAILED)

@@ -19,7 +19,7 @@ pub struct Cluster {
 }
 
 pub struct NodeInfo {
-    /// The name in node lists.
+    /// The node's name as Slurm's commands display it.
     pub name: String,
     pub node: Node,
     pub worker: WorkerView,
@@ -27,7 +27,7 @@ pub struct NodeInfo {
     gpus: BTreeMap<String, (u32, u32)>,
 }
 
-/// A node's state. `sinfo` lists the greatest first.
+/// A node's state in Slurm's terms. `sinfo` sorts states in the reverse of the order in which the variants are declared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeState {
     Idle,
@@ -124,7 +124,7 @@ impl NodeInfo {
 }
 
 impl NodeState {
-    /// Returns the short and the long name.
+    /// Returns the node state's abbreviated and full names in `sinfo`, such as `alloc` and `allocated`.
     pub fn names(self) -> (&'static str, &'static str) {
         match self {
             NodeState::Idle => ("idle", "idle"),

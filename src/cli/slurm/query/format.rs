@@ -5,7 +5,7 @@ use std::{cmp::Ordering, iter};
 use crate::cli::Failure;
 use crate::telemetry::sanitize::sanitize;
 
-/// A field of the rows of type `R`.
+/// A column that a report such as `squeue` can show: its names, its header, and how to get its value from a row of type `R`.
 pub struct Field<R> {
     /// The letter in `%` formats and sort orders, or a space if the field has none.
     pub letter: char,
@@ -15,7 +15,7 @@ pub struct Field<R> {
     /// The default width in `sacct`. Negative for left-aligned text.
     width: i32,
     pub value: fn(&R) -> String,
-    /// The sort key, for a field whose text is not in the right order.
+    /// Returns a row's numeric sort key, for a column whose displayed text would sort incorrectly, such as a duration.
     order: Option<fn(&R) -> u64>,
     /// Whether a value that is wider than its column is cut off.
     is_cut: bool,
@@ -31,7 +31,7 @@ pub struct Format<R: 'static> {
 
 struct Column<R: 'static> {
     field: &'static Field<R>,
-    /// The exact width in characters, or 0 for the text's own.
+    /// The column's width in characters. With 0, values are neither padded nor truncated.
     width: usize,
     right_aligned: bool,
     suffix: String,
@@ -164,7 +164,8 @@ impl<R> Format<R> {
         Ok(Format { is_accounting_table: true, ..Format::new(columns) })
     }
 
-    /// Removes all widths, and puts `delimiter` between the columns, and with `at_end` also after the last.
+    /// Switches to delimited output, as for `sacct --parsable`: columns are not padded, and are separated by `delimiter`. If
+    /// `at_end` is set, each line also ends with the delimiter.
     pub fn delimit(&mut self, delimiter: &str, at_end: bool) {
         self.is_accounting_table = false;
         for column in &mut self.columns {
@@ -175,8 +176,8 @@ impl<R> Format<R> {
         }
     }
 
-    /// Widens the columns with this letter to their longest text in `rows`, plus `margin` characters. Columns without a width are
-    /// left as they are.
+    /// Widens the column with the given format letter (`i` for `%i`) to fit its longest value in `rows`, plus `margin` characters.
+    /// A column that has no fixed width is unchanged.
     pub fn widen(&mut self, letter: char, rows: &[R], margin: usize) {
         for column in self.columns.iter_mut().filter(|it| it.field.letter == letter && it.width > 0)
         {

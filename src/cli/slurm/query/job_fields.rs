@@ -80,7 +80,7 @@ pub const QUEUE: &[Field<Row>] = &[
     Field::new(' ', "tres-per-task", "TRES_PER_TASK", |_| or_na(None)),
 ];
 
-/// An abbreviation selects the first field that it matches.
+/// The columns that `sacct --format` can select. Order matters: an abbreviated column name selects the first match.
 #[rustfmt::skip]
 pub const ACCOUNTING: &[Field<Row>] = &[
     Field::accounting("Account", 10, |row| row.annotation("account").unwrap_or_default()),
@@ -142,7 +142,7 @@ pub const ACCOUNTING: &[Field<Row>] = &[
     Field::accounting("UserCPU", 10, |_| String::new()),
 ];
 
-/// Returns the state in `sacct`, which does not show that a job is being stopped.
+/// Returns the job state that `sacct` shows. Unlike in `squeue`, a job that is being stopped still appears as running.
 pub fn accounted_state(row: &Row) -> JobState {
     match row.state() {
         JobState::Completing => JobState::Running,
@@ -244,7 +244,8 @@ const fn by_number(
     Field::new(letter, names, header, value).ordered_by(order)
 }
 
-/// Returns the path of a standard stream's file. For a group of tasks, it is that of the first.
+/// Expands the path template of a job's stdin, stdout or stderr file. For a row that covers several array tasks, uses the first
+/// task.
 fn file(row: &Row, pattern: Option<&String>) -> Option<String> {
     let worker = row.workers().first().and_then(|worker| row.shared.worker_name(*worker));
     let values = PathValues {
@@ -263,7 +264,8 @@ fn or_na(text: Option<String>) -> String {
     text.unwrap_or_else(|| String::from("N/A"))
 }
 
-/// Returns the value of a field that is empty for steps.
+/// Returns `value` for a job's row in `sacct`, and an empty string for a step's row. Used for columns that apply only to whole
+/// jobs.
 fn of_job(row: &Row, value: impl Into<Option<String>>) -> String {
     value.into().filter(|_| !row.is_step).unwrap_or_default()
 }

@@ -24,7 +24,7 @@ use crate::model::{
     WorkerId,
 };
 
-/// How long `squeue` knows a finished job. Slurm calls this setting `MinJobAge`.
+/// How long after a job finishes `squeue` can still list it. Slurm calls this setting `MinJobAge`.
 pub const MIN_JOB_AGE: Millis = Millis::from_secs(300);
 
 /// Selects tasks. An empty list matches every task.
@@ -37,7 +37,7 @@ pub struct Query {
     pub partitions: Vec<String>,
     /// Annotation keys, each with the values of which a job must have one.
     pub annotations: Vec<(&'static str, Vec<String>)>,
-    /// Workers, of which a task must have one.
+    /// Selects only the tasks that were placed on at least one of these workers.
     pub workers: Vec<WorkerId>,
     /// Also selects the tasks that finished at or after this time.
     pub finished_since: Option<Timestamp>,
@@ -50,7 +50,7 @@ pub struct Query {
 #[derive(Clone)]
 pub struct Row {
     pub shared: Rc<Shared>,
-    /// The job, without its list of tasks.
+    /// The job that this row belongs to. Its list of tasks is empty, because the row stores its own task separately.
     pub job: Rc<JobRecord>,
     pub task: TaskRecord,
     /// Whether the row's array indices are shown in brackets.
@@ -62,10 +62,10 @@ pub struct Row {
 
 /// The data that all rows of a report share.
 pub struct Shared {
-    /// The cluster's time.
+    /// The current time on the cluster's clock.
     pub now: Timestamp,
     pub unit: Unit,
-    /// The workers that the rows name.
+    /// The names and addresses of the workers on which the report's jobs were placed.
     nodes: Vec<Node>,
     host_names: OnceCell<BTreeMap<WorkerId, String>>,
     accounts: RefCell<BTreeMap<String, Option<Account>>>,
@@ -235,7 +235,8 @@ impl Shared {
         names.get(&worker).cloned().unwrap_or_else(|| worker.to_string())
     }
 
-    /// Returns a worker's own name, which is the one in the names of output files.
+    /// Returns the name under which a worker is registered in DRIGS. Output file names use it, whereas node lists may show an
+    /// address.
     pub fn worker_name(&self, worker: WorkerId) -> Option<&str> {
         self.nodes.iter().find(|node| node.worker == worker).map(|node| node.name.as_str())
     }
@@ -279,17 +280,19 @@ impl Row {
         }
     }
 
-    /// Returns the task's own job id. A group of tasks has the array's.
+    /// Returns the job id that Slurm shows for this row. As in Slurm, each array task has a job id of its own; a row that covers
+    /// several tasks uses the id of the whole array.
     pub fn number(&self) -> u64 {
         if self.is_group { self.job.job_id.0 } else { self.first_number() }
     }
 
-    /// Returns the own job id of the row's first task.
+    /// Returns the job id of the first task in this row. As in Slurm, each array task has a job id of its own.
     pub fn first_number(&self) -> u64 {
         self.spec().task_number(self.job.job_id, self.index())
     }
 
-    /// Returns `3` or `4-9%2`, or `None` if the job is no array.
+    /// Formats the row's array indices, such as `3` or `4-9%2` (at most 2 running at once). Returns `None` if the job is not an
+    /// array.
     pub fn array_indices(&self) -> Option<String> {
         let limit = self.spec().array.as_ref()?.max_running.filter(|_| self.is_group);
         let indices = &self.task.indices;
@@ -311,7 +314,8 @@ impl Row {
         accounts.entry(self.job.user.to_string()).or_insert_with(look_up).clone()
     }
 
-    /// Returns the workers that the task has or had. The `batch` step has only the first.
+    /// Returns the workers on which the task runs or ran. For the `batch` step's row, returns only the first, which runs the
+    /// script.
     pub fn workers(&self) -> &[WorkerId] {
         let workers = &self.task.workers[..];
         match self.state() {
@@ -397,7 +401,7 @@ impl Row {
         self.started_at().map_or(Millis(0), |start| end.since(start))
     }
 
-    /// Returns the time from the submission to the start, or so far.
+    /// Returns how long the task waited between its submission and its start, or how long it has waited so far.
     pub fn waited(&self) -> Millis {
         let end = self.started_at().or(self.task.ended_at).unwrap_or(self.shared.now);
         end.since(self.job.submitted_at)

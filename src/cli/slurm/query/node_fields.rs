@@ -11,15 +11,16 @@ use crate::cli::slurm::hostlist;
 /// One line of `sinfo`: nodes that have the same values in the line's fields.
 pub struct NodeGroup {
     pub partition: Rc<QueueView>,
-    /// Empty for a partition without matching nodes.
+    /// The nodes that this `sinfo` line summarizes. Empty if no node of the partition matches the filters.
     pub nodes: Vec<Rc<NodeInfo>>,
 }
 
-/// The letters of the fields that count or list all nodes of a group.
+/// The `sinfo --format` letters of the columns that count or list all the nodes on an output line, such as `%D` (node count).
 pub const TOTALS: &str = "ACDFN";
-/// The letters of the fields that show a group's smallest value, followed by `+` if its nodes differ.
+/// The `sinfo --format` letters of the columns that show the minimum over the nodes on an output line, such as `%m` (memory). A `+`
+/// follows the value if the nodes differ.
 pub const MINIMUMS: &str = "cmYz";
-/// The letters of the fields that describe the partition.
+/// The `sinfo --format` letters of the columns that describe a partition rather than its nodes.
 pub const PARTITION: &str = "aBghIlLMpPrRsS";
 
 type NodeField = Field<NodeGroup>;

@@ -153,7 +153,7 @@ impl SacctArgs {
         Ok(format)
     }
 
-    /// Returns the start and the end of the period.
+    /// Returns the start and end of the time range that `sacct` reports on, from `--starttime` and `--endtime` or their defaults.
     fn period(&self) -> Result<(Timestamp, Timestamp), Failure> {
         let parse = |text: &str| {
             parse_time(text, now(), &ZONE).ok_or_else(|| {
@@ -204,7 +204,7 @@ impl SacctArgs {
     }
 }
 
-/// Whether a task that had not ended before `start` was in `state` at some time from `start` to `end`.
+/// Whether a task was in `state` at any time between `start` and `end`. Assumes that the task did not end before `start`.
 fn was_in_state(row: &Row, state: JobState, start: Timestamp, end: Timestamp) -> bool {
     match state {
         JobState::Pending => row.started_at().is_none_or(|at| at >= start),

@@ -142,7 +142,7 @@ impl ScancelArgs {
     }
 }
 
-/// Whether `id` names the job or the task of a row.
+/// Whether a job id given to `scancel` refers to this row's job, or to one of the row's array tasks.
 fn selects(id: &JobRef, row: &Row) -> bool {
     let job = row.job.job_id;
     let index = row.spec().task_of_number(job, id.number.0);

@@ -129,7 +129,8 @@ fn expand(list: &str) -> Result<Vec<String>, Failure> {
     }
 }
 
-/// Compresses a list of names, which an absolute path gives as a file.
+/// Compresses node names into Slurm's host list notation, such as `gpu[1-3]`. If `list` starts with `/`, reads the names from that
+/// file.
 fn compress(list: &str, sorted: bool) -> Result<String, Failure> {
     let mut names = match list.starts_with('/') {
         true => {
@@ -253,14 +254,16 @@ async fn requeue_and_hold(words: &[String]) -> Result<(), Failure> {
     }
 }
 
-/// Returns the caller's own task if the caller is the first task of the array `job`. That task's `SLURM_JOB_ID` is also the array's
-/// id, and a task that requeues its own id does not mean the other tasks.
+/// If this command runs inside the first task of the job array `job`, returns that task's index.
+///
+/// The first task has the same `SLURM_JOB_ID` as the whole array. When it runs `scontrol requeue $SLURM_JOB_ID`, only that task
+/// should be requeued, not the array.
 fn own_task(job: JobId) -> Option<IndexSet> {
     let index = variable("SLURM_ARRAY_TASK_ID")?.parse().ok()?;
     (variable("SLURM_JOB_ID")? == job.to_string()).then(|| IndexSet::from_range(index, index))
 }
 
-/// Refuses a selection of only some tasks, because holds and settings belong to a whole array.
+/// Fails if the user selected only some tasks of a job array, because holds and setting changes always apply to the whole array.
 fn whole_job(spec: &JobSpec, indices: Option<&IndexSet>) -> Result<(), ApiError> {
     match indices.is_none_or(|indices| spec.indices().without(indices).is_empty()) {
         true => Ok(()),

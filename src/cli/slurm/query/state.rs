@@ -35,8 +35,8 @@ const UNUSED_STATES: &str = "SUSPENDED S BOOT_FAIL BF DEADLINE DL CONFIGURING CF
     REQUEUE_FED RF REQUEUE_HOLD RH REVOKED RV SIGNALING SI SPECIAL_EXIT SE STAGE_OUT SO STOPPED ST";
 
 impl JobState {
-    /// As in Slurm, a task counts as running from the moment when it has its resources. Its script can then ask for its own nodes
-    /// before the worker has reported the start.
+    /// Returns the Slurm job state of a task. As in Slurm, a task counts as running as soon as it has its resources. A script that
+    /// queries its own job therefore sees it running, even if the worker has not reported the start yet.
     pub fn of(task: &TaskRecord) -> JobState {
         match (task.status, task.end_reason) {
             (TaskState::Completed, _) => JobState::Completed,
@@ -87,7 +87,8 @@ impl JobState {
     }
 }
 
-/// Returns Slurm's code for why tasks wait or failed. `job_reason` is the reason why tasks of their job wait.
+/// Returns Slurm's reason code, such as `TimeLimit`, for why a task is waiting or has failed. `job_reason` is the DRIGS scheduler's
+/// reason for not starting the task's job.
 pub fn reason_code(task: &TaskRecord, job_reason: Option<WaitReason>) -> &'static str {
     match (JobState::of(task), task.end_reason) {
         (JobState::Pending, _) => wait_code(task.status, job_reason),

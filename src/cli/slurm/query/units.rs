@@ -18,12 +18,12 @@ const UNITS: [char; 5] = ['K', 'M', 'G', 'T', 'P'];
 /// The unit in which sizes are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Unit {
-    /// The largest unit in which the size is a multiple of one half.
+    /// Prints a size in the largest unit that gives a whole number or one ending in `.5`, such as `2G` or `1.5G`.
     #[default]
     Exact,
-    /// The unit in which Slurm stores the size.
+    /// Prints a size without conversion, as `--noconvert` does: MiB for requested memory, and KiB for measured memory.
     Unconverted,
-    /// One of `K`, `M`, `G`, `T` and `P`.
+    /// Prints every size in this unit: `K`, `M`, `G`, `T` or `P`.
     Fixed(char),
 }
 
@@ -91,7 +91,7 @@ pub fn time(at: Option<Timestamp>, missing: &str) -> String {
     at.and_then(|at| strftime(at, &TIME_FORMAT)).unwrap_or_else(|| missing.to_owned())
 }
 
-/// Returns the line with the time that precedes a long or repeated report.
+/// Returns the date and time line that Slurm's commands print above a `--long` or `--iterate` report.
 pub fn date_line(now: Timestamp) -> String {
     strftime(now, "%a %b %d %H:%M:%S %Y\n").unwrap_or_default()
 }

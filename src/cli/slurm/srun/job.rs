@@ -12,7 +12,8 @@ use crate::cli::{Failure, step::Step};
 use crate::model::submit_context::Variables;
 use crate::model::{AllocatedNode, AttemptId, TaskId, TaskState};
 
-/// Variables that describe the step in which `srun` itself runs, and that the new step does not always set.
+/// Environment variables that a nested `srun` must not pass on, because they describe the enclosing step and the new step may not
+/// overwrite them.
 const STALE: [&str; 3] = ["SLURM_STEP_GPUS", "SLURM_GPUS_ON_NODE", "SLURMD_TRES_BIND"];
 
 /// How `srun` is related to the job.
@@ -22,18 +23,18 @@ pub enum Relation {
     Inside,
     /// `srun` runs elsewhere, as under `salloc` or with `--jobid`.
     Outside,
-    /// `srun` has submitted the job for this step.
+    /// `srun` was started outside any job, and submitted this job itself to run its step.
     Owner,
 }
 
 pub struct Job {
     pub relation: Relation,
     pub nodes: Vec<AllocatedNode>,
-    /// The nodes' names in Slurm's variables.
+    /// The name of each of the job's nodes, as it appears in variables such as `SLURM_JOB_NODELIST`.
     pub names: Vec<String>,
     /// The job's `SLURM_*` variables.
     pub variables: Variables,
-    /// Whether the environment and the working directory of `srun` apply to the tasks.
+    /// Whether the step's tasks inherit the environment variables and working directory of the `srun` process.
     pub shares_environment: bool,
 }
 
@@ -88,7 +89,8 @@ impl Job {
         Ok(Job { relation, names: host_names(&nodes), nodes, variables, shares_environment: true })
     }
 
-    /// Returns the variables to send to all tasks, and whether they replace the job's environment on the nodes.
+    /// Returns the environment variables that `srun` exports to all its tasks. The flag in the result is true if they replace the
+    /// job's environment, and false if they are added to it.
     pub fn environment(&self, options: &Options) -> (Variables, bool) {
         let own = own_environment();
         let entries: Vec<&str> = options.text(Opt::Export).unwrap_or("ALL").split(',').collect();

@@ -16,7 +16,7 @@ use crate::cli::slurm::pattern::{Field, NO_ARRAY_INDEX};
 use crate::cli::slurm::{hostlist, variables::repeated};
 use crate::model::submit_context::Variables;
 
-/// The options of a step whose values its tasks get as variables.
+/// The `srun` options whose values are passed to the tasks as environment variables, each with the name of its variable.
 const OPTION_VARIABLES: [(Opt, &str); 4] = [
     (Opt::JobName, "SLURM_JOB_NAME"),
     (Opt::CpusPerTask, "SLURM_CPUS_PER_TASK"),
@@ -37,7 +37,7 @@ pub struct Launch<'a> {
 }
 
 impl Launch<'_> {
-    /// Returns one instruction for each of the step's parts.
+    /// Returns one request per node of the step, which tells that node to start its tasks.
     pub fn starts(&self, stdio: &mut Stdio) -> Result<Vec<Start>, Failure> {
         stdio.set_task_count(self.task_count())?;
         let mask = umask(Mode::empty());
@@ -73,7 +73,8 @@ impl Launch<'_> {
         Ok(starts)
     }
 
-    /// Builds the task number `local` of `part`, which is the step's node number `index`.
+    /// Builds the launch settings of one task. `part` is the step's share of the task's node, `index` is that node's position in
+    /// the step, and `local` is the task's position on the node.
     fn task(
         &self,
         part: &Part,
@@ -191,7 +192,7 @@ impl Launch<'_> {
         Some(socket.local_addr().ok()?.ip().to_string())
     }
 
-    /// Returns the tasks' directory, and whether an option asked for it.
+    /// Returns the working directory for the step's tasks, and whether the user set it explicitly with an option such as `--chdir`.
     fn directory(&self) -> (Option<PathBuf>, bool) {
         let own = std::env::current_dir().ok().filter(|_| self.job.shares_environment);
         let options = [Opt::ContainerWorkdir, Opt::Chdir].into_iter();

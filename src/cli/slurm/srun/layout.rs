@@ -7,12 +7,12 @@ use crate::api::step::{MAX_TASKS_PER_NODE, Share};
 /// What a step asks for. Nodes are given by their position in the job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Request {
-    /// The acceptable numbers of nodes, best first.
+    /// The node counts that the step accepts, in order of preference.
     pub node_counts: Vec<u32>,
     pub required: Vec<u32>,
-    /// The other nodes that the step may use, best first.
+    /// The nodes that the step may use in addition to those that it requires, in order of preference.
     pub optional: Vec<u32>,
-    /// The number of tasks. Defaults to `tasks_per_node`, or else one task, on each node.
+    /// The step's total number of tasks. If unset, each node runs `tasks_per_node` tasks, or one task if that is also unset.
     pub tasks: Option<u32>,
     /// The maximum number of tasks on a node.
     pub tasks_per_node: Option<u32>,
@@ -61,7 +61,8 @@ struct Candidate {
 }
 
 impl Request {
-    /// Returns the step's parts in the order of the job's nodes, or `None` if the step does not fit beside the resources `in_use`.
+    /// Assigns the step's tasks, CPUs and GPUs to the job's nodes, and returns one assignment per chosen node, in node order.
+    /// Returns `None` if the resources that other steps hold (`in_use`) leave too little.
     pub fn place(&self, nodes: &[Capacity], in_use: &[Share]) -> Option<Vec<Part>> {
         self.node_counts.iter().find_map(|count| self.place_on(*count, nodes, in_use))
     }

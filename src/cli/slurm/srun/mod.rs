@@ -165,7 +165,8 @@ async fn run_step(
     Ok(code)
 }
 
-/// Waits until the step fits beside the job's other steps. Returns the step's number and its parts.
+/// Reserves CPUs and GPUs for the step, waiting if the job's other steps hold them. Returns the step's number and its share of each
+/// node.
 async fn reserve(
     step: &mut Step,
     options: &Options,
@@ -239,7 +240,7 @@ fn capacities(job: &Job) -> Vec<Capacity> {
     job.nodes.iter().map(|node| Capacity { cpus: usable_cpus(node), gpus: node.gpus }).collect()
 }
 
-/// Runs a cleanup, which waits during an outage. Returns `false` if a signal interrupts the wait.
+/// Awaits `cleanup`, which can block for as long as the cluster is unavailable. Returns `false` if SIGINT or SIGTERM arrives first.
 async fn unless_interrupted(cleanup: impl Future<Output = ()>) -> Result<bool, Failure> {
     let mut signals = Signals::catch(&[SIGINT, SIGTERM])?;
     Ok(tokio::select! {

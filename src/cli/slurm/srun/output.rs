@@ -13,7 +13,8 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 /// Joins the output of several tasks without mixing their lines.
 #[derive(Default)]
 pub struct Printer {
-    /// The files for the tasks' streams. Any other stream goes to the same stream of this process.
+    /// The output file for each (task id, stdout or stderr) that is redirected. All other output goes to the stdout or stderr of
+    /// `srun`.
     pub files: BTreeMap<(u32, OutputStream), Arc<File>>,
     /// The width of the task id before each line, if lines are labelled.
     pub label_width: Option<usize>,
@@ -22,12 +23,12 @@ pub struct Printer {
     lines: BTreeMap<(u32, OutputStream), Line>,
 }
 
-/// Something to print.
+/// An input to the printer of `srun`: a task's output, a task's exit, or a message from `srun` itself.
 pub enum Item {
     Output(u32, OutputStream, Bytes),
-    /// The task has exited, so its last line is complete.
+    /// The task with this id has exited, so any unfinished last line of its output must be printed now.
     Exited(u32),
-    /// A line of `srun`'s own, for standard error.
+    /// A message from `srun` itself rather than from a task. It is printed to standard error.
     Message(String),
 }
 
@@ -40,7 +41,7 @@ struct Line {
 }
 
 impl Printer {
-    /// Writes an item, and blocks while its destination is full.
+    /// Prints a task's output or a message from `srun`. Blocks if the destination, such as a pipe, is full.
     pub fn print(&mut self, item: Item) -> io::Result<()> {
         match item {
             Item::Output(task, stream, bytes) => self.write(task, stream, Some(&bytes)),
@@ -75,7 +76,7 @@ impl Printer {
 }
 
 impl Line {
-    /// Takes more output, and returns the text that can be written now.
+    /// Buffers a chunk of a task's output, and returns the text that is ready to print: normally the lines that are now complete.
     fn push(&mut self, bytes: &[u8], label: &str, is_unbuffered: bool) -> Vec<u8> {
         let before = self.unwritten.len();
         self.unwritten.extend_from_slice(bytes);

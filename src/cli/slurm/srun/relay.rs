@@ -44,7 +44,7 @@ pub struct Rules {
     quit_on_interrupt: bool,
 }
 
-/// The tasks to start on one node.
+/// A request to start a step's tasks on one node, with that node's index and name.
 pub struct NodeStart {
     pub node: u32,
     pub name: String,
@@ -281,7 +281,8 @@ impl<'a> Relay<'a> {
         Ok(())
     }
 
-    /// Whether some node reads input, and every such node has space for another read of the standard input.
+    /// Whether `srun` may read more of its standard input. That requires a node that accepts input, and buffer space on every such
+    /// node.
     fn has_input_capacity(&self) -> bool {
         let slowest = self.nodes.values().filter_map(|node| node.input_read).min();
         slowest.is_some_and(|read| self.input_sent - read <= INPUT_WINDOW / 2)

@@ -17,11 +17,12 @@ pub enum Binding {
     PerTask(u32),
     /// This many consecutive tasks share one GPU.
     Single(u32),
-    /// The GPUs of consecutive tasks, as positions among the step's GPUs. The list repeats.
+    /// An explicit list of GPUs for each task on a node, as indices into the step's GPUs. If there are more tasks than lists, the
+    /// lists are reused from the start.
     Listed(Vec<Vec<u32>>),
 }
 
-/// Reads the step's request. `names` are the names of the job's `nodes`.
+/// Builds a step's resource request from the options of `srun`, given the job's nodes and their names.
 pub fn read(
     options: &Options,
     nodes: &[AllocatedNode],
@@ -83,7 +84,7 @@ impl Binding {
         Ok(options.parse(Opt::GpuBind, Binding::parse)?.flatten().unwrap_or(implied))
     }
 
-    /// Returns the subset of the step's `gpus` on a node that the node's task number `local` sees.
+    /// Returns the GPUs that one task may use, out of the step's `gpus` on its node. `local` is the task's index on that node.
     pub fn select(&self, gpus: &[u32], local: u32) -> Vec<u32> {
         let count = gpus.len() as u64;
         let positions: Vec<u64> = match self {

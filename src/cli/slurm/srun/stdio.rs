@@ -17,7 +17,7 @@ use crate::cli::slurm::pattern::{self, Field};
 use crate::cli::{Failure, console::local_terminal};
 use crate::model::text::whole_number;
 
-/// The routes of a step's standard streams.
+/// Where the stdin, stdout and stderr of a step's tasks are connected: to `srun` or to files.
 pub struct Stdio {
     input: Route,
     output: Route,
@@ -37,10 +37,10 @@ pub struct Stdio {
 enum Route {
     /// The stream of each task is connected to `srun`.
     All,
-    /// Only the stream of this task is connected to `srun`.
+    /// Only the task with this id has the stream (stdin, stdout or stderr) connected to `srun`.
     Task(u32),
     None,
-    /// The pattern of a file name.
+    /// The stream is redirected to a file, whose name is this Slurm pattern, such as `out-%t.txt`.
     File(String),
 }
 
@@ -108,8 +108,8 @@ impl Stdio {
         Ok(())
     }
 
-    /// Connects the streams of one task. Opens the files that this process reads or writes; the task opens the others on its node.
-    /// `step` is unique among the job's steps.
+    /// Sets up the stdin, stdout and stderr of one task. Files that `srun` itself reads or writes are opened here; the task opens
+    /// the rest on its own node. `step` is the step's number within the job.
     pub fn connect(
         &mut self,
         task: &mut Task,
@@ -138,7 +138,8 @@ impl Stdio {
         Ok(())
     }
 
-    /// Returns the file on the node for one output stream, or `None` if the stream goes to this process.
+    /// Sets up a task's stdout or stderr. Returns the file that the task must open on its own node, or `None` if `srun` gets the
+    /// output.
     fn connect_output(
         &mut self,
         task: u32,

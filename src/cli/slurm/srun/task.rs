@@ -31,7 +31,7 @@ pub const SETTINGS: &str = "DRIGS_STEP_TASK";
 /// The variables that list the job's GPUs on a node, each with its value for no GPUs.
 const GPU_LISTS: [(&str, &str); 2] =
     [("CUDA_VISIBLE_DEVICES", ""), ("NVIDIA_VISIBLE_DEVICES", "void")];
-/// The variables of the job's environment on the node that a task has unless `srun` sends another value.
+/// The basic environment variables that a task keeps even when `srun` replaces the job's environment, unless `srun` sets them too.
 const BASIC: [&str; 5] = ["PATH", "HOME", "USER", "LOGNAME", "SHELL"];
 
 /// What `srun` tells one task.
@@ -59,7 +59,8 @@ pub struct Settings {
 pub struct OutputFile {
     pub path: PathBuf,
     pub append: bool,
-    /// If several tasks on the node write to the file: a name for the lock with which only the first of them truncates the file.
+    /// The name of a lock that ensures that only the first task to open the file truncates it. Set if several tasks on a node share
+    /// the file.
     pub lock: Option<String>,
 }
 
@@ -70,7 +71,8 @@ pub fn is_node_specific(name: &str) -> bool {
         || GPU_LISTS.iter().any(|(list, _)| *list == name)
 }
 
-/// Wraps each variable for the tasks in a numbered variable. Variables such as `LD_PRELOAD` then affect only the task's command.
+/// Encodes each of the tasks' environment variables as `DRIGS_STEP_<n>=NAME=VALUE`. The task launcher decodes them just before it
+/// runs the user's command, so that variables such as `LD_PRELOAD` do not affect the launcher itself.
 pub fn wrap_variables(variables: Variables) -> Variables {
     let wrap =
         |(index, (name, value))| (format!("{PRIVATE_PREFIX}{index}"), format!("{name}={value}"));
