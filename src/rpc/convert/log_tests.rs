@@ -221,7 +221,7 @@ fn samples() -> Vec<(&'static str, Command)> {
     samples.extend(remote_samples(attempt, worker, epoch));
     samples.extend(update_samples(task));
     samples.extend(notify_samples());
-    samples.push(("submit_batch_job", submission(batch_job())));
+    samples.push(("submit_job_batch", submission(batch_job())));
     samples
 }
 

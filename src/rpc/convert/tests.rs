@@ -76,7 +76,10 @@ fn wire_bytes_are_stable() {
         ],
     );
     golden(
-        &encode::<proto::WorkerView>(&samples::worker()),
+        &encode::<proto::WorkerView>(&crate::api::WorkerView {
+            node_address: Default::default(),
+            ..samples::worker()
+        }),
         &expect![
             "0a02773112056770752d311a0831302e302e302e392208445241494e494e472a046469736b3205302e322e3038c03e40014802500358046005680672090a047a6f6e65120162780180010788010892011208011a0e636f6e74726f6c2067726f757073"
         ],

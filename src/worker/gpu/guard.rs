@@ -16,7 +16,7 @@ use crate::{
 /// The action taken when a job exceeds its VRAM share, or uses a GPU that is not allocated to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Mode {
-    /// Stop the job
+    /// Stop a job that exceeds its VRAM share or uses another GPU
     #[default]
     Enforce,
     /// Write a warning to the job's output

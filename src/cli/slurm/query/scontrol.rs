@@ -57,7 +57,13 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
         return Err(Failure::failed("give a command; `scontrol --help` lists the commands"));
     };
     let commands = ["show", "hold", "uhold", "release", "requeue", "requeuehold", "update", "ping"];
-    match keyword(command, &commands) {
+    let action = keyword(command, &commands);
+    if matches!(action, Some("requeue" | "requeuehold")) {
+        // A job that requeues itself can get its stop signal before the controller's reply arrives. submitit and Lightning need
+        // this command to succeed then. The handler stays installed after the stream is dropped.
+        let _ = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate());
+    }
+    match action {
         Some("show") => print(&show(rest, oneliner).await?),
         Some("hold" | "uhold") => act(rest, &[JobAction::Hold]).await,
         Some("release") => act(rest, &[JobAction::Release]).await,
