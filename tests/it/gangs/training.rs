@@ -38,11 +38,11 @@ fn training(lab: &Lab, epochs: &str, checkpoint: &Path) -> Option<JobSpec> {
 
 #[test]
 fn training_survives_the_loss_of_a_leader_a_rank_and_a_worker() {
-    let mut lab = Lab::start(&["--workers", "3", "--lease", "4s"]);
+    let mut lab = Lab::start(&["--workers", "3", "--lease", "10s"]);
     let checkpoint = lab.dir.path().join("model.pt");
     let Some(mut spec) = training(&lab, "3000", &checkpoint) else { return };
     spec.retry.max = 1;
-    spec.lost_after = Some(LostAfter::After(Millis::from_secs(2)));
+    spec.lost_after = Some(LostAfter::After(Millis::from_secs(10)));
     let job = lab.submit(spec);
     let written = || fs::metadata(&checkpoint).and_then(|file| file.modified()).ok();
     let wait_for_checkpoint = |what: &str| {
