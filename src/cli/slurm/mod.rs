@@ -25,6 +25,7 @@ mod sbatch;
 pub(super) mod script;
 mod signal;
 mod srun;
+mod supervise;
 mod timing;
 pub(super) mod translation;
 mod variables;

@@ -1,5 +1,5 @@
 //! The program that a worker starts in place of a job's command: `drigs slurm job-wrapper [OPTION] -- COMMAND…`. It adds the
-//! `SLURM_*` variables and Slurm's commands to the environment, and replaces itself with the command.
+//! `SLURM_*` variables and Slurm's commands to the environment, and runs the command.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use crate::cli::Failure;
 use crate::cli::slurm::context::{variable, warn};
 use crate::cli::slurm::nodes::{self, Node};
 use crate::cli::slurm::variables::{self, Placement};
-use crate::cli::slurm::{install, login};
+use crate::cli::slurm::{install, login, supervise};
 use crate::model::{AllocatedNode, AttemptId};
 use crate::rpc::account::current_user;
 
@@ -70,7 +70,13 @@ pub fn run(name: &str, args: &[OsString]) -> Failure {
     if login::is_login_bash(program, args) {
         command.envs(login_variable(name, variable("BASH_ENV").as_deref()));
     }
-    let error = command.exec();
+    let error = match supervise::is_container_command() {
+        false => command.exec(),
+        true => match supervise::run(command) {
+            Ok(code) => std::process::exit(code.into()),
+            Err(error) => error,
+        },
+    };
     let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
     Failure::new(code, format!("cannot run `{}`: {error}", program.to_string_lossy()))
 }
