@@ -77,7 +77,7 @@ fn a_refused_extraction_changes_nothing() {
         (vec![file("up/escaped", "")], "is not a directory"),
         (vec![file("sub", "")], "is not a regular file"),
         (vec![file("", "")], "not a valid file name"),
-        (vec![file("a/".repeat(200) + "a", "")], "128 levels"),
+        (vec![file("a/".repeat(200) + "a", "")], "128 directory levels"),
         (vec![file("a/".repeat(20) + "a", "")], "the limit of 10;"),
         (vec![file("a", [0; 100])], "the limit of 100B"),
     ] {
