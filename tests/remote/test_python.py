@@ -91,7 +91,7 @@ class Python(ClusterTest):
     def test_a_refusal_arrives_during_a_large_upload(self):
         Path("huge").touch()
         os.truncate("huge", 3 << 30)
-        self.assertRaisesRegex(drigs.Invalid, "limit of 2G at `huge`", self.client.upload, ".")
+        self.assertRaisesRegex(drigs.Invalid, "limit of 2G in total after adding `huge`", self.client.upload, ".")
 
     def test_archives_of_gnu_tar_run_and_download_as_attachments(self):
         name = "é" * 80 + '".html'
