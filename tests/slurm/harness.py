@@ -67,6 +67,19 @@ class SlurmCluster(Cluster):
             self.wait_for_worker(worker)
         return worker
 
+    def wait_for_worker(self, worker):
+        super().wait_for_worker(worker)
+        self.wait_for_capabilities()
+
+    def wait_for_capabilities(self):
+        """A worker that joins a new cluster announces its support for steps only after the feature level has risen."""
+
+        def is_announced():
+            workers = self.json("workers")
+            return workers and all(worker.get("capabilities") for worker in workers)
+
+        wait_for("the workers to announce their capabilities", is_announced)
+
     def new_directory(self):
         """Makes a new, empty shared directory the working directory of later commands, and returns it."""
         self.cwd = Path(tempfile.mkdtemp(dir=self.shared))

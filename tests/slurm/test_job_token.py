@@ -133,6 +133,7 @@ class WithoutClusterSecret(unittest.TestCase):
                 cluster.callback(cluster.drigs, "worker", "stop-all", "--data-dir", data / "worker", check=False)
                 cluster.spawn(*server, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
                 wait_for("the server", lambda: cluster.drigs("token", "list", check=False).returncode == 0)
+                cluster.wait_for_capabilities()
                 cluster.new_directory()
                 job, token = start_job(cluster, then="squeue")
                 self.assertIn("a job's token never has that role", cluster.error("token", "list", token=token))
