@@ -560,7 +560,7 @@ pub struct EventCursor {
     pub log: (u64, u32),
     /// How far the client has read each controller's audit log: a map from controller ID to the sequence number of the last record.
     ///
-    /// Key 0 is not a controller. Its value is a hash of the cluster's ID, used to detect a cursor from another cluster.
+    /// No controller has the ID 0, so that entry holds a hash of the cluster's ID. The hash detects a cursor from another cluster.
     pub own: BTreeMap<u64, u64>,
 }
 

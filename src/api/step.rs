@@ -127,7 +127,8 @@ pub(crate) struct Task {
     pub input: bool,
     /// Runs the task on a pseudo-terminal, which merges its stdout and stderr.
     pub terminal: Option<Terminal>,
-    /// Whether stdout alone is a pseudo-terminal, so that programs do not hold back their output. Ignored in a container.
+    /// Whether the task's stdout is a pseudo-terminal, so that programs flush each line (`srun --unbuffered`). Stdin and stderr
+    /// are unaffected. Ignored in a container.
     pub unbuffered: bool,
 }
 

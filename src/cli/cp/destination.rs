@@ -46,7 +46,7 @@ impl Destination {
     /// whole job array, the destination is a directory that gets one subdirectory per task.
     ///
     /// # Errors
-    /// Neither the destination nor its parent directory can be opened.
+    /// Fails if neither `dest` nor its parent directory can be opened.
     pub fn new(dest: &Path, source: &str, is_array: bool) -> Result<Destination, Failure> {
         let failed = |error| Failure::cannot_write(dest, error);
         let file = PathBuf::from(Path::new(source).file_name().unwrap_or_default());

@@ -59,7 +59,7 @@ pub fn gpus(text: &str) -> Result<(Option<String>, u32), String> {
     }
 }
 
-/// Parses the list of `--gres` into the model and count of its GPUs. Returns `None` if the list has no GPUs.
+/// Parses a `--gres` value, such as `gpu:a100:2`, into a GPU model and a GPU count. Returns `None` if it requests no GPUs.
 pub fn gres(text: &str) -> Result<Option<(Option<String>, u32)>, String> {
     let mut found = None;
     for entry in text.split(',').filter(|entry| !entry.is_empty() && *entry != "none") {

@@ -44,7 +44,7 @@ pub struct OutputFile {
     helper: Helper,
     /// Job output that has not yet been sent to the helper process that writes the file.
     backlog: VecDeque<u8>,
-    /// Error text received from the helper process that writes the file, and not yet passed on to the caller.
+    /// Error messages from the helper process that writes the output file, buffered until the shim reads them.
     replies: Vec<u8>,
     /// Whether the helper process that writes the file has exited, as shown by its socket closing.
     has_exited: bool,

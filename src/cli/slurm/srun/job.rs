@@ -118,7 +118,7 @@ impl Job {
         (env, self.shares_environment && (self.relation == Relation::Inside || !is_all))
     }
 
-    /// Fails if `--container-image` names another image than the job's. Steps run in the job's own container.
+    /// Fails if the `--container-image` of `srun` differs from the job's image, because steps run in the job's container.
     pub async fn check_image(
         &self,
         context: &Context,
