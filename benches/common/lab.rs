@@ -27,7 +27,6 @@ use super::{
     wait::wait_until,
 };
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_drigs");
 /// Timeout of a call. It is longer than any election.
 const CALL_DEADLINE: Duration = Duration::from_secs(20);
 /// Time allowed for electing a leader, or for a member to catch up.
@@ -38,6 +37,11 @@ const MAX_LAG: u64 = 100;
 const QUIET: Duration = Duration::from_secs(6);
 /// Page size for listing jobs.
 const PAGE: u32 = 10_000;
+
+/// Returns the `drigs` program to measure: `DRIGS_BIN`, or else the one that was built with the benchmark.
+pub fn program() -> OsString {
+    std::env::var_os("DRIGS_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_drigs").into())
+}
 
 /// The size of a lab.
 #[derive(Clone, Copy, Debug)]
@@ -176,7 +180,7 @@ impl Lab {
         let member = Member::start(argv, self.dir.join(format!("{name}.log")))?;
         self.controllers.remove(&lost);
         self.controllers.insert(newcomer, member);
-        let output = tokio::process::Command::new(PROGRAM)
+        let output = tokio::process::Command::new(program())
             .args(["-H", &self.addresses.join(","), "cluster", "replace", &lost.to_string()])
             .arg(format!("{newcomer}={address}"))
             .env("DRIGS_TOKEN", &self.token)
@@ -234,7 +238,7 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        let stopped = Command::new(PROGRAM)
+        let stopped = Command::new(program())
             .args(["lab", "stop", "--dir"])
             .arg(&self.dir)
             .stdin(Stdio::null())
@@ -270,7 +274,7 @@ impl Starting {
     ) -> anyhow::Result<Starting> {
         let log = scratch.join("start.log");
         let output = fs::File::create(&log).context("cannot write the lab's log")?;
-        let child = Command::new(PROGRAM)
+        let child = Command::new(program())
             .args(["lab", "--detach", "--controllers", "3"])
             .args(flags)
             .args(["--workers", &size.workers.to_string()])
