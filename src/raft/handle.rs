@@ -92,8 +92,8 @@ impl Raft {
         (value, Position { index, term, node: self.inner.id })
     }
 
-    /// Returns a watch channel with the index of the last log entry that was applied and written to the state database.
-    /// [`Raft::read`] reflects at least this entry.
+    /// Returns a watch channel with the index of the last log entry that was applied. [`Raft::read`] reflects at least this
+    /// entry.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.inner.shared.progress.watch_stored()
     }

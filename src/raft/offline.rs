@@ -15,6 +15,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use futures::executor::block_on;
 use openraft::{BasicNode, EntryPayload};
 use uuid::Uuid;
 
@@ -25,11 +26,12 @@ use crate::blocking::BlockingExecutor;
 use crate::model::{Timestamp, lineage};
 use crate::raft::{
     NodeId,
+    state_machine::StateMachine,
     types::{Encoded, Entry, Membership},
     wire,
 };
 use crate::rpc::convert;
-use crate::state::{Batch, Command};
+use crate::state::{Batch, Command, FEATURE_LEVEL};
 use crate::store::{
     DataDir, Error, LogContents, LogDb, Position, Record, Recovery, StateDb, Vote,
     backup::{self, Header, Origin},
@@ -46,8 +48,10 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Backs up the applied state of a stopped controller. Fails if `data_dir` is in use or is not a controller's directory.
 pub fn backup(data_dir: &Path, target: &Path) -> anyhow::Result<BackupView> {
-    let dir = open(data_dir)?;
+    let dir = Arc::new(open(data_dir)?);
     let log = Log::open(&dir)?;
+    // A backup without these entries is better than none, and the result says how many are missing.
+    let _ = log.apply_committed(&dir);
     let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
     let node_id = node_id(data_dir)?;
     let header = backup::save(db.snapshots().take()?, target, origin(node_id))?;
@@ -244,6 +248,21 @@ struct Log {
 }
 
 impl Log {
+    /// Applies the entries that are known to be committed and that the state database lacks. A busy controller that crashed had
+    /// not written its newest changes.
+    fn apply_committed(&self, dir: &Arc<DataDir>) -> anyhow::Result<()> {
+        let (executor, fatal) = (BlockingExecutor::Threads, Arc::new(drop));
+        let (machine, ..) = StateMachine::open(dir.clone(), &executor, 0, FEATURE_LEVEL, fatal)?;
+        let next = machine.shared().stored().applied.map_or(0, |applied| applied.index + 1);
+        let end = self.contents.head.committed.map_or(0, |committed| committed.index + 1);
+        let missing = self.entries.iter().filter(|entry| (next..end).contains(&entry.log_id.index));
+        let missing: Vec<Entry> = missing.cloned().collect();
+        if missing.first().is_some_and(|first| first.log_id.index == next) {
+            block_on(machine.apply_entries(missing))?;
+        }
+        Ok(block_on(machine.close())?)
+    }
+
     fn open(dir: &DataDir) -> anyhow::Result<Log> {
         let (db, contents) = LogDb::open(
             &dir.log(),

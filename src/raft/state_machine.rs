@@ -1,4 +1,4 @@
-//! Applies committed log entries to the in-memory state and then to `state.db`.
+//! Applies committed log entries to the in-memory state and passes the changed rows to the writer of `state.db`.
 //!
 //! A dedicated actor does this, so that SQLite and large batches never block the runtime that sends heartbeats.
 
@@ -21,7 +21,7 @@ use openraft::{
 use tokio::sync::oneshot;
 
 use crate::blocking::{Actor, BlockingExecutor, Mailbox};
-use crate::model::{ClusterEvent, EventKind, Note, Timestamp};
+use crate::model::{ClusterEvent, EventKind, IdempotencyKey, Note, Timestamp};
 use crate::raft::{
     Fatal, NodeId,
     types::{
@@ -31,9 +31,10 @@ use crate::raft::{
     wire,
 };
 use crate::rpc::convert::{self, Malformed};
-use crate::state::State;
+use crate::state::{Batch, KeyUse, State};
 use crate::store::{
-    self, Applied, DataDir, EventBuffer, Loaded, Progress, Rows, Snapshots, StateDb,
+    self, Applied, DataDir, EventBuffer, Flusher, Loaded, Pending, Progress, Rows, Snapshots,
+    StateDb, StateWriter,
 };
 
 /// The openraft instance of a replica.
@@ -55,12 +56,13 @@ pub struct Shared {
     state: RwLock<State>,
     /// ID of the last log entry applied to the in-memory cluster state. Updated only under that state's write lock.
     in_memory: Mutex<Option<LogId>>,
-    /// The last applied log entry and the cluster membership, as they are saved in the state database.
+    /// The last applied log entry and the cluster membership. The state database has the same membership.
     stored: Mutex<Stored>,
     /// State hash after each recent log entry, compared with peers to detect divergence. Cleared when an upgrade raises the
     /// cluster's feature level, because the hashed encoding may change.
     hashes: Mutex<VecDeque<(u64, [u8; 32])>>,
     pub progress: Progress,
+    pub flusher: Flusher,
     pub events: EventBuffer,
     /// Counter that gives temporary snapshot files unique names.
     next_temp_file: AtomicU64,
@@ -87,7 +89,7 @@ const BACKLOG: usize = 16;
 /// Number of recent log entries whose state hash is kept. It must cover all entries that a busy cluster applies between two hash
 /// comparisons with peers.
 const MAX_HASHES: usize = 8192;
-/// Maximum number of log entries per database transaction.
+/// Maximum number of log entries per request to the thread that applies them.
 const MAX_BATCH_ENTRIES: usize = 256;
 
 impl StateMachine {
@@ -111,19 +113,25 @@ impl StateMachine {
         let index = stored.applied.map_or(0, |applied| applied.index);
         let term = stored.applied.map_or(0, |applied| applied.leader_id.term);
         let events = EventBuffer::new(index, term, loaded.state.counters.now);
+        let (progress, snapshots) = (Progress::new(index), db.snapshots());
+        let history = store::History::new(&db, progress.clone());
+        let report = fatal.clone();
+        let failed = Box::new(move |error: &store::Error| report(Fatal::from_store(error)));
+        let db = StateWriter::start(db, &loaded, failed)
+            .map_err(store::Error::io("start a thread for", &dir.state()))?;
+        let history = history.with_flusher(db.flusher());
         let shared = Arc::new(Shared {
             events,
             hashes: Mutex::new(VecDeque::from([(index, stored.hash)])),
             state: RwLock::new(loaded.state),
             in_memory: Mutex::new(stored.applied),
             stored: Mutex::new(stored),
-            progress: Progress::new(index),
+            progress,
+            flusher: db.flusher(),
             next_temp_file: AtomicU64::new(0),
         });
-        let snapshots = db.snapshots();
-        let history = store::History::new(&db, shared.progress.clone());
         let applier = Applier {
-            db: Some(db),
+            db,
             applied: loaded.applied,
             shared: shared.clone(),
             dir: dir.clone(),
@@ -142,9 +150,15 @@ impl StateMachine {
         &self.shared
     }
 
-    /// Takes a consistent snapshot of the state database.
+    /// Takes a consistent snapshot of the state database that includes all applied entries. Blocks.
     pub fn snapshot(&self) -> Result<store::Snapshot, store::Error> {
+        self.shared.flusher.flush()?;
         self.snapshots.take()
+    }
+
+    /// Applies committed log entries, which must directly follow the last applied one.
+    pub async fn apply_entries(&self, entries: Vec<Entry>) -> io::Result<Vec<Outcomes>> {
+        self.call(|answer| Request::Apply(entries, answer)).await
     }
 
     /// Flushes and closes the state database.
@@ -291,8 +305,7 @@ fn membership_events(before: &Membership, after: &Membership, now: Timestamp) ->
 }
 
 struct Applier {
-    /// The state database, or `None` once closed.
-    db: Option<StateDb>,
+    db: StateWriter,
     applied: Applied,
     shared: Arc<Shared>,
     dir: Arc<DataDir>,
@@ -304,23 +317,21 @@ struct Applier {
 
 impl Actor<Request> for Applier {
     fn serve(&mut self, request: Request, _: &mut dyn Iterator<Item = Request>) -> ControlFlow<()> {
-        let Some(mut db) = self.db.take() else { return ControlFlow::Break(()) };
-        let flow = match request {
+        match request {
             Request::Apply(entries, answer) => {
-                let applied = self.apply(&mut db, &entries);
+                let applied = self.apply(&entries);
                 self.reply(answer, applied)
             }
             Request::Install(file, answer) => {
-                let installed = self.install(&mut db, &file);
+                let installed = self.install(&file);
                 self.reply(answer, installed)
             }
             Request::Close(answer) => {
-                let _ = self.reply(answer, db.close());
-                return ControlFlow::Break(());
+                let closed = self.db.close();
+                let _ = self.reply(answer, closed);
+                ControlFlow::Break(())
             }
-        };
-        self.db = Some(db);
-        flow
+        }
     }
 }
 
@@ -334,24 +345,40 @@ fn check_level(max_level: u32, state: &State, dir: &DataDir) -> Result<(), store
 }
 
 impl Applier {
-    /// Applies `entries` to memory one by one, then to the database in one transaction.
-    fn apply(
-        &mut self,
-        db: &mut StateDb,
-        entries: &[Entry],
-    ) -> Result<Vec<Outcomes>, store::Error> {
-        let mut rows = Rows::default();
+    /// Applies `entries` to memory one by one, and passes their rows to the database's writer.
+    fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcomes>, store::Error> {
         let mut outcomes = Vec::with_capacity(entries.len());
-        for entry in entries {
-            let (done, changed) = self.apply_entry(entry)?;
-            outcomes.push(done);
-            rows.extend(changed);
-        }
-        let counters = self.shared.state().counters.clone();
+        let level = self.shared.state().counters.feature_level;
         self.applied.cluster_id = self.dir.cluster_id();
-        db.write(&rows, &counters, &self.applied)?;
-        self.publish()?;
+        for entry in entries {
+            let (done, rows) = self.apply_entry(entry)?;
+            outcomes.push(done);
+            let counters = self.shared.state().counters.clone();
+            self.db.collect(Pending { rows, counters, applied: self.applied.clone() });
+        }
+        // A start of the controller checks the membership and the feature level before it applies the log.
+        let is_membership = |entry: &Entry| matches!(entry.payload, EntryPayload::Membership(_));
+        if entries.iter().any(is_membership) || self.shared.state().counters.feature_level != level
+        {
+            self.db.flush()?;
+            self.publish()?;
+        } else {
+            self.db.flush_if_due()?;
+            self.publish_position();
+        }
         Ok(outcomes)
+    }
+
+    /// Reads the archived idempotency keys that `batch` uses from the database.
+    fn find_archived_keys(
+        &mut self,
+        batch: &Batch,
+    ) -> Result<Vec<(IdempotencyKey, KeyUse)>, store::Error> {
+        let state = self.shared.state();
+        let (keys, before) =
+            (state.archived_keys_needed(batch), state.counters.keys_archived_before);
+        drop(state);
+        if keys.is_empty() { Ok(Vec::new()) } else { self.db.find_keys(keys, before) }
     }
 
     fn apply_entry(&mut self, entry: &Entry) -> Result<(Outcomes, Rows), store::Error> {
@@ -379,8 +406,10 @@ impl Applier {
             }
             EntryPayload::Blank => (None, &[][..]),
         };
+        let keys = batch.as_ref().map(|batch| self.find_archived_keys(batch)).transpose()?;
         self.shared.progress.in_memory(index);
         let mut state = self.shared.state.write().unwrap_or_else(PoisonError::into_inner);
+        state.recall_keys(keys.unwrap_or_default());
         let level = state.counters.feature_level;
         let outcomes = batch.map_or_else(Vec::new, |batch| state.apply_batch(batch));
         if state.counters.feature_level > self.max_level {
@@ -412,8 +441,8 @@ impl Applier {
         Ok((Outcomes(outcomes), rows))
     }
 
-    fn install(&mut self, db: &mut StateDb, file: &std::path::Path) -> Result<(), store::Error> {
-        let Loaded { state, applied } = db.install(file, self.dir.cluster_id().as_deref())?;
+    fn install(&mut self, file: &std::path::Path) -> Result<(), store::Error> {
+        let Loaded { state, applied } = self.db.install(file, self.dir.cluster_id().as_deref())?;
         check_level(self.max_level, &state, &self.dir)?;
         let index = applied.position.map_or(0, |position| position.index);
         self.applied = applied;
@@ -426,13 +455,20 @@ impl Applier {
         self.publish()
     }
 
-    /// Tells readers which log position and cluster membership the state database now holds.
+    /// Tells readers the applied log position and the cluster membership.
     fn publish(&self) -> Result<(), store::Error> {
-        let stored = Stored::decode(&self.applied)?;
-        let index = stored.applied.map_or(0, |applied| applied.index);
-        *self.shared.stored() = stored;
-        self.shared.progress.stored(index);
+        *self.shared.stored() = Stored::decode(&self.applied)?;
+        self.publish_position();
         Ok(())
+    }
+
+    /// Tells readers the applied log position.
+    fn publish_position(&self) {
+        let mut stored = self.shared.stored();
+        stored.applied = self.applied.position.map(wire::from_position);
+        stored.hash = self.applied.hash;
+        drop(stored);
+        self.shared.progress.stored(self.applied.position.map_or(0, |at| at.index));
     }
 
     /// Sends the result of a state machine operation back to openraft. If the operation failed, first reports the error as fatal,
@@ -481,7 +517,7 @@ impl RaftStateMachine<Types> for StateMachine {
         while let Some(chunk) = chunks.next().await {
             let (entries, waiting): (Vec<_>, Vec<_>) =
                 chunk.into_iter().collect::<io::Result<_>>()?;
-            let outcomes = self.call(|answer| Request::Apply(entries, answer)).await?;
+            let outcomes = self.apply_entries(entries).await?;
             for (responder, outcomes) in waiting.into_iter().zip(outcomes) {
                 if let Some(responder) = responder {
                     responder.send(outcomes);
@@ -519,8 +555,8 @@ impl RaftStateMachine<Types> for StateMachine {
         if self.shared.stored().applied.is_none() {
             return Ok(None);
         }
-        let snapshots = self.snapshots.clone();
-        with_meta(self.executor.blocking(move || snapshots.take()).await??).map(Some)
+        let this = self.clone();
+        with_meta(self.executor.blocking(move || this.snapshot()).await??).map(Some)
     }
 }
 
@@ -529,8 +565,9 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
 
     /// Syncs the state database to disk, so that openraft may delete the log entries that it already includes.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let snapshots = self.snapshots.clone();
-        with_meta(self.executor.blocking(move || snapshots.take_durable()).await??)
+        let (flusher, snapshots) = (self.shared.flusher.clone(), self.snapshots.clone());
+        let take = move || flusher.flush().and_then(|()| snapshots.take_durable());
+        with_meta(self.executor.blocking(take).await??)
     }
 }
 

@@ -152,7 +152,7 @@ fn evaluate(liveness: Liveness, watched: &Watched, detector: &mut StallDetector)
         );
         return Some(Fatal { exit_code: Fatal::STORAGE, message });
     }
-    let applied = watched.shared.stored().applied.map_or(0, |at| at.index);
+    let applied = watched.shared.flusher.written_index().unwrap_or(0);
     let stalled_for = detector.stalled_checks(committed, applied) * watched.interval();
     (stalled_for > watched.apply_timeout).then(|| {
         dead(format!(

@@ -322,7 +322,8 @@ fn spec_level(spec: &JobSpec) -> u32 {
 ///   settings. A finished job with uploaded files can be requeued. A failed deletion of a reservation changes nothing.
 /// - 10: fast failover, fair share, job updates, queue limits, more kinds of dependency, resource usage and notifications.
 /// - 11: job steps, output files, exclusive and required nodes, node features, numbered array tasks and annotations.
-pub const FEATURE_LEVEL: u32 = 11;
+/// - 12: only the newest idempotency keys stay in memory.
+pub const FEATURE_LEVEL: u32 = 12;
 
 /// First feature level with scheduling policies, quotas, reservations and preemption.
 pub(super) const RULES: u32 = 3;

@@ -19,6 +19,7 @@ pub struct State {
     pub tasks: Table<TaskId, Task>,
     pub workers: Table<WorkerId, Worker>,
     pub queues: Table<QueueName, Queue>,
+    /// The newest idempotency keys. Older ones are only in the database; see [`Counters::keys_archived_before`].
     pub keys: Table<IdempotencyKey, KeyUse, KeyUse>,
     /// Named access tokens of users and workers. The shared cluster secret is not among them.
     pub tokens: Table<TokenName, Token>,
@@ -34,6 +35,8 @@ pub struct State {
     /// The notifications that wait for delivery.
     pub outbox: Table<OutboxKey, Notification>,
     pub counters: Counters,
+    /// The archived idempotency keys that the next batch of commands uses.
+    pub(super) recalled_keys: BTreeMap<IdempotencyKey, KeyUse>,
     pub(super) indexes: Indexes,
     pub(super) blob_index: BlobIndex,
     /// A number per worker that increases whenever the attempts assigned to it change. The leader compares this number instead of
@@ -105,6 +108,9 @@ pub struct Counters {
     /// the highest job id.
     #[serde(default, skip_serializing_if = "is_default")]
     pub task_numbers: u64,
+    /// Idempotency keys that were first used before this time are only in the database, and not in memory.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keys_archived_before: Timestamp,
 }
 
 impl Counters {
@@ -192,6 +198,7 @@ impl State {
             destinations: Table::default(),
             outbox: Table::default(),
             counters: Counters { feature_level: FIRST_LEVEL, ..Counters::default() },
+            recalled_keys: BTreeMap::new(),
             indexes: Indexes::default(),
             blob_index: BlobIndex::default(),
             assignment_versions: BTreeMap::new(),

@@ -19,7 +19,7 @@ mod shares;
 mod table;
 mod usage;
 
-pub use self::apply::MAX_PREFETCHED;
+pub use self::apply::{MAX_KEYS_IN_MEMORY, MAX_PREFETCHED};
 pub use self::command::{
     BATCH_LEVEL, Batch, Command, FEATURE_LEVEL, REMOTE_LEVEL, RegisterWorker, SHARED_CLUSTER_LEVEL,
     SubmitJob, Target,

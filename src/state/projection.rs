@@ -84,7 +84,7 @@ impl State {
             Note { text: format!("{name}{detail}"), worker: Some(name), ..Note::new(event, "") }
         };
         Some(match command {
-            Command::Once { key, .. } if self.keys.contains(key) => return None,
+            Command::Once { key, .. } if self.key_use(key).is_some() => return None,
             Command::Once { command, .. } => return self.request_event(command),
             Command::CancelTasks { target, by: user } => {
                 by(job("CANCEL", target.job(), format!("{} by {user}", name(*target))), user)

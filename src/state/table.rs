@@ -74,6 +74,17 @@ impl<K: Ord + Clone, V, S: Borrow<V> + From<V>> Table<K, V, S> {
         }
     }
 
+    /// Removes a row from memory, and leaves its stored form as it is.
+    pub(super) fn unload(&mut self, key: &K)
+    where
+        V: Clone,
+    {
+        let row = self.rows.remove(key);
+        if let Some((row, unwritten)) = row.zip(self.changes.get_mut(key)) {
+            *unwritten = Change::Archive(row.borrow().clone());
+        }
+    }
+
     /// Removes a row from memory but keeps it on disk as history. The next write to the database saves `last` as the row's final
     /// value.
     pub(super) fn archive(&mut self, key: &K, last: V) {

@@ -14,8 +14,8 @@ use tokio::sync::{Semaphore, watch};
 use crate::blocking::BlockingExecutor;
 use crate::model::{AttemptUsage, Job, JobId, JobUsage, Task, TaskId, TaskState, Timestamp};
 use crate::store::{
-    AttemptQuery, Error, StateDb, UsageQuery, UsageRows, UsageSums, attempt_usage, body::Body,
-    rows::rfc3339, sqlite, state_db::StateFiles, usage,
+    AttemptQuery, Error, Flusher, StateDb, UsageQuery, UsageRows, UsageSums, attempt_usage,
+    body::Body, rows::rfc3339, sqlite, state_db::StateFiles, usage,
 };
 
 /// Queries the state database through a small pool of read-only connections. Clones share the pool.
@@ -23,13 +23,14 @@ use crate::store::{
 pub struct History {
     pool: Arc<Pool>,
     progress: Progress,
+    flusher: Flusher,
     executor: BlockingExecutor,
 }
 
-/// Tracks the last Raft log entry applied in memory, and the last one written to the database.
+/// Tracks the last Raft log entry applied in memory, and the last one passed to the database's writer.
 ///
 /// A finished job or task can be gone from memory and not yet in the database. So a reader that does not find it in memory waits
-/// for the database to catch up before looking there.
+/// until the writer has the change, and flushes the writer, before looking there.
 #[derive(Clone, Debug)]
 pub struct Progress {
     in_memory: Arc<AtomicU64>,
@@ -73,7 +74,13 @@ impl History {
             idle: Mutex::default(),
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
         };
-        History { pool: Arc::new(pool), progress, executor: db.executor().clone() }
+        let (flusher, executor) = (Flusher::default(), db.executor().clone());
+        History { pool: Arc::new(pool), progress, flusher, executor }
+    }
+
+    /// Makes each query write the database's pending changes first.
+    pub(crate) fn with_flusher(self, flusher: Flusher) -> Self {
+        History { flusher, ..self }
     }
 
     /// Returns the stored job with this ID, if any.
@@ -155,10 +162,11 @@ impl History {
         query: impl FnOnce(&Reader) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         self.progress.catch_up().await;
-        let pool = self.pool.clone();
+        let (pool, flusher) = (self.pool.clone(), self.flusher.clone());
         let permit = pool.permits.clone().acquire_owned().await.expect("the semaphore stays open");
         let result = self.executor.blocking(move || {
             let _permit = permit;
+            flusher.flush()?;
             pool.read(query)
         });
         result.await.expect("a history query neither panics nor is cancelled")
@@ -176,7 +184,7 @@ impl Progress {
         self.in_memory.store(index, Ordering::Release);
     }
 
-    /// Records that the changes of log entry `index` are committed to the database, and wakes the queries that wait for them.
+    /// Records that the changes of log entry `index` are in the database or with its writer, and wakes the queries that wait for them.
     pub fn stored(&self, index: u64) {
         self.stored.send_replace(index);
     }

@@ -14,9 +14,11 @@ use rusqlite::{
 use serde::de::DeserializeOwned;
 
 use crate::blocking::BlockingExecutor;
-use crate::model::{IdempotencyKey, Job, JobId, QueueName, TaskId, TokenName, WorkerId};
-use crate::state::{Counters, FEATURE_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL, State, Table};
-use crate::store::{Error, Position, body::Body, sqlite};
+use crate::model::{IdempotencyKey, Job, JobId, QueueName, TaskId, Timestamp, TokenName, WorkerId};
+use crate::state::{
+    Counters, FEATURE_LEVEL, KeyUse, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL, State, Table,
+};
+use crate::store::{Error, Position, archived_keys::start_of_second, body::Body, sqlite};
 
 /// The last Raft log position applied to the state database, with the membership and state hash at that point. It is written in
 /// the same transaction as the state changes.
@@ -53,17 +55,23 @@ pub(super) fn load(
     }
     let mut state = State::empty();
     let loader = Loader { connection, path };
+    state.counters = counters(connection, path)?;
+    let archived_before = state.counters.keys_archived_before;
     let State { jobs, tasks, workers, queues, tokens, .. } = &mut state;
-    // Idempotency keys, one per submission of the last day, are a third of the work, so they load in parallel.
+    // Idempotency keys can be a third of the work, so they load in parallel.
     let keys = || {
         let reader = sqlite::open_reader(path)?;
         let loader = Loader { connection: &reader, path };
+        let mut select = String::from("SELECT body, key FROM idempotency_keys WHERE archived = 0");
+        if archived_before > Timestamp(0) {
+            select += &format!(" AND used_at >= '{}'", start_of_second(archived_before));
+        }
+        let mut rows = loader.rows::<_, KeyUse, KeyUse>(&select, |row| {
+            Ok(IdempotencyKey::from(row.get_ref(1)?.as_str()?))
+        })?;
+        rows.retain(|(_, usage)| usage.at >= archived_before);
         let mut keys = Table::default();
-        loader.read(
-            &mut keys,
-            "SELECT body, key FROM idempotency_keys WHERE archived = 0",
-            |row| Ok(IdempotencyKey::from(row.get_ref(1)?.as_str()?)),
-        )?;
+        keys.load(rows);
         Ok(keys)
     };
     let rest = || {
@@ -90,7 +98,6 @@ pub(super) fn load(
     let (rest, keys) = executor.both(rest, keys);
     rest?;
     state.keys = keys?;
-    state.counters = counters(connection, path)?;
     if state.counters.feature_level > FEATURE_LEVEL {
         return Err(Error::NewerState {
             path: path.to_owned(),

@@ -80,11 +80,15 @@ struct Shared {
     path: PathBuf,
     inode: Option<u64>,
     writer: Mailbox<Request>,
+    /// A new commit position, which waits for the next request to the writer.
+    committed: Mutex<Option<Option<Position>>>,
     /// Connection for reading uncached entries concurrently with the writer.
     reader: Mutex<Connection>,
 }
 
 struct Request {
+    /// The commit position, if it has changed since the previous request.
+    committed: Option<Option<Position>>,
     write: Write,
     done: Done,
 }
@@ -92,7 +96,6 @@ struct Request {
 enum Write {
     Append(Vec<Record>),
     SaveVote(Vote),
-    HintCommitted(Option<Position>),
     /// Removes the entries after this index, or all entries if `None`.
     TruncateAfter(Option<u64>),
     /// Removes the entries up to and including this position.
@@ -132,7 +135,8 @@ impl LogDb {
         let writer = executor
             .spawn_actor("log", BACKLOG, writer)
             .map_err(Error::io("start a thread for", path))?;
-        let shared = Shared { path: path.to_owned(), inode: inode(path), writer, reader };
+        let (inode, committed) = (inode(path), Mutex::default());
+        let shared = Shared { path: path.to_owned(), inode, writer, committed, reader };
         Ok((LogDb { shared: Arc::new(shared) }, contents))
     }
 
@@ -152,7 +156,7 @@ impl LogDb {
 
     /// Records the last Raft log entry known to be committed. To save an fsync, it reaches the disk only with the next log write.
     pub fn hint_committed(&self, committed: Option<Position>) {
-        self.request(Write::HintCommitted(committed), Box::new(|_| ()));
+        *self.shared.committed.lock().unwrap_or_else(PoisonError::into_inner) = Some(committed);
     }
 
     pub fn truncate_after(&self, last: Option<u64>, done: Done) {
@@ -198,7 +202,8 @@ impl LogDb {
     }
 
     fn request(&self, write: Write, done: Done) {
-        if let Err(refused) = self.shared.writer.send(Request { write, done }) {
+        let committed = self.shared.committed.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Err(refused) = self.shared.writer.send(Request { committed, write, done }) {
             let closed = Error::Closed { path: self.shared.path.clone() };
             (refused.done)(Err(closed.into()));
         }
@@ -229,7 +234,9 @@ impl Actor<Request> for Writer {
         rest: &mut dyn Iterator<Item = Request>,
     ) -> ControlFlow<()> {
         let (mut writes, mut waiting) = (Vec::new(), Vec::new());
-        for Request { write, done } in std::iter::once(first).chain(rest.take(MAX_BATCH - 1)) {
+        for request in std::iter::once(first).chain(rest.take(MAX_BATCH - 1)) {
+            let Request { committed, write, done } = request;
+            self.head.committed = committed.unwrap_or(self.head.committed);
             writes.push(write);
             waiting.push(done);
         }
@@ -256,13 +263,6 @@ impl Writer {
     fn write(&mut self, writes: Vec<Write>, closing: bool) -> Result<(), Error> {
         if self.broken {
             return Err(Error::Closed { path: self.path.clone() });
-        }
-        // A commit position alone is not worth an fsync, so it waits for the next transaction.
-        if let [.., Write::HintCommitted(committed)] = writes[..]
-            && writes.iter().all(|write| matches!(write, Write::HintCommitted(_)))
-        {
-            self.head.committed = committed;
-            return Ok(());
         }
         let fault = Error::sqlite("write", &self.path);
         let transaction = self.connection.transaction().map_err(&fault)?;
@@ -299,7 +299,6 @@ fn apply(
             }
         }
         Write::SaveVote(vote) => head.vote = Some(vote),
-        Write::HintCommitted(committed) => head.committed = committed,
         Write::TruncateAfter(last) => {
             let last = last.map_or(-1, |last| last as i64);
             transaction.prepare_cached("DELETE FROM entries WHERE idx > ?1")?.execute([last])?;

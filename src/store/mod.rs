@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod chunk;
 
+mod archived_keys;
 mod attempt_usage;
 pub(crate) mod backup_blobs;
 mod body;
@@ -20,6 +21,7 @@ mod rows;
 mod snapshot;
 mod sqlite;
 mod state_db;
+mod state_writer;
 mod usage;
 
 pub use self::attempt_usage::{AttemptQuery, UsageRows};
@@ -34,6 +36,7 @@ pub use self::log_size::LogSize;
 pub use self::rows::Rows;
 pub use self::snapshot::Snapshot;
 pub use self::state_db::{Check, Snapshots, StateDb};
+pub(crate) use self::state_writer::{Flusher, Pending, StateWriter};
 pub use self::usage::{UsageQuery, UsageSums, add_local_usage, read_local_usage};
 
 /// Makes every later append to the Raft log database fail, to simulate a failing disk.

@@ -40,6 +40,8 @@ pub struct Rows {
     /// Per-attempt resource usage records to insert, for attempts that have finished. The hash that detects diverged replicas skips
     /// them.
     attempt_usage: Vec<AttemptUsage>,
+    /// Approximate size of the rows in bytes. A row that changed several times counts each time.
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -107,7 +109,7 @@ impl Rows {
         });
         let files = files.collect();
         let key_columns = |key: &KeyUse| KeyColumns { job: key.job, used_at: key.at };
-        Rows {
+        let mut changed = Rows {
             jobs: rows(&state.jobs, changes.jobs, level, job_columns),
             tasks: rows(&state.tasks, changes.tasks, level, task_columns),
             workers: rows(&state.workers, changes.workers, level, worker_columns),
@@ -123,11 +125,26 @@ impl Rows {
             files,
             usage: changes.usage,
             attempt_usage: changes.attempt_usage,
-        }
+            bytes: 0,
+        };
+        let files = changed.files.values().flatten().map(bytes::Bytes::len).sum::<usize>();
+        changed.bytes = files + size(&changed.jobs) + size(&changed.tasks) + size(&changed.keys);
+        changed
+    }
+
+    /// Returns the approximate size in bytes of the rows of the large tables.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the number of changed idempotency keys.
+    pub(super) fn keys(&self) -> usize {
+        self.keys.len()
     }
 
     /// Merges a later set of database writes into this one. Where both change a row, the later value wins.
     pub fn extend(&mut self, later: Rows) {
+        self.bytes += later.bytes;
         self.jobs.extend(later.jobs);
         self.tasks.extend(later.tasks);
         self.workers.extend(later.workers);
@@ -390,6 +407,14 @@ where
             (key, row)
         })
         .collect()
+}
+
+fn size<K, C>(rows: &BTreeMap<K, Row<C>>) -> usize {
+    let body = |row: &Row<C>| match row {
+        Row::Write { body, .. } => body.len(),
+        Row::Delete => 0,
+    };
+    rows.values().map(|row| size_of::<(K, Row<C>)>() + body(row)).sum()
 }
 
 fn hash<K: Serialize, C>(table: &str, rows: &BTreeMap<K, Row<C>>, hasher: &mut blake3::Hasher) {

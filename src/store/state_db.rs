@@ -16,6 +16,7 @@ use crate::blocking::BlockingExecutor;
 use crate::state::Counters;
 use crate::store::{
     DataDir, Error, Position, Rows,
+    archived_keys::KeySweeper,
     checkpoint::Checkpointer,
     load::{self, Applied, Loaded},
     snapshot::Snapshot,
@@ -28,6 +29,7 @@ pub struct StateDb {
     connection: Connection,
     files: StateFiles,
     checkpointer: Checkpointer,
+    sweeper: KeySweeper,
     executor: BlockingExecutor,
 }
 
@@ -102,7 +104,8 @@ impl StateDb {
         let loaded = load::load(&connection, path, executor)?;
         let checkpointer = Checkpointer::start(&connection, path, &STATE, PRAGMAS, executor)?;
         sqlite::sync_wal(path)?;
-        let db = StateDb { connection, files, checkpointer, executor: executor.clone() };
+        let (sweeper, executor) = (KeySweeper::default(), executor.clone());
+        let db = StateDb { connection, files, checkpointer, sweeper, executor };
         Ok((db, loaded))
     }
 
@@ -117,6 +120,7 @@ impl StateDb {
         let fault = Error::sqlite("write", &path);
         let transaction = self.connection.transaction().map_err(&fault)?;
         rows.write(&transaction).map_err(&fault)?;
+        self.sweeper.sweep(&transaction, counters, rows.keys()).map_err(&fault)?;
         write_meta(&transaction, counters, applied).map_err(&fault)?;
         transaction.commit().map_err(&fault)?;
         self.checkpointer.after_commit(&self.connection)

@@ -1,15 +1,15 @@
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// Ranges of task indices, sorted by their first index. A single range is stored without a heap allocation, which matters with
 /// millions of jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::box_collection, reason = "an unboxed map would double the enum's size")]
 pub(super) enum Ranges {
     #[default]
     None,
     One(u32, u32),
-    /// Storage for a set of two or more ranges: a map from each range's first index to its last.
-    Many(Box<BTreeMap<u32, u32>>),
+    /// Storage for a set of two or more ranges: a map from each range's first index to its last. Clones share the map until
+    /// one of them changes.
+    Many(Arc<BTreeMap<u32, u32>>),
 }
 
 impl Ranges {
@@ -44,9 +44,9 @@ impl Ranges {
             Ranges::None => *self = Ranges::One(first, last),
             Ranges::One(known, _) if *known == first => *self = Ranges::One(first, last),
             Ranges::One(known, end) => {
-                *self = Ranges::Many(Box::new([(*known, *end), (first, last)].into()));
+                *self = Ranges::Many(Arc::new([(*known, *end), (first, last)].into()));
             }
-            Ranges::Many(ranges) => drop(ranges.insert(first, last)),
+            Ranges::Many(ranges) => drop(Arc::make_mut(ranges).insert(first, last)),
         }
     }
 
@@ -55,6 +55,7 @@ impl Ranges {
             Ranges::One(known, _) if *known == first => *self = Ranges::None,
             Ranges::None | Ranges::One(..) => {}
             Ranges::Many(ranges) => {
+                let ranges = Arc::make_mut(ranges);
                 ranges.remove(&first);
                 if ranges.len() == 1
                     && let Some((first, last)) = ranges.pop_first()

@@ -2,6 +2,7 @@ mod cluster;
 mod conformance;
 mod harness;
 mod identity;
+mod keys;
 mod members;
 mod offline;
 mod recorded_logs;

@@ -294,3 +294,18 @@ async fn unknown_command_stops_the_replica() {
     assert!(fatal.message.contains(&entry), "{}", fatal.message);
     cluster.raft(1).read(|state| assert_eq!(state.jobs.len(), 3, "the unknown entry was skipped"));
 }
+
+#[tokio::test]
+async fn an_offline_backup_includes_committed_entries_that_the_state_database_lacks() {
+    let mut cluster = Cluster::started(1).await;
+    cluster.submit(2).await;
+    cluster.stop(1).await;
+    let (database, old) = (cluster.path(1).join("state-1.db"), cluster.dir.path().join("old.db"));
+    std::fs::copy(&database, &old).unwrap();
+    cluster.start(1).await;
+    cluster.submit(3).await;
+    cluster.stop(1).await;
+    std::fs::copy(&old, &database).unwrap();
+    let view = offline::backup(&cluster.path(1), &cluster.dir.path().join("backup")).unwrap();
+    assert_eq!((view.jobs_submitted, view.entries_beyond), (5, 0));
+}

@@ -34,7 +34,7 @@ impl State {
             false => (key.clone(), whole),
         };
         // Keys stored before feature level 7 are not scoped to a user.
-        if let Some(first) = self.keys.get(&own_key).or_else(|| self.keys.get(&key)) {
+        if let Some(first) = self.key_use(&own_key).or_else(|| self.key_use(&key)) {
             return match [digest, whole].contains(&first.digest) {
                 true => Ok(vec![Event::JobSubmitted(first.job)]),
                 false => Err(Rejection::KeyReused { key, job: first.job }),
@@ -78,7 +78,7 @@ impl State {
         command: Command,
     ) -> Outcome {
         let digest = Digest::of(&command);
-        if let Some(first) = self.keys.get(&key) {
+        if let Some(first) = self.key_use(&key) {
             return match first.digest == digest {
                 true => Ok(Vec::new()),
                 false => Err(Rejection::KeyReused { key, job: first.job }),

@@ -8,6 +8,7 @@ mod files;
 mod generation;
 mod gpu_faults;
 mod jobs;
+mod keys;
 mod notify;
 mod queues;
 mod remote;
@@ -18,37 +19,23 @@ mod update;
 mod vram;
 mod workers;
 
-pub use self::attempts::MAX_PREFETCHED;
-use crate::model::{
-    IdempotencyKey, Job, JobId, Millis, StateSet, Task, TaskId, TaskStatus, Timestamp, Worker,
-    WorkerId,
-};
-use crate::state::{Batch, Command, KeyUse, Outcome, Rejection, State, Touched};
-
-/// Retention time of idempotency keys.
-const KEY_TTL: Millis = Millis::from_hours(24);
-/// Maximum number of expired idempotency keys deleted while one Raft log entry is applied, so that the cleanup cannot delay the
-/// entry for long.
-const MAX_KEYS_EXPIRED: usize = 256;
+pub use self::{attempts::MAX_PREFETCHED, keys::MAX_KEYS_IN_MEMORY};
+use crate::model::{Job, JobId, StateSet, Task, TaskId, TaskStatus, Timestamp, Worker, WorkerId};
+use crate::state::{Batch, Command, Outcome, Rejection, State, Touched};
 
 impl State {
     /// Applies one committed log entry: every replica calls this with the same batches in the same order.
     pub fn apply_batch(&mut self, batch: Batch) -> Vec<Outcome> {
         self.advance(batch.at);
-        batch.commands.into_iter().map(|command| self.apply_and_emit(command)).collect()
+        let outcomes = batch.commands.into_iter().map(|it| self.apply_and_emit(it)).collect();
+        self.archive_keys();
+        outcomes
     }
 
     /// Advances the state's clock monotonically and expires old idempotency keys.
     pub fn advance(&mut self, at: Timestamp) {
         self.counters.now = self.counters.now.max(at);
-        for _ in 0..MAX_KEYS_EXPIRED {
-            let Some((at, key)) = self.indexes.key_ages.front().cloned() else { return };
-            if at + KEY_TTL >= self.counters.now {
-                return;
-            }
-            self.indexes.key_ages.pop_front();
-            self.keys.delete(&key);
-        }
+        self.expire_keys();
     }
 
     /// Applies one command.
@@ -172,11 +159,6 @@ impl State {
         }
         self.workers.delete(&id);
         self.feed.push(Touched::Worker(id));
-    }
-
-    fn put_key(&mut self, key: IdempotencyKey, usage: KeyUse) {
-        self.indexes.add_key(usage.at, key.clone());
-        self.keys.insert(key, usage);
     }
 
     fn refresh_pending(&mut self, id: JobId) {

@@ -3,3 +3,4 @@ mod data_dir;
 mod history_db;
 mod log;
 mod state;
+mod state_writer;
