@@ -249,7 +249,7 @@ impl Drop for Lab {
                 let printed = String::from_utf8_lossy(&output.stderr);
                 eprintln!("the lab in {} did not stop cleanly:\n{printed}", self.dir.display());
             }
-            Err(error) => eprintln!("cannot run {PROGRAM}: {error}"),
+            Err(error) => eprintln!("cannot run {}: {error}", program().display()),
         }
         // Kill any process that `drigs lab stop` does not know or could not stop.
         for member in self.controllers.values_mut().chain(&mut self.workers) {
@@ -286,7 +286,7 @@ impl Starting {
             .stdout(output.try_clone().context("cannot share the log file")?)
             .stderr(output)
             .spawn()
-            .with_context(|| format!("cannot start {PROGRAM}"))?;
+            .with_context(|| format!("cannot start {}", program().display()))?;
         Ok(Starting { child, log })
     }
 
