@@ -140,13 +140,13 @@ fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
         return Ok(None);
     }
     let path = relative_path(&member.path().map_err(malformed)?)?;
-    let refuse = |problem| Err(Error::Refused(format!("`{}` is {problem}", path.display())));
+    let name = path.display();
     let mut extensions =
         member.pax_extensions().map_err(malformed)?.into_iter().flatten().flatten();
     if extensions.any(|extension| extension.key_bytes().starts_with(b"GNU.sparse.")) {
-        return refuse(
-            "stored as a sparse file (pax format), which DRIGS cannot unpack; create the archive without --sparse",
-        );
+        return Err(Error::Refused(format!(
+            "`{name}` is stored as a sparse file (pax format), which DRIGS cannot unpack; create the archive without --sparse"
+        )));
     }
     let kind = match entry_type {
         EntryType::Directory if path.as_os_str().is_empty() => return Ok(None),
@@ -160,14 +160,14 @@ fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
             Kind::Symlink { target: target.map(|it| it.into_owned()).unwrap_or_default() }
         }
         EntryType::Link => {
-            return refuse(
-                "stored as a hard link, which DRIGS cannot unpack; create the archive with --hard-dereference",
-            );
+            return Err(Error::Refused(format!(
+                "`{name}` is stored as a hard link, which DRIGS cannot unpack; create the archive with --hard-dereference"
+            )));
         }
         _ => {
-            return refuse(
-                "an unsupported kind of entry (not a file, directory or symbolic link); leave it out of the tar archive",
-            );
+            return Err(Error::Refused(format!(
+                "`{name}` is an unsupported kind of entry (not a file, directory or symbolic link); leave it out of the tar archive"
+            )));
         }
     };
     Ok(Some(Entry { path, kind }))

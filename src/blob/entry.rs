@@ -171,16 +171,15 @@ impl Validator {
 /// # Errors
 /// The path is absolute, contains `..` or NUL, or is too long.
 pub fn relative_path(path: &Path) -> Result<PathBuf> {
-    let refuse =
-        |problem: &str| Err(Error::Refused(format!("`{:.200}` {problem}", path.to_string_lossy())));
+    let name = path.to_string_lossy();
     let bytes = path.as_os_str().as_bytes();
     if bytes.len() > MAX_PATH_LEN || path.components().count() > MAX_DEPTH {
-        return refuse(&format!(
-            "exceeds the path limit of {MAX_PATH_LEN} bytes or {MAX_DEPTH} directory levels; shorten the path"
-        ));
+        return Err(Error::Refused(format!(
+            "`{name:.200}` exceeds the path limit of {MAX_PATH_LEN} bytes or {MAX_DEPTH} directory levels; shorten the path"
+        )));
     }
     if bytes.contains(&0) {
-        return refuse("contains a NUL byte");
+        return Err(Error::Refused(format!("`{name:.200}` contains a NUL byte")));
     }
     let mut normalized = PathBuf::new();
     for component in path.components() {
@@ -188,9 +187,9 @@ pub fn relative_path(path: &Path) -> Result<PathBuf> {
             Component::CurDir => {}
             Component::Normal(name) => normalized.push(name),
             Component::ParentDir | Component::RootDir | Component::Prefix(_) => {
-                return refuse(
-                    "points outside the directory being copied; use a relative path without `..`",
-                );
+                return Err(Error::Refused(format!(
+                    "`{name:.200}` points outside the directory being copied; use a relative path without `..`"
+                )));
             }
         }
     }

@@ -104,14 +104,14 @@ impl Root {
         }
         ensure(
             bytes.len() >= ROOT_FIELDS_LEN,
-            "the root chunk, which indexes the stored files, is truncated",
+            "the index of the stored files (the root chunk) is truncated",
         )?;
         let (entries, stored) = (bytes.get_u64_le(), bytes.get_u64_le());
         let listing_indexes = bytes.get_u32_le() as usize;
         let mut listing = decode_refs(bytes, MAX_INDEX_REFS * MAX_CHUNK_SIZE)?;
         ensure(
             listing_indexes <= listing.len(),
-            "the root chunk, which indexes the stored files, is truncated",
+            "the index of the stored files (the root chunk) is truncated",
         )?;
         let contents = listing.split_off(listing_indexes);
         Ok(Root { entries, stored, listing, contents })
@@ -190,7 +190,10 @@ pub fn decode_entry(buffer: &mut BytesMut) -> Result<Option<Entry>> {
     let kind = header.get_u8();
     let (path_len, size) = (usize::from(header.get_u16_le()), header.get_u64_le());
     let target_len = if kind == SYMLINK { size } else { 0 };
-    ensure(target_len <= MAX_PATH_LEN as u64, "a link target is too long")?;
+    ensure(
+        target_len <= MAX_PATH_LEN as u64,
+        "the target of a stored symbolic link exceeds the maximum path length",
+    )?;
     let names_len = path_len + target_len as usize;
     let Some(names) = rest.get(..names_len) else { return Ok(None) };
     let path = PathBuf::from(OsStr::from_bytes(&names[..path_len]));
@@ -198,7 +201,11 @@ pub fn decode_entry(buffer: &mut BytesMut) -> Result<Option<Entry>> {
         DIRECTORY => Kind::Directory,
         FILE | EXECUTABLE => Kind::File { size, executable: kind == EXECUTABLE },
         SYMLINK => Kind::Symlink { target: OsStr::from_bytes(&names[path_len..]).into() },
-        _ => return Err(Error::Corrupt(format!("an entry has the unknown type {kind}"))),
+        _ => {
+            return Err(Error::Corrupt(format!(
+                "a stored directory entry has the unknown file type {kind}"
+            )));
+        }
     };
     buffer.advance(ENTRY_HEADER_LEN + names_len);
     Ok(Some(Entry { path, kind }))
@@ -210,7 +217,10 @@ pub fn ensure(condition: bool, problem: &str) -> Result<()> {
 }
 
 fn decode_refs(mut bytes: &[u8], max_size: usize) -> Result<Vec<ChunkRef>> {
-    ensure(bytes.len().is_multiple_of(REF_LEN), "a list of chunks is truncated")?;
+    ensure(
+        bytes.len().is_multiple_of(REF_LEN),
+        "the list of a stored file's data chunks is truncated",
+    )?;
     let mut refs = Vec::with_capacity(bytes.len() / REF_LEN);
     while !bytes.is_empty() {
         let mut hash = [0; 32];
@@ -218,7 +228,7 @@ fn decode_refs(mut bytes: &[u8], max_size: usize) -> Result<Vec<ChunkRef>> {
         let (size, stored) = (bytes.get_u64_le(), bytes.get_u32_le());
         ensure(
             (1..=max_size as u64).contains(&size),
-            "a chunk's recorded size is 0 or above the maximum",
+            "the recorded size of a data chunk is 0 or above the maximum chunk size",
         )?;
         refs.push(ChunkRef { hash: BlobHash(hash), size, stored });
     }

@@ -223,7 +223,7 @@ impl Listing {
             self.buffer.extend_from_slice(&piece);
         }
         let is_complete = offset == size && self.validator.entries == entries;
-        ensure(is_complete && self.buffer.is_empty(), "the list of files is truncated")?;
+        ensure(is_complete && self.buffer.is_empty(), "the upload's list of files is truncated")?;
         Ok(None)
     }
 }
@@ -250,7 +250,9 @@ async fn fetch(store: Store, hash: BlobHash) -> Result<Bytes> {
     let request = AbortOnDropHandle::new(tokio::spawn(store.get(hash)));
     let chunk = request.await.map_err(|_| Error::Cancelled)??;
     if BlobHash::of(&chunk) != hash {
-        return Err(Error::Corrupt(format!("chunk {hash} does not match its hash")));
+        return Err(Error::Corrupt(format!(
+            "the content of data chunk {hash} does not match its hash"
+        )));
     }
     Ok(chunk)
 }

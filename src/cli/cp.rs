@@ -63,7 +63,9 @@ Examples:
 pub async fn run(args: CpArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     copy_path(&args, session).await.map_err(|mut failure| {
         if failure.code == code::NOT_FOUND && args.source.1.contains(['*', '?', '[']) {
-            failure.message += ". `drigs cp` takes no patterns; name one file, or its directory";
+            let cause = &failure.message;
+            failure.message =
+                format!("{cause}. `drigs cp` takes no patterns; name one file, or its directory");
         }
         failure
     })
@@ -133,7 +135,9 @@ async fn copy_running(
             return Ok(None);
         }
         let job = attempt.task.job;
-        failure.message += &format!(". To copy the job's artifacts, run `drigs wait {job}` first");
+        let cause = &failure.message;
+        failure.message =
+            format!("{cause}. To copy the job's artifacts, run `drigs wait {job}` first");
     }
     Err(failure)
 }
@@ -208,7 +212,10 @@ fn live_sources(
 
 async fn receive(stream: Duplex) -> blob::Result<Option<(bytes::Bytes, Duplex)>> {
     let received = timeout(IDLE_TIMEOUT, stream.recv()).await.map_err(|_| {
-        let message = format!("the worker sent nothing for {} s; retry", IDLE_TIMEOUT.as_secs());
+        let message = format!(
+            "the copy timed out: the worker sent nothing for {} s; retry",
+            IDLE_TIMEOUT.as_secs()
+        );
         ApiError::new(ErrorKind::Unavailable, message)
     })?;
     Ok(received?.map(|bytes| (bytes, stream)))

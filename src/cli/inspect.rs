@@ -78,7 +78,7 @@ fn batch_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
     let options = [
         (batch.steps.is_some(), "the command runs on the first node and starts steps with `srun`"),
         (batch.nodes.exclusive, "exclusive nodes"),
-        (batch.nodes.all_memory, "all memory of each node"),
+        (batch.nodes.all_memory, "reserves all memory of each node"),
         (batch.no_requeue, "not requeued"),
     ];
     let options = options.into_iter().filter_map(|(is_set, text)| is_set.then_some(text));
@@ -315,10 +315,10 @@ fn limits(spec: &JobSpec) -> String {
     }
     parts.extend(spec.lost_after.map(|lost| match lost {
         LostAfter::After(length) => {
-            format!("marked lost after {length} without contact with its worker")
+            format!("a task is marked lost after {length} without contact with its worker")
         }
         LostAfter::Keep => {
-            String::from("keeps running if its worker loses contact with the controllers")
+            String::from("a task keeps running if its worker loses contact with the controllers")
         }
     }));
     parts.join(", ")

@@ -48,11 +48,11 @@ pub async fn usage_by_job(
     screen.show(&report, |screen| jobs_table(&report, screen))?;
     if screen.is_table() {
         let (since, until) = (screen.time(report.since_at), screen.time(report.until_at));
-        let more = match report.more {
-            0 => String::new(),
-            more => format!("; {more} more not shown, use -n to show more"),
-        };
-        screen.note(format!("(attempts that ran between {since} and {until}; usage covers each attempt's entire run{more})"));
+        screen.note(format!("(attempts that ran between {since} and {until}; usage covers each attempt's entire run)"));
+        if report.more > 0 {
+            screen
+                .note(format!("(number of rows not shown: {}; use -n to show more)", report.more));
+        }
     }
     Ok(())
 }
@@ -90,7 +90,7 @@ fn attempts_table(report: &MetricsReport, screen: &Screen<'_>) -> String {
         });
     let more = match report.more {
         0 => String::new(),
-        more => format!("and {more} more, not shown but included in the (all) row\n"),
+        more => format!("number of rows not shown: {more}; the (all) row includes them\n"),
     };
     format!("\n{}{more}", summary_columns(table, |row| row.1).draw(screen))
 }

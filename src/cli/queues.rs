@@ -108,7 +108,7 @@ fn users(text: &str) -> Result<Users, String> {
     names
         .map(|name| match check_user(name) {
             Ok(()) if name == "all" => {
-                Err(String::from("`all` cannot be combined with user names"))
+                Err(String::from("`all` cannot be combined with user names, because it already means every user; give either `all` or a list of users"))
             }
             Ok(()) => Ok(UserName::from(name)),
             Err(error) => Err(error.message),

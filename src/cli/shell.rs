@@ -58,14 +58,14 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
     if let Some(word) = &args.misplaced {
         return Err(Failure::usage(match word.parse::<TargetRef>() {
             Ok(job) => format!(
-                "shell starts a new job; to enter job {job}, use `drigs exec {job} -it -- bash`"
+                "`drigs shell` starts a new job; to enter job {job}, use `drigs exec {job} -it -- bash`"
             ),
             Err(_) => format!("a command goes after `--`: drigs shell -- {word}"),
         }));
     }
     if !io::stdin().is_terminal() || session.screen.width.is_none() {
         return Err(Failure::usage(
-            "shell needs a terminal; in scripts, use `drigs run -- COMMAND`",
+            "`drigs shell` needs a terminal; in scripts, use `drigs run -- COMMAND`",
         ));
     }
     // The placeholder command gives the job its default name.
@@ -73,7 +73,7 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
     let has_many_ranks = parts(&job.spec).1 > 1;
     if job.spec.array.is_some() || (has_many_ranks && job.spec.container.is_some()) {
         return Err(Failure::usage(
-            "shell does not support --array, or --container with several nodes or ranks",
+            "`drigs shell` does not support --array, and supports --container only with one node and one rank",
         ));
     }
     let mut interactive = job.spec.clone();

@@ -220,7 +220,8 @@ fn with_retry_hint(error: ApiError, key: &str) -> Failure {
     let unknown = error.kind == ErrorKind::Unavailable;
     let mut failure = Failure::from(error);
     if unknown {
-        failure.message += &format!("; to retry without submitting twice, add --key {key}");
+        let cause = &failure.message;
+        failure.message = format!("{cause}; to retry without submitting twice, add --key {key}");
     }
     failure
 }
@@ -267,7 +268,9 @@ async fn read(
     };
     let source = read_source(file, &args.words).map_err(|mut error| {
         if !flags.files.is_empty() && !args.words.is_empty() {
-            error.message += &format!(". To upload that path, repeat the flag: --files {file}");
+            let cause = &error.message;
+            error.message =
+                format!("{cause}. To upload `{file}` too, repeat the flag: --files {file}");
         }
         error
     })?;

@@ -37,7 +37,7 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn run(args: TopArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     if session.screen.width.is_none() {
         return Err(Failure::usage(
-            "top needs a terminal; in scripts, use `drigs status` or `drigs jobs`",
+            "`drigs top` needs a terminal; in scripts, use `drigs status` or `drigs jobs`",
         ));
     }
     let to_failure = |error: io::Error| Failure::failed(format!("terminal error: {error}"));

@@ -114,13 +114,11 @@ fn notes(report: &UsageReport, session: &mut Session<'_>) {
         return screen.note(format!("(no data for this period: accounting began {start})"));
     }
     let since = screen.time(known.unwrap_or(report.since_at));
-    let more = match report.more {
-        0 => String::new(),
-        more => format!("; {more} more not shown, use -n to show more"),
-    };
     let start_note = if known.is_some() { ", when accounting began" } else { "" };
-    screen
-        .note(format!("(since {since}{start_note}, until {}{more})", screen.time(report.until_at)));
+    screen.note(format!("(since {since}{start_note}, until {})", screen.time(report.until_at)));
+    if report.more > 0 {
+        screen.note(format!("(number of rows not shown: {}; use -n to show more)", report.more));
+    }
     if !report.unheard.is_empty() {
         let ids: Vec<String> = report.unheard.iter().map(u64::to_string).collect();
         let ids = ids.join(", ");

@@ -58,7 +58,7 @@ fn no_driver(unavailable: Unavailable) -> Check {
         Unavailable::Broken(error) => Check::error(
             DRIVER,
             error,
-            "check that this user can open /dev/nvidiactl; otherwise load the driver (modprobe nvidia), or reboot",
+            "check that this user can open /dev/nvidiactl; if permissions are not the cause, load the NVIDIA driver (modprobe nvidia), or reboot",
         ),
         Unavailable::Absent(error) if has_nvidia_card() || on_path(smi::NAME).is_some() => {
             Check::error(
@@ -88,7 +88,7 @@ fn card(index: usize, card: &Result<Card, String>) -> Check {
             GPU,
             format!("GPU {index}: {problem}"),
             format!(
-                "check this user's access to /dev/nvidia*; otherwise stop the worker and run `nvidia-smi --gpu-reset -i {index}`, or reboot"
+                "check this user's access to /dev/nvidia*; if permissions are not the cause, stop the worker and run `nvidia-smi --gpu-reset -i {index}`, or reboot"
             ),
         ),
         Ok(card) if card.parts.is_empty() => Check::warning(

@@ -60,8 +60,9 @@ impl Report {
             let source = if nvml.contains(uuid) { "DRIGS" } else { NAME };
             checks.push(Check::error(NAME, format!("only {source} can read {uuid}"), REPORT_A_BUG));
         }
-        let retry =
-            format!("repeat the check on an idle GPU; if the difference stays, {REPORT_A_BUG}");
+        let retry = format!(
+            "run `drigs doctor` again while the GPU is idle; if NVML and nvidia-smi still disagree, {REPORT_A_BUG}"
+        );
         for row in self.gpus.iter().filter(|row| nvml.contains(&row.uuid)) {
             let cards: Vec<&Card> = readings.iter().filter(|card| card.uuid == row.uuid).collect();
             // Empty in MIG mode, where DRIGS reads the instances and `nvidia-smi` the whole card.

@@ -172,7 +172,11 @@ fn shared_memory() -> Check {
             ),
             "enlarge /dev/shm (mount -o remount,size=8G /dev/shm; for a container: --shm-size 8g)",
         ),
-        Err(error) => Check::warning(PATH, error.to_string(), "mount a tmpfs at /dev/shm"),
+        Err(error) => Check::warning(
+            PATH,
+            error.to_string(),
+            "mount a tmpfs at /dev/shm, which jobs need for shared memory",
+        ),
     }
 }
 

@@ -299,7 +299,10 @@ impl JobSpec {
         at_most("retry", self.retry.max, Self::MAX_RETRIES)?;
         for cause in &self.retry.on {
             if let RetryCause::ExitCode(code @ (..=0 | 256..)) = cause {
-                return invalid("retry", format!("exit code {code} is not in 1-255"));
+                return invalid(
+                    "retry",
+                    format!("cannot retry on exit code {code}: the code must be from 1 to 255"),
+                );
             }
         }
         match self.retry.vram_percent {
@@ -337,7 +340,7 @@ impl JobSpec {
         if tasks > Self::MAX_TASKS {
             return invalid(
                 "array",
-                format!("{tasks} tasks exceed the limit of {}", Self::MAX_TASKS),
+                format!("the array's {tasks} tasks exceed the limit of {}", Self::MAX_TASKS),
             );
         }
         let ranges = array.indices.ranges().count();

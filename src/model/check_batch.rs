@@ -112,7 +112,10 @@ fn check_count(field: &'static str, count: usize, what: &str) -> Check {
 fn check_text(field: &'static str, text: &str) -> Check {
     if text.len() > MAX_TEXT {
         let length = text.len();
-        return invalid(field, format!("a value is {length} bytes long; the limit is {MAX_TEXT}"));
+        return invalid(
+            field,
+            format!("the option's value is {length} bytes long; the limit is {MAX_TEXT} bytes"),
+        );
     }
     find_control(text).map_or(Ok(()), |control| {
         invalid(field, format!("the value {text:?} contains a {control}"))

@@ -49,7 +49,7 @@ impl JobSpec {
             }
             if self.env.contains_key(name) || self.remote().secrets.contains(name) {
                 return error(format!(
-                    "`{name}` is also an environment variable or secret of the job; rename one"
+                    "`{name}` is also an environment variable or secret of the job; give the sweep parameter another name"
                 ));
             }
             if values.is_empty() {
@@ -69,7 +69,7 @@ impl JobSpec {
             Some(last) if u64::from(last) >= count => invalid(
                 "array",
                 format!(
-                    "the array index {last} is too high: the sweep has the tasks 0-{}, but no task {last}; leave out the indices of --array",
+                    "the array index {last} is too high: the sweep has only the tasks 0-{}; use lower indices in --array, or omit them to run the whole sweep",
                     count - 1
                 ),
             ),

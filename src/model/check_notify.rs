@@ -44,16 +44,16 @@ impl DestinationSettings {
         self.users.iter().try_for_each(|user| check_user(user.as_str()))?;
         let takes_jobs = self.all_users || !self.users.is_empty();
         if !takes_jobs && !self.alerts {
-            let message =
-                "the destination would receive nothing; add --all-users, --users or --alerts";
+            let message = "the notification destination would receive nothing; add --all-users, --users or --alerts";
             return invalid("users", message);
         }
         match &self.from {
             Some(from) => self.check_mail(from, takes_jobs),
             None if self.domains.is_empty() && self.admins.is_empty() => Ok(()),
-            None => {
-                invalid("from", "--domains and --admins are for mail servers, which need --from")
-            }
+            None => invalid(
+                "from",
+                "--domains and --admins are only for mail destinations; add the sender's address with --from, or remove these flags for a webhook",
+            ),
         }
     }
 
@@ -68,11 +68,14 @@ impl DestinationSettings {
         if takes_jobs && self.domains.is_empty() {
             return invalid(
                 "domains",
-                "no mail domain is allowed yet; list the domains that jobs may send mail to (--domains)",
+                "the mail destination has no allowed recipient domains; list the domains that jobs may send mail to (--domains)",
             );
         }
         match self.alerts == self.admins.is_empty() {
-            true => invalid("admins", "a mail server needs both --alerts and --admins, or neither"),
+            true => invalid(
+                "admins",
+                "a mail destination sends cluster alerts (--alerts) to the addresses in --admins; give both flags, or neither",
+            ),
             false => Ok(()),
         }
     }

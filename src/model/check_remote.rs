@@ -20,7 +20,7 @@ impl JobSpec {
         if remote.files.is_some() && self.files.is_some() {
             return invalid(
                 "files_handle",
-                "`files_handle` cannot be combined with `files`; keep one",
+                "`files_handle` cannot be combined with `files`, because both give the job's uploaded files; keep one",
             );
         }
         if remote.files.is_some() && self.working_dir.is_some() {
@@ -68,7 +68,9 @@ pub fn check_secret_name(name: &str) -> Check {
         return invalid("secrets", message);
     }
     match name.starts_with("DRIGS_") {
-        true => invalid("secrets", "names that start with DRIGS_ are reserved; choose another"),
+        true => {
+            invalid("secrets", "secret names that start with DRIGS_ are reserved; choose another")
+        }
         false => Ok(()),
     }
 }

@@ -32,13 +32,14 @@ impl PathValues<'_> {
             let parts = rest.strip_prefix('{').and_then(|inside| inside.split_once('}'));
             let Some((placeholder, after)) = parts else {
                 return Err(format!(
-                    "`{pattern}` has an unmatched brace; write a literal brace twice"
+                    "the file name `{pattern}` has an unmatched brace; write a literal brace twice"
                 ));
             };
             self.push(placeholder, &mut path).ok_or_else(|| {
+                let braced = format!("{{{placeholder}}}");
                 format!(
-                    "`{pattern}` has the invalid placeholder `{{{placeholder}}}`; use {{job}}, {{task}}, {{number}}, {{node}} or {{worker}}, \
-                     and {{job:6}} to pad a number to at most {MAX_WIDTH} digits"
+                    "the file name `{pattern}` has the invalid placeholder `{braced}`; between braces, write job, task, number, node or worker. \
+                     A width, as in `job:6`, pads a number to at most {MAX_WIDTH} digits"
                 )
             })?;
             rest = after;

@@ -261,7 +261,7 @@ fn override_reason(spec: &JobSpec, name: &str) -> Option<&'static str> {
             "DRIGS sets this variable for each rank; choose the number of ranks with --ranks"
         }
         _ if name.starts_with(RESERVED_PREFIX) => {
-            "names that start with DRIGS_ are reserved; use another name"
+            "variable names that start with DRIGS_ are reserved; use another name"
         }
         _ => return None,
     })

@@ -121,7 +121,7 @@ pub(super) async fn list(
 /// symbolic links that point outside `path`.
 #[utoipa::path(get, path = "/v1/jobs/{id}/artifacts/download", tag = "jobs", operation_id = "download_artifacts",
     params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), SelectQuery, FormatQuery),
-    responses((status = 200, description = "The file or archive, as an attachment",
+    responses((status = 200, description = "The requested file, or a tar archive of the requested directory, as a download",
         content((Binary = "application/octet-stream"), (Binary = "application/x-tar"))), Problem))]
 pub(super) async fn download(
     State(app): State<AppState>,

@@ -61,7 +61,7 @@ const MAX_WAIT_SECS: u64 = 60;
 /// List jobs, newest first, with pagination.
 #[utoipa::path(get, path = "/v1/jobs", tag = "jobs", params(ListQuery), responses(
     (status = 200, body = [Job], headers(
-        ("X-Next-Cursor" = String, description = "The next page's `cursor`, if there is one"),
+        ("X-Next-Cursor" = String, description = "Value of the `cursor` query parameter that fetches the next page; absent on the last page"),
         ("Link" = String, description = "Link to the next page (RFC 8288)"),
     )),
     Problem,
@@ -201,7 +201,7 @@ pub(super) struct TasksQuery {
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks", tag = "jobs",
     params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), TasksQuery),
     responses((status = 200, body = [Task], headers(
-        ("X-Next-Cursor" = String, description = "The next page's `cursor`, if there is one"),
+        ("X-Next-Cursor" = String, description = "Value of the `cursor` query parameter that fetches the next page; absent on the last page"),
     )), Problem))]
 pub(super) async fn tasks(
     Caller(api): Caller,

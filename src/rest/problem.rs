@@ -83,7 +83,7 @@ impl From<QueryRejection> for Problem {
         let text = rejection.body_text();
         let error = text.rsplit_once("query string: ").map_or(text.as_str(), |(_, error)| error);
         let error =
-            error.replace("invalid digit found in string", "is not a whole number of 0 or more");
+            error.replace("invalid digit found in string", "expected a whole number of 0 or more");
         Problem::invalid(format!("invalid query string: {error}"))
     }
 }
@@ -130,7 +130,7 @@ const PROBLEMS: [(u16, &str); 10] = [
     (409, "The request conflicts with the resource's current state"),
     (413, "The body is too large"),
     (415, "Unsupported content type"),
-    (422, "The body does not match the schema"),
+    (422, "The request body does not match the schema"),
     (429, "Too many requests; retry after `Retry-After`"),
     (503, "No leader is reachable; retry after `Retry-After`"),
 ];

@@ -87,7 +87,9 @@ impl Proxy {
         let advice = match status {
             200..=299 => return Ok(stream),
             401 | 407 if self.authorization.is_some() => "check the proxy user and password",
-            401 | 407 => "give the proxy as http://USER:PASSWORD@HOST:PORT",
+            401 | 407 => {
+                "the proxy requires authentication; give the proxy as http://USER:PASSWORD@HOST:PORT"
+            }
             400..=499 => "the proxy must allow CONNECT to the controller's host and port",
             _ => "the proxy cannot reach the controller",
         };
@@ -97,7 +99,8 @@ impl Proxy {
 
 /// Reads the proxy's response, and returns its status code. Reads single bytes, because the controller's data follows directly.
 async fn read_status(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<u16> {
-    let not_http = || io::Error::other("no valid HTTP response; check the proxy's address");
+    let not_http =
+        || io::Error::other("the proxy sent no valid HTTP response; check the proxy's address");
     let mut head = Vec::new();
     while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
         head.push(stream.read_u8().await.map_err(|_| not_http())?);

@@ -203,7 +203,9 @@ impl Draft {
 
 fn pack(paths: &[String], directory: Option<&str>) -> Result<Files, String> {
     // An HTTP request must not read files from the controller's disk.
-    let directory = directory.ok_or("`files` is only supported by `drigs submit`")?;
+    let directory = directory.ok_or(
+        "`files` is only supported by `drigs submit`; over HTTP, upload with POST /v1/files and set `files_handle`",
+    )?;
     let resolve = |path: &String| absolute(path, Some(directory)).map(PathBuf::from);
     let paths: Vec<PathBuf> = paths.iter().map(resolve).collect::<Result<_, _>>()?;
     files::pack(&paths, Path::new(directory))

@@ -66,7 +66,7 @@ fn read_section(
     let mut seen = BTreeMap::new();
     for (name, span, node) in entries {
         if !known.contains(&name.as_str()) {
-            return Err(span.error(format!("unknown key `{name}`{}", suggestion(name, known))));
+            return Err(span.error(unknown_key(name, known)));
         }
         if matches!(node.value, Value::Null) {
             continue;
@@ -89,16 +89,20 @@ fn read_section(
     Ok(())
 }
 
-/// Returns the hint that follows "unknown key": the right section, a similar key, or all valid keys.
-fn suggestion(name: &str, known: &[&str]) -> String {
+/// Returns the error message for an unknown key. It names the right section, a similar key, or all valid keys.
+fn unknown_key(name: &str, known: &[&str]) -> String {
     if names_under("").contains(&name) {
-        return String::from(" in this section; the key belongs at the top level of the job file");
+        return format!(
+            "unknown key `{name}` in this section; the key belongs at the top level of the job file"
+        );
     }
     let mut nested = keys().filter_map(|(_, key)| key.path.split_once('.'));
     match (nested.find(|(_, key)| *key == name), nearest(&name.to_lowercase(), known)) {
-        (Some((section, _)), _) => format!(" in this section; the key belongs under `{section}`"),
-        (None, Some(nearest)) => format!("; did you mean `{nearest}`?"),
-        (None, None) => format!("; valid keys: {}", known.join(", ")),
+        (Some((section, _)), _) => {
+            format!("unknown key `{name}` in this section; the key belongs under `{section}`")
+        }
+        (None, Some(nearest)) => format!("unknown key `{name}`; did you mean `{nearest}`?"),
+        (None, None) => format!("unknown key `{name}`; valid keys: {}", known.join(", ")),
     }
 }
 

@@ -66,9 +66,9 @@ pub fn copy_paste_error(file: &str, text: &str) -> Option<InputError> {
         } else if content.starts_with("//") || content.starts_with("/*") {
             "JSON and YAML have no `//` or `/*` comments; remove the comment, or start it with `#`"
         } else if content.starts_with('\u{a0}') || content.contains(":\u{a0}") {
-            "contains a no-break space (U+00A0); replace it with an ordinary space"
+            "the line contains a no-break space (U+00A0); replace it with an ordinary space"
         } else if content.contains("”:") {
-            "contains typographic quotes; replace them with straight quotes"
+            "the line contains typographic quotes; replace them with straight quotes"
         } else {
             return None;
         };
@@ -91,7 +91,7 @@ fn message_of(error: &serde_saphyr::Error) -> String {
     }
     if line.contains("multiple YAML documents") {
         return String::from(
-            "contains several YAML documents, separated by `---`; put each in a file of its own",
+            "the file contains several YAML documents, separated by `---`; put each in a file of its own",
         );
     }
     // Cut off the location and hints about parser options.

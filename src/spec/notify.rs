@@ -13,7 +13,7 @@ pub fn events(text: &str) -> Parsed<BTreeSet<NotifyEvent>> {
             "all" => events.extend(NotifyEvent::ALL),
             "none" => {}
             name => events.extend([NotifyEvent::from_name(name).ok_or_else(|| {
-                format!("`{word}` is not one of start, end, fail, time-limit, all, none")
+                format!("the notification event `{word}` is not one of start, end, fail, time-limit, all, none")
             })?]),
         }
     }

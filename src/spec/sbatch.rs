@@ -73,11 +73,19 @@ const OPTIONS: &[(&str, char, Rule)] = &[
     ("mail-type", ' ', MailType),
     ("mail-user", ' ', MailUser),
     ("account", 'A', Ignored("usage is recorded per user, not per account")),
-    ("qos", 'q', Ignored("use queues and priorities instead")),
+    ("qos", 'q', Ignored("DRIGS has no QOS levels; use queues and priorities instead")),
     ("constraint", ' ', Ignored("use `#DRIGS --label KEY=VALUE`")),
     ("exclusive", ' ', Ignored("only GPUs are exclusive by default; request CPUs and memory too")),
-    ("mem-per-cpu", ' ', Ignored("use `#DRIGS --mem` for the whole node")),
-    ("mem-per-gpu", ' ', Ignored("use `#DRIGS --mem` for the whole node")),
+    (
+        "mem-per-cpu",
+        ' ',
+        Ignored("memory is requested per node; use `#DRIGS --mem` for the whole node"),
+    ),
+    (
+        "mem-per-gpu",
+        ' ',
+        Ignored("memory is requested per node; use `#DRIGS --mem` for the whole node"),
+    ),
     ("cpus-per-gpu", ' ', Ignored("use `#DRIGS --cpus-per-task`")),
 ];
 
@@ -173,7 +181,9 @@ impl Translated {
         match value.strip_prefix("gpu:") {
             Some(gpus) => self.flag("--gpus-per-node", gpus),
             None if value == "gpu" => self.flag("--gpus-per-node", "1"),
-            None => self.warnings.push(format!("`{word}` is ignored: only `gpu` is supported")),
+            None => self
+                .warnings
+                .push(format!("`{word}` is ignored: `gpu` is the only supported generic resource")),
         }
     }
 

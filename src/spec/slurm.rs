@@ -60,14 +60,17 @@ const VARIABLE_HINTS: [(&str, &str); 7] = [
 const COMMAND_HINTS: [(&str, &str); 7] = [
     (
         "srun",
-        "remove it; the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`",
+        "remove the srun call; the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`",
     ),
     ("sbatch", "use `drigs submit` instead"),
     ("salloc", "use `drigs shell` instead"),
     ("scancel", "use `drigs cancel` instead"),
     ("squeue", "use `drigs jobs` instead"),
     ("sacct", "use `drigs jobs -a` and `drigs usage` instead"),
-    ("scontrol", "`$MASTER_ADDR` is the first node, and `drigs requeue` runs a job again"),
+    (
+        "scontrol",
+        "use `$MASTER_ADDR` for the first node's address, and `drigs requeue` to run a job again",
+    ),
 ];
 
 impl Slurm {

@@ -173,8 +173,12 @@ pub fn array(text: &str) -> Parsed<Array> {
     let error = || format!("`{text}` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4)");
     let max_running = max.map(str::parse).transpose().map_err(|_| error())?;
     let has_values = indices.contains(|c: char| c == '.' || c.is_alphabetic());
-    let hint = if has_values { "; for other values, use --sweep NAME=VALUE,VALUE" } else { "" };
-    let indices: IndexSet = indices.parse().map_err(|_| error() + hint)?;
+    let indices: IndexSet = indices.parse().map_err(|_| match has_values {
+        true => {
+            format!("{}; for values other than task indices, use --sweep NAME=VALUE,VALUE", error())
+        }
+        false => error(),
+    })?;
     if indices.is_empty() {
         return Err(error());
     }

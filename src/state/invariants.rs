@@ -83,7 +83,11 @@ impl State {
                 total += set.len();
             }
             assert_eq!(all, job.spec.indices(), "job {id} has missing or extra tasks");
-            assert_eq!(total, all.len(), "a task of job {id} is in two states");
+            assert_eq!(
+                total,
+                all.len(),
+                "a task of job {id} is recorded in two states at the same time"
+            );
             assert_eq!(
                 job.is_finished(),
                 job.ended() == total,

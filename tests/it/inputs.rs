@@ -71,7 +71,7 @@ fn errors_in_job_files_name_the_cause() {
         (JOB.replace("memory: 16G", "gpu_memory: 8000"), "did you mean 8000M?"),
         (format!("{JOB}runtime: {{container: a, shm_size: 0.5}}"), "did you mean 0.5G?"),
         (format!("{JOB}---\n{JOB}"), "contains several YAML documents"),
-        (JOB.replace(": 4h", ":\u{a0}4h"), "job.yaml:3: contains a no-break space"),
+        (JOB.replace(": 4h", ":\u{a0}4h"), "job.yaml:3: the line contains a no-break space"),
         (format!("// note\n{JOB}"), "job.yaml:1: JSON and YAML have no `//`"),
         (JOB.replace("name", "NAME"), "did you mean `name`?"),
     ];

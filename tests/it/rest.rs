@@ -274,7 +274,7 @@ fn errors_have_a_one_line_detail() {
             GET /v1/jobs?status=walking
                 400 status: `walking` is invalid: expected one of the states pending, queued, scheduled, running, recovering, completed, failed or cancelled; or waiting, which selects the first three
             GET /v1/jobs?limit=many
-                400 invalid query string: limit: is not a whole number of 0 or more
+                400 invalid query string: limit: expected a whole number of 0 or more
             GET /v1/jobs?limit=0
                 400 `limit=0` is out of range: 1 to 10000
             GET /v1/nothing
@@ -288,7 +288,7 @@ fn errors_have_a_one_line_detail() {
             POST /v1/jobs {"spec": {"execution": {"entrypoint": "true"}, "prioritty": 3}}
                 400 body:1:48: unknown key `prioritty`; did you mean `priority`?
             POST /v1/jobs {"execution": {"entrypoint": "true"}, "files": "/etc/passwd"}
-                400 body:1:48: `files` is only supported by `drigs submit`
+                400 body:1:48: `files` is only supported by `drigs submit`; over HTTP, upload with POST /v1/files and set `files_handle`
             POST /v1/jobs {"execution": {"entrypoint": "true", "working_dir": "here"}}
                 400 body:1:53: `here` is not an absolute path
             POST /v1/jobs?strict=true {"execution": {"entrypoint": "true"}, "gpu": "h100:64"}

@@ -332,7 +332,7 @@ fn restored_text(restored: &RestoredView, adopts: bool, screen: &Screen<'_>) -> 
             format!("Workers of cluster {} can join the restored cluster", backup.cluster_id)
         }
         false => format!(
-            "Workers of cluster {} are rejected, because it may still be running. If it is permanently gone, restore with --adopt-workers",
+            "Workers of cluster {} are rejected, because that cluster may still be running. If it is permanently gone, restore with --adopt-workers",
             backup.cluster_id
         ),
     };

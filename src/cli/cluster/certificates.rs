@@ -50,7 +50,7 @@ pub fn init(args: &InitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     }
     let path = dir.display();
     session.screen.note(format!(
-        "{path}/ca.key can sign any certificate; do not copy it to cluster machines. Start each controller with its flags:"
+        "{path}/ca.key can sign any certificate; do not copy it to cluster machines. Start each controller with the TLS flags listed for its host:"
     ));
     let result = json!({ "ca": format!("{path}/ca.pem"), "hosts": hosts });
     session.screen.show(&result, |_| {

@@ -81,12 +81,12 @@ async fn check_peers_lost(survivor: &SurvivorView, session: &Session<'_>) -> Res
                 None => continue,
             },
             Err(error) if error.kind == ErrorKind::Denied => String::from(
-                "is running but rejects this command's token; pass the cluster secret with --token-file so that the status of that controller can be checked",
+                "the controller rejects this command's token; pass the cluster secret with --token-file so that its status can be checked",
             ),
             Err(_) => continue,
         };
         return Err(Failure::failed(format!(
-            "recovery aborted: controller {id} at {address} {reason}. To recover anyway, pass --abandon-majority"
+            "recovery aborted: controller {id} at {address} is running, and {reason}. To recover anyway, pass --abandon-majority"
         )));
     }
     let clusters = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
@@ -126,14 +126,14 @@ fn abort_reason(survivor: &SurvivorView, cluster: &ClusterView) -> Option<String
     let peer_cluster = &cluster.cluster_id;
     match relation(cluster_id, peer_cluster) {
         Relation::Same if has_quorum(cluster) => Some(String::from(
-            "is running and has a leader and a quorum, so no recovery is needed. Start the stopped controller normally, and it will rejoin",
+            "the cluster has a leader and a quorum, so no recovery is needed. Start the stopped controller normally, and it will rejoin",
         )),
         Relation::Newer => Some(format!(
-            "is running in cluster {peer_cluster}, which was already recovered without controller {controller}, so controller {controller} cannot rejoin. \
+            "that controller belongs to cluster {peer_cluster}, which was already recovered without controller {controller}, so controller {controller} cannot rejoin. \
              To reuse this machine, start a controller with an empty data directory and an unused ID, then run `drigs cluster add`"
         )),
         Relation::Rival if has_quorum(cluster) => Some(format!(
-            "is running in cluster {peer_cluster}, which was recovered from another controller and has a quorum. Keep only one of the two clusters: \
+            "that controller belongs to cluster {peer_cluster}, which was recovered from another controller and has a quorum. Keep only one of the two clusters: \
              restart the controllers of the discarded cluster with empty data directories and unused IDs, then run `drigs cluster add` for each"
         )),
         Relation::Same | Relation::Rival | Relation::Older | Relation::Stranger => None,

@@ -230,7 +230,7 @@ async fn status(layout: &Layout) -> anyhow::Result<()> {
     }
     ensure!(
         exited.is_empty(),
-        "not running: {}; restart with `drigs lab start --dir {}`",
+        "these processes of the test cluster are not running: {}; restart with `drigs lab start --dir {}`",
         exited.join(", "),
         layout.dir.display()
     );

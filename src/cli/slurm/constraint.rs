@@ -11,7 +11,9 @@ const OPERATORS: [char; 7] = ['&', ',', '|', '(', ')', '[', ']'];
 /// `[a|b]` asks for the same one of the features on all nodes, so it is accepted only if the job has one node.
 pub fn parse(text: &str, is_multi_node: bool) -> Result<Vec<Features>, String> {
     if text.len() > MAX_LENGTH {
-        return Err(format!("the expression is longer than the limit of {MAX_LENGTH} bytes"));
+        return Err(format!(
+            "the constraint expression is longer than the limit of {MAX_LENGTH} bytes"
+        ));
     }
     if text.contains('*') {
         return Err(String::from(
@@ -25,9 +27,9 @@ pub fn parse(text: &str, is_multi_node: bool) -> Result<Vec<Features>, String> {
     }
     let mut rest = text;
     match expression(&mut rest) {
-        Some(sets) if sets.len() > MAX_ALTERNATIVES => {
-            Err(format!("the expression has more than {MAX_ALTERNATIVES} alternatives"))
-        }
+        Some(sets) if sets.len() > MAX_ALTERNATIVES => Err(format!(
+            "the constraint expression expands to more than {MAX_ALTERNATIVES} alternatives; use fewer `|` operators"
+        )),
         Some(sets) if rest.is_empty() => Ok(sets),
         _ => Err(format!("`{text}` is not an expression of features (such as `ssd&(a100|h100)`)")),
     }

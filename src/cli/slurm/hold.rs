@@ -29,7 +29,9 @@ pub const CONNECT: &str = "connect";
 
 pub fn run(args: &[String]) -> Result<(), Failure> {
     let failed = |error: io::Error| {
-        Failure::failed(format!("cannot use the pipe between the job and its client: {error}"))
+        Failure::failed(format!(
+            "cannot use the pipe between the job and the srun or salloc command that submitted it: {error}"
+        ))
     };
     match args.first().map(String::as_str) {
         Some(FOREVER) => loop {
@@ -43,7 +45,9 @@ pub fn run(args: &[String]) -> Result<(), Failure> {
             )),
         },
         Some(CONNECT) => connect().map_err(failed),
-        _ => Err(Failure::failed("this command is for internal use")),
+        _ => Err(Failure::failed(
+            "this command is for internal use: `salloc` and `srun` run it to keep their allocation alive",
+        )),
     }
 }
 

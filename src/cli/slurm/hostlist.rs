@@ -25,7 +25,7 @@ pub fn expand(list: &str) -> Result<Vec<String>, Error> {
         return Err(Error::TooLong { list: excerpt(list) });
     }
     if patterns.iter().any(|pattern| pattern.longest_name() > MAX_NAME) {
-        return Err(invalid("a name is longer than 255 bytes"));
+        return Err(invalid("a host name is longer than 255 bytes"));
     }
     Ok(patterns.iter().flat_map(Pattern::names).collect())
 }
@@ -67,11 +67,19 @@ impl Range {
     fn parse(text: &str) -> Result<Range, &'static str> {
         let number = |digits: &str| {
             let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
-            digits.parse().ok().filter(|_| is_number).ok_or("brackets may hold only numbers")
+            digits
+                .parse()
+                .ok()
+                .filter(|_| is_number)
+                .ok_or("the brackets in a host name may hold only numbers and ranges")
         };
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let range = Range { first: number(first)?, last: number(last)?, width: first.len() };
-        if range.first <= range.last { Ok(range) } else { Err("a range ends before its start") }
+        if range.first <= range.last {
+            Ok(range)
+        } else {
+            Err("a range of host numbers ends before its start")
+        }
     }
 
     fn format(&self, number: u64) -> String {

@@ -46,7 +46,10 @@ impl Inventory {
         names: Vec<String>,
     ) -> Result<(BTreeSet<WorkerName>, Vec<String>), String> {
         if names.len() > MAX_LISTED_WORKERS {
-            return Err(format!("{} names exceed the limit of {MAX_LISTED_WORKERS}", names.len()));
+            return Err(format!(
+                "{} node names exceed the limit of {MAX_LISTED_WORKERS}",
+                names.len()
+            ));
         }
         let known: Vec<Node> = self.workers.iter().map(Node::from).collect();
         let (mut found, mut unknown) = (BTreeSet::new(), Vec::new());

@@ -119,7 +119,7 @@ impl Demand {
         if models.any(|other| !gpu_model.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(&other)))
         {
             return Err(Failure::failed(
-                "the options name different GPU types; a job can have one",
+                "the GPU options name different GPU types, but a job can have only one; use the same type in each option",
             ));
         }
         let [total, per_node, from_gres, per_task] = requests.map(|it| it.map(|(_, count)| count));
@@ -156,14 +156,17 @@ impl Demand {
             None => (needed, JobSpec::MAX_NODES.max(needed)),
         };
         if needed > max {
-            let cause = match needed {
-                _ if needed == required => "--nodelist names",
-                _ if Some(needed) == for_tasks => "--ntasks and --ntasks-per-node need",
-                _ => "the requested total of GPUs and GPUs per node need",
-            };
-            return Err(Failure::failed(format!(
-                "{cause} {needed} nodes, but --nodes allows at most {max}"
-            )));
+            return Err(Failure::failed(match needed {
+                _ if needed == required => {
+                    format!("--nodelist names {needed} nodes, but --nodes allows at most {max}")
+                }
+                _ if Some(needed) == for_tasks => format!(
+                    "--ntasks and --ntasks-per-node need {needed} nodes, but --nodes allows at most {max}"
+                ),
+                _ => format!(
+                    "the requested total of GPUs and GPUs per node need {needed} nodes, but --nodes allows at most {max}"
+                ),
+            }));
         }
         // Each node runs at least one task. As in Slurm, a job with fewer tasks than nodes gets fewer nodes.
         let max = max.min(tasks.unwrap_or(max).max(needed));
@@ -309,7 +312,7 @@ mod tests {
             ("--gres=gpu:1,nvme:100", "--gres: the resource `nvme` is not supported"),
             ("--gres=gpu:-1", "--gres: `-1` is not a GPU request"),
             ("--gres=gpu:a:1,gpu:b:1", "--gres: `gpu:a:1,gpu:b:1` requests GPUs twice"),
-            ("-G a:2 --gpus-per-node=b:2", "the options name different GPU types"),
+            ("-G a:2 --gpus-per-node=b:2", "the GPU options name different GPU types"),
         ] {
             let message = describe(line).unwrap_err().message;
             assert!(message.starts_with(expected), "{line}: {message}");

@@ -45,8 +45,10 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
         false => directives::parse(if file == STDIN_SCRIPT { "stdin" } else { &file }, &text)?,
     };
     if directives.has(Opt::Wrap) {
-        return Err(directives
-            .invalid(Opt::Wrap, "is not allowed in a script; put the command in the script"));
+        return Err(directives.invalid(
+            Opt::Wrap,
+            "an #SBATCH line cannot wrap a command; put the command in the script's body",
+        ));
     }
     let options =
         flags.over(Options::from_environment(Program::Sbatch, &variable).over(directives));

@@ -130,7 +130,7 @@ fn split_dependencies(text: &str) -> Result<Vec<(String, Option<JobRef>)>, Strin
         };
         if !["after", "afterany", "aftercorr", "afternotok", "afterok"].contains(&kind) {
             return Err(format!(
-                "`{kind}` is not one of after, afterany, aftercorr, afternotok, afterok and singleton"
+                "the dependency type `{kind}` is not one of after, afterany, aftercorr, afternotok, afterok and singleton"
             ));
         }
         for id in ids.split(':') {

@@ -85,8 +85,12 @@ pub fn run(name: &str, args: &[OsString]) -> Failure {
 /// `own` is the `BASH_ENV` that the shell would otherwise have.
 pub fn login_variable(name: &str, own: Option<&str>) -> Option<(OsString, OsString)> {
     let commands = Path::new(&env::var_os("DRIGS_TMPDIR")?).join(COMMANDS_DIR);
-    let file = login::write_bash_env(&commands, own)
-        .inspect_err(|error| warn(name, &format!("the login shell may not find srun: {error}")));
+    let file = login::write_bash_env(&commands, own).inspect_err(|error| {
+        let message = format!(
+            "cannot keep the Slurm commands on the PATH of the job's login shell, so it may not find srun: {error}"
+        );
+        warn(name, &message);
+    });
     Some(("BASH_ENV".into(), file.ok()?.into()))
 }
 

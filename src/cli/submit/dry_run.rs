@@ -90,10 +90,9 @@ impl<'a> DryRun<'a> {
             ("Error file", spec.batch().stdio.stderr.clone()),
             (
                 "Steps",
-                spec.batch()
-                    .steps
-                    .as_ref()
-                    .map(|_| String::from("the script runs once, as with sbatch")),
+                spec.batch().steps.as_ref().map(|_| {
+                    String::from("the script runs once, on the first node, as with sbatch")
+                }),
             ),
             ("Python env", self.python_environment.cloned()),
             ("Variables", Some(variables)),

@@ -128,14 +128,16 @@ impl Upload {
         }
         if is_old_cluster {
             return Err(self.too_large(&format!(
-                "the limit is {} compressed until all controllers are upgraded to feature level {BLOB_STORE_LEVEL}",
+                "the upload limit is {} compressed until all controllers are upgraded to feature level {BLOB_STORE_LEVEL}",
                 Files::MAX_SIZE
             )));
         }
         if let Err(error) = self.validate() {
             return self.fall_back(
                 self.span
-                    .error(format!("{error}. To leave it out, list it in .drigsignore"))
+                    .error(format!(
+                        "{error}. To leave a path out of the upload, list it in .drigsignore"
+                    ))
                     .into(),
                 request,
                 session,
@@ -155,10 +157,14 @@ impl Upload {
                 return self.fall_back(error.into(), request, session);
             }
             Err(error) => {
-                let hint =
-                    if error.is_transient() { "; submit again to resume the upload" } else { "" };
+                let is_transient = error.is_transient();
                 let failure = Failure::from(error);
-                let message = self.span.error(format!("{}{hint}", failure.message)).to_string();
+                let cause = &failure.message;
+                let message = match is_transient {
+                    true => format!("{cause}; submit again to resume the upload"),
+                    false => cause.clone(),
+                };
+                let message = self.span.error(message).to_string();
                 return Err(Failure { message, ..failure });
             }
         }

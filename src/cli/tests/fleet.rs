@@ -366,7 +366,7 @@ fn cluster_policy_and_queue_commands() {
     check(
         "queue-set night --users all,ann",
         expect![[r#"
-            usage: --users: `all` cannot be combined with user names
+            usage: --users: `all` cannot be combined with user names, because it already means every user; give either `all` or a list of users
         "#]],
     );
     check(
@@ -441,7 +441,7 @@ fn backup_restore_and_recover() {
             - Jobs that were waiting may have run since. They start only after every worker in the backup (2) has
               reconnected or been forgotten. Jobs that finished in the meantime run again.
             - Jobs submitted after the backup are unknown. Workers stop them on reconnecting.
-            - Workers of cluster c-1 are rejected, because it may still be running. If it is permanently gone, restore with --adopt-workers.
+            - Workers of cluster c-1 are rejected, because that cluster may still be running. If it is permanently gone, restore with --adopt-workers.
 
             Next:
               drigs-controller --id 1 --peers 1=a:7070 --data-dir /d …
@@ -511,8 +511,7 @@ fn backup_restore_and_recover() {
 fn recover_aborts_if_peers_have_a_quorum() {
     let fake = Fake { peers_up: true, ..Fake::default() };
     let refused = run_on(&fake, "cluster recover --data-dir /d --yes");
-    let reason =
-        "recovery aborted: controller 2 at 10.0.0.2:7070 is running and has a leader and a quorum";
+    let reason = "recovery aborted: controller 2 at 10.0.0.2:7070 is running, and the cluster has a leader and a quorum";
     assert!(refused.contains(reason) && refused.ends_with("exit 1\n"), "{refused}");
     let done = run_on(&fake, "cluster recover --data-dir /d --yes --abandon-majority");
     assert!(done.contains("the only member of cluster c-1-g2"), "{done}");

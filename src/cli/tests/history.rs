@@ -25,7 +25,8 @@ fn usage_reports() {
             bob         2.10  1.17       83%    0.21    4.20       8.40        21
             eve         0.00     -         -    0.00    0.00       0.00         0
             (all)      125.5  69.7       83%    12.6   251.0      502.0      1255
-            ! (since Jan 30 11:00, when accounting began, until 00:00:00; 1 more not shown, use -n to show more)
+            ! (since Jan 30 11:00, when accounting began, until 00:00:00)
+            ! (number of rows not shown: 1; use -n to show more)
             ! (the USED column has no measurements from unreachable controller 1, so it may be too low)
             ? UsageFilter { since: Timestamp(1769256000000), until: Some(Timestamp(1769817600000)), by: Name, user: Some("ada"), limit: 3 }
         "#]],

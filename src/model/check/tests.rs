@@ -103,7 +103,7 @@ fn quantities() {
     );
     check(
         |spec| spec.retry.on = [RetryCause::ExitCode(0)].into(),
-        expect!["retry: exit code 0 is not in 1-255"],
+        expect!["retry: cannot retry on exit code 0: the code must be from 1 to 255"],
     );
     check(
         |spec| spec.stop = Stop { signal: 99, ..Stop::default() },
@@ -155,7 +155,7 @@ fn arrays_and_dependencies() {
     check(|spec| array(spec, IndexSet::new(), None), expect!["array: the array has no tasks"]);
     check(
         |spec| array(spec, IndexSet::from_range(0, 1_000_000), None),
-        expect!["array: 1000001 tasks exceed the limit of 1000000"],
+        expect!["array: the array's 1000001 tasks exceed the limit of 1000000"],
     );
     check(|spec| array(spec, (0..1_000).map(|index| 2 * index).collect(), None), expect!["fine"]);
     check(

@@ -111,7 +111,8 @@ impl Sender {
         let connection = self.route.connection(drop).await.map_err(TryError::into_error)?;
         match self.try_on(&connection, call, end).await.map_err(TryError::into_error) {
             Err(mut error) if error.kind == ErrorKind::Unavailable && !self.forwarding => {
-                error.message += "; the request may or may not have been applied";
+                let cause = &error.message;
+                error.message = format!("{cause}; the request may or may not have been applied");
                 Err(error)
             }
             result => Ok((connection, result?)),

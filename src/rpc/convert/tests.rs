@@ -184,7 +184,7 @@ fn decode_errors_name_the_field() {
         field `user` is missing
         field `key` is missing
         field `key` is longer than 256 bytes
-        field `states` has the value 99, which this version does not know
+        field `states` has the value 99, which this DRIGS version does not know
         field `limit` is not within 1 to 10,000
         field `ids` is longer than 10,000 jobs
         field `action` is missing

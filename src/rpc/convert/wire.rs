@@ -18,7 +18,7 @@ use crate::model::{
 pub enum Malformed {
     #[error("field `{0}` is missing")]
     Missing(&'static str),
-    #[error("field `{field}` has the value {value}, which this version does not know")]
+    #[error("field `{field}` has the value {value}, which this DRIGS version does not know")]
     UnknownValue { field: &'static str, value: i32 },
     #[error("field `{field}` is {problem}")]
     Invalid { field: &'static str, problem: &'static str },

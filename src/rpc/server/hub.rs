@@ -119,7 +119,7 @@ impl proto::hub_server::Hub for HubService {
             }
             (WorkerPrincipal::Joining(_), Err(malformed)) => Err(malformed),
             (WorkerPrincipal::Any | WorkerPrincipal::Worker(_), _) => {
-                let message = "cannot issue a worker token: the given token is not a join token; connect with the given token instead";
+                let message = "cannot issue a worker token: the given token is not a join token; the worker can connect with its current token and needs no new one";
                 Err(ApiError::new(ErrorKind::Invalid, message))
             }
         };

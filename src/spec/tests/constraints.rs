@@ -76,12 +76,12 @@ fn invalid_values_are_explained() {
         --dependency: singleton is listed twice
         line: --dependency: `singleton:1` is not a dependency (such as afterok:12:13, afterany:14.2, afternotok:15, after:16, aftercorr:17 or singleton)
         line: --exclude: `g[1-` is not a list of at most 1000 workers (such as gpu1,gpu2 or gpu[1-4])
-        line: --array: `0.1,0.01` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4); for other values, use --sweep NAME=VALUE,VALUE
+        line: --array: `0.1,0.01` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4); for values other than task indices, use --sweep NAME=VALUE,VALUE
         line: --sweep: `0.1,0.01` is not NAME=VALUE,VALUE (such as lr=0.1,0.01)
         --sweep: "l-r" is not a parameter name; use letters, digits and `_`, not starting with a digit or DRIGS_
         --sweep: `a` is given twice; list all its values at once
-        --sweep: `a` is also an environment variable or secret of the job; rename one
-        --array: the array index 2 is too high: the sweep has the tasks 0-1, but no task 2; leave out the indices of --array
+        --sweep: `a` is also an environment variable or secret of the job; give the sweep parameter another name
+        --array: the array index 2 is too high: the sweep has only the tasks 0-1; use lower indices in --array, or omit them to run the whole sweep
         --max-running: a limit on concurrent tasks requires an array (--array) or a sweep (--sweep)
         --sweep: the sweep's 1002001 combinations of parameter values exceed the limit of 1000000 tasks (one task per combination)
         --sweep: 68.3K exceeds the limit of 64K

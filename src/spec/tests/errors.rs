@@ -79,7 +79,7 @@ fn job_file_errors_have_locations() {
     file("execution: {entrypoint: ls}\nname: ''", expect!["job.yaml:2:7: the job's name is empty"]);
     file(
         "execution: {entrypoint: ls}\narray: 0-1000000",
-        expect!["job.yaml:2:8: 1000001 tasks exceed the limit of 1000000"],
+        expect!["job.yaml:2:8: the array's 1000001 tasks exceed the limit of 1000000"],
     );
     file(
         "execution: {entrypoint: ls}\ndepends_on:\n - 12\n - afterok:x",
@@ -214,9 +214,9 @@ fn scripts() {
             name = "job.sh"
             ! bin/job.sh:2: `--ntasks-per-node` is ignored: the script runs once on each node
             ! bin/job.sh:4: `SLURM_JOBID` is not set: use `$SLURM_JOB_ID`
-            ! bin/job.sh:7: `scontrol` is a Slurm command: `$MASTER_ADDR` is the first node, and `drigs requeue` runs a job again
+            ! bin/job.sh:7: `scontrol` is a Slurm command: use `$MASTER_ADDR` for the first node's address, and `drigs requeue` to run a job again
             ! bin/job.sh:7: `SLURM_JOB_NODELIST` is not set: `$MASTER_ADDR` is the first node
-            ! bin/job.sh:8: `srun` is a Slurm command: remove it; the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`
+            ! bin/job.sh:8: `srun` is a Slurm command: remove the srun call; the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`
             ! bin/job.sh:8: `SLURM_WHATEVER` is not set: docs/TASKS.md lists the job variables
         "##]],
     );

@@ -41,7 +41,9 @@ fn events_and_targets() {
 fn invalid_events_and_targets() {
     flags(
         "--notify finish",
-        expect!["line: --notify: `finish` is not one of start, end, fail, time-limit, all, none"],
+        expect![
+            "line: --notify: the notification event `finish` is not one of start, end, fail, time-limit, all, none"
+        ],
     );
     flags(
         "--notify-to chat",

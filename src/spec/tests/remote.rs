@@ -130,7 +130,7 @@ fn invalid_flags_are_reported() {
     );
     flags(
         "--secret DRIGS_TOKEN",
-        expect!["--secret: names that start with DRIGS_ are reserved; choose another"],
+        expect!["--secret: secret names that start with DRIGS_ are reserved; choose another"],
     );
     flags("--port 0", expect!["line: --port: `0` is not a port (1 to 65535)"]);
     flags(

@@ -92,10 +92,12 @@ const USE_CONSTRAINT: &str = "label the suitable workers and select them with --
 const NO_SOCKETS: &str =
     "DRIGS does not schedule sockets or cores; use --ntasks-per-node and --cpus-per-task";
 const NO_THREADS: &str = "DRIGS counts each hardware thread as one CPU";
-const RUN_IN_SCRIPT: &str = "run the command in the job's script";
-const COPY_IN_SCRIPT: &str = "use a shared directory, or copy the files in the job's script";
-const SET_ON_WORKER: &str = "set this on the workers, for example in their prolog";
-const OTHER_USER: &str = "submit with that user's token, or use `drigs submit --user`";
+const RUN_IN_SCRIPT: &str =
+    "DRIGS runs only the job's own command; put setup and cleanup commands in the job's script";
+const COPY_IN_SCRIPT: &str = "DRIGS has no burst buffers or file broadcast; use a shared directory, or copy the files in the job's script";
+const SET_ON_WORKER: &str = "jobs cannot set clock frequencies or power limits; configure them on the workers, for example in their prolog";
+const OTHER_USER: &str =
+    "to run a job as another user, submit with that user's token, or use `drigs submit --user`";
 
 /// Declares [`Opt`] and [`DEFINITIONS`] from rows of the form `Variant "name" | "alias", 'short', value, programs, support;`.
 /// A space stands for no short name.
@@ -124,7 +126,7 @@ options! {
     Account "account", 'A', Required, ALL, Used;
     AcctgFreq "acctg-freq", ' ', Required, ALL, Accepted;
     Array "array", 'a', Required, SBATCH, Used;
-    Batch "batch", ' ', Required, SBATCH, Refused("use --constraint, which applies to all nodes");
+    Batch "batch", ' ', Required, SBATCH, Refused("the batch host cannot have its own features; use --constraint, which applies to all nodes");
     Bb "bb", ' ', Required, ALL, Refused(COPY_IN_SCRIPT);
     Bbf "bbf", ' ', Required, ALL, Refused(COPY_IN_SCRIPT);
     Bcast "bcast", ' ', Optional, SRUN, Refused(COPY_IN_SCRIPT);
@@ -137,7 +139,7 @@ options! {
     Comment "comment", ' ', Required, ALL, Used;
     Compress "compress", ' ', Optional, SRUN, Accepted;
     Constraint "constraint", 'C', Required, ALL, Used;
-    Container "container", ' ', Required, ALL, Refused("use --container-image with an image from a registry");
+    Container "container", ' ', Required, ALL, Refused("DRIGS does not run OCI bundles; use --container-image with an image from a registry");
     ContainerEntrypoint "container-entrypoint", ' ', None, ALL, Refused(RUN_IN_SCRIPT);
     ContainerEnv "container-env", ' ', Required, ALL, Used;
     ContainerImage "container-image", ' ', Required, ALL, Used;
@@ -146,17 +148,17 @@ options! {
     ContainerName "container-name", ' ', Required, ALL, Accepted;
     ContainerReadonly "container-readonly", ' ', None, ALL, Warned("the container's own files are writable, and are discarded when the job ends");
     ContainerRemapRoot "container-remap-root", ' ', None, ALL, Refused("containers run as the job's user; install software when you build the image");
-    ContainerSave "container-save", ' ', Required, ALL, Refused("build the image with `docker build`");
+    ContainerSave "container-save", ' ', Required, ALL, Refused("DRIGS does not save a job's container as an image; build the image with `docker build`");
     ContainerWorkdir "container-workdir", ' ', Required, ALL, Used;
     ContainerWritable "container-writable", ' ', None, ALL, Accepted;
-    Contiguous "contiguous", ' ', None, ALL, Refused("name the nodes with --nodelist");
-    CoreSpec "core-spec", 'S', Required, ALL, Refused("reserve CPUs for the system with the worker's --cpus");
+    Contiguous "contiguous", ' ', None, ALL, Refused("DRIGS does not select contiguous nodes; name the nodes with --nodelist");
+    CoreSpec "core-spec", 'S', Required, ALL, Refused("a job cannot reserve CPUs for the system; to leave some free, start the worker with a lower --cpus");
     CoresPerSocket "cores-per-socket", ' ', Required, ALL, Refused(NO_SOCKETS);
     CpuBind "cpu-bind" | "cpu_bind", ' ', Required, SRUN, Accepted;
     CpuFreq "cpu-freq", ' ', Required, ALL, Refused(SET_ON_WORKER);
     CpusPerGpu "cpus-per-gpu", ' ', Required, ALL, Used;
     CpusPerTask "cpus-per-task", 'c', Required, ALL, Used;
-    Deadline "deadline", ' ', Required, ALL, Refused("use --time, and cancel the job if it starts too late");
+    Deadline "deadline", ' ', Required, ALL, Refused("DRIGS has no job deadlines; use --time, and cancel the job if it starts too late");
     DelayBoot "delay-boot", ' ', Required, ALL, Accepted;
     Dependency "dependency", 'd', Required, ALL, Used;
     DisableStatus "disable-status", 'X', None, SRUN, Accepted;
@@ -180,7 +182,7 @@ options! {
     Gres "gres", ' ', Required, ALL, Used;
     GresFlags "gres-flags", ' ', Required, ALL, Accepted;
     Help "help" | "usage", 'h', None, ALL, Used;
-    HetGroup "het-group" | "pack-group", ' ', Required, SRUN, Refused("submit each component as a separate job");
+    HetGroup "het-group" | "pack-group", ' ', Required, SRUN, Refused("DRIGS has no heterogeneous jobs; submit each component as a separate job");
     Hint "hint", ' ', Required, ALL, Warned(NO_THREADS);
     Hold "hold", 'H', None, ALL, Used;
     IgnorePbs "ignore-pbs", ' ', None, SBATCH, Accepted;
@@ -192,10 +194,10 @@ options! {
     KillOnBadExit "kill-on-bad-exit", 'K', Optional, SRUN, Used;
     KillOnInvalidDep "kill-on-invalid-dep", ' ', Required, SBATCH, Accepted;
     Label "label", 'l', None, SRUN, Used;
-    Licenses "licenses", 'L', Required, ALL, Refused("limit concurrent jobs with an array's %N or with --dependency=singleton");
+    Licenses "licenses", 'L', Required, ALL, Refused("DRIGS does not track licenses; limit concurrent jobs with an array's %N or with --dependency=singleton");
     MailType "mail-type", ' ', Required, ALL, Used;
     MailUser "mail-user", ' ', Required, ALL, Used;
-    McsLabel "mcs-label", ' ', Required, ALL, Refused("use --exclusive to keep other jobs off the nodes");
+    McsLabel "mcs-label", ' ', Required, ALL, Refused("DRIGS has no MCS labels; use --exclusive to keep other jobs off the nodes");
     Mem "mem", ' ', Required, ALL, Used;
     MemBind "mem-bind" | "mem_bind", ' ', Required, ALL, Accepted;
     MemPerCpu "mem-per-cpu", ' ', Required, ALL, Used;
@@ -203,10 +205,10 @@ options! {
     MinCpus "mincpus", ' ', Required, ALL, Used;
     Mpi "mpi", ' ', Required, SRUN, Used;
     MsgTimeout "msg-timeout", ' ', Required, SRUN, Accepted;
-    MultiProg "multi-prog", ' ', None, SRUN, Refused("run a script that chooses the program by $SLURM_PROCID");
+    MultiProg "multi-prog", ' ', None, SRUN, Refused("all tasks of a step run the same command; run a script that chooses the program by $SLURM_PROCID");
     Network "network", ' ', Required, ALL, Refused(USE_CONSTRAINT);
-    Nice "nice", ' ', Optional, ALL, Warned("use --priority, or a partition with a lower priority");
-    NoAllocate "no-allocate", 'Z', None, SRUN, Refused("allocate the nodes with --nodelist");
+    Nice "nice", ' ', Optional, ALL, Warned("DRIGS has no nice values; use --priority, or a partition with a lower priority");
+    NoAllocate "no-allocate", 'Z', None, SRUN, Refused("tasks run only inside an allocation; allocate the nodes with --nodelist");
     NoBell "no-bell", ' ', None, SALLOC, Accepted;
     NoContainerEntrypoint "no-container-entrypoint", ' ', None, ALL, Accepted;
     NoContainerMountHome "no-container-mount-home", ' ', None, ALL, Used;
@@ -230,17 +232,17 @@ options! {
     Parsable "parsable", ' ', None, SBATCH, Used;
     Partition "partition", 'p', Required, ALL, Used;
     Power "power", ' ', Required, ALL, Refused(SET_ON_WORKER);
-    Prefer "prefer", ' ', Required, ALL, Warned("use --constraint to require the features");
+    Prefer "prefer", ' ', Required, ALL, Warned("DRIGS has no preferred node features; use --constraint to require the features");
     PreserveEnv "preserve-env", 'E', None, SRUN, Used;
     Priority "priority", ' ', Required, ALL, Used;
-    Profile "profile", ' ', Required, ALL, Warned("`drigs inspect` shows a job's metrics");
+    Profile "profile", ' ', Required, ALL, Warned("DRIGS writes no profile files; `drigs inspect` shows a job's metrics");
     Prolog "prolog", ' ', Required, SRUN, Refused(RUN_IN_SCRIPT);
     Propagate "propagate", ' ', Optional, SBATCH_SRUN, Warned("jobs have the worker's resource limits; use `ulimit` in the job's script");
     Pty "pty", ' ', None, SRUN, Used;
     Qos "qos", 'q', Required, ALL, Used;
     Quiet "quiet", 'Q', None, ALL, Used;
     QuitOnInterrupt "quit-on-interrupt", ' ', None, SRUN, Used;
-    Reboot "reboot", ' ', None, ALL, Refused("drain the worker and restart its machine");
+    Reboot "reboot", ' ', None, ALL, Refused("a job cannot reboot its nodes; drain the worker and restart its machine");
     Relative "relative", 'r', Required, SRUN, Used;
     Requeue "requeue", ' ', None, SBATCH, Used;
     Reservation "reservation", ' ', Required, ALL, Used;
@@ -250,17 +252,17 @@ options! {
     SlurmdDebug "slurmd-debug", ' ', Required, SRUN, Accepted;
     SocketsPerNode "sockets-per-node", ' ', Required, ALL, Refused(NO_SOCKETS);
     SpreadJob "spread-job", ' ', None, ALL, Used;
-    Switches "switches", ' ', Required, ALL, Warned("DRIGS does not know the network's switches");
-    TaskEpilog "task-epilog", ' ', Required, SRUN, Refused("run the command in a script that srun starts");
-    TaskProlog "task-prolog", ' ', Required, SRUN, Refused("run the command in a script that srun starts");
+    Switches "switches", ' ', Required, ALL, Warned("DRIGS does not place jobs by network switch topology");
+    TaskEpilog "task-epilog", ' ', Required, SRUN, Refused("DRIGS has no task prolog or epilog; put those commands in a wrapper script, and start that script with srun");
+    TaskProlog "task-prolog", ' ', Required, SRUN, Refused("DRIGS has no task prolog or epilog; put those commands in a wrapper script, and start that script with srun");
     TestOnly "test-only", ' ', None, SBATCH_SRUN, Used;
-    ThreadSpec "thread-spec", ' ', Required, ALL, Refused("reserve CPUs for the system with the worker's --cpus");
+    ThreadSpec "thread-spec", ' ', Required, ALL, Refused("a job cannot reserve CPUs for the system; to leave some free, start the worker with a lower --cpus");
     Threads "threads", 'T', Required, SRUN, Accepted;
     ThreadsPerCore "threads-per-core", ' ', Required, ALL, Warned(NO_THREADS);
     Time "time", 't', Required, ALL, Used;
     TimeMin "time-min", ' ', Required, ALL, Accepted;
     Tmp "tmp", ' ', Required, ALL, Refused(USE_CONSTRAINT);
-    TresPerTask "tres-per-task", ' ', Required, ALL, Refused("use --cpus-per-task and --gpus-per-task");
+    TresPerTask "tres-per-task", ' ', Required, ALL, Refused("request each task's resources with --cpus-per-task and --gpus-per-task");
     Uid "uid", ' ', Required, ALL, Refused(OTHER_USER);
     Unbuffered "unbuffered", 'u', None, SRUN, Used;
     UseMinNodes "use-min-nodes", ' ', None, ALL, Used;
@@ -271,7 +273,7 @@ options! {
     WaitSeconds "wait", 'W', Required, SRUN, Used;
     Wckey "wckey", ' ', Required, ALL, Used;
     Wrap "wrap", ' ', Required, SBATCH, Used;
-    X11 "x11", ' ', Optional, SRUN_SALLOC, Refused("forward a port with `drigs port-forward`");
+    X11 "x11", ' ', Optional, SRUN_SALLOC, Refused("DRIGS has no X11 forwarding; forward a port with `drigs port-forward`");
 }
 
 /// The environment variables that set options of `sbatch`, `srun` and `salloc` alike. Names omit the prefix, such as `SBATCH_`.

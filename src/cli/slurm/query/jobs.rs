@@ -150,7 +150,7 @@ pub async fn named_nodes(context: &Context, list: Option<&str>) -> Result<Vec<No
         None => Err(Failure::failed(format!("Invalid node name {name}"))),
     };
     if names.is_empty() {
-        return Err(Failure::failed("the node list is empty"));
+        return Err(Failure::failed("the node list is empty; name at least one node"));
     }
     names.iter().map(find).collect()
 }

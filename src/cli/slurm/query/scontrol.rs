@@ -54,7 +54,9 @@ struct ScontrolArgs {
 pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let ScontrolArgs { words, oneliner, .. } = args::parse("scontrol", args)?;
     let Some((command, rest)) = words.split_first() else {
-        return Err(Failure::failed("give a command; `scontrol --help` lists the commands"));
+        return Err(Failure::failed(
+            "no scontrol command was given; `scontrol --help` lists the commands",
+        ));
     };
     let commands = ["show", "hold", "uhold", "release", "requeue", "requeuehold", "update", "ping"];
     let action = keyword(command, &commands);
@@ -333,7 +335,7 @@ async fn update(words: &[String]) -> Result<(), Failure> {
     }
     let Some(list) = take("nodename") else {
         return Err(Failure::failed(
-            "give JobId=ID or NodeName=HOSTS; to change a partition, use `drigs queue-set`",
+            "`scontrol update` needs JobId=ID or NodeName=HOSTS; to change a partition, use `drigs queue-set`",
         ));
     };
     let (state, reason) = (take("state").unwrap_or_default(), take("reason"));
@@ -374,7 +376,11 @@ async fn update_jobs(ids: String, settings: &[(String, String)]) -> Result<(), F
             "partition" => draft.queue = Some(value.clone()),
             // Slurm's priority 0 means held, so the commands show one more than the priority in DRIGS.
             "priority" => match spec::priority(value).map_err(Failure::failed)?.checked_sub(1) {
-                None => return Err(Failure::failed("to hold a job, use `scontrol hold`")),
+                None => {
+                    return Err(Failure::failed(
+                        "Priority=0 is not supported; to hold a job, use `scontrol hold`",
+                    ));
+                }
                 priority => draft.priority = priority,
             },
             "dependency" => draft.dependencies = or_none(value.is_empty() || value == "0"),

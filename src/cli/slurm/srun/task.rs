@@ -83,7 +83,9 @@ pub fn wrap_variables(variables: Variables) -> Variables {
 pub fn run(command: &[String]) -> Result<(), Failure> {
     let settings = variable(SETTINGS).and_then(|json| serde_json::from_str::<Settings>(&json).ok());
     let Some((settings, (program, args))) = settings.zip(command.split_first()) else {
-        return Err(Failure::failed("this command is for internal use"));
+        return Err(Failure::failed(
+            "this command is for internal use: `srun` runs it to start each task",
+        ));
     };
     settings.umask.iter().for_each(|mask| _ = umask(Mode::from_bits_truncate(*mask)));
     enter_dir(&settings)?;
