@@ -182,7 +182,7 @@ impl ControllerArgs {
             self.heartbeat.0 >= 10
                 && self.election_min.0 >= 2 * self.heartbeat.0
                 && self.election_max > self.election_min,
-            "invalid Raft timings; required: --heartbeat (at least 10ms) x 2 <= --election-min < --election-max"
+            "invalid Raft timings: --heartbeat must be at least 10ms, --election-min at least twice --heartbeat, and --election-max above --election-min"
         );
         ensure!(
             self.election_max.0 * 4 <= self.lease.0,

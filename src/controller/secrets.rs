@@ -105,7 +105,10 @@ impl Secrets {
     ) -> Result<SecretValue, ApiError> {
         let value = self.keyring.get(key_id).await?.decrypt(id, ciphertext);
         value.ok_or_else(|| {
-            ApiError::new(ErrorKind::Conflict, "the encrypted value is damaged; set it again")
+            ApiError::new(
+                ErrorKind::Conflict,
+                "the encrypted value of the secret or notification URL is damaged; set it again",
+            )
         })
     }
 

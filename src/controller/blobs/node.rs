@@ -183,7 +183,8 @@ impl LazyRepository {
         slot.take_if(|(known, opening)| *known < term || matches!(opening.peek(), Some(Err(_))));
         match slot.get_or_insert_with(|| (term, open().shared())) {
             (known, opening) if *known == term => opening.clone().boxed(),
-            _ => ready(Err(unavailable("the leader has changed; retry"))).boxed(),
+            _ => ready(Err(unavailable("the leader changed during the storage request; retry")))
+                .boxed(),
         }
     }
 

@@ -136,13 +136,14 @@ impl Peers {
         let mut applied = self.replica.raft.applied();
         match timeout(CATCH_UP_TIMEOUT, applied.wait_for(|applied| *applied >= index)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) | Err(_) => {
-                Err(unavailable(format!("controller {} is behind the leader", self.id())))
-            }
+            Ok(Err(_)) | Err(_) => Err(unavailable(format!(
+                "controller {} has not caught up with the leader's Raft log; retry",
+                self.id()
+            ))),
         }
     }
 }
 
 fn leader_changed() -> ApiError {
-    unavailable("the leader has changed; retry")
+    unavailable("the leader changed during the storage request; retry")
 }

@@ -132,7 +132,7 @@ impl PeerService {
             })? {
                 Piece::Header(_) => {
                     return Err(Status::invalid_argument(
-                        "the snapshot stream contains a second header",
+                        "invalid Raft snapshot transfer: the stream contains a second header",
                     ));
                 }
                 Piece::Data(data) => {
@@ -152,7 +152,9 @@ impl PeerService {
     ) -> Result<proto::SnapshotResponse, Status> {
         let Some(Piece::Header(header)) = chunks.message().await?.and_then(|first| first.piece)
         else {
-            return Err(Status::invalid_argument("the snapshot header is missing"));
+            return Err(Status::invalid_argument(
+                "invalid Raft snapshot transfer: the stream does not start with a header",
+            ));
         };
         let (vote, meta) = wire::decode_header(header).map_err(invalid)?;
         self.receive(chunks, file).await?;

@@ -68,7 +68,7 @@ pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String>
     }
     if !class.requirements.has_features(&worker.labels) {
         return Some(format!(
-            "has no labels that match the required features {}",
+            "the worker's labels do not match the required features {}",
             class.requirements.features_text()
         ));
     }
@@ -113,9 +113,13 @@ fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String
         missing.push(format!("insufficient memory ({memory} requested, {} free)", capacity.memory));
     }
     if class.request.exclusive && capacity.cpus < capacity.total_cpus {
-        missing.push(String::from("runs other jobs, but this job needs exclusive nodes"));
+        missing
+            .push(String::from("the worker runs other jobs, but this job needs exclusive nodes"));
     } else if class.request.all_memory && capacity.memory < capacity.total_memory {
-        missing.push(format!("insufficient memory (all requested, {} free)", capacity.memory));
+        missing.push(format!(
+            "insufficient memory (the job requests all of the node's memory, {} free)",
+            capacity.memory
+        ));
     }
     missing
 }

@@ -49,7 +49,7 @@ fn line(own: &Standing, competitors: &[&Standing], group: String) -> String {
     }
     if !names.is_empty() {
         text += &format!(
-            "; these have waiting jobs and a better fair-share rank: {}",
+            "; users or queues with waiting jobs and a better fair-share rank: {}",
             names.join(", ")
         );
     }

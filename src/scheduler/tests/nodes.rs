@@ -25,7 +25,7 @@ fn an_exclusive_job_waits_for_an_idle_worker_and_takes_all_of_it() {
             1 wait: RESERVED
             a reserved for 2 until some time
             2: QUEUED RESOURCES
-              1 worker (a): runs other jobs, but this job needs exclusive nodes
+              1 worker (a): the worker runs other jobs, but this job needs exclusive nodes
               1.0.1 is using 1 CPU on a; no time limit
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
@@ -70,7 +70,7 @@ fn all_memory_waits_for_jobs_that_hold_memory() {
             1.0 -> a
             1 wait: PRIORITY
             2: QUEUED RESOURCES
-              1 worker (a): insufficient memory (all requested, 15G free)
+              1 worker (a): insufficient memory (the job requests all of the node's memory, 15G free)
               1.0.1 is using 1 CPU on a; no time limit
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS

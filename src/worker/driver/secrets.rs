@@ -34,12 +34,15 @@ impl SecretEnv {
         for (name, value) in variables {
             let is_valid = |byte: u8| byte.is_ascii_graphic() && byte != b'=';
             if !name.bytes().all(is_valid) || RESERVED.iter().any(|it| name.starts_with(it)) {
-                return Err(invalid(name, "has a name that jobs cannot set; choose another name"));
+                return Err(invalid(
+                    name,
+                    "the secret's name is reserved or invalid; choose another name",
+                ));
             }
             if value.contains(&0) || std::str::from_utf8(value).is_err() {
                 return Err(invalid(
                     name,
-                    "contains a NUL byte or invalid UTF-8; encode the secret with base64",
+                    "the secret contains a NUL byte or invalid UTF-8; encode it with base64",
                 ));
             }
             env.add(name, value)?;
@@ -92,7 +95,7 @@ pub fn add_to(launch: &mut Launch, secrets: Variables) -> io::Result<Option<File
         } else if value.contains(['\n', '\r']) {
             return Err(invalid(
                 &name,
-                "has several lines, which Docker cannot pass in an environment variable of that name; choose another name",
+                "the secret has several lines, which Docker cannot pass in an environment variable of that name; choose another name",
             ));
         } else {
             writeln!(file, "{name}={value}")?;
@@ -107,7 +110,7 @@ fn memory_file() -> io::Result<File> {
 }
 
 fn invalid(name: &str, problem: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("the secret {name} {problem}"))
+    io::Error::new(io::ErrorKind::InvalidInput, format!("cannot use the secret {name}: {problem}"))
 }
 
 #[cfg(test)]

@@ -155,7 +155,9 @@ impl Violations {
         }
         let consequence = match mode {
             Mode::Enforce => format!("the job will be stopped if it uses more than {limit}"),
-            Mode::Warn | Mode::Off => String::from("using more may leave other jobs without VRAM"),
+            Mode::Warn | Mode::Off => {
+                String::from("exceeding that share may leave other jobs on the GPU without VRAM")
+            }
         };
         Some(Verdict::Warn(format!(
             "this job uses {used} of VRAM on {gpu}, and its share (--gpu-mem) is {share}; {consequence}"
@@ -369,7 +371,7 @@ mod tests {
             "1:8G",
             polls,
             expect![[r#"
-                1. 1.0.1 Warn("this job uses 12G of VRAM on a, and its share (--gpu-mem) is 8G; using more may leave other jobs without VRAM")
+                1. 1.0.1 Warn("this job uses 12G of VRAM on a, and its share (--gpu-mem) is 8G; exceeding that share may leave other jobs on the GPU without VRAM")
             "#]],
         );
         check_as(Mode::Off, "1:8G", polls, expect![[""]]);

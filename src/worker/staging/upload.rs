@@ -177,8 +177,9 @@ fn describe_omissions(walked: Walked, expects_all: bool) -> Option<String> {
     let mut problems: Vec<String> = missing.chain(walked.refused).collect();
     if problems.len() > MAX_PATHS_LISTED {
         problems.truncate(MAX_PATHS_LISTED);
-        problems
-            .push(String::from("more artifact paths were not uploaded, but are not listed here"));
+        problems.push(String::from(
+            "further artifact paths also failed to upload (this list is truncated)",
+        ));
     }
     if !problems.is_empty() && walked.entries > 0 {
         problems.push(String::from("the other artifacts were uploaded"));

@@ -288,7 +288,7 @@ impl Watcher {
             watched.launch = LaunchState::Forked { at: Instant::now() };
         }
         if let Err(error) = reply.shim {
-            let message = format!("cannot fork the job's shim process: {error}");
+            let message = format!("cannot fork the job's supervising process (shim): {error}");
             self.fail_start(reply.attempt, message).await;
         }
         if !self.pending.is_empty() {
@@ -348,8 +348,7 @@ impl Watcher {
             }
             Status::Unclaimed => {
                 if watched.is_overdue() {
-                    let message =
-                        "the shim process exited before starting the job (see launcher.log)";
+                    let message = "the supervising process (shim) exited before starting the job (see launcher.log)";
                     self.fail_start(attempt, message.to_owned()).await;
                 }
             }

@@ -241,7 +241,9 @@ impl Session<'_> {
             let Some((instruction, data)) = self.channel.receive(frame)? else { continue };
             self.pending_bytes += size + size_of::<(Instruction, Bytes)>();
             if self.pending_bytes > MAX_PENDING_BYTES {
-                return Err(io::Error::other("the client sent too many instructions"));
+                return Err(io::Error::other(
+                    "srun sent more control messages than the worker can buffer for a job step",
+                ));
             }
             // The copy does not keep the connection's whole receive buffer allocated.
             self.pending.push_back((instruction, Bytes::copy_from_slice(&data)));
@@ -316,7 +318,9 @@ impl Session<'_> {
     /// Queues the answer to an instruction. Fails if the buffer is full: a client asks before its tasks start, and reads each answer.
     fn answer(&mut self, answer: io::Result<Event>) -> io::Result<()> {
         if self.output_capacity() == 0 {
-            return Err(io::Error::other("the client does not acknowledge answers"));
+            return Err(io::Error::other(
+                "srun is not reading the worker's replies, and the job step's output buffer is full",
+            ));
         }
         let event = answer.unwrap_or_else(|error| Event::Failed {
             message: format!("the worker cannot update its record of the job's steps: {error}"),

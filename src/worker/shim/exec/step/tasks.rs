@@ -97,7 +97,9 @@ impl Tasks {
     pub fn queue_input(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.input_received += bytes.len() as u64;
         if self.input_received - self.input_reported > INPUT_WINDOW {
-            return Err(io::Error::other("the client sent too much unacknowledged input"));
+            return Err(io::Error::other(
+                "srun ignored flow control and sent too much unacknowledged standard input",
+            ));
         }
         self.pipes().filter(|it| it.accepts_input()).try_for_each(|it| it.queue_input(bytes))
     }
