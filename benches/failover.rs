@@ -1,4 +1,4 @@
-//! Measures write unavailability during leader failures and rolling restarts, compared with a three-member etcd. Also checks that
+//! Measures write unavailability during leader failures and rolling restarts, compared with etcd and Nomad. Also checks that
 //! no job is lost, duplicated or interrupted.
 
 mod common;
@@ -17,6 +17,8 @@ use common::{
     etcd::{Etcd, EtcdClient},
     lab::{self, Lab, LabSize, Witness},
     latency::Latencies,
+    nomad::{Nomad, NomadClient},
+    peers::Peers,
     stall::Stall,
     table::{self, ResultTable},
     wait::wait_until,
@@ -65,14 +67,14 @@ enum Fault {
 
 /// Time that a suspended leader stays suspended after writes resume.
 const SUSPEND_TIME: Duration = Duration::from_secs(2);
-/// Number of faults per turn. DRIGS and etcd alternate, so that both see the same machine conditions.
+/// Number of faults per turn. The systems take turns, so that all see the same machine conditions.
 const TURN: usize = 10;
 const LONG_JOBS: usize = 8;
 const WORKERS: usize = 2;
 /// CPUs per worker: enough for the long jobs and some short ones.
 const CPUS: u32 = 8;
 const PUT_BYTES: usize = 256;
-/// An etcd member without a leader can hold a put for seven seconds, so the client tries another member after this time.
+/// An etcd member or Nomad server without a leader can hold a write for seconds, so the client tries another after this time.
 const PUT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time for which a client retries one write.
 const WRITE_DEADLINE: Duration = Duration::from_secs(60);
@@ -80,10 +82,12 @@ const WRITE_DEADLINE: Duration = Duration::from_secs(60);
 const DRAIN_DEADLINE: Duration = Duration::from_secs(600);
 
 fn main() -> ExitCode {
-    common::run(compare(Options::parse()))
+    let options = Options::parse();
+    let peers = options.harness.peers();
+    common::run(async { compare(options, peers?).await })
 }
 
-async fn compare(options: Options) -> anyhow::Result<()> {
+async fn compare(options: Options, peers: Peers) -> anyhow::Result<()> {
     let root = options.harness.dir();
     table::print_machine(root)?;
     let times = options.times.unwrap_or(options.harness.pick(50, 2));
@@ -96,21 +100,30 @@ async fn compare(options: Options) -> anyhow::Result<()> {
     };
     let mut drigs =
         Drigs::start(Lab::start(root, LabSize { workers: WORKERS, cpus: CPUS }).await?).await?;
-    let mut etcd = match options.harness.has_etcd() {
-        true => Some(Etcd::start(root).await?),
-        false => None,
+    let mut etcd = match peers.etcd {
+        Some(namespace) => Some(Etcd::start(root, namespace).await?),
+        None => None,
     };
-    let (mut ours, mut baseline) = (Outcome::default(), Outcome::default());
+    let mut nomad = match peers.nomad {
+        Some(namespace) => Some(Nomad::start(root, namespace).await?),
+        None => None,
+    };
+    let [mut ours, mut of_etcd, mut of_nomad] = <[Outcome; 3]>::default();
     for first in (0..times).step_by(TURN) {
         let turn = TURN.min(times - first);
         ours.add(plan.run(&mut drigs, first, turn).await?);
         drigs.wait_until_drained(&ours).await?;
         if let Some(etcd) = &mut etcd {
-            baseline.add(plan.run(etcd, first, turn).await?);
+            of_etcd.add(plan.run(etcd, first, turn).await?);
+        }
+        if let Some(nomad) = &mut nomad {
+            of_nomad.add(plan.run(nomad, first, turn).await?);
         }
         println!("{} of {times} done", first + turn);
     }
-    print_comparison(&plan, &ours, etcd.is_some().then_some(&baseline));
+    let mut baselines = vec![("etcd", &of_etcd), ("Nomad", &of_nomad)];
+    baselines.retain(|(_, outcome)| !outcome.rounds.is_empty());
+    print_comparison(&plan, &ours, &baselines);
     options.stall.check(ours.gaps().max())?;
     let verdict = drigs.check(&ours).await?;
     println!("{verdict}");
@@ -120,7 +133,7 @@ async fn compare(options: Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn print_comparison(plan: &Plan, ours: &Outcome, baseline: Option<&Outcome>) {
+fn print_comparison(plan: &Plan, ours: &Outcome, baselines: &[(&str, &Outcome)]) {
     let mut results = ResultTable::new([""].into_iter().chain(Latencies::HEADINGS));
     type Measure = (&'static str, fn(&Outcome) -> Latencies);
     let measures: [Measure; 3] = [
@@ -131,10 +144,10 @@ fn print_comparison(plan: &Plan, ours: &Outcome, baseline: Option<&Outcome>) {
     for (what, measure) in measures {
         let mine = measure(ours);
         results.row(&format!("{what}: drigs"), mine.cells());
-        if let Some(baseline) = baseline {
+        for (name, baseline) in baselines {
             let baseline = measure(baseline);
-            results.row(&format!("{what}: etcd"), baseline.cells());
-            results.row("drigs / etcd", mine.ratios(&baseline));
+            results.row(&format!("{what}: {name}"), baseline.cells());
+            results.row(&format!("drigs / {name}"), mine.ratios(&baseline));
         }
     }
     let reconnects = ours.reconnect_times();
@@ -148,8 +161,7 @@ fn print_comparison(plan: &Plan, ours: &Outcome, baseline: Option<&Outcome>) {
         Fault::Rolling => "All members are restarted one after the other (SIGTERM)",
     };
     results.print(&format!("{what} under {} clients", plan.clients));
-    for (name, outcome) in [("drigs", Some(ours)), ("etcd", baseline)] {
-        let Some(outcome) = outcome else { continue };
+    for (name, outcome) in [("drigs", ours)].iter().chain(baselines) {
         let first = outcome.errors.first().map(|error| format!(", first: {error}"));
         println!(
             "{name}: {} writes acknowledged, {} errors seen by clients{}",
@@ -160,7 +172,7 @@ fn print_comparison(plan: &Plan, ours: &Outcome, baseline: Option<&Outcome>) {
     }
 }
 
-/// The load and faults applied to both DRIGS and etcd.
+/// The load and faults applied to each system.
 struct Plan {
     stall: Stall,
     fault: Fault,
@@ -492,7 +504,7 @@ impl Drigs {
         Ok(Drigs { lab, client, witness, long_jobs })
     }
 
-    /// Waits for a turn's short jobs, so that they do not load the machine during etcd's turn.
+    /// Waits for a turn's short jobs, so that they do not load the machine during the other systems' turns.
     async fn wait_until_drained(&self, outcome: &Outcome) -> anyhow::Result<()> {
         let jobs: Vec<JobId> = outcome.acknowledged.iter().filter_map(|it| it.job).collect();
         match jobs.last() {
@@ -675,5 +687,53 @@ impl Writer for EtcdClient {
 
     fn fail_over(&self) {
         self.next_member();
+    }
+}
+
+impl Cluster for Nomad {
+    type Client = NomadClient;
+
+    /// Distributes the clients over the servers, as a load balancer would.
+    fn connect(&self, client: u64) -> anyhow::Result<NomadClient> {
+        let ids = self.ids();
+        Ok(self.client(ids[client as usize % ids.len()], PUT_TIMEOUT))
+    }
+
+    fn ids(&self) -> Vec<u64> {
+        Nomad::ids(self)
+    }
+
+    async fn leader(&self) -> anyhow::Result<u64> {
+        Nomad::leader(self).await
+    }
+
+    fn signal(&mut self, id: u64, signal: Signal) -> anyhow::Result<()> {
+        self.member(id)?.signal(signal);
+        Ok(())
+    }
+
+    async fn restart(&mut self, id: u64) -> anyhow::Result<()> {
+        self.member(id)?.wait_until_gone().await?;
+        self.member(id)?.restart()?;
+        Nomad::wait_until_caught_up(self, id).await
+    }
+
+    async fn wait_until_caught_up(&mut self, id: u64) -> anyhow::Result<()> {
+        Nomad::wait_until_caught_up(self, id).await
+    }
+
+    async fn wait_for_workers(&self) -> anyhow::Result<bool> {
+        Ok(false)
+    }
+}
+
+impl Writer for NomadClient {
+    async fn write(&self, name: &str) -> anyhow::Result<Option<JobId>> {
+        self.register(name, "").await?;
+        Ok(None)
+    }
+
+    fn fail_over(&self) {
+        self.next_server();
     }
 }

@@ -3,13 +3,7 @@
 mod common;
 
 use std::{
-    fs,
     process::ExitCode,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-        mpsc,
-    },
     time::{Duration, Instant},
 };
 
@@ -20,20 +14,17 @@ use common::{
     fill::{self, Jobs},
     lab::{self, Lab, LabSize},
     latency::ms,
+    load::for_each_concurrent,
     stall::Stall,
     table,
     wait::wait_until,
 };
 use drigs::{
     api::{Api as _, Consistency},
-    blocking::BlockingExecutor,
     model::{JobId, JobSpec},
     rpc::client::Client,
     state::FEATURE_LEVEL,
-    store::{Applied, DataDir, LogDb, StateDb},
 };
-use rustix::process::Signal;
-use tokio::task::JoinSet;
 
 /// Fill a cluster with jobs, restart all controllers, then replace one
 #[derive(Parser, Debug)]
@@ -53,10 +44,6 @@ struct Options {
     submitted: Option<u64>,
 }
 
-/// Number of closed-loop clients.
-const CLIENTS: usize = 128;
-/// Number of connections that the clients share.
-const CONNECTIONS: usize = 16;
 const START_DEADLINE: Duration = Duration::from_secs(300);
 
 fn main() -> ExitCode {
@@ -76,15 +63,12 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     lab::submit(&client, long).await?;
 
     let began = Instant::now();
-    // Use SIGKILL: a graceful shutdown transfers leadership, which adds an entry that not every replica would have.
     lab.wait_until_all_applied().await?;
-    stop_all(&mut lab, Signal::KILL).await?;
-    fill_all(&lab, Jobs { finished, queued, level: FEATURE_LEVEL }).await?;
+    fill::fill_lab(&mut lab, Jobs { finished, queued, level: FEATURE_LEVEL }).await?;
     println!(
         "{finished} finished and {queued} queued jobs, each a submission of its own, were written into the stores in {:.0} s",
         began.elapsed().as_secs_f64()
     );
-    start_all(&mut lab)?;
     lab.cluster().await?;
     let began = Instant::now();
     // Unlike the jobs above, these are also in the Raft log.
@@ -100,7 +84,7 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     print_memory(&lab, "before")?;
 
     // Two controllers form a quorum, and on a two-core machine each gets its own core.
-    stop_all(&mut lab, Signal::KILL).await?;
+    lab.kill_all().await?;
     let mut two = lab.ids();
     let last = two.pop().context("expected three controllers")?;
     let restarted_at = Instant::now();
@@ -113,9 +97,9 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     lab.restart(last)?;
     lab.wait_until_caught_up(last).await?;
 
-    stop_all(&mut lab, Signal::KILL).await?;
+    lab.kill_all().await?;
     let restarted_at = Instant::now();
-    start_all(&mut lab)?;
+    lab.restart_all()?;
     options.stall.plant(&mut lab, Duration::ZERO)?;
     let first = first_acknowledgement(&client, "first-with-all", restarted_at).await?;
     options.stall.check(first)?;
@@ -150,96 +134,9 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn stop_all(lab: &mut Lab, signal: Signal) -> anyhow::Result<()> {
-    for id in lab.ids() {
-        lab.controller(id)?.signal(signal);
-    }
-    for id in lab.ids() {
-        lab.controller(id)?.wait_until_gone().await?;
-    }
-    Ok(())
-}
-
-fn start_all(lab: &mut Lab) -> anyhow::Result<()> {
-    lab.ids().into_iter().try_for_each(|id| lab.restart(id))
-}
-
-/// Writes the same jobs into all stores, as if they came with the last applied entry. All controllers must have stopped at that
-/// entry.
-async fn fill_all(lab: &Lab, jobs: Jobs) -> anyhow::Result<()> {
-    let mut stores = Vec::new();
-    for id in lab.ids() {
-        let path = lab.data_dir(id);
-        // A killed process releases its directory lock after a short delay.
-        let is_free = async || DataDir::open(&path, id).is_ok();
-        wait_until("the directory is free", START_DEADLINE, is_free).await?;
-        let dir = DataDir::open(&path, id)?;
-        let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
-        stores.push((dir, db, loaded));
-    }
-    let (dir, mut db, mut loaded) = stores.swap_remove(0);
-    for (_, _, other) in &stores {
-        ensure!(
-            other.applied == loaded.applied,
-            "the controllers stopped at different log positions"
-        );
-    }
-    fill::fill(&mut db, &mut loaded.state, &loaded.applied, jobs)?;
-    db.close()?;
-    purge(&dir, &loaded.applied)?;
-    for (other, db, _) in stores {
-        db.close()?;
-        fs::copy(dir.state(), other.state())?;
-        purge(&other, &loaded.applied)?;
-        other.close(true)?;
-    }
-    Ok(dir.close(true)?)
-}
-
-/// Purges the log, which lacks the added jobs, so that new members must start from a snapshot.
-fn purge(dir: &DataDir, applied: &Applied) -> anyhow::Result<()> {
-    let upto = applied.position.context("nothing was applied yet")?;
-    let (log, _) =
-        LogDb::open(&dir.log(), 1 << 20, &BlockingExecutor::Threads, Arc::new(|_: &_| ()))?;
-    let (done, purged) = mpsc::channel();
-    log.purge(upto, Box::new(move |result| drop(done.send(result))));
-    purged.recv().context("the log was not purged")??;
-    log.close();
-    Ok(())
-}
-
 fn job(name: &str, argv: &[&str]) -> JobSpec {
     let command = argv.iter().copied().map(String::from).collect();
     JobSpec { name: name.to_owned(), command, ..JobSpec::default() }
-}
-
-/// Runs `work` for each number below `count`, on concurrent clients.
-async fn for_each_concurrent<F, A>(lab: &Lab, count: u64, work: F) -> anyhow::Result<()>
-where
-    F: Fn(Client, u64) -> A + Clone + Send + 'static,
-    A: Future<Output = anyhow::Result<()>> + Send,
-{
-    let connections: Vec<Client> =
-        (0..CONNECTIONS).map(|_| lab.client()).collect::<anyhow::Result<_>>()?;
-    let next = Arc::new(AtomicU64::new(0));
-    let mut clients = JoinSet::new();
-    for number in 0..CLIENTS {
-        let (client, next) = (connections[number % CONNECTIONS].clone(), next.clone());
-        let work = work.clone();
-        clients.spawn(async move {
-            loop {
-                let number = next.fetch_add(1, Ordering::Relaxed);
-                if number >= count {
-                    return anyhow::Ok(());
-                }
-                work(client.clone(), number).await?;
-            }
-        });
-    }
-    while let Some(done) = clients.join_next().await {
-        done.context("a client panicked")??;
-    }
-    Ok(())
 }
 
 /// Returns the number of queued tasks and the total number of submitted jobs.

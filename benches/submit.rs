@@ -1,5 +1,5 @@
-//! Measures durable submissions against etcd puts of similar size, array submission, and the throughput of short tasks. With
-//! `--rest`, compares HTTP with gRPC.
+//! Measures durable submissions against etcd puts and Nomad job registrations of similar size, array submission, and the
+//! throughput of short tasks. With `--rest`, compares HTTP with gRPC.
 
 mod common;
 
@@ -17,6 +17,9 @@ use common::{
     lab::{self, Lab, LabSize},
     latency::{Latencies, ms, ratio},
     load::{Load, closed_loop},
+    namespace::Namespace,
+    nomad::Nomad,
+    peers::Peers,
     process::Memory,
     stall::Stall,
     table::{self, ResultTable},
@@ -63,16 +66,19 @@ const PUT_TIMEOUT: Duration = Duration::from_secs(20);
 const TASKS_DEADLINE: Duration = Duration::from_secs(300);
 
 fn main() -> ExitCode {
-    common::run(measure(Options::parse()))
+    let options = Options::parse();
+    let compares = !options.rest && !options.tasks_only;
+    let peers = if compares { options.harness.peers() } else { Ok(Peers::default()) };
+    common::run(async { measure(options, peers?).await })
 }
 
-async fn measure(options: Options) -> anyhow::Result<()> {
+async fn measure(options: Options, peers: Peers) -> anyhow::Result<()> {
     table::print_machine(options.harness.dir())?;
     if options.rest {
         return compare_protocols(&options).await;
     }
     if !options.tasks_only {
-        compare_submissions(&options).await?;
+        compare_submissions(&options, peers).await?;
     }
     if !options.submissions_only {
         measure_tasks(&options.harness).await?;
@@ -128,7 +134,7 @@ async fn compare_protocols(options: &Options) -> anyhow::Result<()> {
         ResultTable::new(["", "per second", "p50 ms", "p99 ms", "max ms", "of gRPC's rate"]);
     for (clients, grpc, rest) in [(FEW, &grpc.few, &rest.few), (MANY, &grpc.many, &rest.many)] {
         for (name, runs) in [("gRPC", grpc), ("HTTP", rest)] {
-            results.row(&format!("{clients} clients: {name}"), cells(runs, grpc.median()));
+            results.row(&format!("{clients} clients: {name}"), cells(runs, &[grpc]));
         }
     }
     results.print("Durable submissions of held jobs (median round by speed; max of all rounds)");
@@ -160,21 +166,30 @@ async fn submit_over_http(
     Ok(())
 }
 
-async fn compare_submissions(options: &Options) -> anyhow::Result<()> {
+async fn compare_submissions(options: &Options, peers: Peers) -> anyhow::Result<()> {
     let (rounds, length) = (options.rounds(), options.length());
-    let has_etcd = options.harness.has_etcd();
-    let (mut held, mut queued, mut etcd) = (Side::default(), Side::default(), Side::default());
+    let [mut held, mut queued, mut etcd, mut nomad] = <[Side; 4]>::default();
     for round in 1..=rounds {
         // Each cluster is alone on the machine while it is measured.
         submit_to_lab(options, length, true, &mut held).await?;
         submit_to_lab(options, length, false, &mut queued).await?;
-        if has_etcd {
-            put_to_etcd(&options.harness, length, &mut etcd).await?;
+        if let Some(namespace) = peers.etcd {
+            put_to_etcd(&options.harness, namespace, length, &mut etcd).await?;
+        }
+        if let Some(namespace) = peers.nomad {
+            register_with_nomad(&options.harness, namespace, length, &mut nomad).await?;
         }
         println!("round {round} of {rounds} done");
     }
-    print_submissions(&held, &queued, has_etcd.then_some(&etcd));
-    print_memory(&held, &queued, has_etcd.then_some(&etcd));
+    let mut sides = vec![
+        ("drigs, held", &held),
+        ("drigs, queued", &queued),
+        ("etcd puts", &etcd),
+        ("Nomad registrations", &nomad),
+    ];
+    sides.retain(|(_, side)| !side.few.0.is_empty());
+    print_submissions(&sides, [&etcd, &nomad]);
+    print_memory(&sides);
     options.stall.check(held.few.max_latency())
 }
 
@@ -211,8 +226,13 @@ async fn submit_to_lab(
     Ok(())
 }
 
-async fn put_to_etcd(harness: &Harness, length: Duration, side: &mut Side) -> anyhow::Result<()> {
-    let etcd = Etcd::start(harness.dir()).await?;
+async fn put_to_etcd(
+    harness: &Harness,
+    namespace: Namespace,
+    length: Duration,
+    side: &mut Side,
+) -> anyhow::Result<()> {
+    let etcd = Etcd::start(harness.dir(), namespace).await?;
     // Connect to the leader, which is etcd's fastest path.
     let leader = etcd.leader().await?;
     let clients: Vec<EtcdClient> = (0..CONNECTIONS)
@@ -233,6 +253,32 @@ async fn put_to_etcd(harness: &Harness, length: Duration, side: &mut Side) -> an
         runs.0.push(load);
     }
     side.memory = etcd.memory()?;
+    side.writes = writes;
+    Ok(())
+}
+
+async fn register_with_nomad(
+    harness: &Harness,
+    namespace: Namespace,
+    length: Duration,
+    side: &mut Side,
+) -> anyhow::Result<()> {
+    let nomad = Nomad::start(harness.dir(), namespace).await?;
+    // Connect to the leader, which is Nomad's fastest path. Each concurrent request has a connection of its own.
+    let client = Arc::new(nomad.client(nomad.leader().await?, PUT_TIMEOUT));
+    let mut writes = 0.0;
+    for (count, runs) in [(FEW, &mut side.few), (MANY, &mut side.many)] {
+        let connections = client.clone();
+        let load = closed_loop(count, length, move |client, number| {
+            let connections = connections.clone();
+            let name = format!("load-{count}-client-{client}-{number}");
+            async move { connections.register(&name, &"v".repeat(PADDING)).await }
+        })
+        .await?;
+        writes += load.latency.len() as f64;
+        runs.0.push(load);
+    }
+    side.memory = nomad.memory()?;
     side.writes = writes;
     Ok(())
 }
@@ -258,46 +304,33 @@ fn padded(name: String) -> JobSpec {
     JobSpec { name, env, ..JobSpec::default() }
 }
 
-fn print_submissions(held: &Side, queued: &Side, etcd: Option<&Side>) {
-    let headings = ["", "per second", "p50 ms", "p99 ms", "max ms", "of etcd's rate"];
+fn print_submissions(sides: &[(&str, &Side)], peers: [&Side; 2]) {
+    let headings =
+        ["", "per second", "p50 ms", "p99 ms", "max ms", "of etcd's rate", "of Nomad's rate"];
     let mut results = ResultTable::new(headings);
     type Pick = fn(&Side) -> &Runs;
     let picks: [(usize, Pick); 2] = [(FEW, |side| &side.few), (MANY, |side| &side.many)];
     for (clients, select) in picks {
-        let baseline = etcd.and_then(|etcd| select(etcd).median());
-        let sides =
-            [("drigs, held", Some(held)), ("drigs, queued", Some(queued)), ("etcd puts", etcd)];
         for (name, side) in sides {
-            let Some(runs) = side.map(select) else { continue };
-            results.row(&format!("{clients} clients: {name}"), cells(runs, baseline));
+            let cells = cells(select(side), &peers.map(select));
+            results.row(&format!("{clients} clients: {name}"), cells);
         }
     }
-    results.print(
-        "Durable submissions and etcd puts of 256 bytes (median round by speed; max of all rounds)",
-    );
+    results.print("Durable writes of about 256 bytes (median round by speed; max of all rounds)");
 }
 
-fn cells(runs: &Runs, baseline: Option<&Load>) -> [String; 5] {
-    let Some(load) = runs.median() else { return Default::default() };
-    let latency = &load.latency;
-    [
-        format!("{:.0}", load.per_second),
-        ms(latency.median()),
-        ms(latency.p99()),
-        ms(runs.max_latency()),
-        baseline.map_or(String::from("-"), |baseline| ratio(load.per_second, baseline.per_second)),
-    ]
+/// Returns the rate and latencies of `runs`, and the ratio of that rate to the rate of each baseline.
+fn cells(runs: &Runs, baselines: &[&Runs]) -> Vec<String> {
+    let Some(load) = runs.median() else { return Vec::new() };
+    let latencies = [load.latency.median(), load.latency.p99(), runs.max_latency()];
+    let rates = baselines.iter().map(|runs| runs.median().map_or(0.0, |load| load.per_second));
+    let ratios = rates.map(|baseline| ratio(load.per_second, baseline));
+    [format!("{:.0}", load.per_second)].into_iter().chain(latencies.map(ms)).chain(ratios).collect()
 }
 
-fn print_memory(held: &Side, queued: &Side, etcd: Option<&Side>) {
+fn print_memory(sides: &[(&str, &Side)]) {
     let mut results = ResultTable::new(["", "entries", "RSS MiB of each", "PSS MiB of each"]);
-    let sides = [
-        ("drigs controllers, held jobs", Some(held)),
-        ("drigs controllers, queued jobs", Some(queued)),
-        ("etcd members", etcd),
-    ];
     for (name, side) in sides {
-        let Some(side) = side else { continue };
         let list = |pick: fn(&Memory) -> f64| {
             let all: Vec<String> =
                 side.memory.iter().map(|it| format!("{:.0}", pick(it))).collect();
@@ -306,7 +339,7 @@ fn print_memory(held: &Side, queued: &Side, etcd: Option<&Side>) {
         let cells = [format!("{:.0}", side.writes), list(|it| it.rss), list(|it| it.pss)];
         results.row(name, cells);
     }
-    results.print("Memory after the last round");
+    results.print("Memory of the three servers after the last round");
 }
 
 /// Measures tasks that run `true` on one worker with two CPUs.

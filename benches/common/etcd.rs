@@ -1,11 +1,9 @@
-//! The baseline: a three-member etcd cluster with default timeouts, and a minimal gRPC client for it.
+//! A three-member etcd cluster with default timeouts, and a minimal gRPC client for it.
 
 use std::{
     collections::BTreeMap,
     ffi::OsString,
-    net::TcpListener,
     path::Path,
-    process::{Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -24,7 +22,8 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 use super::{
-    process::{Member, Memory},
+    namespace::Namespace,
+    process::{Member, Memory, free_addresses},
     wait::wait_until,
 };
 
@@ -72,16 +71,6 @@ mod wire {
     }
 }
 
-pub fn version() -> Option<String> {
-    let output = Command::new("etcd").arg("--version").stdin(Stdio::null()).output().ok()?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    text.lines().next().map(str::to_owned)
-}
-
-pub fn is_installed() -> bool {
-    version().is_some()
-}
-
 #[derive(Debug)]
 pub struct Etcd {
     members: BTreeMap<u64, Node>,
@@ -96,12 +85,13 @@ struct Node {
 }
 
 impl Etcd {
-    pub async fn start(root: &Path) -> anyhow::Result<Etcd> {
+    pub async fn start(root: &Path, _: Namespace) -> anyhow::Result<Etcd> {
         let dir = tempfile::Builder::new()
             .prefix("etcd-")
             .tempdir_in(root)
             .with_context(|| format!("cannot create a directory in {}", root.display()))?;
-        let urls = free_urls(2 * MEMBERS as usize)?;
+        let addresses = free_addresses(2 * MEMBERS as usize)?;
+        let urls: Vec<String> = addresses.iter().map(|it| format!("http://{it}")).collect();
         let cluster: Vec<String> =
             (1..=MEMBERS).map(|id| format!("m{id}={}", urls[2 * id as usize - 1])).collect();
         let mut etcd = Etcd { members: BTreeMap::new(), _dir: dir };
@@ -206,14 +196,6 @@ fn argv(id: u64, url: &str, peer: &str, cluster: &str, dir: &Path) -> Vec<OsStri
     ];
     let flags = flags.into_iter().flat_map(|(flag, value)| [flag.into(), value.into()]);
     [OsString::from("etcd")].into_iter().chain(flags).collect()
-}
-
-/// Returns URLs with distinct free ports. All ports stay bound until the last one is chosen.
-fn free_urls(count: usize) -> anyhow::Result<Vec<String>> {
-    let held: Vec<TcpListener> = (0..count)
-        .map(|_| TcpListener::bind("127.0.0.1:0").context("no free port on 127.0.0.1"))
-        .collect::<anyhow::Result<_>>()?;
-    held.iter().map(|port| Ok(format!("http://{}", port.local_addr()?))).collect()
 }
 
 /// An etcd client. Clones share their connections.

@@ -1,28 +1,39 @@
 //! Writes millions of jobs directly into a store, as a controller would. Submitting them would take about an hour.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    fs,
+    sync::{Arc, mpsc},
+    time::Duration,
+};
 
-use anyhow::bail;
+use anyhow::{Context as _, bail, ensure};
 use drigs::{
+    blocking::BlockingExecutor,
     model::{
         AttemptId, Backend, Bytes, EndReason, Ending, Epoch, IdempotencyKey, JobId, JobSpec,
         MilliCpus, Placement, Slice, TaskId, Timestamp, UserName, WorkerId, WorkerName,
     },
     state::{Batch, Command, Event, RegisterWorker, State, SubmitJob},
-    store::{Applied, Rows, StateDb},
+    store::{Applied, DataDir, LogDb, Rows, StateDb},
 };
 use uuid::Uuid;
+
+use super::{lab::Lab, wait::wait_until};
 
 /// The jobs to write. Each is a separate submission with a unique name, command and key.
 #[derive(Clone, Copy, Debug)]
 pub struct Jobs {
-    /// Number of jobs that completed and were moved from memory to history.
+    /// Number of jobs that finished and were moved from memory to history.
     pub finished: u64,
     pub queued: u64,
     /// The cluster's feature level, which determines the row format.
     pub level: u32,
 }
 
+/// The jobs up to this id belong to the user `former`, and fail if they run. All others belong to `bench`, and succeed.
+pub const OLDEST: u64 = 50;
+const UNLOCK_DEADLINE: Duration = Duration::from_secs(300);
 /// Number of jobs per transaction.
 const BATCH_SIZE: u64 = 500;
 const EPOCH: Epoch = Epoch(1);
@@ -51,6 +62,53 @@ pub fn fill(
     Ok(())
 }
 
+/// Kills a lab's controllers, writes the same jobs into all stores as if they came with the last applied entry, and restarts the
+/// controllers. All controllers must have applied that entry; see [`Lab::wait_until_all_applied`].
+pub async fn fill_lab(lab: &mut Lab, jobs: Jobs) -> anyhow::Result<()> {
+    // A graceful shutdown would transfer leadership, which adds an entry that not every replica would have.
+    lab.kill_all().await?;
+    let mut stores = Vec::new();
+    for id in lab.ids() {
+        let path = lab.data_dir(id);
+        // A killed process releases its directory lock after a short delay.
+        let is_free = async || DataDir::open(&path, id).is_ok();
+        wait_until("the directory is free", UNLOCK_DEADLINE, is_free).await?;
+        let dir = DataDir::open(&path, id)?;
+        let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
+        stores.push((dir, db, loaded));
+    }
+    let (dir, mut db, mut loaded) = stores.swap_remove(0);
+    for (_, _, other) in &stores {
+        ensure!(
+            other.applied == loaded.applied,
+            "the controllers stopped at different log positions"
+        );
+    }
+    fill(&mut db, &mut loaded.state, &loaded.applied, jobs)?;
+    db.close()?;
+    purge(&dir, &loaded.applied)?;
+    for (other, db, _) in stores {
+        db.close()?;
+        fs::copy(dir.state(), other.state())?;
+        purge(&other, &loaded.applied)?;
+        other.close(true)?;
+    }
+    dir.close(true)?;
+    lab.restart_all()
+}
+
+/// Purges the log, which lacks the added jobs, so that new members must start from a snapshot.
+fn purge(dir: &DataDir, applied: &Applied) -> anyhow::Result<()> {
+    let upto = applied.position.context("nothing was applied yet")?;
+    let (log, _) =
+        LogDb::open(&dir.log(), 1 << 20, &BlockingExecutor::Threads, Arc::new(|_: &_| ()))?;
+    let (done, purged) = mpsc::channel();
+    log.purge(upto, Box::new(move |result| drop(done.send(result))));
+    purged.recv().context("the log was not purged")??;
+    log.close();
+    Ok(())
+}
+
 struct Store<'a> {
     db: &'a mut StateDb,
     state: &'a mut State,
@@ -70,10 +128,10 @@ impl Store<'_> {
         for job in &jobs {
             let task = TaskId { job: *job, index: 0 };
             let attempt = AttemptId { task, number: 1 };
-            let ending = Ending {
-                exit_code: Some(0),
-                ..Ending::new(EndReason::Success, self.state.counters.now)
-            };
+            let (reason, code) =
+                if job.0 <= OLDEST { (EndReason::Exit, 1) } else { (EndReason::Success, 0) };
+            let ending =
+                Ending { exit_code: Some(code), ..Ending::new(reason, self.state.counters.now) };
             let slice = Slice {
                 worker,
                 epoch: EPOCH,
@@ -123,7 +181,8 @@ fn submission(number: u64) -> Command {
     // An odd multiplier gives unique keys in pseudo-random order.
     let mixed = u128::from(number).wrapping_mul(0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835);
     let key = IdempotencyKey::new(Uuid::from_u128(mixed).to_string());
-    Command::SubmitJob(Box::new(SubmitJob { spec, user: UserName::from("bench"), key }))
+    let user = UserName::from(if number <= OLDEST { "former" } else { "bench" });
+    Command::SubmitJob(Box::new(SubmitJob { spec, user, key }))
 }
 
 fn register(store: &mut Store<'_>) -> anyhow::Result<WorkerId> {

@@ -122,6 +122,22 @@ impl Lab {
         Witness::create(self.scratch.path().join("witness"))
     }
 
+    /// Returns the controllers' gRPC addresses.
+    pub fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
+    /// Returns the cluster secret.
+    pub fn token(&self) -> &str {
+        &self.token
+    }
+
+    /// Returns the value of a flag on a controller's command line.
+    pub fn flag_of(&self, id: u64, flag: &str) -> anyhow::Result<&str> {
+        let controller = self.controllers.get(&id);
+        flag_value(controller.with_context(|| format!("unknown controller {id}"))?.argv(), flag)
+    }
+
     pub fn ids(&self) -> Vec<u64> {
         self.controllers.keys().copied().collect()
     }
@@ -157,6 +173,19 @@ impl Lab {
         let mut pids = read_pids(&self.dir)?;
         pids["controllers"][id.to_string()] = pid.into();
         fs::write(self.dir.join("pids.json"), pids.to_string()).context("cannot write pids.json")
+    }
+
+    /// Sends SIGKILL to all controllers, and waits until they have exited.
+    pub async fn kill_all(&mut self) -> anyhow::Result<()> {
+        self.controllers.values().for_each(|member| member.signal(Signal::KILL));
+        for member in self.controllers.values_mut() {
+            member.wait_until_gone().await?;
+        }
+        Ok(())
+    }
+
+    pub fn restart_all(&mut self) -> anyhow::Result<()> {
+        self.ids().into_iter().try_for_each(|id| self.restart(id))
     }
 
     /// Kills and wipes a controller, and replaces it with a new one. Returns the time from the new controller's start until it is

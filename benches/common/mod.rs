@@ -4,14 +4,19 @@
 
 pub mod etcd;
 pub mod fill;
+pub mod http;
 pub mod lab;
 pub mod latency;
 pub mod load;
+pub mod namespace;
+pub mod nomad;
+pub mod peers;
 pub mod process;
 pub mod rest;
 pub mod stall;
 pub mod table;
 pub mod wait;
+pub mod workers;
 
 use std::{
     future::Future,
@@ -22,6 +27,8 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use tokio::signal::unix::{SignalKind, signal};
+
+use self::peers::Peers;
 
 /// Flags that every benchmark has.
 #[derive(clap::Args, Debug)]
@@ -35,7 +42,7 @@ pub struct Harness {
     /// Directory for the clusters' data; its disk affects the results
     #[arg(long, default_value = env!("CARGO_TARGET_TMPDIR"))]
     dir: PathBuf,
-    /// Skip the comparison with etcd
+    /// Skip the comparison with other systems
     #[arg(long)]
     alone: bool,
 }
@@ -43,16 +50,20 @@ pub struct Harness {
 impl Harness {
     /// Returns `full` when measuring and `small` in a test.
     pub fn pick<T>(&self, full: T, small: T) -> T {
-        if self.test || !self.bench { small } else { full }
+        if self.is_measuring() { full } else { small }
+    }
+
+    pub fn is_measuring(&self) -> bool {
+        self.bench && !self.test
     }
 
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Returns whether to measure etcd for comparison.
-    pub fn has_etcd(&self) -> bool {
-        !self.alone && etcd::is_installed()
+    /// Returns the systems to measure for comparison. Call this before [`run`]; see [`Peers::find`].
+    pub fn peers(&self) -> anyhow::Result<Peers> {
+        if self.alone { Ok(Peers::default()) } else { Peers::find() }
     }
 }
 

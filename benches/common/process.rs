@@ -3,6 +3,7 @@
 use std::{
     ffi::OsString,
     fs::{self, File},
+    net::{SocketAddr, TcpListener},
     os::unix::{ffi::OsStringExt as _, process::CommandExt as _},
     path::PathBuf,
     process::{Child, Command, Stdio},
@@ -16,6 +17,8 @@ use super::wait::wait_until;
 
 /// Time allowed for a process to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The unit of CPU times in `/proc`, which is the same on all common architectures.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub struct Member {
@@ -130,6 +133,16 @@ impl Member {
     pub fn memory(&self) -> anyhow::Result<Memory> {
         Memory::read(self.pid)
     }
+
+    /// Returns the user and system CPU time that the process has used.
+    pub fn cpu_time(&self) -> anyhow::Result<Duration> {
+        let path = format!("/proc/{}/stat", self.pid);
+        let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+        // The times are fields 14 and 15. Field 2 is the program's name in parentheses, which may contain spaces.
+        let (_, rest) = text.rsplit_once(") ").with_context(|| format!("{path} is malformed"))?;
+        let ticks: Result<u32, _> = rest.split(' ').skip(11).take(2).map(str::parse::<u32>).sum();
+        Ok(CLOCK_TICK * ticks?)
+    }
 }
 
 /// A process's command line; empty when it is gone or a zombie.
@@ -140,4 +153,12 @@ pub fn argv(pid: u32) -> Vec<OsString> {
         return Vec::new();
     }
     line.split(|byte| *byte == 0).map(|word| OsString::from_vec(word.to_vec())).collect()
+}
+
+/// Returns loopback addresses with distinct free ports. All ports stay bound until the last one is chosen.
+pub fn free_addresses(count: usize) -> anyhow::Result<Vec<SocketAddr>> {
+    let held: Vec<TcpListener> = (0..count)
+        .map(|_| TcpListener::bind("127.0.0.1:0").context("no free port on 127.0.0.1"))
+        .collect::<anyhow::Result<_>>()?;
+    held.iter().map(|port| Ok(port.local_addr()?)).collect()
 }

@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 use comfy_table::{CellAlignment, Table, presets};
 
-use super::{etcd, latency::Latencies};
+use super::latency::Latencies;
 
 const FSYNCS: usize = 200;
 /// Approximate size of a small Raft log entry.
@@ -53,10 +53,6 @@ pub fn print_machine(dir: &Path) -> anyhow::Result<()> {
     let load = load.split(' ').next().unwrap_or_default();
     println!("machine: {cores} cores, Linux {}, load {load} at the start", kernel.trim());
     println!("disk: append of {FSYNC_BYTES} bytes and fdatasync: {}", fsync_times(dir)?);
-    match etcd::version() {
-        Some(version) => println!("baseline: {version}"),
-        None => println!("baseline: etcd is not installed, so DRIGS is measured alone"),
-    }
     Ok(())
 }
 

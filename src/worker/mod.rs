@@ -11,13 +11,17 @@ pub mod cgroup;
 pub mod clock;
 mod config;
 pub mod contact;
-mod credential;
+// Public only for the simulated workers of the benchmarks, like `link`.
+#[doc(hidden)]
+pub mod credential;
 pub mod driver;
 mod exec;
 pub mod gpu;
 pub mod identity;
 pub mod launcher;
-mod link;
+#[doc(hidden)]
+#[allow(missing_debug_implementations, reason = "the module is not part of the interface")]
+pub mod link;
 pub(crate) mod logind;
 mod logs;
 mod machine;
