@@ -66,6 +66,9 @@ pub struct TaskQuery {
 
 /// Maximum number of concurrent history queries. Further queries wait.
 const MAX_CONCURRENT_QUERIES: usize = 4;
+/// If at most this many jobs finished in a query's period, they are looked up by their end time. More are quickly found by reading
+/// from the newest job backwards.
+const MAX_RECENT_JOBS: u32 = 2_000;
 
 impl History {
     pub fn new(db: &StateDb, progress: Progress) -> Self {
@@ -243,24 +246,19 @@ impl Reader {
     }
 
     fn jobs(&self, query: &JobQuery) -> Result<Vec<(JobId, Job)>, Error> {
-        let ids: Vec<i64> = query.ids.iter().map(|id| id.0 as i64).collect();
+        let ids = match query.since {
+            _ if !query.ids.is_empty() => Some(query.ids.iter().map(|id| id.0 as i64).collect()),
+            Some(since) => self.few_finished_since(since)?,
+            None => None,
+        };
         let states: Vec<&str> = query.states.iter().map(|state| state.as_str()).collect();
-        // Empty lists match everything, and so do absent values. A failed array can also have cancelled tasks.
-        let select = "SELECT id, body FROM jobs WHERE archived = 1 AND id < ?1 \
-             AND (?2 = '[]' OR id IN (SELECT value FROM json_each(?2))) \
-             AND (?3 = '[]' OR state IN (SELECT value FROM json_each(?3)) \
-                  OR ('CANCELLED' IN (SELECT value FROM json_each(?3)) AND state = 'FAILED' \
-                      AND json_extract(body, '$.cancelled') <> '')) \
-             AND (?4 IS NULL OR user = ?4) AND (?5 IS NULL OR queue = ?5) \
-             AND (?6 IS NULL OR instr(name, ?6) > 0) \
-            AND (?8 IS NULL OR julianday(finished_at) >= julianday(?8)) \
-            ORDER BY id DESC LIMIT ?7";
+        let select = select_jobs(query, ids.is_some());
         let before = query.before.map_or(i64::MAX, |id| id.0 as i64);
         let rows = self.list(
-            select,
+            &select,
             params![
                 before,
-                as_json(&ids),
+                ids.as_deref().map(as_json),
                 as_json(&states),
                 query.user,
                 query.queue,
@@ -270,6 +268,17 @@ impl Reader {
             ],
         )?;
         Ok(rows.into_iter().map(|(id, job)| (JobId(id as u64), job)).collect())
+    }
+
+    /// Returns the IDs of the archived jobs that finished at or after `since`, or `None` if they exceed [`MAX_RECENT_JOBS`].
+    fn few_finished_since(&self, since: Timestamp) -> Result<Option<Vec<i64>>, Error> {
+        let fault = Error::sqlite("read", &self.path);
+        let select = "SELECT id FROM jobs INDEXED BY archived_by_end \
+             WHERE archived = 1 AND julianday(finished_at) >= julianday(?1) LIMIT ?2";
+        let mut select = self.connection.prepare_cached(select).map_err(&fault)?;
+        let rows = select.query_map(params![rfc3339(since), MAX_RECENT_JOBS + 1], |row| row.get(0));
+        let ids: Vec<i64> = rows.and_then(Iterator::collect).map_err(&fault)?;
+        Ok((ids.len() <= MAX_RECENT_JOBS as usize).then_some(ids))
     }
 
     fn tasks(&self, query: &TaskQuery) -> Result<Vec<(TaskId, Task)>, Error> {
@@ -308,6 +317,92 @@ impl Reader {
     }
 }
 
+/// Returns the SQL for [`Reader::jobs`]. It names the index that is likely to hold the fewest candidates, because SQLite has no
+/// statistics to choose by. Every such index is sorted by ID, so the search stops at the query's limit.
+fn select_jobs(query: &JobQuery, has_ids: bool) -> String {
+    let is_unsuccessful = !query.states.is_empty() && !query.states.contains(&TaskState::Completed);
+    let source = match () {
+        () if has_ids => "NOT INDEXED WHERE id IN (SELECT value FROM json_each(?2)) AND",
+        () if is_unsuccessful => "INDEXED BY archived_unsuccessful WHERE state <> 'COMPLETED' AND",
+        () if query.user.is_some() => "INDEXED BY archived_by_user WHERE user = ?4 AND",
+        () if query.queue.is_some() => "INDEXED BY archived_by_queue WHERE queue = ?5 AND",
+        () => "NOT INDEXED WHERE",
+    };
+    // An empty list matches everything, and so do absent values. A failed array can also have cancelled tasks.
+    format!(
+        "SELECT id, body FROM jobs {source} archived = 1 AND id < ?1 \
+         AND (?6 IS NULL OR instr(name, ?6) > 0) \
+         AND (?3 = '[]' OR state IN (SELECT value FROM json_each(?3)) \
+              OR ('CANCELLED' IN (SELECT value FROM json_each(?3)) AND state = 'FAILED' \
+                  AND json_extract(body, '$.cancelled') <> '')) \
+         AND (?4 IS NULL OR user = ?4) AND (?5 IS NULL OR queue = ?5) \
+         AND (?8 IS NULL OR julianday(finished_at) >= julianday(?8)) \
+         ORDER BY id DESC LIMIT ?7"
+    )
+}
+
 fn as_json<T: serde::Serialize>(list: &[T]) -> String {
     serde_json::to_string(list).expect("filter values serialize to JSON")
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::StatementStatus;
+
+    use super::*;
+
+    const JOBS: i32 = 5_000;
+
+    /// Returns a database in which only job 1 failed, finished late, and has its user and queue.
+    fn database(dir: &tempfile::TempDir) -> Reader {
+        let path = dir.path().join("state.db");
+        let connection = sqlite::open(&path, &sqlite::STATE, "").unwrap();
+        let insert = "WITH RECURSIVE ids (id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < ?1) \
+            INSERT INTO jobs (id, name, user, queue, priority, state, tasks, submitted_at, finished_at, archived, body) \
+            SELECT id, '', iif(id = 1, 'rare', ''), iif(id = 1, 'rare', ''), 0, iif(id = 1, 'FAILED', 'COMPLETED'), 1, '', \
+                iif(id = 1, '1970-01-01T00:00:09Z', '1970-01-01T00:00:01Z'), 1, '{}' FROM ids";
+        connection.execute(insert, [JOBS]).unwrap();
+        Reader { connection, path }
+    }
+
+    #[test]
+    fn a_rare_job_is_found_without_reading_the_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let reader = database(&dir);
+        let (rare, any) = (|| Some(String::from("rare")), JobQuery::default);
+        for query in [
+            JobQuery { ids: vec![JobId(1)], ..any() },
+            JobQuery { states: vec![TaskState::Failed], ..any() },
+            JobQuery { user: rare(), ..any() },
+            JobQuery { queue: rare(), ..any() },
+        ] {
+            let sql = select_jobs(&query, !query.ids.is_empty());
+            let mut select = reader.connection.prepare(&sql).unwrap();
+            let states = if query.states.is_empty() { "[]" } else { r#"["FAILED"]"# };
+            let unset = None::<&str>;
+            let values = params![i64::MAX, "[1]", states, query.user, query.queue, unset, 9, unset];
+            let rows = select.query_map(values, |row| row.get(0)).unwrap();
+            assert_eq!(rows.collect::<Result<Vec<i64>, _>>().unwrap(), [1], "{query:?}");
+            assert!(select.get_status(StatementStatus::VmStep) < JOBS, "{query:?}");
+        }
+        assert_eq!(reader.few_finished_since(Timestamp(10_000)).unwrap(), Some(Vec::new()));
+        assert_eq!(reader.few_finished_since(Timestamp(9_000)).unwrap(), Some(vec![1]));
+        assert_eq!(reader.few_finished_since(Timestamp(1_000)).unwrap(), None);
+    }
+
+    #[test]
+    fn usage_by_owner_includes_the_rows_from_before_its_creation_once() {
+        let database = Connection::open_in_memory().unwrap();
+        let run = |sql| database.execute_batch(sql).unwrap();
+        let add = "INSERT INTO usage VALUES (0, 'ann', 'q', ?1, 1, 2, 3, 4, 5, 6, 7) \
+            ON CONFLICT DO UPDATE SET attempts = attempts + 1, cpu = cpu + 7";
+        run(include_str!("migrations/usage_1.sql"));
+        for name in ["a", "a", "b"] {
+            database.execute(add, [name]).unwrap();
+            run(include_str!("migrations/usage_by_owner.sql"));
+        }
+        let select = "SELECT attempts, asked, cpu FROM usage_by_owner";
+        let sums = database.query_row(select, [], |row| <(i64, i64, i64)>::try_from(row));
+        assert_eq!(sums.unwrap(), (3, 4, 21));
+    }
 }

@@ -37,16 +37,19 @@ pub(super) const STATE: Schema = Schema {
         USAGE_TABLE,
         include_str!("migrations/state_shares.sql"),
         include_str!("migrations/state_attempt_usage.sql"),
+        include_str!("migrations/state_history_indexes.sql"),
+        USAGE_BY_OWNER,
     ],
 };
 pub(super) const LOCAL_USAGE: Schema =
-    Schema { application_id: 0x4452_5355, versioned: &[USAGE_TABLE], additive: &[] };
+    Schema { application_id: 0x4452_5355, versioned: &[USAGE_TABLE], additive: &[USAGE_BY_OWNER] };
 pub(super) const HISTORY: Schema = Schema {
     application_id: 0x4452_4849,
     versioned: &[include_str!("migrations/history_1.sql")],
     additive: &[],
 };
 const USAGE_TABLE: &str = include_str!("migrations/usage_1.sql");
+const USAGE_BY_OWNER: &str = include_str!("migrations/usage_by_owner.sql");
 
 /// SQLite busy timeout. The controller is the only writer, so a longer wait means that a stray process holds the lock.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -277,11 +277,12 @@ fn failed_task(id: JobId, job: &Job, index: Option<u32>) -> Option<(TaskId, Targ
     Some((task, name))
 }
 
+/// Whether a finished job can match the filter.
 fn wants_finished(filter: &JobFilter) -> bool {
-    filter.finished
-        || filter.since.is_some()
-        || !filter.ids.is_empty()
-        || filter.states.iter().any(|it| it.is_final())
+    match filter.states.is_empty() {
+        true => filter.finished || filter.since.is_some() || !filter.ids.is_empty(),
+        false => filter.states.iter().any(|it| it.is_final()),
+    }
 }
 
 fn may_match(filter: &JobFilter, id: JobId, job: &Job) -> bool {
