@@ -7,7 +7,10 @@
 //! This module chooses which controllers may renew each lease, and determines when a lease has certainly expired. See
 //! `docs/decisions/0043-fast-failover.md`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -23,7 +26,8 @@ use crate::state::Command;
 pub struct Observations {
     /// The boot id of each voter's machine, or `None` if the voter has not answered this leader.
     voters: BTreeMap<u64, Option<String>>,
-    workers: BTreeMap<WorkerId, RenewalReport>,
+    /// Rarely changed, and therefore shared between copies.
+    workers: Arc<BTreeMap<WorkerId, RenewalReport>>,
     /// Which controllers have confirmed that they no longer renew a worker's run lease (permission to run jobs).
     ///
     /// The key is (worker, controller ID). The value is the lease version that the controller stopped renewing, and the latest time
@@ -67,9 +71,13 @@ impl Observations {
     }
 
     pub fn record_report(&mut self, worker: WorkerId, report: Option<RenewalReport>) {
+        if self.workers.get(&worker) == report.as_ref() {
+            return;
+        }
+        let workers = Arc::make_mut(&mut self.workers);
         match report {
-            Some(report) => self.workers.insert(worker, report),
-            None => self.workers.remove(&worker),
+            Some(report) => workers.insert(worker, report),
+            None => workers.remove(&worker),
         };
     }
 

@@ -190,7 +190,7 @@ impl Sessions {
         let mut commands = self.unreported_results(hello);
         clock.correct_end_times(&mut commands);
         let level = self.raft.read(|state| state.counters.feature_level);
-        let lease = self.raft.read(records_leases).then_some(term.leases().lease().length);
+        let lease = self.raft.read(records_leases).then_some(term.lease.length);
         let registration = hello.registration.clone().for_level(level);
         commands.push(Command::RegisterWorker(RegisterWorker { lease, ..registration }));
         let outcomes = term.propose(commands).await.map_err(|error| {
@@ -210,14 +210,13 @@ impl Sessions {
             .expect("RegisterWorker emits WorkerRegistered");
         let lost_after =
             self.raft.read(|state| state.workers.get(&worker).map(|row| row.default_lost_after()));
-        let lease = term.leases().lease();
         Ok(Welcome {
             worker,
             epoch: hello.registration.epoch,
             cluster_id,
             term: term.number,
             controllers: self.raft.members().borrow().values().cloned().collect(),
-            lease: lease.worker_part(),
+            lease: term.lease.worker_part(),
             lost_after: lost_after.unwrap_or(crate::model::Worker::STANDING_LOST_AFTER),
         })
     }
@@ -332,7 +331,7 @@ struct Session {
 impl Session {
     async fn run(mut self, mut inbound: Inbound) {
         info!("worker connected");
-        let mut applied = self.hub.raft.applied();
+        let mut wakeups = self.term.wakeups.subscribe(self.worker);
         let mut members = self.hub.raft.members();
         // The membership may have changed since the `Welcome` was built.
         members.mark_changed();
@@ -353,7 +352,7 @@ impl Session {
                 }
                 message = inbound.next() => match message {
                     Some(Ok(WorkerMessage::Report(report))) => {
-                        if !self.handle_report(&report, &mut sent).await {
+                        if self.was_revoked() || !self.handle_report(&report, &mut sent).await {
                             break;
                         }
                     }
@@ -364,7 +363,7 @@ impl Session {
                     }
                     None => break,
                 },
-                changed = applied.changed() => {
+                changed = wakeups.changed() => {
                     if changed.is_err() || self.was_revoked() || !self.send_changes(&mut sent).await {
                         break;
                     }
@@ -454,7 +453,7 @@ impl Session {
             return true;
         }
         let index = *self.hub.raft.applied().borrow();
-        let lease = self.term.leases().lease();
+        let lease = self.term.lease;
         let members = self.hub.raft.members().borrow().clone();
         let read = self.hub.raft.read(|state| {
             let version = state.assignment_version(self.worker);

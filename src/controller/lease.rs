@@ -43,7 +43,8 @@ pub struct Leases {
     /// Latest GPU usage reported by each worker.
     usage: BTreeMap<WorkerId, Arc<[GpuUsage]>>,
     gpu_trouble: BTreeMap<WorkerId, String>,
-    isolation: BTreeMap<WorkerId, Isolation>,
+    /// Rarely changed, and therefore shared between the snapshots of the leases.
+    isolation: Arc<BTreeMap<WorkerId, Isolation>>,
     /// The measured VRAM use of each GPU, as input for the scheduler. It is rounded, so that small changes do not trigger
     /// rescheduling.
     vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
@@ -106,7 +107,7 @@ impl Leases {
             unhealthy: BTreeMap::new(),
             usage: BTreeMap::new(),
             gpu_trouble: BTreeMap::new(),
-            isolation: BTreeMap::new(),
+            isolation: Arc::default(),
             vram: Arc::default(),
         }
     }
@@ -160,8 +161,8 @@ impl Leases {
 
     /// Records which resource limits `worker` enforces on its jobs.
     pub fn record_isolation(&mut self, worker: WorkerId, isolation: Option<&Isolation>) {
-        if self.isolation.get(&worker) != isolation {
-            self.isolation.extend(isolation.map(|it| (worker, it.clone())));
+        if let Some(isolation) = isolation.filter(|it| self.isolation.get(&worker) != Some(it)) {
+            Arc::make_mut(&mut self.isolation).insert(worker, isolation.clone());
         }
     }
 

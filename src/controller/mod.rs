@@ -55,6 +55,7 @@ mod upgrade;
 mod usage;
 mod utilization;
 mod views;
+mod wakeups;
 mod watchdog;
 
 #[cfg(test)]

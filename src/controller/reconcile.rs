@@ -21,7 +21,7 @@ const EXPIRED_PER_ROUND: usize = 512;
 pub struct Limits {
     /// Maximum number of tasks to place on workers in one scheduling round.
     pub placements: usize,
-    /// Finished jobs kept in memory; older ones are read from the store.
+    /// Finished jobs kept in memory, to within 1 %; older ones are read from the store.
     pub finished_jobs: usize,
 }
 
@@ -314,9 +314,11 @@ pub fn renewal_grant(worker: &Worker, members: &BTreeMap<u64, String>) -> Renewa
     RenewalGrant { version: worker.renewers.version, controllers }
 }
 
+/// Proposes to move the finished jobs beyond `keep` out of memory. Waits until they exceed 1 % of `keep`, so that one command
+/// covers many jobs.
 fn retire_jobs(state: &State, keep: usize, commands: &mut Vec<Command>) {
     let excess = state.finished_count().saturating_sub(keep);
-    if excess > 0 {
+    if excess > keep / 100 {
         let jobs = state.finished().take(excess).map(|(_, job)| job).collect();
         commands.push(Command::RetireJobs { jobs });
     }
@@ -378,6 +380,18 @@ mod tests {
         run(&mut world, &["level 9"]);
         world.apply(command(&world).unwrap()).unwrap();
         assert_eq!(command(&world), None);
+    }
+
+    #[test]
+    fn finished_jobs_leave_memory_in_batches() {
+        let mut world = World::default();
+        let mut retired = Vec::new();
+        for job in 1..=102 {
+            run(&mut world, &["job one", &format!("cancel {job}")]);
+            retire_jobs(&world.state, 100, &mut retired);
+        }
+        let jobs = [1, 2].map(crate::model::JobId).into_iter().collect();
+        assert_eq!(retired, [Command::RetireJobs { jobs }]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use crate::controller::{
     failover::Observations,
     lease::{Lease, Leases},
     spans,
+    wakeups::Wakeups,
 };
 use crate::model::{Millis, Timestamp, WorkerId};
 use crate::raft::{Fence, Raft, Steady};
@@ -27,7 +28,9 @@ pub struct Term {
     fence: Fence,
     /// A monotonic clock, so that a jump in wall-clock time cannot expire a worker's lease.
     clock: Steady,
+    pub lease: Lease,
     leases: Mutex<Arc<Leases>>,
+    pub wakeups: Wakeups,
     rounds: AtomicU64,
     /// Cancelled when this controller stops leading.
     pub ended: CancellationToken,
@@ -56,7 +59,19 @@ impl Term {
         ended: CancellationToken,
     ) -> Self {
         let leases = Mutex::new(Arc::new(Leases::new(lease, clock.now())));
-        Term { number, raft, fence, clock, leases, rounds: AtomicU64::new(0), ended }
+        let (wakeups, rounds) = (raft.read(Wakeups::new), AtomicU64::new(0));
+        Term { number, raft, fence, clock, lease, leases, wakeups, rounds, ended }
+    }
+
+    /// After each applied log entry, wakes the worker sessions that the entry concerns. Runs until the term ends.
+    pub async fn wake_sessions(self: Arc<Self>) {
+        let mut applied = self.raft.applied();
+        loop {
+            self.raft.read(|state| self.wakeups.wake(state));
+            if !matches!(self.ended.run_until_cancelled(applied.changed()).await, Some(Ok(()))) {
+                return;
+            }
+        }
     }
 
     /// Proposes `commands` to Raft and returns their outcomes. They can enter the log only during this leadership term, never
@@ -75,8 +90,7 @@ impl Term {
     pub fn renew(&self, worker: WorkerId) -> bool {
         let now = self.clock.now();
         self.change_leases(|leases| {
-            self.refresh_quorum(leases);
-            let may_act = leases.may_act(now);
+            let may_act = self.has_quorum(leases, now);
             if may_act {
                 leases.renew(worker, now);
             }
@@ -114,7 +128,8 @@ impl Term {
     /// Whether a quorum acknowledged this leader recently enough for it to send assignments to workers.
     pub fn may_act(&self) -> bool {
         let now = self.clock.now();
-        !self.ended.is_cancelled() && self.leases_now().may_act(now)
+        let has_quorum = |leases: &mut Leases| self.has_quorum(leases, now);
+        !self.ended.is_cancelled() && self.change_leases(has_quorum)
     }
 
     pub fn count_round(&self) {
@@ -127,7 +142,8 @@ impl Term {
     }
 
     /// Returns a snapshot of the worker leases. Returning a lock guard could deadlock, because some callers lock the cluster
-    /// state before the leases and others after.
+    /// state before the leases and others after. The first change while a snapshot exists copies the leases of all workers, so
+    /// worker sessions take no snapshots.
     pub fn leases(&self) -> Arc<Leases> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -143,6 +159,15 @@ impl Term {
     fn change_leases<T>(&self, change: impl FnOnce(&mut Leases) -> T) -> T {
         let mut leases = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
         change(Arc::make_mut(&mut leases))
+    }
+
+    /// Whether a quorum acknowledged this leader recently enough for it to act. Asks Raft only if the stored acknowledgement is too
+    /// old.
+    fn has_quorum(&self, leases: &mut Leases, now: Timestamp) -> bool {
+        if !leases.may_act(now) {
+            self.refresh_quorum(leases);
+        }
+        leases.may_act(now)
     }
 
     fn refresh_quorum(&self, leases: &mut Leases) {
