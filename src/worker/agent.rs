@@ -63,9 +63,9 @@ struct Agent {
 /// Maximum number of status reports that the leader has not yet acknowledged. At this limit, the worker collects further changes
 /// for its next report.
 const MAX_UNACKED: usize = 2;
-/// Minimum interval between status reports to the leader while tasks are queued on this worker. The delay batches many results into
+/// Interval between status reports to the leader while enough tasks are queued on this worker. The delay batches many results into
 /// one report, and so into one Raft write. The worker does not idle meanwhile, because it starts the queued tasks.
-const BATCH_DELAY: Duration = Duration::from_millis(40);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Number of heartbeats that the worker sends per lease. The lease is the time without contact after which the worker counts as
 /// unreachable; the leader announces it at registration.
 const REPORTS_PER_LEASE: u32 = 8;
@@ -240,7 +240,7 @@ impl Agent {
         loop {
             let runner = &mut self.runner;
             let may_report = runner.attempts.needs_report && unacked.len() < MAX_UNACKED;
-            let is_busy = runner.attempts.waiting().any(|assignment| assignment.prefetched);
+            let is_busy = runner.attempts.can_batch_results();
             let next_report = if is_busy { reported_at + BATCH_DELAY } else { reported_at };
             if may_report && Instant::now() >= next_report {
                 number += 1;

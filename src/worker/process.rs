@@ -94,7 +94,7 @@ impl Process {
     }
 
     fn has_in_masks(self, signal: Signal, masks: &[&str]) -> bool {
-        let status = fs::read_to_string(self.proc_dir().join("status")).unwrap_or_default();
+        let status = read_kernel_file(&self.proc_dir().join("status")).unwrap_or_default();
         let is_set = |kind: &str| {
             let mask = status.lines().find_map(|line| line.strip_prefix(kind)).map(str::trim);
             let mask = mask.and_then(|mask| u64::from_str_radix(mask, 16).ok());
@@ -144,6 +144,14 @@ impl Stat {
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         pids.filter_map(Stat::read).collect()
     }
+}
+
+/// Reads a small text file of `/proc` or `/sys`. Such files report no size, so `fs::read_to_string` would need up to ten reads.
+pub(super) fn read_kernel_file(path: &Path) -> io::Result<String> {
+    let mut text = String::with_capacity(8 << 10);
+    // `take` avoids the system calls with which a `File` determines its size.
+    File::open(path)?.take(u64::MAX).read_to_string(&mut text)?;
+    Ok(text)
 }
 
 /// Returns the live descendants of the given processes, excluding those processes themselves.

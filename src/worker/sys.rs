@@ -4,6 +4,7 @@
 use std::{
     ffi::{CStr, CString},
     io, mem,
+    ops::RangeInclusive,
     os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd},
     os::unix::net::UnixStream,
     ptr,
@@ -151,15 +152,28 @@ pub fn exec(program: &CStr, argv: &[CString], env: &[CString]) -> io::Error {
 /// Closes all file descriptors numbered `first` or higher. Call it only in a newly forked or started process, where no Rust value
 /// that is still in use owns one of them.
 pub fn close_from(first: RawFd) {
+    close_range(first..=RawFd::MAX);
+}
+
+/// Like [`close_from`], but leaves `keep` open.
+pub fn close_from_except(first: RawFd, keep: BorrowedFd<'_>) {
+    close_range(first..=keep.as_raw_fd() - 1);
+    close_range(first.max(keep.as_raw_fd() + 1)..=RawFd::MAX);
+}
+
+fn close_range(range: RangeInclusive<RawFd>) {
+    if range.is_empty() {
+        return;
+    }
     // SAFETY: closing descriptors touches no memory, and the caller guarantees that nothing owns them.
-    let closed = unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) };
+    let closed = unsafe { libc::syscall(libc::SYS_close_range, *range.start(), *range.end(), 0) };
     if closed == 0 {
         return;
     }
     let open = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let numbers: Vec<RawFd> =
         open.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    for number in numbers.into_iter().filter(|number| *number >= first) {
+    for number in numbers.into_iter().filter(|number| range.contains(number)) {
         // SAFETY: the caller guarantees that nothing owns the descriptor. If it is already closed, the call returns EBADF.
         unsafe { libc::close(number) };
     }

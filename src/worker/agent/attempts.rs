@@ -21,6 +21,8 @@ pub struct Attempts {
     assignments: Vec<Assignment>,
     /// Whether the list of attempts assigned to this worker was received since the worker last connected to the leader.
     is_current: bool,
+    /// Number of attempts that have finished since the last status report.
+    unreported: usize,
     tails: TailLimiter,
 }
 
@@ -107,6 +109,16 @@ impl Attempts {
     /// Returns the attempts that the leader has assigned to this worker and that the worker has not yet begun.
     pub fn waiting(&self) -> impl Iterator<Item = &Assignment> {
         self.assignments.iter().filter(|it| !self.entries.contains_key(&it.attempt))
+    }
+
+    /// Whether the next status report can wait for more results, because the worker will not run out of work meanwhile. That is so
+    /// while more tasks are queued here than have finished since the last report.
+    pub fn can_batch_results(&self) -> bool {
+        self.waiting().filter(|assignment| assignment.prefetched).nth(self.unreported).is_some()
+    }
+
+    pub fn mark_reported(&mut self) {
+        (self.needs_report, self.unreported) = (false, 0);
     }
 
     /// Returns the unfinished attempts and their resources.
@@ -217,6 +229,11 @@ impl Attempts {
         self.entries.entry(attempt).and_modify(|it| (it.running, it.shim) = (true, Some(shim)));
     }
 
+    /// Whether the worker has learned that the attempt's job has started.
+    pub fn is_running(&self, attempt: AttemptId) -> bool {
+        self.entries.get(&attempt).is_some_and(|entry| entry.running)
+    }
+
     /// Whether the attempt is in this worker's table and is not already being stopped.
     pub fn can_stop(&self, attempt: AttemptId) -> bool {
         self.entries.get(&attempt).is_some_and(|entry| !entry.stopping)
@@ -230,6 +247,7 @@ impl Attempts {
         if let Some(entry) = self.entries.get_mut(&attempt) {
             self.tails.apply(&mut outcome, BootTime::now());
             entry.outcome = Some(outcome);
+            self.unreported += 1;
             self.needs_report = true;
         }
     }
@@ -258,7 +276,27 @@ impl Entry {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use crate::rpc::tests::samples;
+
+    #[test]
+    fn results_are_batched_until_half_of_the_queue_has_finished() {
+        let queued =
+            |index| Assignment { prefetched: true, ..samples::order(index, Arc::default()) };
+        let assignments: Vec<_> = (0..4).map(queued).collect();
+        let mut attempts = Attempts::default();
+        attempts.assign(assignments.clone());
+        let mut finish = |index: usize| {
+            attempts.insert_downloading(&assignments[index]);
+            attempts.finish(assignments[index].attempt, outcome_now(EndReason::Success, ""));
+            attempts.can_batch_results()
+        };
+        assert_eq!([finish(0), finish(1)], [true, false]);
+        attempts.mark_reported();
+        assert!(attempts.can_batch_results());
+    }
 
     #[test]
     fn an_incomplete_record_is_reported_under_the_current_epoch() {

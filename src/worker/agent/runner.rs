@@ -170,7 +170,7 @@ impl Runner {
 
     /// Builds the worker's next status report for the leader, and marks the current state as reported.
     pub fn take_report(&mut self, number: u64, reported: &mut ReportedGpus) -> Report {
-        self.attempts.needs_report = false;
+        self.attempts.mark_reported();
         let snapshot = self.offered_gpus();
         Report {
             number,
@@ -267,6 +267,10 @@ impl Runner {
             }
             Event::Ended { attempt, exit } => {
                 self.metrics.on_exit(attempt, &exit);
+                // A short attempt reports no start, so its end is the proof that this worker can start jobs.
+                if matches!(exit.ended, Ended::Exit(_)) && !self.attempts.is_running(attempt) {
+                    self.health = Health::default();
+                }
                 if let Ended::WorkerFailed { message } = &exit.ended {
                     self.health.start_failed(attempt, message);
                     self.builder.docker.recheck();

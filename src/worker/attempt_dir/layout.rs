@@ -21,6 +21,7 @@ use crate::worker::{orphans, process::Process};
 
 const OUTPUT: &str = "output";
 const TIME_LIMIT: &str = "time_limit.json";
+const PRIOR_CPU_TIME: &str = "prior_cpu_time.json";
 const PROBE_BYTES: usize = 1 << 18;
 /// Time allowed for a job's supervising process (shim) to create `shim.json` in a new attempt's directory, which normally takes
 /// milliseconds. If the file is still missing after that, it may have been deleted, so the worker searches `/proc` for the job.
@@ -368,6 +369,15 @@ impl AttemptDir {
     /// Reads the attempt's updated time limit. Returns `None` if the limit was never updated, and `Some(None)` if it was removed.
     pub(crate) fn time_limit(&self) -> Option<Option<Millis>> {
         read_complete(&self.path.join(TIME_LIMIT))
+    }
+
+    /// Records the CPU time of the earlier attempts of a reused shim, which the kernel includes in that of the shim's children.
+    pub(crate) fn write_prior_cpu_time(&self, time: Millis) -> io::Result<()> {
+        self.write_record(PRIOR_CPU_TIME, &time)
+    }
+
+    pub(crate) fn prior_cpu_time(&self) -> Millis {
+        self.read_record(PRIOR_CPU_TIME).unwrap_or(Millis(0))
     }
 
     /// Writes how the attempt ended to `exit.json`, and syncs it to disk. A temporary file is renamed into place before the sync,

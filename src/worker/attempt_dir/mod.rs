@@ -15,6 +15,7 @@
 //!                           that belong in intent.json and exit.json
 //!     intent.json           by the agent, before it signals the shim: the stop reason and grace period
 //!     time_limit.json       by the agent, at any time: a time limit that replaces the one in launch.json
+//!     prior_cpu_time.json   by a reused shim: the CPU time of its earlier attempts
 //!     files/                by the agent: the submitted files, used as the working directory
 //!     output                by the shim: the job's stdout and stderr; output-3 for rank 3 of a distributed job
 //!     checkpoints/          by the agent: the default directory of `--checkpoint-sync`

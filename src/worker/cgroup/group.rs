@@ -49,10 +49,9 @@ pub enum Kind {
 pub enum CgroupHandle {
     /// The open files of a v2 cgroup: its directory, used to start a new process inside it, and its `cgroup.procs`, used to move a
     /// running process into it.
-    Unified {
-        directory: File,
-        processes: File,
-    },
+    Unified { directory: File, processes: File },
+    /// The open `tasks` file of a v1 cgroup. A thread that moves only itself avoids the machine-wide lock, and so the pause of several
+    /// milliseconds, that `cgroup.procs` needs. Older kernels take the lock for both files.
     Other(File),
 }
 
@@ -105,13 +104,16 @@ impl Group {
     /// # Errors
     /// The cgroup does not exist, or this process may not add processes to it.
     pub fn open(&self) -> io::Result<CgroupHandle> {
-        let processes = OpenOptions::new().write(true).open(self.path.join("cgroup.procs"));
-        let processes = processes.map_err(|error| self.with_path(&error))?;
+        let open = |name: &str| {
+            let file = OpenOptions::new().write(true).open(self.path.join(name));
+            file.map_err(|error| self.with_path(&error))
+        };
         Ok(match self.kind {
             Kind::Unified => {
+                let processes = open("cgroup.procs")?;
                 CgroupHandle::Unified { directory: File::open(&self.path)?, processes }
             }
-            Kind::Freezer | Kind::Limits => CgroupHandle::Other(processes),
+            Kind::Freezer | Kind::Limits => CgroupHandle::Other(open("tasks")?),
         })
     }
 
@@ -182,7 +184,7 @@ impl CgroupHandle {
         }
     }
 
-    /// Moves the calling process into the cgroup.
+    /// Moves the calling process, which must have only one thread, into the cgroup.
     ///
     /// # Errors
     /// The kernel rejects the move.
@@ -210,6 +212,10 @@ fn children(group: &Path) -> Vec<PathBuf> {
 /// # Errors
 /// The cgroup still contains a process.
 pub fn remove(group: &Path) -> io::Result<()> {
+    // Most cgroups have no children, and listing a cgroup's files is slow.
+    if fs::remove_dir(group).is_ok() {
+        return Ok(());
+    }
     for group in children(group) {
         remove(&group)?;
     }

@@ -1,6 +1,6 @@
 //! The launcher is a small, single-threaded process that forks a supervising process (shim) for each attempt. A fork takes about
 //! 0.1 ms, whereas an exec of the whole program takes several. The launcher outlives the worker daemon (agent), and shims outlive
-//! the launcher.
+//! the launcher. The shim of a very short array task is [reused](pool) for a later task of that array.
 //!
 //! The protocol is line-based. The reply to `start 12.0.1` is `12.0.1 PID` or `12.0.1 error ERRNO`. After an upgrade, `retire`
 //! makes the launcher exit once its shims have exited. `start-with-secrets` is like `start`, and comes with the descriptor of a
@@ -8,6 +8,7 @@
 
 pub(super) mod client;
 pub(super) mod descriptors;
+pub(super) mod pool;
 
 use std::{
     collections::VecDeque,
@@ -28,9 +29,10 @@ use std::{
 
 use rustix::{
     fs::Mode,
-    process::{WaitOptions, chdir, getuid, setsid, umask, wait},
+    process::{Pid, WaitOptions, chdir, getuid, setsid, umask, wait},
 };
 
+use self::pool::{Membership, Pool};
 use crate::{
     model::AttemptId,
     telemetry::print_stderr,
@@ -154,6 +156,7 @@ impl Zygote {
         let mut replies = BufWriter::new(stream);
         writeln!(replies, "{}", self.build)?;
         let mut line = String::new();
+        let mut pool = Pool::default();
         loop {
             if requests.buffer().is_empty() {
                 replies.flush()?;
@@ -165,13 +168,17 @@ impl Zygote {
             match line.trim_end().split_once(' ') {
                 Some(("start", attempt)) => {
                     let attempt = attempt.parse().map_err(io::Error::other)?;
-                    self.fork_shim(&mut replies, attempt, None)?;
+                    let shim = match pool.dispatch(attempt) {
+                        Some(idle) => Ok(idle),
+                        None => self.fork_into_pool(attempt, &mut pool),
+                    };
+                    reply(&mut replies, attempt, shim)?;
                 }
                 Some(("start-with-secrets", attempt)) => {
                     let attempt = attempt.parse().map_err(io::Error::other)?;
                     let secrets = requests.get_mut().descriptors.pop_front();
                     let secrets = secrets.ok_or(io::ErrorKind::InvalidData)?;
-                    self.fork_shim(&mut replies, attempt, Some(secrets))?;
+                    reply(&mut replies, attempt, self.fork_shim(attempt, Some(secrets), None))?;
                 }
                 None if line == "retire\n" => return Ok(Disconnect::Retired),
                 _ => {
@@ -183,24 +190,27 @@ impl Zygote {
         }
     }
 
-    fn fork_shim(
-        &self,
-        replies: &mut impl Write,
-        attempt: AttemptId,
-        secrets: Option<OwnedFd>,
-    ) -> io::Result<()> {
-        match self.proof.fork() {
-            Ok(Fork::Child) => self.become_shim(attempt, secrets),
-            Ok(Fork::Parent(pid)) => writeln!(replies, "{attempt} {}", pid.as_raw_nonzero()),
-            Err(error) => {
-                writeln!(replies, "{attempt} error {}", error.raw_os_error().unwrap_or(0))
-            }
+    /// Forks a shim for an attempt without secrets, and adds the shim to `pool` if it may be reused.
+    fn fork_into_pool(&self, attempt: AttemptId, pool: &mut Pool) -> io::Result<Pid> {
+        let (socket, membership) = pool.connect(attempt).unzip();
+        let pid = self.fork_shim(attempt, None, membership)?;
+        if let Some(socket) = socket {
+            pool.insert(attempt.task.job, pid, socket);
         }
+        Ok(pid)
     }
 
-    fn become_shim(&self, attempt: AttemptId, secrets: Option<OwnedFd>) -> ! {
-        match shim::run_with_secrets(&self.proof, DataDir::at("."), attempt, &self.boot_id, secrets)
-        {
+    fn fork_shim(
+        &self,
+        attempt: AttemptId,
+        secrets: Option<OwnedFd>,
+        membership: Option<Membership>,
+    ) -> io::Result<Pid> {
+        if let Fork::Parent(pid) = self.proof.fork()? {
+            return Ok(pid);
+        }
+        let data = DataDir::at(".");
+        match shim::serve(&self.proof, data, attempt, &self.boot_id, secrets, membership) {
             Ok(()) => sys::exit_now(0),
             Err(error) => {
                 print_stderr(format_args!(
@@ -214,6 +224,13 @@ impl Zygote {
     /// Whether the socket file still belongs to this launcher, and has not been replaced or deleted.
     fn is_reachable(&self) -> bool {
         socket_address().is_ok_and(|address| address == self.address)
+    }
+}
+
+fn reply(replies: &mut impl Write, attempt: AttemptId, shim: io::Result<Pid>) -> io::Result<()> {
+    match shim {
+        Ok(pid) => writeln!(replies, "{attempt} {}", pid.as_raw_nonzero()),
+        Err(error) => writeln!(replies, "{attempt} error {}", error.raw_os_error().unwrap_or(0)),
     }
 }
 

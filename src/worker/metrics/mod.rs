@@ -147,7 +147,7 @@ impl Entries {
             let work = spawn_blocking(move || {
                 entries.find_containers();
                 let before = thread_cpu_time();
-                entries.sample();
+                entries.sample(&dir);
                 let worked = thread_cpu_time().saturating_sub(before);
                 entries.save(&dir);
                 worked
@@ -165,14 +165,16 @@ impl Entries {
         }
     }
 
-    fn sample(&self) {
+    fn sample(&self, dir: &DataDir) {
         let roots = self.running(|entry| Some((entry.root?, entry.container.is_some())));
         if roots.is_empty() {
             return;
         }
         let all = Stat::read_all();
         for (attempt, (root, is_container)) in roots {
-            if let Some(usage) = processes::measure(&all, root, is_container) {
+            if let Some(mut usage) = processes::measure(&all, root, is_container) {
+                let prior = dir.attempt(attempt).prior_cpu_time();
+                usage.cpu_time = Millis(usage.cpu_time.0.saturating_sub(prior.0));
                 self.update(attempt, |entry| entry.recording.add_processes(BootTime::now(), usage));
             }
         }

@@ -12,6 +12,7 @@ mod members;
 mod oom_kills;
 pub mod output;
 pub(super) mod pipe;
+mod reuse;
 pub(super) mod script;
 mod shutdown;
 mod start;
@@ -25,7 +26,7 @@ use std::{
     fs::File,
     io,
     os::{
-        fd::{AsFd, OwnedFd},
+        fd::{AsFd, BorrowedFd, OwnedFd},
         unix::net::UnixDatagram,
     },
     time::Duration,
@@ -43,6 +44,7 @@ use self::{
     members::Members,
     oom_kills::OomKills,
     output::CHECK_INTERVAL,
+    reuse::{ANNOUNCE_DELAY, Reuse},
     start::StartError,
     stop::{Escalation, StopStep},
 };
@@ -59,6 +61,7 @@ use crate::{
         clock::{BootTime, wall_clock},
         contact,
         driver::secrets::{self, SecretEnv},
+        launcher::pool::Membership,
         orphans,
         process::Process,
         symptom::{Finding, Symptom},
@@ -108,6 +111,8 @@ struct Shim {
     boot_id: String,
     launch: Launch,
     members: Members,
+    /// The attempt's open `shim.json`, until the shim has announced the job's start.
+    unannounced: Option<File>,
     exec: ExecListener,
     steps: StepListener,
     /// The in-memory file from which the Docker client reads secrets.
@@ -143,40 +148,62 @@ pub fn run(
     attempt: AttemptId,
     boot_id: &str,
 ) -> io::Result<()> {
-    run_with_secrets(proof, data, attempt, boot_id, None)
+    serve(proof, data, attempt, boot_id, None, None)
 }
 
-/// Like [`run`], for a job that may have secrets, given as the descriptor of a [`SecretEnv`].
-pub(super) fn run_with_secrets(
+/// Like [`run`], for a job that may have secrets, given as the descriptor of a [`SecretEnv`]. With a `membership` in the launcher's
+/// pool, the shim may afterwards supervise further tasks of the same job.
+pub(super) fn serve(
     proof: &SingleThreaded,
     data: DataDir,
     attempt: AttemptId,
     boot_id: &str,
     secrets: Option<OwnedFd>,
+    membership: Option<Membership>,
 ) -> io::Result<()> {
     let secrets = secrets.map(SecretEnv::read).transpose()?.unwrap_or_default();
-    detach()?;
-    let dir = data.attempt(attempt);
-    let launch = dir.prepared()?.launch;
+    detach(membership.as_ref().map(AsFd::as_fd))?;
     let claim = Claim { boot_id: boot_id.to_owned(), shim: Some(Process::current()?) };
-    let Some(record) = dir.claim(&claim)? else { return Ok(()) };
+    let mut reuse = Reuse::new(membership);
+    run_attempt(proof, &data, attempt, &claim, secrets, &mut reuse)?;
+    while let Some(next) = reuse.next_attempt() {
+        run_attempt(proof, &data, next, &claim, Variables::new(), &mut reuse)
+            .map_err(|error| io::Error::other(format!("while reused for {next}: {error}")))?;
+    }
+    Ok(())
+}
+
+fn run_attempt(
+    proof: &SingleThreaded,
+    data: &DataDir,
+    attempt: AttemptId,
+    claim: &Claim,
+    secrets: Variables,
+    reuse: &mut Reuse,
+) -> io::Result<()> {
+    let (dir, boot_id) = (data.attempt(attempt), claim.boot_id.as_str());
+    let launch = dir.prepared()?.launch;
+    let Some(record) = dir.claim(claim)? else { return Ok(()) };
+    if !reuse::is_simple(&launch) {
+        reuse.disable();
+    }
 
     let began = BootTime::now();
-    let cancellation = |got_signal| cancellation(&data, &dir, &launch, boot_id, began, got_signal);
+    let cancellation = |got_signal| cancellation(data, &dir, &launch, boot_id, began, got_signal);
     let started = match hook::prolog(proof, &dir, &launch, cancellation) {
-        Ok(()) => {
-            Shim::start(proof, &data, &dir, launch, secrets, boot_id).map_err(StartError::into_exit)
-        }
+        Ok(()) => Shim::start(proof, data, &dir, launch, secrets, boot_id, record)
+            .map_err(StartError::into_exit),
         Err(error) => Err(error.into_exit()),
     };
     match started {
-        Ok(shim) => shim.supervise(proof, record),
+        Ok(shim) => shim.supervise(proof, reuse),
         Err(mut exit) => {
+            reuse.disable();
             // Run the epilog even after a failed start, to undo the prolog's setup.
             let prepared = dir.prepared().ok();
             exit.epilog = prepared.and_then(|it| hook::epilog(proof, &dir, &it.launch, &exit));
             dir.write_exit(&exit)?;
-            notify_agent(&data, attempt);
+            notify_agent(data, attempt);
             Ok(())
         }
     }
@@ -205,15 +232,18 @@ fn cancellation(
     Some(Stopped { cause, by: "the shim".to_owned() })
 }
 
-/// Drops the signal settings, file descriptors and process group that the shim inherited from its parent. Avoids `setsid`: with
-/// kernel autogroups, a new session creates a scheduling group, which takes many milliseconds under load and dominates the start
-/// time.
-fn detach() -> io::Result<()> {
+/// Drops the signal settings, file descriptors (except `keep`) and process group that the shim inherited from its parent. Avoids
+/// `setsid`: with kernel autogroups, a new session creates a scheduling group, which takes many milliseconds under load and
+/// dominates the start time.
+fn detach(keep: Option<BorrowedFd<'_>>) -> io::Result<()> {
     sys::block_signals();
     for signal in LAUNCHER_IGNORES {
         sys::reset_signal(signal);
     }
-    sys::close_from(3);
+    match keep {
+        Some(keep) => sys::close_from_except(3, keep),
+        None => sys::close_from(3),
+    }
     setpgid(None, None)?;
     set_child_subreaper(Some(getpid()))?;
     Ok(set_name(NAME)?)
@@ -237,6 +267,7 @@ impl Shim {
         mut launch: Launch,
         secrets: Variables,
         boot_id: &str,
+        record: File,
     ) -> Result<Shim, StartError> {
         let (started, started_at) = (BootTime::now(), wall_clock());
         let masker = Masker::new(secrets.values().map(String::as_bytes));
@@ -254,7 +285,8 @@ impl Shim {
             boot_id: boot_id.to_owned(),
             launch,
             members,
-            exec: ExecListener::bind(dir),
+            unannounced: Some(record),
+            exec: ExecListener::default(),
             steps,
             _env_file: env_file,
             exits_seen: 0,
@@ -275,12 +307,10 @@ impl Shim {
         })
     }
 
-    fn supervise(mut self, proof: &SingleThreaded, mut record: File) -> io::Result<()> {
-        for process in self.members.processes() {
-            write_line(&mut record, &process)?;
+    fn supervise(mut self, proof: &SingleThreaded, reuse: &mut Reuse) -> io::Result<()> {
+        if !reuse.is_possible() {
+            self.announce(reuse)?;
         }
-        drop(record);
-        notify_agent(&self.data, self.launch.attempt);
         // The agent could not signal this shim about a stop request that was written before `shim.json` existed.
         self.apply_intent(None);
         loop {
@@ -290,13 +320,19 @@ impl Shim {
             self.members.copy_output();
             if !has_children {
                 let deadline = self.shutdown_deadline();
-                if deadline.is_some() && shutdown::system_is_stopping() {
-                    self.blame_shutdown();
+                if deadline.is_some() {
+                    self.announce(reuse)?;
+                    if shutdown::system_is_stopping() {
+                        self.blame_shutdown();
+                    }
                 }
                 // The container goes first: a restart of Docker is only noticed while its daemon is down.
                 let tree = self.remove_container();
                 self.await_shutdown_signal(deadline);
-                return self.finish(proof, tree);
+                return self.finish(proof, tree, reuse);
+            }
+            if self.announce_at().is_some_and(|at| now >= at) {
+                self.announce(reuse)?;
             }
             self.check_contact(now);
             if !self.freezer.is_frozen() {
@@ -306,7 +342,7 @@ impl Shim {
             }
             self.oom_kills.forget_old(now);
             if self.escalate(now) == Some(StopStep::GiveUp) {
-                return self.finish(proof, Tree::Unkillable(pids_alive()));
+                return self.finish(proof, Tree::Unkillable(pids_alive()), reuse);
             }
             // The standby process ignores the stop signal, so that the steps on its node get the whole grace period.
             if self.launch.is_standby() && self.members.signalled && tree::alive().len() == 1 {
@@ -314,6 +350,30 @@ impl Shim {
             }
             self.wait_for_signal(self.next_timeout(CHECK_INTERVAL));
         }
+    }
+
+    /// Records the job's pids in `shim.json`, begins to accept `drigs exec` requests, and tells the agent that the job has started.
+    /// The shim cannot be reused afterwards. Does nothing if called again.
+    fn announce(&mut self, reuse: &mut Reuse) -> io::Result<()> {
+        let Some(mut record) = self.unannounced.take() else { return Ok(()) };
+        reuse.disable();
+        if !reuse.prior_cpu.is_zero() {
+            // Without the record, only the job's reported CPU time is too high.
+            let _ = self.dir.write_prior_cpu_time(to_millis(reuse.prior_cpu));
+        }
+        self.exec = ExecListener::bind(&self.dir);
+        if self.exit.is_some() {
+            self.exec.close();
+        }
+        for process in self.members.processes() {
+            write_line(&mut record, &process)?;
+        }
+        notify_agent(&self.data, self.launch.attempt);
+        Ok(())
+    }
+
+    fn announce_at(&self) -> Option<BootTime> {
+        self.unannounced.as_ref().map(|_| self.started + ANNOUNCE_DELAY)
     }
 
     /// Copies the job's output to its log until a signal or a `drigs exec` request arrives or `timeout` has passed. Then handles
@@ -488,7 +548,7 @@ impl Shim {
         }
     }
 
-    fn finish(mut self, proof: &SingleThreaded, tree: Tree) -> io::Result<()> {
+    fn finish(mut self, proof: &SingleThreaded, tree: Tree, reuse: &mut Reuse) -> io::Result<()> {
         if self.exit.is_none() {
             self.exit = Some(self.new_exit(Ended::Stuck));
         }
@@ -507,6 +567,12 @@ impl Shim {
             exit.tail = self.members.tail(&exit.ended).map(Box::new);
         }
         let written = self.write_final_exit(tree)?;
+        // The agent writes a stop request, and then signals the shim unless it finds a final exit record. The shim works in the
+        // opposite order, so it sees the request for any signal that may still arrive.
+        if reuse.is_possible() && (self.escalation.is_some() || self.dir.intent().is_some()) {
+            reuse.disable();
+        }
+        reuse.prior_cpu += self.usage.cpu;
         // Notify before syncing: the attempt's resources are already free, and the record is not needed once the controllers have
         // committed the result.
         notify_agent(&self.data, self.launch.attempt);
@@ -533,7 +599,7 @@ impl Shim {
 
     fn publish_exit(&mut self, tree: Tree) -> io::Result<Unsynced> {
         let exit = self.exit.as_mut().expect("the result is set before it is published");
-        exit.cpu_time = Millis(u64::try_from(self.usage.cpu.as_millis()).unwrap_or(u64::MAX));
+        exit.cpu_time = to_millis(self.usage.cpu);
         exit.max_rss_bytes = self.usage.max_rss_bytes;
         exit.tree = tree;
         self.dir.publish_exit(exit)
@@ -711,9 +777,17 @@ impl Shim {
             [self.notice_at(), self.time_limit_at(), self.contact_lost_at(), self.stalled_at()];
         let step = self.escalation.as_ref().map(Escalation::due);
         let limits = limits.into_iter().flatten().filter(|_| !self.freezer.is_frozen());
-        let next = limits.chain(step).map(|at| at.since(now).to_duration()).min();
+        let next = limits
+            .chain(step)
+            .chain(self.announce_at())
+            .map(|at| at.since(now).to_duration())
+            .min();
         next.map_or(max, |next| next.min(max))
     }
+}
+
+fn to_millis(duration: Duration) -> Millis {
+    Millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 fn pids_alive() -> Vec<i32> {

@@ -1,11 +1,9 @@
 //! Detects kills by the kernel's OOM killer.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
-use crate::{model::Millis, worker::clock::BootTime};
+use crate::model::Millis;
+use crate::worker::{clock::BootTime, process::read_kernel_file};
 
 /// Tracks the OOM kill counter from the start of a job.
 #[derive(Clone, Debug)]
@@ -32,8 +30,8 @@ impl OomKills {
     /// Starts watching for OOM kills. Uses the kernel's kill counter for the job's `cgroups`, or the machine-wide counter if they
     /// have none.
     pub fn watch<'a>(cgroups: impl IntoIterator<Item = &'a Path>, now: BootTime) -> OomKills {
-        let source = source(cgroups);
-        let before = source.as_ref().and_then(Source::count).unwrap_or(0);
+        let (source, before) = source(cgroups).unzip();
+        let before = before.unwrap_or(0);
         OomKills { source, before, recent: before, next_poll: now + FORGET_AFTER }
     }
 
@@ -58,24 +56,26 @@ impl OomKills {
     }
 }
 
-/// Finds a file with an `oom_kill N` line: in cgroup v2, in cgroup v1, or else `/proc/vmstat`.
-fn source<'a>(cgroups: impl IntoIterator<Item = &'a Path>) -> Option<Source> {
+/// Finds a file with an `oom_kill N` line: in cgroup v2, in cgroup v1, or else `/proc/vmstat`. Also returns N.
+fn source<'a>(cgroups: impl IntoIterator<Item = &'a Path>) -> Option<(Source, u64)> {
     let own = ["memory.events", "memory.oom_control"];
     let own = cgroups.into_iter().flat_map(|dir| own.map(|name| dir.join(name)));
     let sources = own.map(|file| Source { file, is_own: true });
     let machine = Source { file: PathBuf::from("/proc/vmstat"), is_own: false };
-    sources.chain([machine]).find(|source| source.count().is_some())
+    sources.chain([machine]).find_map(|source| source.count().map(|count| (source, count)))
 }
 
 impl Source {
     fn count(&self) -> Option<u64> {
-        let text = fs::read_to_string(&self.file).ok()?;
+        let text = read_kernel_file(&self.file).ok()?;
         text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

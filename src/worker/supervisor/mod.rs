@@ -123,8 +123,12 @@ impl Supervisor {
         launches: Vec<(Launch, Option<SecretEnv>)>,
     ) -> Result<(), Error> {
         let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
-        let command = blocking(move || Ok(prepare(&dir, &boot_id, launches))).await?;
-        self.command(command).await
+        let commands = self.commands.clone();
+        // The blocking thread sends the command itself, so that the start does not wait for this task to be woken.
+        let start = move || {
+            commands.blocking_send(prepare(&dir, &boot_id, launches)).map_err(|_| shut_down())
+        };
+        Ok(blocking(start).await?)
     }
 
     /// Checks that the data directory is writable and has space for new attempts.
@@ -185,8 +189,11 @@ impl Supervisor {
 }
 
 async fn send(commands: &mpsc::Sender<Command>, command: Command) -> Result<(), Error> {
-    let sent = commands.send(command).await;
-    sent.map_err(|_| Error::Io(io::Error::other("the worker's process supervisor has shut down")))
+    commands.send(command).await.map_err(|_| Error::Io(shut_down()))
+}
+
+fn shut_down() -> io::Error {
+    io::Error::other("the worker's process supervisor has shut down")
 }
 
 impl Events {

@@ -33,6 +33,7 @@ const MAX_SESSIONS: usize = 64;
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(15);
 const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+#[derive(Default)]
 pub struct ExecListener {
     socket: Option<UnixListener>,
     sessions: Vec<Process>,

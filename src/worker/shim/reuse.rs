@@ -1,0 +1,66 @@
+//! Decides whether a shim (supervising process) may supervise another task of its array after the current one.
+//!
+//! The agent signals and measures a shim by its pid, so the pid must never stand for two attempts at once. A shim is therefore
+//! reused only if it has not announced its attempt's start to the agent, and was not asked to stop the attempt.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use crate::{
+    model::{AttemptId, Millis},
+    worker::{
+        attempt_dir::Launch,
+        launcher::pool::Membership,
+        sys::{self, Reaped},
+    },
+};
+
+/// How long a shim that may be reused waits before it announces its attempt's start. An attempt that ends sooner reports only its
+/// end.
+pub const ANNOUNCE_DELAY: Millis = Millis(20);
+
+/// The state that a shim keeps from one attempt to the next.
+#[derive(Debug)]
+pub struct Reuse {
+    /// `None` if the shim exits after its current attempt.
+    membership: Option<Membership>,
+    /// The CPU time of the shim's earlier attempts.
+    pub prior_cpu: Duration,
+}
+
+impl Reuse {
+    pub fn new(membership: Option<Membership>) -> Reuse {
+        Reuse { membership, prior_cpu: Duration::ZERO }
+    }
+
+    pub fn is_possible(&self) -> bool {
+        self.membership.is_some()
+    }
+
+    /// Makes the shim exit after its current attempt.
+    pub fn disable(&mut self) {
+        self.membership = None;
+    }
+
+    /// Waits for the shim's next attempt. Returns `None` if the shim should exit, which includes the case that a child process or a
+    /// signal is left over from the previous attempt.
+    pub fn next_attempt(&mut self) -> Option<AttemptId> {
+        let membership = self.membership.as_mut()?;
+        let mut pending = std::iter::from_fn(|| sys::wait_signal(Duration::ZERO));
+        let is_clean = matches!(sys::reap(), Reaped::NoChildren)
+            && pending.all(|signal| signal == Signal::CHILD.as_raw());
+        is_clean.then(|| membership.next_attempt())?
+    }
+}
+
+/// Whether an attempt is a single native process without GPUs or helper processes. Other attempts announce their start at once.
+pub fn is_simple(launch: &Launch) -> bool {
+    launch.ranks.is_empty()
+        && launch.held.gpus.is_empty()
+        && launch.container.is_none()
+        && launch.steps.is_none()
+        && launch.stdio.is_none()
+        && launch.hooks.prolog.is_none()
+        && launch.hooks.epilog.is_none()
+}
