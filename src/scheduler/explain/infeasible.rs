@@ -34,6 +34,11 @@ pub fn beyond_quota(state: &State, user: &UserName, spec: &JobSpec) -> Option<St
 
 pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) -> Option<String> {
     let nodes = class.nodes();
+    // Every submission is checked, so the common case stops at the first suitable worker.
+    let needs_any_worker = nodes == 1 && class.requirements.required.is_empty();
+    if needs_any_worker && state.workers.values().any(|it| class.could_run_on(it)) {
+        return None;
+    }
     let suitable: Vec<&Worker> =
         state.workers.values().filter(|it| class.could_run_on(it)).collect();
     let is_missing = |name: &&WorkerName| !suitable.iter().any(|it| it.name == **name);
