@@ -1,14 +1,14 @@
 //! The scheduler's cache of all workers, updated incrementally from the state's change feed.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock},
 };
 
 use crate::{
-    model::{Gpu, WorkerId, topology::Topology},
+    model::{GpuUuid, WorkerId, topology::Topology},
     scheduler::{
-        View,
+        MeasuredVram, View,
         capacity::{Allocation, Capacity, Resources, allocations},
         class::{NETWORK, RACK},
         rings::Rings,
@@ -37,6 +37,8 @@ pub(super) struct Fleet {
     round_start: BTreeMap<Slot, Capacity>,
     /// The workers' connectivity, health and measured VRAM at the last refresh, kept to detect which workers changed.
     last_view: View,
+    /// The workers that have each GPU. Built when measured VRAM changes, and dropped when a worker's configuration does.
+    gpu_hosts: Option<BTreeMap<GpuUuid, Vec<WorkerId>>>,
     rings: BTreeMap<Topology, Arc<Rings>>,
     /// Whether the scheduler must compare networks and racks when it chooses the workers for a multi-node job. If false, it takes
     /// the first workers that fit.
@@ -150,22 +152,30 @@ impl Fleet {
             self.reload(state, view, self.nodes[slot].capacity.id, Change::Capacity);
         }
         let last = &self.last_view;
-        if last.in_touch == view.in_touch && last.unwell == view.unwell && last.vram == view.vram {
+        let same_workers = last.in_touch == view.in_touch && last.unwell == view.unwell;
+        if same_workers && Arc::ptr_eq(&last.vram, &view.vram) {
             return;
         }
-        let mut stale = &last.in_touch ^ &view.in_touch;
-        let flipped = |id: &&WorkerId| last.unwell.contains_key(id) != view.unwell.contains_key(id);
-        stale.extend(last.unwell.keys().chain(view.unwell.keys()).filter(flipped));
-        if last.vram != view.vram {
-            let differs = |gpu: &Gpu| last.vram.get(&gpu.uuid) != view.vram.get(&gpu.uuid);
-            let workers = state.workers.iter();
-            let changed = workers.filter(|(_, worker)| worker.gpus.iter().any(differs));
-            stale.extend(changed.map(|(id, _)| *id));
+        let mut stale = BTreeSet::new();
+        if !same_workers {
+            stale = &last.in_touch ^ &view.in_touch;
+            let flipped =
+                |id: &&WorkerId| last.unwell.contains_key(id) != view.unwell.contains_key(id);
+            stale.extend(last.unwell.keys().chain(view.unwell.keys()).filter(flipped));
+        }
+        if !Arc::ptr_eq(&last.vram, &view.vram) {
+            for gpu in changed_gpus(&last.vram, &view.vram) {
+                let hosts = self.gpu_hosts.get_or_insert_with(|| gpu_hosts(state));
+                stale.extend(hosts.get(gpu).into_iter().flatten());
+            }
         }
         for id in stale {
             self.reload(state, view, id, Change::Capacity);
         }
-        self.save_view(view);
+        match same_workers {
+            true => self.last_view.vram = view.vram.clone(),
+            false => self.save_view(view),
+        }
     }
 
     /// Saves the workers' connectivity, health and measured VRAM, so that the next refresh can detect changes.
@@ -175,6 +185,9 @@ impl Fleet {
 
     /// Reloads one worker from the state. `change` says which part of the worker's data was modified.
     pub fn reload(&mut self, state: &State, view: &View, id: WorkerId, change: Change) {
+        if change == Change::Config {
+            self.gpu_hosts = None;
+        }
         let slot = self.slot(id);
         let Some(capacity) = Capacity::new(state, view, id) else {
             if let Some(slot) = slot {
@@ -224,4 +237,32 @@ impl Fleet {
     fn rings_of(&mut self, topology: &Topology) -> Arc<Rings> {
         self.rings.entry(topology.clone()).or_insert_with(|| Arc::new(Rings::new(topology))).clone()
     }
+}
+
+/// Returns the GPUs whose measurement differs between the two maps, or is in only one of them. Reads each map once.
+fn changed_gpus<'a>(
+    old: &'a BTreeMap<GpuUuid, MeasuredVram>,
+    new: &'a BTreeMap<GpuUuid, MeasuredVram>,
+) -> Vec<&'a GpuUuid> {
+    let mut changed = Vec::new();
+    let mut old = old.iter().peekable();
+    for (gpu, vram) in new {
+        // Equality is tested first because it is much faster than ordering when the maps share their keys.
+        while let Some((removed, _)) = old.next_if(|(other, _)| *other != gpu && *other < gpu) {
+            changed.push(removed);
+        }
+        if old.next_if(|(other, _)| *other == gpu).is_none_or(|(_, before)| before != vram) {
+            changed.push(gpu);
+        }
+    }
+    changed.extend(old.map(|(removed, _)| removed));
+    changed
+}
+
+fn gpu_hosts(state: &State) -> BTreeMap<GpuUuid, Vec<WorkerId>> {
+    let mut hosts: BTreeMap<GpuUuid, Vec<WorkerId>> = BTreeMap::new();
+    for (id, worker) in state.workers.iter() {
+        worker.gpus.iter().for_each(|gpu| hosts.entry(gpu.uuid.clone()).or_default().push(*id));
+    }
+    hosts
 }
