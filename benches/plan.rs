@@ -6,7 +6,7 @@ use divan::{Bencher, black_box, counter::ItemsCount};
 use drigs::{
     model::{
         Array, AttemptId, Backend, Bytes, EndReason, Ending, Epoch, Gpu, GpuHealth, GpuUuid,
-        IndexSet, JobId, JobSpec, MilliCpus, Placement, Timestamp, WorkerId,
+        IndexSet, JobId, JobSpec, MilliCpus, Millis, Placement, Timestamp, WorkerId,
     },
     scheduler::{Planner, View, explain},
     state::{Command, RegisterWorker, State, SubmitJob},
@@ -106,6 +106,21 @@ fn plan_10000_jobs_on_30_full_workers(bencher: Bencher, classes: u64) {
 }
 
 #[divan::bench]
+fn plan_10000_jobs_with_distinct_time_limits_on_30_full_workers(bencher: Bencher) {
+    let mut state = full(0, 1);
+    for seconds in 1..=10_000 {
+        submit(
+            &mut state,
+            JobSpec { time_limit: Some(Millis::from_secs(seconds)), ..job(1, 1024) },
+        );
+    }
+    let view = view(&state);
+    let mut planner = Planner::default();
+    assert!(planner.plan(&state, &view, 1000).placements.is_empty());
+    bencher.bench_local(|| planner.plan(black_box(&state), &view, 1000));
+}
+
+#[divan::bench]
 fn plan_an_array_of_a_million_on_30_full_workers(bencher: Bencher) {
     let mut state = full(0, 1);
     submit(&mut state, array(1_000_000));
@@ -177,8 +192,20 @@ fn one_job_ends_and_another_of_10000_takes_its_place(bencher: Bencher, workers: 
     });
 }
 
+/// Measures `explain` as a leader runs it, with the planner that the leader's loop keeps up to date.
 #[divan::bench]
 fn explain_the_last_of_10000_jobs(bencher: Bencher) {
+    let state = full(10_000, 30);
+    let view = view(&state);
+    let last = JobId(state.counters.jobs_submitted);
+    let mut planner = Planner::default();
+    planner.plan(&state, &view, 1000);
+    bencher.bench_local(|| explain(&mut planner, black_box(&state), &view, last, None));
+}
+
+/// Includes indexing all waiting jobs, which a new leader does once.
+#[divan::bench]
+fn explain_the_last_of_10000_jobs_with_a_new_planner(bencher: Bencher) {
     let state = full(10_000, 30);
     let view = view(&state);
     let last = JobId(state.counters.jobs_submitted);

@@ -55,6 +55,8 @@ pub(super) struct Resources {
 #[derive(Clone, Debug)]
 pub(super) struct Allocation {
     pub attempt: AttemptId,
+    /// Number of workers that the attempt was placed on.
+    pub nodes: usize,
     pub queue: QueueName,
     pub user: UserName,
     pub resources: Resources,
@@ -127,12 +129,21 @@ impl Capacity {
 
     /// Whether a job's per-node resource request fits on this worker now.
     pub fn fits(&self, request: &NodeRequest, eligible: GpuSet) -> bool {
-        let wanted = request.gpus.count as usize;
-        request.cpus <= self.cpus
+        self.first_fit(request, eligible).is_some()
+    }
+
+    /// Returns the first usable GPUs, as many as the request needs, or `None` if the request does not fit on this worker now.
+    pub fn first_fit(&self, request: &NodeRequest, eligible: GpuSet) -> Option<GpuSet> {
+        let fits_host = request.cpus <= self.cpus
             && request.memory <= self.memory
             && (!request.exclusive || self.cpus == self.total_cpus)
-            && (!request.all_memory || self.memory == self.total_memory)
-            && (wanted == 0 || self.usable(request, eligible).len() >= wanted)
+            && (!request.all_memory || self.memory == self.total_memory);
+        if !fits_host {
+            return None;
+        }
+        let wanted = request.gpus.count as usize;
+        let usable = eligible.iter().filter(|index| self.gpus[*index].can_allocate(request));
+        Some(usable.take(wanted).collect()).filter(|gpus: &GpuSet| gpus.len() == wanted)
     }
 
     pub fn fits_idle(&self, request: &Request, eligible: GpuSet) -> bool {
@@ -140,6 +151,12 @@ impl Capacity {
         request.cpus <= self.total_cpus
             && request.memory <= self.total_memory
             && healthy >= request.gpus.count as usize
+    }
+
+    /// Resets the free resources to those of another copy of the same worker's capacity.
+    pub fn copy_free_from(&mut self, other: &Capacity) {
+        (self.cpus, self.memory) = (other.cpus, other.memory);
+        self.gpus.copy_from_slice(&other.gpus);
     }
 
     pub fn allocate(&mut self, resources: &Resources) {
@@ -195,7 +212,12 @@ impl GpuCapacity {
     }
 
     /// Whether this GPU, or a share of it, can be allocated to the request now. The caller checks that the GPU model matches.
+    #[inline]
     pub fn can_allocate(&self, request: &Request) -> bool {
+        // On a busy cluster, this is the common case.
+        if self.free == Bytes(0) {
+            return false;
+        }
         // The driver's reservation is ignored for a job that is alone on the GPU. A request for the card's full size would
         // otherwise wait forever.
         let alone = self.free + self.reserved;
@@ -205,9 +227,7 @@ impl GpuCapacity {
                 let needed = declared.min(self.total);
                 (needed - alone).0 <= needed.0 / 100 * Self::SHORTFALL_PERCENT
             }
-            (None, Some(declared)) => {
-                !self.is_allocated() && self.free.0 > 0 && declared <= self.free
-            }
+            (None, Some(declared)) => !self.is_allocated() && declared <= self.free,
             (None, None) => self.is_idle(),
         }
     }
@@ -287,6 +307,7 @@ pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
         let job = state.jobs.get(&attempt_id.task.job)?;
         Some(Allocation {
             attempt: attempt_id,
+            nodes: attempt.parts.len(),
             queue: job.spec.queue.clone(),
             user: job.user.clone(),
             resources: Resources::from_slice(&part.slice, worker),

@@ -13,10 +13,10 @@ use super::{
     fleet::{Fleet, Slot},
     hosts::{ClassCache, Hosts},
     ledger::{Amounts, Ledger, gpu_quotas},
-    order::SortKey,
+    order::{Position, SortKey},
     placement::Scorer,
     runtime_estimator::RuntimeEstimator,
-    subqueue::{Position, Subqueue, Subqueues},
+    subqueue::{GroupId, Subqueue, Subqueues},
     time_window::TimeWindow,
 };
 use crate::{
@@ -28,6 +28,8 @@ pub(super) struct Context<'a> {
     pub state: &'a State,
     pub view: &'a View,
     pub budget: usize,
+    /// Whether the round may skip the subqueues to which a blocker applies. Only tests turn this off, to compare the decisions.
+    pub skips_subqueues: bool,
     pub subqueues: &'a Subqueues,
     pub fleet: &'a mut Fleet,
     pub classes: &'a mut ClassCache,
@@ -64,21 +66,21 @@ impl<'a> Context<'a> {
         Some(Candidate { id, job: self.state.jobs.get(&id)?, position, subqueue, avoid: None })
     }
 
-    pub fn sort_key(&self, subqueue: &Subqueue, position: Position) -> SortKey {
-        let (queue, user) = self.subqueues.owner(subqueue.owner);
+    pub fn sort_key(&self, group @ (owner, _): GroupId, position: Position) -> SortKey {
+        let (queue, user) = self.subqueues.owner(owner);
         let row = self.state.queues.get(queue);
         let shares = match &self.ledger {
             Some(ledger) if self.state.policy().order == QueueOrder::Drf => {
                 let weight = row.map_or(1, |row| row.weight);
                 let by_queue = ledger.dominant_share(ledger.queue_usage(queue), weight);
                 let weight = self.state.rules().users.get(user).map_or(1, |rule| rule.weight);
-                (by_queue, ledger.dominant_share(ledger.owner_usage(subqueue.owner), weight))
+                (by_queue, ledger.dominant_share(ledger.owner_usage(owner), weight))
             }
             Some(_) | None => {
                 self.recent_usage.as_ref().map_or((0, 0), |it| it.weighted_shares(queue, user))
             }
         };
-        let over_guarantee = !self.fits_guarantee(subqueue);
+        let over_guarantee = !self.fits_guarantee(group);
         let queue_priority = Reverse(row.map_or(0, |row| row.priority));
         SortKey { over_guarantee, queue_priority, shares, position }
     }
@@ -86,7 +88,7 @@ impl<'a> Context<'a> {
     /// Returns a waiting job's sort key in the scheduling order, ignoring fair share. The scheduler compares this key with those of
     /// preempted jobs: a job that sorts after a preempted job may not take the resources that the preemption frees.
     pub fn priority_key(&self, candidate: &Candidate) -> SortKey {
-        SortKey { shares: (0, 0), ..self.sort_key(&candidate.subqueue, candidate.position) }
+        SortKey { shares: (0, 0), ..self.sort_key(candidate.subqueue.group(), candidate.position) }
     }
 
     /// Whether the policy orders jobs by their expected remaining GPU time instead of by priority.
@@ -100,10 +102,10 @@ impl<'a> Context<'a> {
 
     /// Whether one more task from this group of waiting jobs would keep their queue within the number of GPUs guaranteed to it.
     /// False for jobs that need no GPU.
-    pub fn fits_guarantee(&self, subqueue: &Subqueue) -> bool {
+    pub fn fits_guarantee(&self, (owner, class): GroupId) -> bool {
         let Some(ledger) = &self.ledger else { return false };
-        let (queue, _) = self.subqueues.owner(subqueue.owner);
-        let gpus = self.classes.class(subqueue.class).total_gpus();
+        let (queue, _) = self.subqueues.owner(owner);
+        let gpus = self.classes.class(class).total_gpus();
         let guaranteed = self.state.queues.get(queue).map_or(0, |row| row.guaranteed_gpus);
         gpus > 0 && ledger.queue_usage(queue).gpus + gpus <= u64::from(guaranteed)
     }

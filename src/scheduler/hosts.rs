@@ -19,8 +19,7 @@ use crate::{
     state::State,
 };
 
-/// Maximum number of job classes (sets of jobs with identical requirements) whose worker rankings are cached. Above this, the
-/// cache is cleared and rebuilt on demand.
+/// Number of job classes (sets of jobs with identical requirements) above which the cache is rebuilt to drop the unused ones.
 const MAX_CLASSES: usize = 4096;
 
 /// Caches a ranking of suitable workers for each job class. A job class is a set of jobs with identical requirements.
@@ -75,8 +74,14 @@ impl ClassCache {
         self.0.values_mut().for_each(|hosts| hosts.cursor = None);
     }
 
-    pub fn is_full(&self) -> bool {
-        self.0.len() > MAX_CLASSES
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether the cache should be rebuilt. `in_use` is its size after the last rebuild. A rebuild keeps the classes of all waiting
+    /// jobs, so the cache must have doubled since; otherwise a queue with many classes would cause a rebuild in every round.
+    pub fn is_full(&self, in_use: usize) -> bool {
+        self.len() > MAX_CLASSES.max(2 * in_use)
     }
 }
 

@@ -1,9 +1,10 @@
 //! Decides which task starts where, and explains why other tasks wait. The scheduler only reads the state; `State::apply` validates
 //! every placement again.
 //!
-//! Waiting jobs with identical needs are grouped (`subqueue`). The scheduling policy selects the next job (`order`) and its worker
-//! (`placement`). A [`Planner`] caches the waiting jobs and the workers' scores between rounds, so the cost of a round depends on
-//! what changed. Resources are reserved for the first job that does not fit, so that it does not starve (`backfill`).
+//! Waiting jobs with identical needs are grouped (`subqueue`, `group`). The scheduling policy selects the next job (`order`,
+//! `traversal`) and its worker (`placement`). A [`Planner`] caches the waiting jobs and the workers' scores between rounds, so the
+//! cost of a round depends on what changed. Resources are reserved for the first job that does not fit, so that it does not starve
+//! (`backfill`).
 
 mod backfill;
 mod capacity;
@@ -14,6 +15,7 @@ mod fair_share;
 mod fleet;
 mod fragmentation;
 mod gang;
+mod group;
 mod hosts;
 mod ledger;
 mod order;
@@ -28,6 +30,7 @@ mod round;
 mod runtime_estimator;
 mod subqueue;
 mod time_window;
+mod traversal;
 
 pub use self::explain::{beyond_quota, explain, infeasible};
 pub use self::fair_share::standings;

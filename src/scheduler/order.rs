@@ -13,6 +13,10 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank(i64);
 
+/// A job's place in line among the waiting jobs of its queue and user: its sort value under the scheduling policy, then its id to
+/// break ties. The smallest is scheduled first.
+pub(super) type Position = (Rank, JobId);
+
 /// The key that orders waiting jobs across all queues. The smallest key is scheduled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SortKey {
@@ -22,7 +26,7 @@ pub(super) struct SortKey {
     /// The dominant shares (largest fraction held of any cluster resource) of the job's queue and of its user in that queue. The
     /// `drf` order uses current allocations, and `fair-share` uses recent usage. Both values are zero under other orders.
     pub shares: (u64, u64),
-    pub position: (Rank, JobId),
+    pub position: Position,
 }
 
 /// A job's urgency under shortest-job-first scheduling, used to decide whether one job should preempt another. It is the reciprocal

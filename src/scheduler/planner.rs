@@ -14,9 +14,10 @@ use crate::{
         ledger::Ledger,
         placement::Scorer,
         reason::Reasons,
-        round::{self, Waits},
+        round,
         runtime_estimator::RuntimeEstimator,
         subqueue::Subqueues,
+        traversal::Waits,
     },
     state::{Bookmark, State, Touched},
 };
@@ -30,6 +31,8 @@ pub struct Planner {
     subqueues: Subqueues,
     pub(super) fleet: Fleet,
     classes: ClassCache,
+    /// Number of cached job classes after the last rebuild.
+    classes_in_use: usize,
     /// Allocated resources per queue and user. Present only with fair sharing, quotas or guarantees.
     ledger: Option<Ledger>,
     /// Estimates of the jobs' remaining run times. Present only if the policy orders jobs by remaining GPU time.
@@ -47,16 +50,33 @@ const EXPLAIN_BUDGET: usize = 10_000;
 impl Planner {
     /// Runs one scheduling round, which makes at most `budget` placements.
     pub fn plan(&mut self, state: &State, view: &View, budget: usize) -> Plan {
-        self.round(state, view, budget).0
+        self.round(state, view, budget, true).0
+    }
+
+    /// Like [`Self::plan`], but tries the first job of every subqueue, even if an earlier job has shown that it cannot start.
+    #[cfg(test)]
+    pub(super) fn plan_without_skipping(
+        &mut self,
+        state: &State,
+        view: &View,
+        budget: usize,
+    ) -> Plan {
+        self.round(state, view, budget, false).0
     }
 
     /// Finds out why each job is waiting, by running a scheduling round and discarding its placements.
     pub fn reasons<'a>(&'a mut self, state: &'a State, view: &'a View) -> Reasons<'a> {
-        let (plan, waits) = self.round(state, view, EXPLAIN_BUDGET);
+        let (plan, waits) = self.round(state, view, EXPLAIN_BUDGET, true);
         Reasons { state, view, subqueues: &self.subqueues, reserved: plan.reserved, waits }
     }
 
-    fn round(&mut self, state: &State, view: &View, budget: usize) -> (Plan, Waits) {
+    fn round(
+        &mut self,
+        state: &State,
+        view: &View,
+        budget: usize,
+        skips_subqueues: bool,
+    ) -> (Plan, Waits) {
         self.refresh(state, view);
         let limited = |queue: &Queue| queue.max_gpus.is_some() || queue.guaranteed_gpus > 0;
         let limited = state.queues.values().any(limited) || !state.rules().users.is_empty();
@@ -74,6 +94,7 @@ impl Planner {
             state,
             view,
             budget,
+            skips_subqueues,
             subqueues: &self.subqueues,
             fleet: &mut self.fleet,
             classes: &mut self.classes,
@@ -104,7 +125,9 @@ impl Planner {
     fn refresh(&mut self, state: &State, view: &View) {
         let touched = self.bookmark.as_ref().and_then(|bookmark| state.touched_since(bookmark));
         let is_stale = self.estimator.as_ref().is_some_and(|estimator| estimator.is_stale(state));
-        let is_valid = self.policy == state.policy() && !is_stale && !self.classes.is_full();
+        let is_valid = self.policy == state.policy()
+            && !is_stale
+            && !self.classes.is_full(self.classes_in_use);
         let touched: Option<Vec<Touched>> = touched.filter(|_| is_valid).map(Iterator::collect);
         self.bookmark = Some(state.bookmark());
         let Some(mut touched) = touched else { return self.rebuild(state, view) };
@@ -142,6 +165,7 @@ impl Planner {
             self.fleet.reload(state, view, *id, Change::Config);
         }
         state.pending().for_each(|id| self.reload_job(state, view, id));
+        self.classes_in_use = self.classes.len();
     }
 
     fn reload_job(&mut self, state: &State, view: &View, id: JobId) {

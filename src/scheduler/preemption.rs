@@ -8,10 +8,10 @@
 //! are preempted if that clearly raises the expected rate of job completions.
 
 use std::{
-    cell::{Cell, OnceCell},
+    cell::{Cell, OnceCell, RefCell},
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    ops::Bound,
+    rc::Rc,
 };
 
 use super::{
@@ -22,8 +22,8 @@ use super::{
     fleet::Slot,
     gang::{Requests, part_requests, spread_gpus},
     hosts::Hosts,
-    order::{SortKey, Utility, rank, rank_by_service},
-    subqueue::{Position, Subqueue},
+    order::{Position, SortKey, Utility, rank, rank_by_service},
+    subqueue::Subqueue,
 };
 use crate::{
     model::{
@@ -69,6 +69,9 @@ pub(super) struct Preemptions {
     /// The lowest priority of any preemptible job, as (queue priority, job priority). A waiting job whose priority is not higher
     /// cannot preempt on priority, so the scheduler can skip that search.
     min_priority: OnceCell<Option<(u32, u32)>>,
+    /// Under the shortest-job-first orders, the possible victims on each worker that a search has examined. Their costs are the
+    /// same for every waiting job, so the round computes them once. Attempts that it has preempted since are still listed.
+    victims: RefCell<BTreeMap<Slot, Rc<[Victim]>>>,
 }
 
 /// A search for running attempts to preempt so that one waiting job can start.
@@ -83,13 +86,29 @@ struct Search<'a> {
 type Selection = (Requests, BTreeSet<AttemptId>);
 type Capacities = BTreeMap<Slot, Capacity>;
 
+/// An attempt that may be preempted, with the resources that it holds on one worker.
+#[derive(Clone, Copy)]
+struct Victim {
+    attempt: AttemptId,
+    /// The cost of preempting the attempt. For a multi-node attempt, this is only this worker's part of the cost.
+    cost: Utility,
+    /// Number of workers that the attempt was placed on.
+    nodes: usize,
+    resources: Resources,
+}
+
+/// A waiting job that could use the capacity that a preemption frees.
+struct Beneficiary<'a> {
+    class: ClassId,
+    hosts: &'a Hosts,
+    utility: Utility,
+}
+
 /// The attempts that must be preempted for a job to fit on one worker.
 struct VictimSet {
     cost: Utility,
     slot: Slot,
-    /// The attempts to preempt on this worker, each with the cost of preempting it. For a multi-node attempt, only this worker's
-    /// part of the cost is included.
-    victims: Vec<(AttemptId, Utility)>,
+    victims: Vec<Victim>,
 }
 
 impl Preemptions {
@@ -124,8 +143,7 @@ impl Preemptions {
         // With `srsf` and `las`, a failed search applies to the whole class, whose later jobs have less utility.
         let class = candidate.subqueue.class;
         let scope = (class, (!cx.uses_utility()).then_some(candidate.subqueue));
-        let is_disabled = cx.state.policy().preemptions == 0;
-        if is_disabled || self.no_victims.contains(&scope) || !self.may_preempt(cx, candidate.job) {
+        if self.no_victims.contains(&scope) || !self.may_preempt(cx, candidate.job) {
             return false;
         }
         let search = Search { cx, preemptions: self, candidate, hosts: cx.classes.hosts(class) };
@@ -144,14 +162,28 @@ impl Preemptions {
 
     /// Whether a preemption search is worth running: some running job might be preemptible by this one, or an attempt is already
     /// stopping. This check is cheap and usually false.
-    fn may_preempt(&self, cx: &Context, job: &Job) -> bool {
-        let lowest = || cx.state.preemptible_jobs().map(|job| priority(cx.state, job)).min();
+    pub fn may_preempt(&self, cx: &Context, job: &Job) -> bool {
         let has_victims = |lowest| {
             cx.uses_utility()
                 || lowest < priority(cx.state, job)
                 || cx.state.queues.get(&job.spec.queue).is_some_and(|it| it.guaranteed_gpus > 0)
         };
-        !cx.stopping.is_empty() || self.min_priority.get_or_init(lowest).is_some_and(has_victims)
+        self.may_preempt_any(cx)
+            && (!cx.stopping.is_empty() || self.min_priority(cx).is_some_and(has_victims))
+    }
+
+    /// Whether a preemption search could be worth running for a job with a high enough priority.
+    pub fn may_preempt_any(&self, cx: &Context) -> bool {
+        cx.state.policy().preemptions > 0
+            && (!cx.stopping.is_empty() || self.min_priority(cx).is_some())
+    }
+
+    fn min_priority(&self, cx: &Context) -> Option<(u32, u32)> {
+        *self.min_priority.get_or_init(|| {
+            let mut priorities = cx.state.preemptible_jobs().map(|job| priority(cx.state, job));
+            // The shortest-job-first orders ignore priorities, so any preemptible job will do.
+            if cx.uses_utility() { priorities.next() } else { priorities.min() }
+        })
     }
 }
 
@@ -190,11 +222,11 @@ impl Search<'_> {
             hosts.class.required_first(cx.state, &mut sets, |set| id_of(&set.slot))?;
             sets.truncate(nodes);
         }
-        let followers = if cx.uses_utility() { self.followers() } else { Vec::new() };
-        let gains =
-            sets.windows(nodes).take(MAX_VICTIM_SETS).map(|it| (self.gain(it, &followers), it));
+        let needs_utility = cx.uses_utility() && sets.len() >= nodes;
+        let jobs = if needs_utility { self.beneficiaries() } else { Vec::new() };
+        let gains = sets.windows(nodes).take(MAX_VICTIM_SETS).map(|it| (self.gain(it, &jobs), it));
         let (gain, sets) = gains.reduce(|best, next| if next.0 > best.0 { next } else { best })?;
-        let victims = sets.iter().flat_map(|set| &set.victims).map(|victim| victim.0);
+        let victims = sets.iter().flat_map(|set| &set.victims).map(|victim| victim.attempt);
         let requests = sets.iter().map(|set| (set.slot, request.clone()));
         (gain > 0.0).then(|| (requests.collect(), victims.collect()))
     }
@@ -216,25 +248,46 @@ impl Search<'_> {
     /// attempts in order of preemption cost until there is room. Then spares any that are not needed, costliest first.
     fn victim_set(&self, slot: Slot) -> Option<VictimSet> {
         let (request, eligible) = (&self.hosts.class.request, self.gpus(slot));
-        let victims = self.allocations(slot).filter_map(|held| Some((self.cost(held)?, held)));
-        let mut victims: Vec<_> = victims.collect();
-        victims.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.attempt.cmp(&b.1.attempt)));
+        let victims = self.victims(slot);
+        let mut victims = victims.iter().filter(|it| !self.cx.stopping.contains(&it.attempt));
         let mut capacity = self.future_capacity(slot);
-        let mut stopped = 0;
+        let mut stopped = Vec::new();
         while !capacity.fits(request, eligible) {
-            capacity.release(&victims.get(stopped)?.1.resources);
-            stopped += 1;
+            let victim = victims.next()?;
+            capacity.release(&victim.resources);
+            stopped.push(*victim);
         }
-        let mut needed = Vec::new();
-        for (cost, held) in victims[..stopped].iter().rev() {
-            let mut without = capacity.clone();
-            without.allocate(&held.resources);
-            match without.fits(request, eligible) {
-                true => capacity = without,
-                false => needed.push((held.attempt, *cost)),
+        stopped.reverse();
+        // Reusing this copy saves an allocation for each victim.
+        let mut spared = capacity.clone();
+        stopped.retain(|victim| {
+            spared.copy_free_from(&capacity);
+            spared.allocate(&victim.resources);
+            let is_needed = !spared.fits(request, eligible);
+            if !is_needed {
+                std::mem::swap(&mut capacity, &mut spared);
             }
+            is_needed
+        });
+        Some(VictimSet { cost: stopped.iter().map(|it| it.cost).sum(), slot, victims: stopped })
+    }
+
+    /// Returns the attempts on a worker that the waiting job may preempt, cheapest first. Some may already be stopping.
+    fn victims(&self, slot: Slot) -> Rc<[Victim]> {
+        let find = || {
+            let victims = self.allocations(slot).filter_map(|held| {
+                let Allocation { attempt, nodes, resources, .. } = *held;
+                Some(Victim { attempt, cost: self.cost(held)?, nodes, resources })
+            });
+            let mut victims: Vec<_> = victims.collect();
+            victims
+                .sort_unstable_by(|a, b| a.cost.total_cmp(&b.cost).then(a.attempt.cmp(&b.attempt)));
+            Rc::from(victims)
+        };
+        match self.cx.uses_utility() {
+            true => self.preemptions.victims.borrow_mut().entry(slot).or_insert_with(find).clone(),
+            false => find(),
         }
-        Some(VictimSet { cost: needed.iter().map(|(_, cost)| cost).sum(), slot, victims: needed })
     }
 
     /// Chooses workers for a `--nodes any` job, whose GPUs can be spread over any number of nodes. Resources of stopping attempts
@@ -318,7 +371,8 @@ impl Search<'_> {
         let other = state.jobs.get(&held.attempt.task.job)?;
         let task = state.tasks.get(&held.attempt.task)?;
         let attempt = task.attempt()?;
-        if !is_preemptible(state, other, held.attempt.task) || cx.stopping.contains(&held.attempt) {
+        if !may_be_preempted(state, other, task.preemptions) || cx.stopping.contains(&held.attempt)
+        {
             return None;
         }
         let ran = attempt.started_at.map_or(Millis(0), |at| now.since(at));
@@ -345,65 +399,105 @@ impl Search<'_> {
         let is_lower = priority(state, other) < priority(state, job)
             && requeued_key(cx, held.attempt)
                 .is_some_and(|it| cx.priority_key(self.candidate) < it);
-        let reclaims = is_borrowed && cx.fits_guarantee(&self.candidate.subqueue);
+        let reclaims = is_borrowed && cx.fits_guarantee(self.candidate.subqueue.group());
         let is_allowed = (is_lower && !is_protected) || reclaims;
         // The cost is the work lost since the attempt started.
         is_allowed.then_some((ran.0 + 1) as Utility * (held.resources.gpus.len() + 1) as Utility)
     }
 
-    /// Returns the next few waiting jobs in scheduling order, which could use capacity left over from a preemption.
-    fn followers(&self) -> Vec<(Subqueue, Position)> {
-        let mut next = Vec::new();
-        for (subqueue, jobs) in self.cx.subqueues.iter() {
-            let later = jobs.range((Bound::Excluded(self.candidate.position), Bound::Unbounded));
-            let keys = later.take(LOOKAHEAD).map(|it| self.cx.sort_key(&subqueue, *it));
-            next.extend(keys.map(|key| (key, subqueue)));
+    /// Returns the waiting job and the next few in scheduling order, which could use capacity left over from its preemption.
+    fn beneficiaries(&self) -> Vec<Beneficiary<'_>> {
+        let Search { cx, candidate, .. } = *self;
+        let mut next: Vec<(SortKey, ClassId)> = Vec::new();
+        for (id @ (_, class), group) in cx.subqueues.groups() {
+            // The keys of one group differ only in the position.
+            let key = cx.sort_key(id, candidate.position);
+            let later = group.after(candidate.position).take(LOOKAHEAD);
+            for key in later.map(|position| SortKey { position, ..key }) {
+                let index = next.partition_point(|(other, _)| *other < key);
+                if index == LOOKAHEAD {
+                    break;
+                }
+                next.insert(index, (key, class));
+                next.truncate(LOOKAHEAD);
+            }
         }
-        next.sort_unstable();
-        next.into_iter().take(LOOKAHEAD).map(|(key, subqueue)| (subqueue, key.position)).collect()
+        let beneficiary = |((rank, id), class): (Position, ClassId)| {
+            let utility =
+                cx.state.jobs.get(&id).map_or(0.0, |it| rank.utility(&it.spec, cx.view.now));
+            Beneficiary { class, hosts: cx.classes.hosts(class), utility }
+        };
+        let first = (candidate.position, candidate.subqueue.class);
+        let next = next.into_iter().map(|(key, class)| (key.position, class));
+        [first].into_iter().chain(next).map(beneficiary).collect()
     }
 
     /// Scores one choice of attempts to preempt. Higher is better, and only a positive score justifies preempting.
     ///
     /// Under the shortest-job-first orders, the score is the benefit of the jobs that could start minus the cost of those
     /// stopped. Under other orders it is always positive, and higher when less work is lost.
-    fn gain(&self, sets: &[VictimSet], followers: &[(Subqueue, Position)]) -> Utility {
+    fn gain(&self, sets: &[VictimSet], jobs: &[Beneficiary]) -> Utility {
         let cx = self.cx;
         if !cx.uses_utility() {
             // The job is entitled to preempt, so the cheapest victims are the best.
             return 1.0 / (1.0 + sets.iter().map(|set| set.cost).sum::<Utility>());
         }
-        let (mut capacities, mut victims) = (Capacities::new(), BTreeMap::new());
-        for set in sets {
-            capacities.insert(set.slot, self.future_capacity(set.slot));
-            victims.extend(set.victims.iter().copied());
-        }
+        // A multi-node attempt can be a victim on several of the workers.
+        let mut victims: Vec<_> = sets.iter().flat_map(|set| &set.victims).collect();
+        victims.sort_unstable_by_key(|victim| victim.attempt);
+        victims.dedup_by_key(|victim| victim.attempt);
         let mut gain = 0.0;
-        for (victim, part) in victims {
-            // A victim frees all its workers, not only those that the job needs.
-            let Some(attempt) = cx.state.live_attempt(victim) else { continue };
-            gain -= part * attempt.parts.len() as Utility;
-            for slot in attempt.parts.iter().filter_map(|it| cx.fleet.slot(it.slice.worker)) {
-                let capacity = capacities.entry(slot).or_insert_with(|| self.future_capacity(slot));
-                let held = self.allocations(slot).filter(|it| it.attempt == victim);
-                held.for_each(|it| capacity.release(&it.resources));
-            }
+        victims.iter().for_each(|victim| gain -= victim.cost * victim.nodes as Utility);
+        if jobs.iter().fold(gain, |gain, job| gain + job.utility) <= 0.0 {
+            // The preemption would not be worthwhile even if all the jobs could start.
+            return 0.0;
         }
-        let first = [(self.candidate.subqueue, self.candidate.position)];
-        for (subqueue, (rank, id)) in first.iter().chain(followers) {
-            if try_allocate(&mut capacities, cx.classes.hosts(subqueue.class)) {
-                gain += cx.state.jobs.get(id).map_or(0.0, |it| rank.utility(&it.spec, cx.view.now));
+        let mut capacities = self.capacities_without(sets, &victims);
+        // Capacity only shrinks from here on, so a class that did not fit once is not tried again.
+        let mut too_large = Vec::new();
+        for job in jobs {
+            if too_large.contains(&job.class) {
+                continue;
+            }
+            match try_allocate(&mut capacities, job.hosts) {
+                true => gain += job.utility,
+                false => too_large.push(job.class),
             }
         }
         gain
+    }
+
+    /// Predicts the free capacity of the workers of `sets` once `victims` have stopped, in slot order. A multi-node victim frees all
+    /// its workers, so the result includes those that the waiting job does not need.
+    fn capacities_without(&self, sets: &[VictimSet], victims: &[&Victim]) -> Vec<(Slot, Capacity)> {
+        let cx = self.cx;
+        let gangs = victims.iter().filter(|victim| victim.nodes > 1);
+        let parts =
+            gangs.filter_map(|it| cx.state.live_attempt(it.attempt)).flat_map(|it| &it.parts);
+        let others = parts.filter_map(|part| cx.fleet.slot(part.slice.worker));
+        let mut slots: Vec<Slot> = sets.iter().map(|set| set.slot).chain(others).collect();
+        slots.sort_unstable();
+        slots.dedup();
+        let without_victims = |slot| {
+            let mut capacity = self.future_capacity(slot);
+            let is_victim = |held: &&Allocation| {
+                victims.binary_search_by_key(&held.attempt, |victim| victim.attempt).is_ok()
+            };
+            self.allocations(slot).filter(is_victim).for_each(|it| capacity.release(&it.resources));
+            (slot, capacity)
+        };
+        slots.into_iter().map(without_victims).collect()
     }
 
     /// Predicts a worker's free capacity after the preemptions in progress. Adds the resources of the attempts that are stopping,
     /// and subtracts those reserved for the waiting jobs that will replace them.
     fn future_capacity(&self, slot: Slot) -> Capacity {
         let mut capacity = self.cx.fleet.capacity(slot).clone();
-        let stopping = self.allocations(slot).filter(|it| self.cx.stopping.contains(&it.attempt));
-        stopping.for_each(|it| capacity.release(&it.resources));
+        if !self.cx.stopping.is_empty() {
+            let stopping =
+                self.allocations(slot).filter(|it| self.cx.stopping.contains(&it.attempt));
+            stopping.for_each(|it| capacity.release(&it.resources));
+        }
         let reserved = self.preemptions.reserved.iter().filter_map(|it| it.request_on(slot));
         for (request, eligible) in reserved {
             if let Some(resources) = first_fit(&capacity, request, eligible) {
@@ -415,23 +509,27 @@ impl Search<'_> {
 }
 
 /// Simulates placing one task: subtracts its request from the given worker capacities if it fits. Returns whether the task fit.
-fn try_allocate(capacities: &mut Capacities, hosts: &Hosts) -> bool {
-    let fitting = capacities.iter_mut().filter_map(|(slot, capacity)| {
-        Some((first_fit(capacity, &hosts.class.request, hosts.eligible(*slot)?)?, capacity))
-    });
-    let parts: Vec<_> = fitting.take(hosts.class.nodes()).collect();
-    let fits = parts.len() == hosts.class.nodes();
-    if fits {
-        parts.into_iter().for_each(|(resources, capacity)| capacity.allocate(&resources));
+fn try_allocate(capacities: &mut [(Slot, Capacity)], hosts: &Hosts) -> bool {
+    let fit = |(slot, capacity): &(Slot, Capacity)| {
+        first_fit(capacity, &hosts.class.request, hosts.eligible(*slot)?)
+    };
+    let nodes = hosts.class.nodes();
+    if nodes > 1 && capacities.iter().filter_map(fit).take(nodes).count() < nodes {
+        return false;
     }
-    fits
+    let parts = capacities.iter_mut().filter_map(|worker| Some((fit(worker)?, &mut worker.1)));
+    let mut allocated = 0;
+    for (resources, capacity) in parts.take(nodes) {
+        capacity.allocate(&resources);
+        allocated += 1;
+    }
+    allocated == nodes
 }
 
 /// Picks resources for a request on one worker, or returns `None` if it does not fit. Simply takes the first usable GPUs, because
 /// the result is used for estimates in which only the GPU count matters.
 fn first_fit(capacity: &Capacity, request: &NodeRequest, eligible: GpuSet) -> Option<Resources> {
-    let usable = capacity.fits(request, eligible).then(|| capacity.usable(request, eligible))?;
-    let gpus = usable.iter().take(request.gpus.count as usize).collect();
+    let gpus = capacity.first_fit(request, eligible)?;
     Some(Resources::on_worker(capacity, request, gpus))
 }
 
@@ -445,7 +543,11 @@ fn requeued_key(cx: &Context, victim: AttemptId) -> Option<SortKey> {
 }
 
 pub(super) fn is_preemptible(state: &State, job: &Job, task: TaskId) -> bool {
-    let preemptions = state.tasks.get(&task).map_or(0, |task| task.preemptions);
+    may_be_preempted(state, job, state.tasks.get(&task).map_or(0, |task| task.preemptions))
+}
+
+/// Whether a task of `job` that has been preempted `preemptions` times may be preempted again.
+fn may_be_preempted(state: &State, job: &Job, preemptions: u32) -> bool {
     job.spec.preemptible && preemptions < state.policy().preemptions
 }
 

@@ -6,8 +6,8 @@ use crate::{
     model::{JobId, QueueOrder, TaskState, Timestamp, WaitReason},
     scheduler::{
         Reserved, View,
-        round::Waits,
-        subqueue::{Subqueue, Subqueues, WaitState},
+        subqueue::{Owner, Subqueues, WaitState},
+        traversal::Waits,
     },
     state::State,
 };
@@ -35,11 +35,9 @@ impl Reasons<'_> {
         match self.subqueues.wait_state(id) {
             Some(WaitState::Blocked(reason, _)) => Some(reason),
             Some(WaitState::Queued(subqueue, rank)) => {
-                let shared = self.waits.subqueues.get(&subqueue);
-                let shared = shared.filter(|(from, _)| *from <= (rank, id));
-                let reason = self.waits.jobs.get(&id).or(shared.map(|(_, reason)| reason));
+                let reason = self.waits.reason(self.subqueues, subqueue, (rank, id));
                 // A queued job without a reason had all its tasks placed in the dry run.
-                Some(reason.copied().unwrap_or(WaitReason::Starting))
+                Some(reason.unwrap_or(WaitReason::Starting))
             }
             None => active_reason(self.state.counts(id, job, self.view.now).summary()),
         }
@@ -52,17 +50,18 @@ impl Reasons<'_> {
         if matches!(self.state.policy().order, QueueOrder::Drf | QueueOrder::FairShare) {
             return None;
         }
-        let priority = |subqueue: &Subqueue| {
-            let (queue, _) = self.subqueues.owner(subqueue.owner);
+        let priority = |owner: Owner| {
+            let (queue, _) = self.subqueues.owner(owner);
             self.state.queues.get(queue).map_or(0, |row| row.priority)
         };
-        let own_priority = priority(&own);
-        let counts =
-            self.subqueues.iter().map(|(it, jobs)| match priority(&it).cmp(&own_priority) {
+        let own_priority = priority(own.owner);
+        let counts = self.subqueues.groups().map(|((owner, _), jobs)| {
+            match priority(owner).cmp(&own_priority) {
                 Ordering::Greater => jobs.len(),
-                Ordering::Equal => jobs.range(..(rank, id)).count(),
+                Ordering::Equal => jobs.before((rank, id)).count(),
                 Ordering::Less => 0,
-            });
+            }
+        });
         Some(counts.sum::<usize>() as u64)
     }
 }

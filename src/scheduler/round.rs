@@ -1,9 +1,6 @@
 //! One scheduling round: visits the waiting jobs in order, and places each or records why it must wait.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, BinaryHeap},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Plan,
@@ -14,11 +11,13 @@ use super::{
     explain::infeasible_class,
     fleet::Slot,
     gang::{Parts, select_gang},
+    group::Blocker,
     ledger::gpu_quotas,
     placement::gpu_sets,
     preemption::{Preemptions, is_preemptible},
     prefetch,
-    subqueue::{Owner, Position, Subqueue, WaitState, max_running},
+    subqueue::{Owner, Subqueue, WaitState, max_running},
+    traversal::{Progress, Traversal, Waits},
 };
 use crate::model::{
     Backend, JobId, JobSpec, Layout, Millis, Placement, Slice, TaskId, TaskStatus, WaitReason,
@@ -29,7 +28,7 @@ struct Round<'a> {
     preemptions: Preemptions,
     /// The requirements of the tasks that could not be placed in this round, each with the reason. Free capacity only shrinks
     /// during a round, so other tasks with the same requirements are skipped.
-    failed: BTreeMap<FitKey, WaitReason>,
+    failed: BTreeMap<FitKey, Failure>,
     /// The job classes (jobs with identical requirements) that have lacked free capacity so far in this round.
     blocked: Vec<ClassId>,
     backfill: Option<Reservation>,
@@ -38,32 +37,18 @@ struct Round<'a> {
     backfill_head: Option<Candidate<'a>>,
 }
 
-/// The reasons why the jobs examined in a scheduling round must keep waiting.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Waits {
-    /// For each group of equivalent jobs, the first job that could not be placed and the reason. That reason also applies to the
-    /// group's later jobs.
-    pub subqueues: BTreeMap<Subqueue, (Position, WaitReason)>,
-    /// The waiting reasons that are specific to one job, such as a retry delay. They do not hold up other jobs.
-    pub jobs: BTreeMap<JobId, WaitReason>,
+/// Why a task could not be placed.
+#[derive(Clone, Copy)]
+struct Failure {
+    reason: WaitReason,
+    /// Whether the task had to leave room for the backfill reservation.
+    obeyed_backfill: bool,
 }
 
 /// Identifies tasks that fit on exactly the same workers, so that once one of them does not fit, the scheduling round can skip the
 /// others. It holds the task's requirements and time limit. If any workers are reserved for specific users, it also holds the
 /// task's queue and user.
 type FitKey = (ClassId, Option<Millis>, Option<Owner>);
-
-/// The result of trying to schedule one job.
-enum Progress {
-    /// The scheduler placed one of the job's tasks, and must now choose the next job again, because the placement may have changed
-    /// the fair-share order.
-    Again,
-    /// The scheduler has finished with this job for the current round. Holds `None` if all the job's tasks were placed. Otherwise
-    /// holds the reason why the remaining tasks must wait. That reason applies only to this job, so later jobs are still tried.
-    Done(Option<WaitReason>),
-    /// The job cannot be placed. Neither can later jobs with the same queue, user, requirements and time limit.
-    Blocked(WaitReason),
-}
 
 /// Runs one scheduling round.
 pub(super) fn run(mut cx: Context) -> (Plan, Waits) {
@@ -85,46 +70,15 @@ impl<'a> Round<'a> {
     /// Schedules the waiting jobs in order, until all are handled or the round reaches its limit of placements.
     fn schedule_all(&mut self) -> Waits {
         let done = self.schedule_preemptors();
-        let subqueues = self.cx.subqueues;
-        let mut waits = Waits::default();
-        // Number of jobs already handled in each subqueue.
-        let mut passed: BTreeMap<Subqueue, usize> = BTreeMap::new();
-        let heads = subqueues.iter().filter_map(|(subqueue, jobs)| {
-            Some(Reverse((self.cx.sort_key(&subqueue, *jobs.first()?), subqueue)))
-        });
-        let mut heap: BinaryHeap<_> = heads.collect();
-        while let Some(Reverse((key, subqueue))) = heap.pop()
-            && !self.cx.is_budget_spent()
+        let mut traversal = Traversal::new(&self.cx);
+        while !self.cx.is_budget_spent()
+            && let Some((visit, candidate)) = traversal.next(&self.cx)
         {
-            // The owner's share may have grown since this entry was pushed.
-            let current = self.cx.sort_key(&subqueue, key.position);
-            if current > key {
-                heap.push(Reverse((current, subqueue)));
-                continue;
-            }
-            let Some(candidate) = self.cx.candidate(subqueue, key.position) else { continue };
             let is_done = done.contains(&candidate.id);
             let progress = if is_done { Progress::Done(None) } else { self.schedule(&candidate) };
-            let next = match progress {
-                Progress::Again => Some(key.position),
-                Progress::Blocked(reason) => {
-                    let left = subqueues.len(&subqueue) - passed.remove(&subqueue).unwrap_or(0);
-                    *self.cx.plan.waiting.entry(reason).or_default() += left;
-                    waits.subqueues.insert(subqueue, (key.position, reason));
-                    None
-                }
-                Progress::Done(reason) => {
-                    *passed.entry(subqueue).or_default() += 1;
-                    if let Some(reason) = reason {
-                        *self.cx.plan.waiting.entry(reason).or_default() += 1;
-                        waits.jobs.insert(candidate.id, reason);
-                    }
-                    subqueues.after(&subqueue, key.position)
-                }
-            };
-            heap.extend(next.map(|next| Reverse((self.cx.sort_key(&subqueue, next), subqueue))));
+            traversal.record(&mut self.cx, visit, progress);
         }
-        waits
+        traversal.waits
     }
 
     /// Schedules the jobs that preempted others. They go first, so that they get the freed resources. Returns those that are now
@@ -144,12 +98,13 @@ impl<'a> Round<'a> {
 
     /// Places as many of the job's tasks as possible.
     fn schedule(&mut self, candidate: &Candidate<'a>) -> Progress {
-        let reason = match self.failed.get(&self.fit_key(&candidate.subqueue)).copied() {
+        let failure = self.failed.get(&self.fit_key(&candidate.subqueue));
+        let reason = match failure.map(|failure| failure.reason) {
             // Equivalent tasks see the same capacity, but their owners have different quotas.
             Some(_) if self.cx.is_over_quota(&candidate.subqueue) => WaitReason::Quota,
             // This job may be allowed to preempt even though the equivalent job was not.
             Some(reason) if self.try_preempt(candidate, reason) => reason,
-            Some(reason) => return Progress::Blocked(reason),
+            Some(reason) => return Progress::Blocked(reason, self.blocker(candidate, reason)),
             None => match self.place_tasks(candidate) {
                 Ok(progress) => return progress,
                 Err(reason) => reason,
@@ -157,8 +112,38 @@ impl<'a> Round<'a> {
         };
         match self.preemptions.has_reservation(candidate.id) || reason == WaitReason::MaxRunning {
             true => Progress::Done(Some(reason)),
-            false => Progress::Blocked(reason),
+            false => Progress::Blocked(reason, self.blocker(candidate, reason)),
         }
+    }
+
+    /// Given a job that can neither start nor preempt, returns which later jobs with the same queue, user and requirements cannot
+    /// do so either. Free capacity only shrinks during a round, so a later job needs an advantage over this one.
+    fn blocker(&self, candidate: &Candidate, reason: WaitReason) -> Option<Blocker> {
+        let Candidate { job, ref subqueue, .. } = *candidate;
+        if !self.cx.skips_subqueues || reason == WaitReason::Starting {
+            return None;
+        }
+        let mut blocker = Blocker::all(reason);
+        if !reason.needs_capacity() {
+            return Some(blocker);
+        }
+        // The reason of a `--nodes any` job does not tell whether enough GPUs were free.
+        let has_free_capacity =
+            reason == WaitReason::Reserved || job.spec.layout == Layout::Anywhere;
+        let mut depends_on_limit = has_free_capacity;
+        if self.cx.uses_utility() {
+            // No later job of the class can preempt, because it has less utility.
+            let failure = self.failed.get(&self.fit_key(subqueue))?;
+            blocker.exempts_preemptible = has_free_capacity && failure.obeyed_backfill;
+        } else if self.preemptions.may_preempt_any(&self.cx) {
+            blocker.max_priority = Some(job.spec.priority);
+            // A shorter job may be able to preempt on a worker that is available only for some time.
+            depends_on_limit |= self.preemptions.may_preempt(&self.cx, job);
+        }
+        if depends_on_limit {
+            blocker.min_limit = Some(subqueue.limit?);
+        }
+        Some(blocker)
     }
 
     /// Places the job's requeued tasks, and then its tasks that never ran.
@@ -232,7 +217,7 @@ impl<'a> Round<'a> {
         }
         let parts = self.find(candidate, task).inspect_err(|reason| {
             if !self.try_preempt(candidate, *reason) {
-                self.record_failure(candidate, *reason);
+                self.record_failure(candidate, task, *reason);
             }
         })?;
         let cx = &mut self.cx;
@@ -285,10 +270,7 @@ impl<'a> Round<'a> {
         let (window, key) = (cx.window(candidate), cx.priority_key(candidate));
         let until = candidate.subqueue.limit.map(|limit| now + limit);
         let (request, nodes) = (&class.request, class.nodes());
-        // Under shortest-job-first policies, a preemptible task cannot starve a waiting job, which ages until it can preempt the
-        // task.
-        let ignores_backfill = cx.uses_utility() && is_preemptible(state, candidate.job, task);
-        let backfill = self.backfill.as_ref().filter(|_| !ignores_backfill);
+        let backfill = self.backfill.as_ref().filter(|_| !ignores_backfill(cx, candidate, task));
         // The worker must be available for the whole time limit, and no reserved job may be delayed.
         let is_allowed = |slot: Slot, resources: &Resources| {
             let mut reservations = backfill.into_iter().chain(&self.preemptions.reserved);
@@ -364,17 +346,26 @@ impl<'a> Round<'a> {
 
     /// Remembers that a task could not be placed, so that this round skips tasks with the same needs. If it is the first task to
     /// lack free capacity, backfill will reserve resources for it.
-    fn record_failure(&mut self, candidate: &Candidate<'a>, reason: WaitReason) {
+    fn record_failure(&mut self, candidate: &Candidate<'a>, task: TaskId, reason: WaitReason) {
         if reason.needs_capacity() && self.backfill.is_none() {
             self.backfill_head.get_or_insert(*candidate);
         }
         if candidate.avoid.is_none() {
-            self.failed.insert(self.fit_key(&candidate.subqueue), reason);
+            let obeyed_backfill =
+                self.backfill.is_some() && !ignores_backfill(&self.cx, candidate, task);
+            self.failed
+                .insert(self.fit_key(&candidate.subqueue), Failure { reason, obeyed_backfill });
             if reason.needs_capacity() && !self.blocked.contains(&candidate.subqueue.class) {
                 self.blocked.push(candidate.subqueue.class);
             }
         }
     }
+}
+
+/// Whether a task may use resources that backfill has reserved. Under shortest-job-first policies, a preemptible task cannot starve
+/// the waiting job, which ages until it can preempt the task.
+fn ignores_backfill(cx: &Context, candidate: &Candidate, task: TaskId) -> bool {
+    cx.uses_utility() && is_preemptible(cx.state, candidate.job, task)
 }
 
 /// Assigns a range of ranks (process numbers) to each of a job's workers. Ranks are split evenly, and the first workers take the

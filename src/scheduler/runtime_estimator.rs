@@ -37,7 +37,7 @@ pub(super) struct RuntimeEstimator {
     /// expected remaining time.
     sweeps: Sweeps<[Millis; LEVELS]>,
     /// Total run time and number of earlier jobs, by user and job name.
-    by_name: BTreeMap<(UserName, String), (Millis, u64)>,
+    by_name: ByName,
     /// Number of tasks that had finished when the estimator was built.
     ended: u64,
 }
@@ -49,6 +49,8 @@ struct Level {
     ended: f64,
     spent: f64,
 }
+
+type ByName = BTreeMap<UserName, BTreeMap<String, (Millis, u64)>>;
 
 type Levels = [Level; LEVELS];
 
@@ -77,7 +79,7 @@ impl RuntimeEstimator {
     pub fn new(state: &State) -> RuntimeEstimator {
         let mut all = prior();
         let mut by_size = [[Level::default(); LEVELS]; SIZES];
-        let mut by_name: BTreeMap<(UserName, String), (Millis, u64)> = BTreeMap::new();
+        let mut by_name = ByName::new();
         let mut sweeps = sweeps(state);
         for job in state.jobs.values() {
             let tasks = job.ended();
@@ -91,8 +93,8 @@ impl RuntimeEstimator {
             if let Some(levels) = sweep_levels(&mut sweeps, job) {
                 add_sample(levels, Millis(run_time), true);
             }
-            let name = (job.user.clone(), job.spec.name.clone());
-            let stats = by_name.entry(name).or_default();
+            let names = by_name.entry(job.user.clone()).or_default();
+            let stats = names.entry(job.spec.name.clone()).or_default();
             *stats = (Millis(stats.0.0 + run_time), stats.1 + 1);
         }
         // Include unfinished tasks; otherwise the longest jobs would not count until they end.
@@ -134,9 +136,11 @@ impl RuntimeEstimator {
 
     /// Estimates the remaining run time from the job's time limit, or else from the user's earlier jobs with the same name.
     pub fn by_estimate(&self, job: &Job, attained: Millis) -> Millis {
-        let name = (job.user.clone(), job.spec.name.clone());
-        let mean = self.by_name.get(&name).map(|(sum, count)| Millis(sum.0 / count));
-        match job.spec.time_limit.or(mean) {
+        let mean = || {
+            let (sum, count) = self.by_name.get(&job.user)?.get(&job.spec.name)?;
+            Some(Millis(sum.0 / count))
+        };
+        match job.spec.time_limit.or_else(mean) {
             Some(estimate) if estimate > attained => Millis(estimate.0 - attained.0),
             // The job has outlived its estimate, so assume that the error grows with the run time.
             Some(_) => Millis(attained.0 / 2),
@@ -204,10 +208,11 @@ fn prior() -> Levels {
 
 /// Records a job that has run for `run_time`, and whether the job has finished.
 fn add_sample(levels: &mut Levels, run_time: Millis, ended: bool) {
-    for (level, record) in levels.iter_mut().enumerate() {
+    let last = level_of(run_time);
+    for (level, record) in levels[..=last].iter_mut().enumerate() {
         record.spent += run_time.min(end_of(level)).0.saturating_sub(start_of(level).0) as f64;
     }
-    levels[level_of(run_time)].ended += f64::from(u8::from(ended));
+    levels[last].ended += f64::from(u8::from(ended));
 }
 
 /// Combines two run-time histograms by adding them bucket by bucket, starting at the bucket with index `level`. `own` describes the

@@ -1,14 +1,12 @@
 //! Index of jobs with waiting tasks. Each is in a subqueue of equivalent jobs, or blocked for a reason unrelated to capacity.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Bound,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     model::{Job, JobId, Millis, QueueName, TaskStatus, Timestamp, UserName, WaitReason},
     scheduler::{
         class::ClassId,
+        group::{Group, Privileges},
         hosts::ClassCache,
         order::{Rank, rank},
         runtime_estimator::RuntimeEstimator,
@@ -16,8 +14,8 @@ use crate::{
     state::State,
 };
 
-/// Identifies a group of equivalent waiting jobs: those with the same queue, user, requirements and time limit. If the first
-/// cannot be placed, neither can the rest.
+/// Identifies equivalent waiting jobs: those with the same queue, user, requirements and time limit. If the first cannot
+/// be placed, neither can the rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Subqueue {
     pub owner: Owner,
@@ -29,9 +27,8 @@ pub(super) struct Subqueue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Owner(u32);
 
-/// A job's place in line within its group of waiting jobs: its sort value under the scheduling policy, then its id to break ties.
-/// The smallest is scheduled first.
-pub(super) type Position = (Rank, JobId);
+/// Identifies a [`Group`]: the subqueues that differ only in their time limit.
+pub(super) type GroupId = (Owner, ClassId);
 
 /// The scheduling status of a job with waiting tasks: queued for resources, or blocked by something else, such as a hold or a
 /// dependency.
@@ -44,7 +41,8 @@ pub(super) enum WaitState {
 
 #[derive(Debug, Default)]
 pub(super) struct Subqueues {
-    subqueues: BTreeMap<Subqueue, BTreeSet<Position>>,
+    /// The jobs that wait for resources. No group is empty.
+    groups: BTreeMap<GroupId, Group>,
     jobs: BTreeMap<JobId, WaitState>,
     owners: Vec<(QueueName, UserName)>,
     owner_ids: BTreeMap<(QueueName, UserName), Owner>,
@@ -54,30 +52,31 @@ pub(super) struct Subqueues {
     timers: BTreeSet<(Timestamp, JobId)>,
 }
 
+impl Subqueue {
+    pub fn group(&self) -> GroupId {
+        (self.owner, self.class)
+    }
+}
+
 impl Subqueues {
     pub fn wait_state(&self, job: JobId) -> Option<WaitState> {
         self.jobs.get(&job).copied()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (Subqueue, &BTreeSet<Position>)> {
-        self.subqueues.iter().map(|(subqueue, jobs)| (*subqueue, jobs))
+    pub fn groups(&self) -> impl Iterator<Item = (GroupId, &Group)> {
+        self.groups.iter().map(|(id, group)| (*id, group))
+    }
+
+    /// Returns a group that has waiting jobs. Panics for any other id.
+    pub fn group(&self, id: GroupId) -> &Group {
+        &self.groups[&id]
     }
 
     /// Whether the jobs that wait for resources belong to more than one user or queue.
     pub fn has_several_owners(&self) -> bool {
-        // Subqueues are sorted by owner first.
-        let mut owners = self.subqueues.keys().map(|subqueue| subqueue.owner);
+        // Groups are sorted by owner first.
+        let mut owners = self.groups.keys().map(|(owner, _)| *owner);
         owners.next().zip(owners.next_back()).is_some_and(|(first, last)| first != last)
-    }
-
-    pub fn len(&self, subqueue: &Subqueue) -> usize {
-        self.subqueues.get(subqueue).map_or(0, BTreeSet::len)
-    }
-
-    /// Returns the waiting job that follows the given one in scheduling order, within one group of jobs with identical needs.
-    pub fn after(&self, subqueue: &Subqueue, position: Position) -> Option<Position> {
-        let behind = (Bound::Excluded(position), Bound::Unbounded);
-        self.subqueues.get(subqueue)?.range(behind).next().copied()
     }
 
     pub fn owner(&self, owner: Owner) -> &(QueueName, UserName) {
@@ -128,7 +127,8 @@ impl Subqueues {
         id: JobId,
         now: Timestamp,
     ) {
-        let wait_state = state.jobs.get(&id).and_then(|job| {
+        let job = state.jobs.get(&id);
+        let wait_state = job.and_then(|job| {
             let retry = retry_times(state, id).min();
             if job.queued.is_empty() && retry.is_none() {
                 return None;
@@ -144,22 +144,17 @@ impl Subqueues {
             Some(wait_state) => self.jobs.insert(id, wait_state),
             None => self.jobs.remove(&id),
         };
-        if old == wait_state {
-            return;
-        }
-        if let Some(old) = old {
+        if let Some(old) = old.filter(|old| Some(*old) != wait_state) {
             self.remove(id, old);
         }
-        if let Some(new) = wait_state {
-            self.insert(id, new);
-        }
-    }
-
-    fn insert(&mut self, id: JobId, wait_state: WaitState) {
-        match wait_state {
+        let Some((job, new)) = job.zip(wait_state) else { return };
+        match new {
+            // An update can change a job's privileges without changing its position.
             WaitState::Queued(subqueue, rank) => {
-                self.subqueues.entry(subqueue).or_default().insert((rank, id));
+                let group = self.groups.entry(subqueue.group()).or_default();
+                group.insert(subqueue.limit, (rank, id), Privileges::new(&job.spec));
             }
+            WaitState::Blocked(..) if old == wait_state => {}
             WaitState::Blocked(reason, until) => {
                 *self.blocked.entry(reason).or_default() += 1;
                 self.timers.extend(until.map(|at| (at, id)));
@@ -170,10 +165,10 @@ impl Subqueues {
     fn remove(&mut self, id: JobId, wait_state: WaitState) {
         match wait_state {
             WaitState::Queued(subqueue, rank) => {
-                let jobs = self.subqueues.entry(subqueue).or_default();
-                jobs.remove(&(rank, id));
-                if jobs.is_empty() {
-                    self.subqueues.remove(&subqueue);
+                let group = self.groups.entry(subqueue.group()).or_default();
+                group.remove(subqueue.limit, (rank, id));
+                if group.is_empty() {
+                    self.groups.remove(&subqueue.group());
                 }
             }
             WaitState::Blocked(reason, until) => {

@@ -13,6 +13,7 @@ mod nodes;
 mod placing;
 mod policies;
 mod prefetch;
+mod skipping;
 mod updates;
 mod vram;
 
@@ -21,7 +22,7 @@ use std::{cell::RefCell, collections::BTreeMap, fmt::Write as _};
 use expect_test::Expect;
 
 use crate::{
-    model::{Bytes, GpuUuid, Millis, Placement, WorkerId},
+    model::{AttemptId, Bytes, GpuUuid, Millis, Placement, WorkerId},
     scheduler::{MeasuredVram, Plan, Planner, View, explain, infeasible},
     state::{
         Command,
@@ -34,6 +35,11 @@ fn check(script: &str, expected: Expect) {
     let mut fixture = Fixture::default();
     let lines = script.lines().map(str::trim).filter(|line| !line.is_empty());
     expected.assert_eq(&lines.map(|line| fixture.run(line)).collect::<String>());
+}
+
+/// Returns the part of a plan that changes the cluster.
+fn decisions(plan: &Plan) -> (&[Placement], &[AttemptId], &[AttemptId]) {
+    (&plan.placements, &plan.preemptions, &plan.recalls)
 }
 
 #[derive(Default)]
@@ -99,12 +105,14 @@ impl Fixture {
         }
     }
 
-    /// Returns the plan, and checks that a planner with warm caches agrees with a new one.
+    /// Returns the plan, and checks that a planner with warm caches agrees with a new one, and with one that tries every subqueue.
     fn plan(&self, budget: usize) -> Plan {
         let (state, view) = (&self.world.state, self.view());
         let plan = Planner::default().plan(state, &view, budget);
         let cached = self.planner.borrow_mut().plan(state, &view, budget);
         assert_eq!(cached, plan, "the cached planner disagrees with a new planner");
+        let unskipped = Planner::default().plan_without_skipping(state, &view, budget);
+        assert_eq!(decisions(&plan), decisions(&unskipped), "skipping subqueues changed the plan");
         plan
     }
 
