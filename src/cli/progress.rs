@@ -1,4 +1,4 @@
-//! Progress reports for uploads and downloads, on stderr.
+//! Progress reports for uploads, downloads and long computations, on stderr.
 
 use std::time::Duration;
 
@@ -36,6 +36,16 @@ pub async fn show<T>(
             screen.note(format!("{action}: {}{total}", Bytes(done)));
         }
     }
+}
+
+/// Returns a bar for a computation of `total` steps. The bar is drawn only if stderr is a terminal, and is erased when it is dropped.
+pub fn steps(action: &'static str, total: u64) -> ProgressBar {
+    let template = "{msg} {wide_bar} {percent}%, {elapsed} so far";
+    let style = ProgressStyle::with_template(template).expect("the template is valid");
+    ProgressBar::new(total)
+        .with_style(style)
+        .with_message(action)
+        .with_finish(ProgressFinish::AndClear)
 }
 
 fn new_bar(action: &'static str, total: Option<u64>) -> ProgressBar {

@@ -1,13 +1,23 @@
 //! `drigs simulate TRACE`: replays a job trace under several scheduling policies and compares them.
 
-use std::{fs, io::Read as _, path::Path, path::PathBuf};
+use std::{
+    fs,
+    io::Read as _,
+    num::NonZero,
+    path::{Path, PathBuf},
+    sync::{
+        OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+};
 
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::cli::{Failure, Screen, Session, Table, rules::half_life};
+use crate::cli::{Failure, Screen, Session, Table, progress, rules::half_life};
 use crate::model::{Millis, PlacementRule, Policy, QueueOrder, counted, text::decode};
-use crate::replay::{self, Filled, Machine, Report, Trace, UserReport, WaitBySize};
+use crate::replay::{self, Filled, Machine, Replay, Report, Trace, UserReport, WaitBySize};
 use crate::spec;
 
 #[derive(Args, Clone, Debug)]
@@ -158,11 +168,10 @@ pub fn run(args: SimulateArgs, session: &mut Session<'_>) -> Result<(), Failure>
     if args.by_user {
         return by_user(&args, &trace, &policies, session);
     }
-    let simulate = |(name, policy): &(String, Policy)| PolicyResult {
-        policy: name.clone(),
-        report: replay::report(&trace, &replay::replay(&trace, *policy, args.restart_cost)),
-    };
-    let simulated: Vec<PolicyResult> = policies.iter().map(simulate).collect();
+    let reports = args.replay_all(&trace, &policies, replay::report);
+    let result =
+        |((policy, _), report): ((String, Policy), Report)| PolicyResult { policy, report };
+    let simulated: Vec<PolicyResult> = policies.into_iter().zip(reports).map(result).collect();
     session.screen.show(&simulated, |screen| table(&simulated, screen))?;
     let unit = if trace.gpus() > 0 { "GPU" } else { "CPU" };
     for note in notes(&simulated, unit) {
@@ -236,6 +245,27 @@ impl SimulateArgs {
         Ok(trace)
     }
 
+    /// Replays the trace under each policy, and returns what `summarize` makes of each replay. Shows the progress on a terminal.
+    fn replay_all<T: Send + Sync>(
+        &self,
+        trace: &Trace,
+        policies: &[(String, Policy)],
+        summarize: fn(&Trace, &Replay) -> T,
+    ) -> Vec<T> {
+        let tasks: u64 = trace.jobs.iter().map(|job| job.spec.tasks()).sum();
+        let bar = progress::steps("simulating", tasks * policies.len() as u64);
+        let restart_cost = self.restart_cost;
+        parallel_map(policies, |(_, policy)| {
+            let mut shown = 0;
+            let mut show =
+                |finished: u64| bar.inc(finished - std::mem::replace(&mut shown, finished));
+            let replayed = replay::replay_with_progress(trace, *policy, restart_cost, &mut show);
+            // Count the tasks that never ran too.
+            show(tasks);
+            summarize(trace, &replayed)
+        })
+    }
+
     /// Copies the fair-share weights of users and queues from the flags into `trace`. Rejects a user or queue that has no jobs in
     /// the trace, which is likely a typo.
     fn set_weights(&self, trace: &mut Trace) -> Result<(), Failure> {
@@ -263,10 +293,9 @@ fn by_user(
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let mut rows = Vec::new();
-    for (name, policy) in policies {
-        let replayed = replay::replay(trace, *policy, args.restart_cost);
-        let reports = replay::report_by_user(trace, &replayed).into_iter();
-        rows.extend(reports.map(|report| UserResult { policy: name.clone(), report }));
+    let reports = args.replay_all(trace, policies, replay::report_by_user);
+    for ((name, _), users) in policies.iter().zip(reports) {
+        rows.extend(users.into_iter().map(|report| UserResult { policy: name.clone(), report }));
     }
     rows.sort_by(|one, other| one.report.user.cmp(&other.report.user));
     session.screen.show(&rows, |screen| {
@@ -280,6 +309,28 @@ fn by_user(
             .column(">JCT P95", |it| it.report.jct_ms.p95)
             .draw(screen)
     })
+}
+
+/// Calls `work` for each item, on up to one thread per CPU. Returns the results in the order of the items.
+fn parallel_map<I: Sync, T: Send + Sync>(items: &[I], work: impl Fn(&I) -> T + Sync) -> Vec<T> {
+    let results: Vec<OnceLock<T>> = items.iter().map(|_| OnceLock::new()).collect();
+    let next = AtomicUsize::new(0);
+    let run = || {
+        loop {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(item) = items.get(index) else { return };
+            results[index].get_or_init(|| work(item));
+        }
+    };
+    let threads = thread::available_parallelism().map_or(1, NonZero::get).min(items.len());
+    thread::scope(|scope| {
+        for _ in 1..threads {
+            // If no more threads can be started, those that run do all the work.
+            let _ = thread::Builder::new().spawn_scoped(scope, run);
+        }
+        run();
+    });
+    results.into_iter().map(|it| it.into_inner().expect("every item was processed")).collect()
 }
 
 fn read(file: &Path) -> Result<Trace, Failure> {
@@ -378,13 +429,20 @@ fn fill(
             "the fragmentation test needs machines with GPUs, but the simulated cluster has none; list some with --machines",
         ));
     }
+    let bar = progress::steps("simulating", args.seeds * policies.len() as u64);
     let seeds: Vec<u64> = (1..=args.seeds).collect();
     let pack = |(name, policy): &(String, Policy)| {
-        let filled = replay::fill(trace, *policy, args.fill, &seeds);
+        let runs = parallel_map(&seeds, |seed| {
+            let filled = replay::fill(trace, *policy, args.fill, &[*seed]);
+            bar.inc(1);
+            filled
+        });
+        let filled = runs.concat();
         let sum: f64 = filled.iter().map(Filled::allocation).sum();
         PackingResult { policy: name.clone(), allocation: sum / filled.len() as f64, seeds: filled }
     };
     let packed: Vec<PackingResult> = policies.iter().map(pack).collect();
+    drop(bar);
     session.screen.show(&packed, |screen| {
         let percent = |run: &Filled| format!("{:.2}", run.allocation());
         Table::new(&packed)
@@ -393,4 +451,17 @@ fn fill(
             .column("~BY SEED", |it| it.seeds.iter().map(percent).collect::<Vec<_>>().join(" "))
             .draw(screen)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parallel_map;
+
+    #[test]
+    fn parallel_results_keep_the_order_of_the_items() {
+        for count in [0, 1, 1000] {
+            let items: Vec<u32> = (0..count).collect();
+            assert_eq!(parallel_map(&items, |item| *item), items);
+        }
+    }
 }

@@ -61,14 +61,28 @@ const MAX_FINISHED: usize = 1000;
 
 /// Replays a sorted trace under `policy`. A preempted task keeps its progress, but loses `restart_cost` at each restart.
 pub fn replay(trace: &Trace, policy: Policy, restart_cost: Millis) -> Replay {
+    replay_with_progress(trace, policy, restart_cost, &mut |_| {})
+}
+
+/// Like [`replay`], but calls `progress` with the number of finished tasks whenever the simulated clock has advanced.
+pub fn replay_with_progress(
+    trace: &Trace,
+    policy: Policy,
+    restart_cost: Millis,
+    progress: &mut dyn FnMut(u64),
+) -> Replay {
     let mut driver = Driver::new(trace, policy, restart_cost);
-    while driver.step() {}
+    while driver.step() {
+        progress(driver.result.runs.len() as u64);
+    }
     driver.into_result()
 }
 
 pub(super) struct Driver<'a> {
     trace: &'a Trace,
     restart_cost: Millis,
+    /// Whether the cluster has GPUs. Otherwise its load is measured in CPUs.
+    has_gpus: bool,
     pub(super) state: State,
     planner: Planner,
     view: View,
@@ -115,6 +129,7 @@ impl<'a> Driver<'a> {
         let mut driver = Driver {
             trace,
             restart_cost,
+            has_gpus: trace.gpus() > 0,
             view: view(&state, start),
             state,
             planner: Planner::default(),
@@ -233,9 +248,9 @@ impl<'a> Driver<'a> {
         let preempted = self.preempted.get(&id.task);
         let restart = preempted.map_or(Millis(0), |_| self.restart_cost);
         let done = preempted.map_or(Millis(0), |it| it.done);
-        let used = |slice: &Slice| match self.trace.gpus() {
-            0 => slice.cpus.0,
-            _ => milli_gpus(&self.state, slice),
+        let used = |slice: &Slice| match self.has_gpus {
+            false => slice.cpus.0,
+            true => milli_gpus(&self.state, slice),
         };
         let used = slices.iter().map(used).sum();
         let left = self.job(id.task.job).run_time(id.task.index) - done;

@@ -10,7 +10,7 @@ mod read;
 mod report;
 mod trace;
 
-pub use self::driver::{Replay, Run, Sample, replay};
+pub use self::driver::{Replay, Run, Sample, replay, replay_with_progress};
 pub use self::fill::{Filled, Rng, fill};
 pub use self::plot::plot;
 pub use self::read::{Format, ReadError, read};

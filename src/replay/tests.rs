@@ -5,7 +5,9 @@ use std::fmt::Write as _;
 use expect_test::{Expect, expect};
 use test_support::skip;
 
-use super::{Filled, Rng, Trace, driver::Driver, fill, plot, read, replay, report};
+use super::{
+    Filled, Rng, Trace, driver::Driver, fill, plot, read, replay, replay_with_progress, report,
+};
 use crate::{
     model::{AttemptId, Millis, Policy, Timestamp},
     state::Command,
@@ -99,6 +101,14 @@ fn jobs_start_when_capacity_is_free() {
         1 never ran
     "#]],
     );
+}
+
+#[test]
+fn progress_counts_the_finished_tasks() {
+    let trace = trace("1x4xV100", "0 100 4\n 10 50 2\n 20 50 2");
+    let mut counts = Vec::new();
+    replay_with_progress(&trace, Policy::default(), Millis(0), &mut |count| counts.push(count));
+    assert_eq!(counts, [0, 0, 0, 1, 3]);
 }
 
 #[test]
