@@ -57,17 +57,17 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     let mut lab = Lab::start(harness.dir(), LabSize { workers: WORKERS, cpus: CPUS }).await?;
     let before = lab.cluster().await?;
     options.stall.plant(&mut lab, length.mul_f64(0.8))?;
-    let (run, churn, read, changes) = tokio::try_join!(
+    let (run, churn, read, changes, memory) = tokio::try_join!(
         run_arrays(lab.client()?, length),
         churn(lab.client()?, length),
         read(lab.client()?, length),
         watch_leader(&lab, length),
+        watch_memory(&lab, length),
     )?;
     let after = lab.cluster().await?;
     print(&run, &churn, &read);
-    let memory = lab.memory_of_controllers()?;
-    let rss: Vec<String> = memory.iter().map(|it| format!("{:.0}", it.rss)).collect();
-    println!("controllers' RSS at the end, MiB: {}", rss.join(" / "));
+    let rss: Vec<String> = memory.iter().map(|rss| format!("{rss:.0}")).collect();
+    println!("largest RSS of a controller after each tenth of the run, MiB: {}", rss.join(" "));
     println!(
         "{} s of load: {} changes of leader, {} terms begun",
         length.as_secs(),
@@ -158,4 +158,14 @@ async fn watch_leader(lab: &Lab, length: Duration) -> anyhow::Result<u64> {
         }
     }
     Ok(changes)
+}
+
+/// Returns the RSS of the largest controller in MiB, after each tenth of `length`.
+async fn watch_memory(lab: &Lab, length: Duration) -> anyhow::Result<Vec<f64>> {
+    let mut readings = Vec::new();
+    for _ in 0..10 {
+        tokio::time::sleep(length / 10).await;
+        readings.push(lab.memory_of_controllers()?.iter().map(|it| it.rss).fold(0.0, f64::max));
+    }
+    Ok(readings)
 }

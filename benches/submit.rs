@@ -26,7 +26,7 @@ use common::{
 };
 use drigs::{
     api::Api,
-    model::{Array, IndexSet, JobSpec, TaskState},
+    model::{Array, IndexSet, JobSpec},
     rpc::client::Client,
 };
 use tokio::sync::Mutex;
@@ -203,7 +203,7 @@ async fn submit_to_lab(
     let clients: Vec<Client> =
         (0..CONNECTIONS).map(|_| lab.client()).collect::<anyhow::Result<_>>()?;
     if !held {
-        occupy(&clients[0]).await?;
+        lab::occupy(&clients[0]).await?;
     }
     if held && side.few.0.is_empty() {
         options.stall.plant(&mut lab, length.mul_f64(0.8))?;
@@ -283,22 +283,6 @@ async fn register_with_nomad(
     Ok(())
 }
 
-/// Occupies the lab's only CPU, so that later jobs stay queued.
-async fn occupy(client: &Client) -> anyhow::Result<()> {
-    let spec = JobSpec {
-        name: String::from("occupant"),
-        command: vec![String::from("sleep"), String::from("86400")],
-        priority: JobSpec::MAX_PRIORITY,
-        ..JobSpec::default()
-    };
-    let job = lab::submit(client, spec).await?;
-    common::wait::wait_until("the blocking job is running", Duration::from_secs(30), async || {
-        let task = lab::only_task(client, job).await;
-        task.is_ok_and(|task| task.status == TaskState::Running)
-    })
-    .await
-}
-
 fn padded(name: String) -> JobSpec {
     let env = [(String::from("PADDING"), "v".repeat(PADDING))].into();
     JobSpec { name, env, ..JobSpec::default() }
@@ -352,16 +336,14 @@ async fn measure_tasks(harness: &Harness) -> anyhow::Result<()> {
     let mut results = ResultTable::new([""].into_iter().chain(Latencies::HEADINGS));
     results.row("submit to acknowledged", acknowledged.cells());
     results.row("submit to finished", finished.cells());
-    results
-        .print("One `true` at a time on an idle worker (HyperQueue, not replicated: 9.5 ms p50)");
+    results.print("One `true` at a time on an idle worker");
 
     let tasks = harness.pick(1_000, 20);
     let rounds = harness.pick(3, 1);
     for round in 1..=rounds {
         let took = array_of_true(&client, &format!("array-{round}"), tasks).await?;
         println!(
-            "{tasks} tasks of `true` on one worker with 2 CPUs: {:.2} s, {:.0} tasks/s \
-             (quoted: HyperQueue 850 to 910 without replication, Slurm 45 tuned)",
+            "{tasks} tasks of `true` on one worker with 2 CPUs: {:.2} s, {:.0} tasks/s",
             took.as_secs_f64(),
             f64::from(tasks) / took.as_secs_f64()
         );

@@ -14,7 +14,7 @@ use anyhow::{Context as _, bail, ensure};
 use drigs::{
     api::{Api, ClusterView, JobFilter, JobView, SubmitRequest, TaskFilter, TaskView},
     api::{Consistency, JobAction, TargetRef},
-    model::{IdempotencyKey, JobId, JobSpec, UserName},
+    model::{IdempotencyKey, JobId, JobSpec, TaskState, UserName},
     rpc::client::{Client, ClientConfig},
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -425,6 +425,22 @@ pub struct Start {
 pub async fn submit(client: &Client, spec: JobSpec) -> anyhow::Result<JobId> {
     let submitted = client.submit(submission(spec)).await?;
     submitted.job_id.context("a submission was acknowledged without a job")
+}
+
+/// Occupies the lab's only CPU, so that later jobs stay queued.
+pub async fn occupy(client: &Client) -> anyhow::Result<()> {
+    let spec = JobSpec {
+        name: String::from("occupant"),
+        command: vec![String::from("sleep"), String::from("86400")],
+        priority: JobSpec::MAX_PRIORITY,
+        ..JobSpec::default()
+    };
+    let job = submit(client, spec).await?;
+    wait_until("the blocking job is running", Duration::from_secs(30), async || {
+        let task = only_task(client, job).await;
+        task.is_ok_and(|task| task.status == TaskState::Running)
+    })
+    .await
 }
 
 /// Builds a submit request that uses the job's name as the idempotency key.

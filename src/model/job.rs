@@ -113,6 +113,18 @@ impl Job {
         }
     }
 
+    /// Saves memory by sharing the user and queue names with `other`, where they are equal.
+    pub(crate) fn share_names(&mut self, other: &Job) {
+        if self.user == other.user {
+            self.user = other.user.clone();
+        }
+        if let Some(spec) = Arc::get_mut(&mut self.spec)
+            && spec.queue == other.spec.queue
+        {
+            spec.queue = other.spec.queue.clone();
+        }
+    }
+
     pub fn is_finished(&self) -> bool {
         self.finished_at.is_some()
     }

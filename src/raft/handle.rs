@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use openraft::{
-    async_runtime::Instant as _,
+    async_runtime::{Instant as _, WatchReceiver as _},
     errors::{LinearizableReadError, RaftError},
     raft::ReadPolicy,
 };
@@ -23,7 +23,7 @@ use crate::blocking::BlockingExecutor;
 use crate::model::lineage::{Relation, relation};
 use crate::raft::{
     Config, Fatal, Fence, Leadership, MemberError, NodeId, NotLeader, OpenError, ProposeError,
-    Status, Written, eviction::Eviction, network::MAX_MESSAGE, replica::Replica, status, upgrade,
+    Status, Written, eviction::Eviction, network::MAX_MESSAGE, replica::Replica, upgrade,
 };
 use crate::rpc::proto::{ProbeRequest, peer_server::PeerServer};
 use crate::state::{Command, Outcome, State};
@@ -184,8 +184,10 @@ impl Raft {
         if !self.inner.peers.leadership.borrow().is_me {
             return None;
         }
-        let metrics = self.inner.peers.metrics();
-        if status::voters(&metrics).iter().all(|id| *id == self.inner.id) {
+        // Every request asks for this, so the metrics are not cloned.
+        let metrics = self.inner.core.metrics();
+        let metrics = metrics.borrow_watched();
+        if metrics.membership_config.membership().voter_ids().all(|id| id == self.inner.id) {
             return Some(Duration::ZERO);
         }
         metrics.last_quorum_acked.map(|at| at.into_inner().elapsed())

@@ -3,11 +3,16 @@
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tonic::{
     Status,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
 /// The full name of the gRPC service in `controller.proto`.
 pub(super) const API_SERVICE: &str = "drigs.v1.Controller";
+
+/// Initial size of a call's buffers. Most messages are far smaller than tonic's default of 8 KiB, which is slow to allocate.
+const BUFFER_BYTES: usize = 512;
+/// Size at which the buffered messages of a stream are sent. This is tonic's default.
+const YIELD_BYTES: usize = 32 << 10;
 
 pub(super) struct RawCodec;
 
@@ -34,6 +39,10 @@ impl Encoder for RawCodec {
         buffer.put_slice(&message);
         Ok(())
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
+    }
 }
 
 impl Decoder for RawCodec {
@@ -42,5 +51,9 @@ impl Decoder for RawCodec {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
         Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
     }
 }

@@ -19,7 +19,8 @@ pub struct Digest(u128);
 
 impl Digest {
     pub fn of(request: &impl Serialize) -> Self {
-        let text = serde_json::to_vec(request).expect("requests serialize to JSON");
+        let mut text = Vec::with_capacity(1000);
+        serde_json::to_writer(&mut text, request).expect("requests serialize to JSON");
         let hash = blake3::hash(&text);
         let (first, _) = hash.as_bytes().split_at(size_of::<u128>());
         Digest(u128::from_be_bytes(first.try_into().expect("the slice has 16 bytes")))

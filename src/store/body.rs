@@ -54,14 +54,7 @@ impl Body for Job {
     }
 
     fn share(&mut self, before: &Self) {
-        if self.user == before.user {
-            self.user = before.user.clone();
-        }
-        if let Some(spec) = Arc::get_mut(&mut self.spec)
-            && spec.queue == before.spec.queue
-        {
-            spec.queue = before.spec.queue.clone();
-        }
+        self.share_names(before);
     }
 }
 

@@ -123,6 +123,9 @@ struct WalLimit {
 impl WalLimit {
     const BASE_LIMIT: u64 = 64 << 20;
     const COMMITS_PER_CHECK: u32 = 128;
+    /// Number of commits after which the writer completes a checkpoint, so that the next commit reuses the WAL from its start.
+    /// Syncing an overwrite is cheaper than syncing a file that has grown.
+    const COMMITS_PER_REUSE: u32 = 4 * Self::COMMITS_PER_CHECK;
 
     fn new(path: &Path) -> Self {
         let [_, wal, ..] = sqlite::with_side_files(path);
@@ -130,13 +133,15 @@ impl WalLimit {
     }
 
     fn after_commit(&mut self, writer: &Connection) -> Result<(), rusqlite::Error> {
-        self.commits += 1;
-        if self.commits < Self::COMMITS_PER_CHECK {
+        self.commits = (self.commits + 1) % Self::COMMITS_PER_REUSE;
+        if !self.commits.is_multiple_of(Self::COMMITS_PER_CHECK) {
             return Ok(());
         }
-        self.commits = 0;
         let size = fs::metadata(&self.wal).map_or(0, |wal| wal.len());
         if size < self.limit {
+            if self.commits == 0 {
+                checkpoint(writer, "PASSIVE")?;
+            }
             return Ok(());
         }
         writer.busy_timeout(TRUNCATE_TIMEOUT)?;

@@ -32,8 +32,7 @@ pub struct UsageSums {
 
 const SUMS: &str = "coalesce(sum(attempts), 0), coalesce(sum(asked), 0), coalesce(sum(measured), 0), \
     coalesce(sum(used), 0), coalesce(sum(wasted), 0), coalesce(sum(waited), 0), coalesce(sum(cpu), 0)";
-const FILTER: &str =
-    "FROM usage WHERE quarter >= ?1 AND quarter < ?2 AND (?3 IS NULL OR user = ?3)";
+const FILTER: &str = "WHERE quarter >= ?1 AND quarter < ?2 AND (?3 IS NULL OR user = ?3)";
 
 /// Adds `usage` to the stored totals.
 pub(super) fn add(
@@ -78,13 +77,16 @@ pub(super) fn sums(
     let known_since: Option<i64> =
         connection.query_row("SELECT min(quarter) FROM usage", [], |row| row.get(0))?;
     let (since, until) = (query.since.0 as i64, i64::try_from(query.until.0).unwrap_or(i64::MAX));
-    let all = format!("SELECT count(DISTINCT {by}), {SUMS} {FILTER}");
+    // A local usage database from an older version has no `usage_by_owner` until it is next written.
+    let is_summed = query.by != UsageBy::Name && connection.table_exists(None, "usage_by_owner")?;
+    let table = if is_summed { "usage_by_owner" } else { "usage" };
+    let all = format!("SELECT count(DISTINCT {by}), {SUMS} FROM {table} {FILTER}");
     let all =
         connection.prepare_cached(&all)?.query_row(params![since, until, query.user], |row| {
             Ok((row.get::<_, i64>(0)? as u64, usage(row)?))
         })?;
     let top = format!(
-        "SELECT {by}, {SUMS} {FILTER} GROUP BY {by} ORDER BY sum(asked) DESC, sum(cpu) DESC LIMIT ?4"
+        "SELECT {by}, {SUMS} FROM {table} {FILTER} GROUP BY {by} ORDER BY sum(asked) DESC, sum(cpu) DESC LIMIT ?4"
     );
     let mut top = connection.prepare_cached(&top)?;
     let groups = top

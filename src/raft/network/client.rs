@@ -35,7 +35,7 @@ use crate::model::Timestamp;
 use crate::raft::{
     Clock, NodeId,
     eviction::Evictor,
-    network::{Acknowledged, Failures, Identity},
+    network::{Acknowledged, Failures, Identity, coalesce::coalesce},
     types::{Snapshot, Types, Vote},
     wire,
 };
@@ -363,7 +363,7 @@ impl RaftNetworkV2<Types> for Peer {
         Box::pin(async move {
             // Allow enough time to reconnect, even if the heartbeat interval is short.
             let timeout = option.soft_ttl().max(self.network.connect_timeout);
-            match self.open_append(input, timeout).await {
+            match self.open_append(coalesce(input), timeout).await {
                 Ok(answers) => {
                     self.failures = 0;
                     let answers: BoxStream<'s, _> = Box::pin(answers);

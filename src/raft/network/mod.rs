@@ -3,6 +3,7 @@
 mod acknowledged;
 mod claims;
 mod client;
+mod coalesce;
 mod failures;
 mod identity;
 mod server;

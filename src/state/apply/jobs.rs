@@ -52,7 +52,12 @@ impl State {
         self.counters.task_numbers += spec.reserved_ids() - 1;
         self.put_key(own_key, KeyUse { job: id, at: now, digest });
         spec.time_limit = self.time_limit_in_queue(&spec);
+        // Decoding leaves spare capacity, and a million jobs can be in memory.
+        spec.command.shrink_to_fit();
         let mut job = Job::new(spec, user, now);
+        if let Some((_, previous)) = self.jobs.iter().next_back() {
+            job.share_names(previous);
+        }
         let (blockers, failed) = self.new_blockers(id, &job);
         job.blockers = blockers;
         self.indexes.marked.extend(failed.map(|_| id));
