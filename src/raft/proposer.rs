@@ -52,6 +52,9 @@ pub struct Written {
 const BACKLOG: usize = 8192;
 /// Maximum number of batches in flight. With two, one is written to disk while the other replicates.
 const IN_FLIGHT: usize = 2;
+/// Number of proposals in a batch from which the next batch waits for the first one to commit. With that many clients, the cost of each
+/// log entry matters more than overlapping two of them.
+const BUSY_PROPOSALS: usize = 8;
 const MAX_BATCH_COMMANDS: usize = 8192;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Delay before retrying a write that the Raft core rejected temporarily.
@@ -68,8 +71,7 @@ impl Proposer {
 
     /// Waits until all in-flight batches have a result.
     pub async fn drain(&self) {
-        let all = u32::try_from(IN_FLIGHT).expect("IN_FLIGHT fits in u32");
-        let _ = self.in_flight.acquire_many(all).await.expect("the semaphore stays open");
+        drain(&self.in_flight).await;
     }
 
     pub async fn propose(&self, fence: Option<Fence>, commands: &[Command]) -> ProposeResult {
@@ -136,6 +138,11 @@ impl ProposalBatch {
     }
 }
 
+async fn drain(in_flight: &Semaphore) {
+    let all = u32::try_from(IN_FLIGHT).expect("IN_FLIGHT fits in u32");
+    let _ = in_flight.acquire_many(all).await.expect("the semaphore stays open");
+}
+
 async fn collect(
     mut inbox: mpsc::Receiver<Proposal>,
     log: Log,
@@ -161,9 +168,13 @@ async fn collect(
             proposals.push(next);
         }
         let batch = proposals.encode(clock.now());
+        let is_busy = held.is_none() && proposals.proposals.len() >= BUSY_PROPOSALS;
         // Submit before spawning, so that batches stay in order.
         let answer = log.submit(batch.clone(), proposals.fence.as_ref()).await;
         tokio::spawn(await_commit(log.clone(), batch, proposals, answer, permit));
+        if is_busy {
+            drain(&in_flight).await;
+        }
     }
 }
 
