@@ -181,8 +181,15 @@ impl Leases {
             true => self.usage.remove(&worker),
             false => self.usage.insert(worker, usage.into()),
         };
-        let unreported = before.iter().flat_map(|before| before.iter());
-        let unreported = unreported.filter(|old| usage.iter().all(|new| new.gpu != old.gpu));
+        let before = before.as_deref().unwrap_or_default();
+        // Most reports change nothing, which is cheaper to see here than by looking up each GPU among all of the cluster.
+        let is_same = |(old, new): (&GpuUsage, &GpuUsage)| {
+            old.gpu == new.gpu && measured(old) == measured(new)
+        };
+        if before.len() == usage.len() && before.iter().zip(usage).all(is_same) {
+            return;
+        }
+        let unreported = before.iter().filter(|old| usage.iter().all(|new| new.gpu != old.gpu));
         let unreported = unreported.map(|old| (&old.gpu, MeasuredVram::default()));
         for (gpu, vram) in usage.iter().map(|usage| (&usage.gpu, measured(usage))).chain(unreported)
         {
@@ -316,6 +323,7 @@ mod tests {
         assert_eq!(first.get(&gpu), Some(&measured));
         let second = report(Some(Bytes::from_gib(5) + Bytes::from_mib(1)));
         assert!(Arc::ptr_eq(&first, &second));
+        assert_eq!(report(Some(Bytes::from_gib(6)))[&gpu].ours, Bytes::from_gib(4));
         assert!(report(None).is_empty(), "the driver no longer reports the GPU");
     }
 }
