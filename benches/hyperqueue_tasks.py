@@ -77,7 +77,7 @@ def drigs_cluster(directory: Path, cpus: int, limits: bool) -> Iterator[RunJob]:
     def run_job(tasks: int) -> float:
         array = {"array": f"1-{tasks}"} if tasks > 1 else {}
         start = time.perf_counter()
-        job = client.wait(client.submit(["true"], extra=array), TIMEOUT)
+        job = client.wait(client.submit(["true"], export="NONE", extra=array), TIMEOUT)
         seconds = time.perf_counter() - start
         if job.tasks.get("completed") != tasks:
             sys.exit(f"DRIGS did not complete all {tasks} tasks: {job.tasks}")
@@ -166,7 +166,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=3, help="runs per system (default: %(default)s)")
     parser.add_argument("--cpus", type=int, default=len(os.sched_getaffinity(0)), help="CPUs of each worker (default: %(default)s)")
     parser.add_argument("--dir", type=Path, help="where the clusters keep their data (default: $TMPDIR)")
-    parser.add_argument("--systems", nargs="+", choices=systems, default=list(systems)[:3], help="what to run (default: %(default)s)")
+    parser.add_argument("--systems", nargs="+", choices=systems, default=list(systems)[:2], help="what to run (default: %(default)s)")
     args = parser.parse_args()
     enter_private_network()
     runs: dict[str, list[Result]] = {name: [] for name in args.systems}
