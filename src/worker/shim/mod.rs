@@ -313,6 +313,10 @@ impl Shim {
         }
         // The agent could not signal this shim about a stop request that was written before `shim.json` existed.
         self.apply_intent(None);
+        if reuse.is_possible() {
+            // The task will probably end before any of the checks below is due.
+            self.wait_for_signal(self.next_timeout(CHECK_INTERVAL));
+        }
         loop {
             self.handles_sigterm = self.handles_sigterm || self.members.any_handles(Signal::TERM);
             let has_children = self.reap();
