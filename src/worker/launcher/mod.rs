@@ -1,6 +1,6 @@
 //! The launcher is a small, single-threaded process that forks a supervising process (shim) for each attempt. A fork takes about
 //! 0.1 ms, whereas an exec of the whole program takes several. The launcher outlives the worker daemon (agent), and shims outlive
-//! the launcher. The shim of a very short array task is [reused](pool) for a later task of that array.
+//! the launcher. The shim of a very short array task is reused for a later task of that array.
 //!
 //! The protocol is line-based. The reply to `start 12.0.1` is `12.0.1 PID` or `12.0.1 error ERRNO`. After an upgrade, `retire`
 //! makes the launcher exit once its shims have exited. `start-with-secrets` is like `start`, and comes with the descriptor of a

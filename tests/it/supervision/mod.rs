@@ -6,6 +6,7 @@ mod full_disk;
 mod jobs;
 mod notice;
 mod ranks;
+mod reuse;
 mod settings;
 mod shutdown;
 
