@@ -126,7 +126,8 @@ impl EventBuffer {
                 None => found.rev().take(limit).cloned().collect(),
             }
         };
-        let mut happenings = [wanted(&rings.jobs), wanted(&rings.rest)].concat();
+        let mut happenings = wanted(&rings.jobs);
+        happenings.append(&mut wanted(&rings.rest));
         happenings.sort_unstable_by_key(|(cursor, _)| *cursor);
         let mut next = end;
         if after.is_none() {

@@ -260,8 +260,8 @@ fn insert(db: &Connection, event: &StoredEvent) -> rusqlite::Result<()> {
         signed(event.at.0),
         event.kind,
         event.job.map(|job| signed(job.0)),
-        serde_json::json!(event.workers.iter().map(|name| cut(name)).collect::<Vec<_>>())
-            .to_string(),
+        serde_json::to_string(&event.workers.iter().map(|name| cut(name)).collect::<Vec<_>>())
+            .expect("names serialize to JSON"),
         event.owner,
         event.actor,
         event.caller.as_deref().map(cut),
@@ -271,8 +271,8 @@ fn insert(db: &Connection, event: &StoredEvent) -> rusqlite::Result<()> {
 }
 
 fn cut(text: &str) -> &str {
-    let end = (0..=MAX_TEXT_BYTES).rev().find(|end| text.is_char_boundary(*end));
-    if text.len() <= MAX_TEXT_BYTES { text } else { &text[..end.unwrap_or(0)] }
+    let end = (0..=MAX_TEXT_BYTES.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
+    &text[..end.unwrap_or(0)]
 }
 
 /// Deletes the oldest events of the largest category until the database fits in `max_size`, and records the gap that this leaves.
