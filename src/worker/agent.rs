@@ -66,7 +66,7 @@ const MAX_UNACKED: usize = 2;
 /// Interval between status reports to the leader while enough tasks are queued on this worker. The delay batches many results into
 /// one report, and so into one Raft write. The worker does not idle meanwhile, because it starts the queued tasks.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// Number of heartbeats that the worker sends per lease. The lease is the time without contact after which the worker counts as
+/// Minimum number of reports that the worker sends per lease. The lease is the time without contact after which the worker counts as
 /// unreachable; the leader announces it at registration.
 const REPORTS_PER_LEASE: u32 = 8;
 /// How long the worker retries its registration while the controllers reject it with temporary errors. The worker then exits.
@@ -254,6 +254,9 @@ impl Agent {
                     bail!("the connection to the controller was closed");
                 }
             }
+            // Every report counts as a heartbeat, so an extra one is sent only after a period without reports.
+            let is_idle = !runner.attempts.needs_report;
+            let heartbeat_at = reported_at + lease / REPORTS_PER_LEASE;
             tokio::select! {
                 () = self.shutdown.cancelled() => return Ok(SessionEnd::Shutdown),
                 message = inbound.next() => {
@@ -296,6 +299,7 @@ impl Agent {
                     runner.on_heartbeat().await;
                 }
                 () = tokio::time::sleep_until(next_report), if may_report => {}
+                () = tokio::time::sleep_until(heartbeat_at), if is_idle => runner.attempts.needs_report = true,
                 _ = prune.tick() => runner.prune(),
             }
         }

@@ -237,9 +237,9 @@ impl Runner {
     }
 
     pub async fn on_heartbeat(&mut self) {
-        self.attempts.needs_report = true;
         // Probe the disk, so that no job has to fail to show that it is still full.
         if self.health.is_probe_due() {
+            self.attempts.needs_report = true;
             match self.supervisor.probe().await {
                 Ok(()) => {
                     // The failure may have been caused by deleted cgroups.
