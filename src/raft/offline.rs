@@ -84,7 +84,9 @@ pub fn read_log(
     let clean = dir.was_closed();
     let log = Log::open(&dir)?;
     let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
-    let end = loaded.applied.position.map_or(0, |applied| applied.index + 1);
+    // After a crash under load, the state database lacks the entries that were applied last.
+    let end = latest(loaded.applied.position, log.contents.head.committed)
+        .map_or(0, |last| last.index + 1);
     let mut next = log.contents.head.purged.map_or(0, |purged| purged.index + 1);
     while next < end {
         let records = log.db.read(next, end, READ_BYTES)?;
@@ -252,7 +254,8 @@ impl Log {
     /// not written its newest changes.
     fn apply_committed(&self, dir: &Arc<DataDir>) -> anyhow::Result<()> {
         let (executor, fatal) = (BlockingExecutor::Threads, Arc::new(drop));
-        let (machine, ..) = StateMachine::open(dir.clone(), &executor, 0, FEATURE_LEVEL, fatal)?;
+        let (machine, ..) =
+            StateMachine::open(dir.clone(), &executor, u64::MAX, FEATURE_LEVEL, fatal)?;
         let next = machine.shared().stored().applied.map_or(0, |applied| applied.index + 1);
         let end = self.contents.head.committed.map_or(0, |committed| committed.index + 1);
         let missing = self.entries.iter().filter(|entry| (next..end).contains(&entry.log_id.index));
