@@ -19,7 +19,7 @@ use common::{
     table::{self, ResultTable},
     workers::{GPUS_PER_WORKER, Workers, gpu_job},
 };
-use drigs::{model::JobId, state::FEATURE_LEVEL};
+use drigs::model::JobId;
 
 /// Time commands and dashboard requests with a short history and with ten times that history
 #[derive(Parser, Debug)]
@@ -128,7 +128,8 @@ async fn compare(options: Options) -> anyhow::Result<()> {
 impl Cluster {
     /// Gives an idle lab its history, and then workers with running and waiting jobs.
     async fn prepare(harness: &Harness, mut lab: Lab, finished: u64) -> anyhow::Result<Cluster> {
-        fill::fill_lab(&mut lab, Jobs { finished, queued: 0, level: FEATURE_LEVEL }).await?;
+        let level = lab.cluster().await?.feature_level;
+        fill::fill_lab(&mut lab, Jobs { finished, queued: 0, level }).await?;
         let workers = Workers::connect(&lab, WORKERS).await?;
         let (client, gpus) = (lab.client()?, WORKERS * GPUS_PER_WORKER);
         let mut waiting = JobId(0);
