@@ -209,6 +209,7 @@ impl Worker {
         let mut heartbeat = interval(Duration::ZERO, lease / REPORTS_PER_LEASE);
         let mut gpu_poll = interval(GPU_POLL_INTERVAL.mul_f64(rand::random()), GPU_POLL_INTERVAL);
         let (mut number, mut unacked, mut received_at) = (0, VecDeque::new(), Instant::now());
+        let mut heartbeat_at = Instant::now();
         loop {
             if number > 0 && unacked.is_empty() && !self.needs_report && *self.turnover.borrow() {
                 self.end_oldest_if_full();
@@ -216,6 +217,7 @@ impl Worker {
             if self.needs_report && unacked.len() < MAX_UNACKED {
                 number += 1;
                 unacked.push_back(number);
+                heartbeat_at = Instant::now() + lease / REPORTS_PER_LEASE;
                 let sent = outbound.send(WorkerMessage::Report(self.take_report(number))).await;
                 ensure!(sent.is_ok(), "the connection to the controller was closed");
             }
@@ -237,8 +239,8 @@ impl Worker {
                     if received_at.elapsed() > lease / 2 {
                         bail!("the controller stopped responding");
                     }
-                    self.needs_report = true;
                 }
+                () = tokio::time::sleep_until(heartbeat_at), if !self.needs_report => self.needs_report = true,
                 _ = gpu_poll.tick() => self.needs_report = true,
                 Ok(()) = self.turnover.changed() => {}
             }
