@@ -169,7 +169,7 @@ impl Shared {
             // The failure callback reports an error.
             let _ = self.flush();
         } else {
-            let add_one = |left: u32| (left < MAX_IMMEDIATE_WRITES).then_some(left + 1);
+            let add_one = |left: u32| left.checked_add(1).filter(|it| *it <= MAX_IMMEDIATE_WRITES);
             let _ =
                 self.immediate_writes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one);
         }
