@@ -1,9 +1,12 @@
 //! Workers with a valid token that impersonate another worker or send invalid data.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use drigs::{
-    api::ApiError,
+    api::{ApiError, ErrorKind},
     model::{
         AttemptId, AttemptReport, Bytes, EndReason, Ending, Epoch, Gpu, GpuHealth, GpuUuid, JobId,
         MilliCpus, Phase, TaskId, Timestamp, TokenName, WorkerName,
@@ -54,7 +57,18 @@ impl Worker {
     }
 
     pub async fn session(&self, leader: &str) -> Result<Session, ApiError> {
-        HubClient::dial(leader, Some(&self.token)).await?.session().await
+        let began = Instant::now();
+        loop {
+            let opening =
+                async { HubClient::dial(leader, Some(&self.token)).await?.session().await };
+            match opening.await {
+                // On an overloaded machine, one try can exceed the client's timeout of a second.
+                Err(error) if error.kind == ErrorKind::Unavailable && began.elapsed() < TIMEOUT => {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+                result => return result,
+            }
+        }
     }
 }
 
@@ -143,7 +157,7 @@ pub fn attacks(fixture: &Fixture) -> Vec<Attack> {
         let (worker, leader) = (fixture.worker.clone(), fixture.leader.clone());
         Attack::new(format!("an upload to the unrequested log stream {stream}"), async move {
             let hub = HubClient::dial(&leader, Some(&worker.token)).await.map_err(describe)?;
-            let forged = stream::iter([Err(ApiError::new(drigs::api::ErrorKind::Internal, "eve"))]);
+            let forged = stream::iter([Err(ApiError::new(ErrorKind::Internal, "eve"))]);
             match hub.upload_log(stream, forged).await {
                 Err(error)
                     if error.message.contains("the reader of this log stream has disconnected") =>
