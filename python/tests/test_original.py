@@ -38,6 +38,15 @@ job_id = controller.submit_job(spec)
 print(f"Submitted Job ID: {job_id}")
 """
 TRAIN = 'import os, sys\nopen("trained", "w").write(" ".join(sys.argv[1:]) + os.environ["CUDA_VISIBLE_DEVICES"])\n'
+#: The controller reports only a job that it had to wait for, so the job starts its work when that wait begins.
+SIGNAL_WAIT = """
+import drigs
+def wait(self, job, original=drigs.LocalController.wait):
+    open("awaited", "w").close()
+    return original(self, job)
+drigs.LocalController.wait = wait
+"""
+AWAIT_SIGNAL = 'import os, time\nwhile not os.path.exists("awaited"): time.sleep(0.01)\nos.remove("awaited")\n'
 
 
 class Original(unittest.TestCase):
@@ -47,8 +56,8 @@ class Original(unittest.TestCase):
 
     def test_the_quickstart_runs_as_printed(self) -> None:
         with tempfile.TemporaryDirectory() as directory:
-            Path(directory, "train.py").write_text(TRAIN)
-            done = self.run_in(directory, QUICKSTART)
+            Path(directory, "train.py").write_text(AWAIT_SIGNAL + TRAIN)
+            done = self.run_in(directory, SIGNAL_WAIT + QUICKSTART)
             self.assertEqual(done.stdout, "Submitted Job ID: 1\n", done.stderr)
             self.assertIn("job 1 (resnet50-training) is COMPLETED", done.stderr)
             self.assertIn("--batch-size 64", Path(directory, "trained").read_text())
