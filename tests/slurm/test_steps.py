@@ -98,7 +98,7 @@ class InJob(StepTest):
 
     def test_unbuffered_output_arrives_while_the_task_runs(self):
         # Without a terminal, `tr` would keep its output until its input ends.
-        script = "srun -u bash -c '{ echo abc; await go; } | tr a x' >seen & until grep -q xbc seen; do sleep 0.05; done; touch go; wait $!"
+        script = "srun -u bash -c '{ echo abc; await go; } | tr a x' >seen & until grep -qs xbc seen; do sleep 0.05; done; touch go; wait $!"
         self.assertEqual(self.batch("-n1", script), [])
 
     def test_exit_codes_and_stopping_the_remaining_tasks(self):
@@ -138,7 +138,7 @@ class InJob(StepTest):
             srun -n1 --overlap printenv CUDA_VISIBLE_DEVICES
             srun -n1 --gpus=1 --exact -I true 2>/dev/null || echo busy
             srun -n1 --gpus=2 --exclusive ls go 2>waiting &
-            until grep -q 'temporarily disabled' waiting; do sleep 0.05; done
+            until grep -qs 'temporarily disabled' waiting; do sleep 0.05; done
             touch go; wait; sort a b
             for step in $(seq 20); do srun -Q -n1 --exact --gres=none printenv SLURM_STEP_ID & done | sort -n | xargs"""
         ids = " ".join(map(str, range(4, 24)))
