@@ -1,6 +1,8 @@
 //! Entry points that run a process as a controller, a worker or both.
 
-mod memory;
+mod allocator;
+
+pub use allocator::Allocator;
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -165,7 +167,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs a controller until SIGTERM or SIGINT.
 pub fn controller(args: ControllerArgs) -> ExitCode {
-    memory::tune_allocator();
+    allocator::switch_to_mimalloc();
     telemetry::init(args.log_format);
     let config = match args.check() {
         Ok(config) => config,
@@ -189,7 +191,7 @@ pub fn worker(args: WorkerArgs) -> ExitCode {
 
 /// Runs a controller and a worker in one process until SIGTERM or SIGINT.
 pub fn server(args: ServerArgs) -> ExitCode {
-    memory::tune_allocator();
+    allocator::switch_to_mimalloc();
     telemetry::init(args.log_format);
     let (controller, worker) = args.split();
     let checked = controller.check().and_then(|controller| Ok((controller, worker.check()?)));

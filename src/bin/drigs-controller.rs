@@ -1,7 +1,10 @@
 //! The `drigs-controller` program.
 
 use clap::Parser;
-use drigs::controller::ControllerArgs;
+use drigs::{controller::ControllerArgs, role::Allocator};
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 /// Run a DRIGS controller, which replicates the cluster state and schedules jobs while it is the leader.
 #[derive(Parser)]

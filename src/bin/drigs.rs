@@ -10,6 +10,9 @@ use drigs::{
     worker::{self, WorkerArgs},
 };
 
+#[global_allocator]
+static ALLOCATOR: role::Allocator = role::Allocator;
+
 /// Subcommands that run a service instead of the client.
 #[derive(Parser)]
 #[command(name = "drigs", version, disable_help_subcommand = true)]

@@ -52,8 +52,8 @@ impl State {
         self.counters.task_numbers += spec.reserved_ids() - 1;
         self.put_key(own_key, KeyUse { job: id, at: now, digest });
         spec.time_limit = self.time_limit_in_queue(&spec);
-        // Decoding leaves spare capacity, and a million jobs can be in memory.
-        spec.command.shrink_to_fit();
+        // Decoding leaves spare capacity, and a million jobs can be in memory. mimalloc ignores `shrink_to_fit` for small blocks.
+        spec.command = spec.command.drain(..).collect();
         let mut job = Job::new(spec, user, now);
         if let Some((_, previous)) = self.jobs.iter().next_back() {
             job.share_names(previous);
