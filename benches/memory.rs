@@ -18,7 +18,7 @@ use drigs::model::JobSpec;
 struct Options {
     #[command(flatten)]
     harness: Harness,
-    /// Number of jobs in each of the two steps. The first step fills the caches [default: 200000; 200 in a test]
+    /// Number of jobs in each of the two steps. The first step fills the caches [default: 300000; 200 in a test]
     #[arg(long)]
     jobs: Option<u64>,
     /// Number of environment variables of each job
@@ -35,7 +35,7 @@ fn main() -> ExitCode {
 async fn measure(options: Options) -> anyhow::Result<()> {
     let harness = &options.harness;
     table::print_machine(harness.dir())?;
-    let jobs = options.jobs.unwrap_or(harness.pick(200_000, 200));
+    let jobs = options.jobs.unwrap_or(harness.pick(300_000, 200));
     let lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 1 }).await?;
     lab::occupy(&lab.client()?).await?;
     let mut readings = vec![lab.memory_of_controllers()?];

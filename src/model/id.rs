@@ -6,7 +6,8 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use serde::{Deserialize, Deserializer, Serialize, de::Visitor};
+use arcstr::ArcStr;
+use serde::{Deserialize, Serialize};
 
 /// An error from parsing an id or a keyword.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -43,22 +44,17 @@ macro_rules! number {
     };
 }
 
+/// Defines a name. It has the size of one pointer, because every job in memory holds several names.
 macro_rules! text {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(transparent)]
-        pub struct $name(Arc<str>);
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                from.deserialize_str(StrVisitor).map($name)
-            }
-        }
+        pub struct $name(ArcStr);
 
         impl $name {
             pub fn new(text: impl Into<Arc<str>>) -> Self {
-                $name(text.into())
+                $name(text.into().into())
             }
 
             pub fn as_str(&self) -> &str {
@@ -78,21 +74,6 @@ macro_rules! text {
             }
         }
     };
-}
-
-/// Deserializes a string without an intermediate copy. A controller reads millions of names at startup.
-struct StrVisitor;
-
-impl Visitor<'_> for StrVisitor {
-    type Value = Arc<str>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string")
-    }
-
-    fn visit_str<E>(self, text: &str) -> Result<Arc<str>, E> {
-        Ok(text.into())
-    }
 }
 
 number!(

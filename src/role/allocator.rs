@@ -10,8 +10,7 @@ use mimalloc::MiMalloc;
 /// Uses mimalloc once the process runs a controller, and the system allocator otherwise.
 ///
 /// A controller's threads free each other's small allocations all the time, which mimalloc does without a lock. The same program also
-/// runs as a shim beside every task. There, mimalloc's huge pages would cost megabytes per process, and its option to turn them off
-/// would be inherited by the job.
+/// runs as a shim beside every task, where the system allocator needs less memory.
 #[derive(Debug)]
 pub struct Allocator;
 
@@ -19,6 +18,9 @@ static USES_MIMALLOC: AtomicBool = AtomicBool::new(false);
 
 /// Makes all later allocations of [`Allocator`] use mimalloc.
 pub(super) fn switch_to_mimalloc() {
+    // Huge pages would add 35 MiB to an idle controller. The crate's `no_thp` feature is no alternative: it turns them off for the
+    // whole process and its children, which include the jobs.
+    mimalloc::option_set_enabled(mimalloc::sys::mi_option_allow_thp, false);
     USES_MIMALLOC.store(true, Ordering::Relaxed);
 }
 

@@ -11,7 +11,7 @@ use crate::{
         order::{Rank, rank},
         runtime_estimator::RuntimeEstimator,
     },
-    state::State,
+    state::{JobMap, State},
 };
 
 /// Identifies equivalent waiting jobs: those with the same queue, user, requirements and time limit. If the first cannot
@@ -43,7 +43,7 @@ pub(super) enum WaitState {
 pub(super) struct Subqueues {
     /// The jobs that wait for resources. No group is empty.
     groups: BTreeMap<GroupId, Group>,
-    jobs: BTreeMap<JobId, WaitState>,
+    jobs: JobMap<WaitState>,
     owners: Vec<(QueueName, UserName)>,
     owner_ids: BTreeMap<(QueueName, UserName), Owner>,
     /// Number of blocked jobs by reason.
@@ -60,7 +60,7 @@ impl Subqueue {
 
 impl Subqueues {
     pub fn wait_state(&self, job: JobId) -> Option<WaitState> {
-        self.jobs.get(&job).copied()
+        self.jobs.get(job).copied()
     }
 
     pub fn groups(&self) -> impl Iterator<Item = (GroupId, &Group)> {
@@ -114,7 +114,7 @@ impl Subqueues {
             return Vec::new();
         }
         let unreconciled = |it: &WaitState| *it == WaitState::Blocked(WaitReason::Recovering, None);
-        self.jobs.iter().filter(|(_, it)| unreconciled(it)).map(|(id, _)| *id).collect()
+        self.jobs.iter().filter(|(_, it)| unreconciled(it)).map(|(id, _)| id).collect()
     }
 
     /// Updates a job's entry in the index of waiting jobs: marks it as queued or blocked, or removes it if none of its tasks
@@ -142,7 +142,7 @@ impl Subqueues {
         });
         let old = match wait_state {
             Some(wait_state) => self.jobs.insert(id, wait_state),
-            None => self.jobs.remove(&id),
+            None => self.jobs.remove(id),
         };
         if let Some(old) = old.filter(|old| Some(*old) != wait_state) {
             self.remove(id, old);

@@ -9,7 +9,7 @@ use crate::model::{
     AttemptId, Bytes, GpuUuid, IdempotencyKey, Job, JobId, MilliCpus, Slice, Task, TaskId,
     TaskStatus, Timestamp, Worker, WorkerId, WorkerName,
 };
-use crate::state::{KeyUse, Table};
+use crate::state::{JobMap, KeyUse, Table};
 
 /// The allocated resources of one worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub(super) struct Indexes {
     /// Tasks that were placed before and are waiting to run again.
     pub requeued: BTreeSet<TaskId>,
     /// Jobs with at least one task that waits to be started.
-    pub pending: BTreeSet<JobId>,
+    pub pending: JobMap<()>,
     pub dependents: BTreeMap<JobId, BTreeSet<JobId>>,
     /// Unsatisfied dependency conditions, as tuples of awaited job, awaited task index (if any) and waiting job.
     pub waiters: BTreeSet<(JobId, Option<u32>, JobId)>,
@@ -96,16 +96,18 @@ impl Indexes {
         for (id, task) in tasks.iter() {
             indexes.add_task(*id, task);
         }
-        // There can be millions of jobs and keys. Collecting sorted input is much faster than inserting one at a time.
-        let waiting = jobs.iter().filter(|(_, job)| !job.queued.is_empty());
-        indexes.pending = waiting.map(|(id, _)| *id).collect();
         for (id, job) in jobs.iter() {
+            if !job.queued.is_empty() {
+                indexes.pending.insert(*id, ());
+            }
             indexes.add_job(*id, job);
         }
         let mut ages: Vec<_> = keys.iter().map(|(key, usage)| (usage.at, key.clone())).collect();
         ages.sort_unstable();
         indexes.key_ages = ages.into();
-        indexes.pending.extend(indexes.requeued.iter().map(|task| task.job));
+        for task in &indexes.requeued {
+            indexes.pending.insert(task.job, ());
+        }
         indexes
     }
 
@@ -221,7 +223,7 @@ impl Indexes {
         self.update_remote(id, job, false);
         self.update_waiters(id, job, false);
         self.time_limit_watched.remove(&id);
-        self.pending.remove(&id);
+        self.pending.remove(id);
         self.preemptible.remove(&id);
         for on in job.waits_for.keys() {
             toggle_in(&mut self.dependents, *on, id, false);

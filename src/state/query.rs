@@ -31,7 +31,7 @@ impl State {
     /// Returns the jobs that have tasks waiting to start, in order of submission. Includes jobs that are held or wait for a
     /// dependency.
     pub fn pending(&self) -> impl Iterator<Item = JobId> + '_ {
-        self.indexes.pending.iter().copied()
+        self.indexes.pending.iter().map(|(id, ())| id)
     }
 
     /// Returns the scheduling policy, user quotas and reservations.

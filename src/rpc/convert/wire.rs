@@ -51,7 +51,7 @@ macro_rules! numbers {
 numbers!(Bytes, Epoch, JobId, MilliCpus, Millis, Timestamp, WorkerId);
 
 macro_rules! names {
-    ($($type:ty),+) => { $(convert!($type, String, |name| name.to_string(), |name, _| Ok(Self::new(name)));)+ };
+    ($($type:ty),+) => { $(convert!($type, String, |name| name.to_string(), |name, _| Ok(Self::from(name.as_str())));)+ };
 }
 names!(GpuUuid, IdempotencyKey, QueueName, TokenName, UserName, WorkerName);
 

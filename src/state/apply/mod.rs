@@ -165,9 +165,9 @@ impl State {
         self.feed.push(Touched::Job(id));
         let Some(job) = self.jobs.get(&id) else { return };
         if !job.queued.is_empty() || self.requeued_of(id).next().is_some() {
-            self.indexes.pending.insert(id);
+            self.indexes.pending.insert(id, ());
         } else {
-            self.indexes.pending.remove(&id);
+            self.indexes.pending.remove(id);
         }
     }
 }
