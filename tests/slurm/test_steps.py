@@ -98,7 +98,9 @@ class InJob(StepTest):
 
     def test_unbuffered_output_arrives_while_the_task_runs(self):
         # Without a terminal, `tr` would keep its output until its input ends.
-        script = "srun -u bash -c '{ echo abc; await go; } | tr a x' >seen & until grep -qs xbc seen; do sleep 0.05; done; touch go; wait $!"
+        script = """
+            srun -u bash -c '{ echo abc; await go; } | tr a x' >seen &
+            until grep -qs xbc seen; do sleep 0.05; done; touch go; wait $!"""
         self.assertEqual(self.batch("-n1", script), [])
 
     def test_exit_codes_and_stopping_the_remaining_tasks(self):
