@@ -16,11 +16,23 @@ pub struct Allocator;
 
 static USES_MIMALLOC: AtomicBool = AtomicBool::new(false);
 
+/// Address space that mimalloc reserves at a time. mimalloc enlarges the step as the heap grows.
+const RESERVE_STEP_KIB: libc::c_long = 128 << 10;
+
 /// Makes all later allocations of [`Allocator`] use mimalloc.
 pub(super) fn switch_to_mimalloc() {
     // Huge pages would add 35 MiB to an idle controller. The crate's `no_thp` feature is no alternative: it turns them off for the
     // whole process and its children, which include the jobs.
     mimalloc::option_set_enabled(mimalloc::sys::mi_option_allow_thp, false);
+    // Shared machines often limit address space (`ulimit -v`). By default, mimalloc reserves 1 GiB at once, and glibc reserves
+    // 64 MiB for each thread that calls SQLite.
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_reserve, RESERVE_STEP_KIB);
+    #[cfg(target_env = "gnu")]
+    #[expect(unsafe_code, reason = "mallopt has no safe wrapper")]
+    // SAFETY: `mallopt` sets an integer under the allocator's lock.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
     USES_MIMALLOC.store(true, Ordering::Relaxed);
 }
 

@@ -30,6 +30,17 @@ fn recording_starts(lab: &Lab, name: &str, then: &str) -> (JobSpec, PathBuf) {
 }
 
 #[test]
+fn a_controller_fits_into_one_gib_of_address_space() {
+    let lab = lab("1");
+    let job = lab.submit(shell("short", "true"));
+    lab.wait_for_state(job, TaskState::Completed);
+    let status = fs::read_to_string(format!("/proc/{}/status", lab.pid("controller-1"))).unwrap();
+    let size = status.lines().find_map(|line| line.strip_prefix("VmSize:")).unwrap();
+    let kib: u64 = size.trim().trim_end_matches(" kB").parse().unwrap();
+    assert!(kib < 1 << 20, "a controller would not start under `ulimit -v 1048576`: {size}");
+}
+
+#[test]
 fn a_restarted_agent_adopts_its_jobs_and_reports_each_exit_once() {
     let mut lab = lab("1");
     let (long, long_file) = recording_starts(&lab, "long", "sleep 8; exit 3");
