@@ -21,7 +21,7 @@ const RESERVE_STEP_KIB: libc::c_long = 128 << 10;
 
 /// Makes all later allocations of [`Allocator`] use mimalloc.
 pub(super) fn switch_to_mimalloc() {
-    // Huge pages would add 35 MiB to an idle controller. The crate's `no_thp` feature is no alternative: it turns them off for the
+    // Huge pages would add 30 MiB to an idle controller. The crate's `no_thp` feature is no alternative: it turns them off for the
     // whole process and its children, which include the jobs.
     mimalloc::option_set_enabled(mimalloc::sys::mi_option_allow_thp, false);
     // Shared machines often limit address space (`ulimit -v`). By default, mimalloc reserves 1 GiB at once, and glibc reserves
