@@ -16,7 +16,7 @@ pub struct Allocator;
 
 static USES_MIMALLOC: AtomicBool = AtomicBool::new(false);
 
-/// Address space that mimalloc reserves at a time. mimalloc enlarges the step as the heap grows.
+/// Virtual address space, in KiB, that mimalloc reserves at a time. mimalloc enlarges the step as the heap grows.
 const RESERVE_STEP_KIB: libc::c_long = 128 << 10;
 
 /// Makes all later allocations of [`Allocator`] use mimalloc.
@@ -36,7 +36,8 @@ pub(super) fn switch_to_mimalloc() {
     USES_MIMALLOC.store(true, Ordering::Relaxed);
 }
 
-/// Relaxed ordering is enough: a thread that receives a block from mimalloc has synchronized with a thread that saw the switch.
+/// Whether [`switch_to_mimalloc`] was called. A relaxed load is enough: a thread that frees a mimalloc block has synchronized with
+/// the thread that allocated the block, so it also sees the flag.
 fn uses_mimalloc() -> bool {
     USES_MIMALLOC.load(Ordering::Relaxed)
 }

@@ -10,7 +10,7 @@ use crate::model::JobId;
 /// consecutive ids in one vector, so a long queue costs little more than its values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct JobMap<V> {
-    /// The pages by their first id. No page is empty.
+    /// The pages, each with the values of 64 consecutive job ids, keyed by the lowest of those ids. No page is empty.
     pages: BTreeMap<u64, Page<V>>,
 }
 
@@ -24,14 +24,15 @@ struct Page<V> {
 
 const PAGE_IDS: u64 = u64::BITS as u64;
 
-/// Returns the first id of the job's page, and the job's bit in that page.
+/// Returns the key of the [`Page`] that covers job `id`, and the mask that selects the job in that page's `present` bitmap.
 fn locate(id: JobId) -> (u64, u64) {
     let offset = id.0 % PAGE_IDS;
     (id.0 - offset, 1 << offset)
 }
 
 impl<V> Page<V> {
-    /// Returns the index of the value for `bit`, or as an error the index at which that value belongs.
+    /// Finds the job with bitmap mask `bit`. Like a binary search, returns `Ok` with its index in `values`, or `Err` with the index
+    /// at which to insert it.
     fn search(&self, bit: u64) -> Result<usize, usize> {
         let index = (self.present & (bit - 1)).count_ones() as usize;
         if self.present & bit == 0 { Err(index) } else { Ok(index) }
@@ -70,7 +71,7 @@ impl<V> JobMap<V> {
         Some(value)
     }
 
-    /// Returns the entries in the order of their ids.
+    /// Returns each job id with its value, in ascending order of ids.
     pub fn iter(&self) -> impl Iterator<Item = (JobId, &V)> {
         self.pages.iter().flat_map(|(first, page)| {
             let mut left = page.present;
