@@ -36,7 +36,7 @@ from drigs.scheduler import (
 from drigs.services import Service
 from drigs.upload import Files
 
-__version__ = "0.2.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "AdmissionController",

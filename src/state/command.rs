@@ -323,7 +323,8 @@ fn spec_level(spec: &JobSpec) -> u32 {
 /// - 10: fast failover, fair share, job updates, queue limits, more kinds of dependency, resource usage and notifications.
 /// - 11: job steps, output files, exclusive and required nodes, node features, numbered array tasks and annotations.
 /// - 12: only the newest idempotency keys stay in memory.
-pub const FEATURE_LEVEL: u32 = 12;
+/// - 13: rules for failing workers.
+pub const FEATURE_LEVEL: u32 = 13;
 
 /// First feature level with scheduling policies, quotas, reservations and preemption.
 pub(super) const RULES: u32 = 3;
@@ -369,6 +370,8 @@ pub const REMOTE_LEVEL: u32 = Capabilities::FIRST_LEVEL;
 pub const SHARED_CLUSTER_LEVEL: u32 = 10;
 /// First feature level with job steps, output files and the other settings for batch scripts.
 pub const BATCH_LEVEL: u32 = 11;
+/// First feature level with the rules for failing workers that [`FEATURE_LEVEL`] lists.
+pub const WORKER_FAULTS_LEVEL: u32 = 13;
 /// First feature level at which a finished job keeps the uploaded files in its record, so that it can be requeued.
 pub(super) const REQUEUE_FILES: u32 = 9;
 /// First feature level at which a rejected request to delete a reservation changes nothing. At earlier levels, it still removes
