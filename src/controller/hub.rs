@@ -407,6 +407,7 @@ impl Session {
             // `VacateWorker` goes first, because attempts that have already ended were stopped for the worker's shutdown.
             let mut commands = Vec::from_iter(vacancy);
             commands.extend(reconcile::commands_for(state, self.worker, &report.attempts));
+            commands.extend(reconcile::unpausable_commands(state, self.worker, &report.unpausable));
             commands.extend(reconcile::settle_command(state, self.worker, report.settled));
             commands.extend(reconcile::capabilities_command(state, self.worker, self.capabilities));
             commands

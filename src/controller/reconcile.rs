@@ -102,6 +102,18 @@ pub fn vacate_command(state: &State, worker: WorkerId, leaving: bool) -> Option<
     (is_supported && state.attempts_on(worker).any(is_running)).then_some(command)
 }
 
+/// Returns the commands that remove the run leases of the attempts that `worker` has reported as `unpausable`.
+pub(crate) fn unpausable_commands(
+    state: &State,
+    worker: WorkerId,
+    unpausable: &[AttemptId],
+) -> Vec<Command> {
+    let run_lease = |attempt| state.live_attempt(attempt)?.part_on(worker)?.run_lease;
+    let leased = unpausable.iter().copied().filter(|attempt| run_lease(*attempt).is_some());
+    let commands = leased.map(|attempt| Command::DropRunLease { attempt, worker });
+    commands.filter(|command| state.counters.feature_level >= command.level()).collect()
+}
+
 /// Returns the command that lets a worker receive tasks again after the cluster was restored from a backup. Until then, the worker
 /// may be running tasks that the restored state does not know about. Returns `None` if the worker has not yet reported that those
 /// are gone, or if it is not blocked.

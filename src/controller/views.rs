@@ -189,10 +189,14 @@ pub fn worker(
     let lease = leases.map_or(Millis(0), |leases| leases.lease().length);
     let (mut status, mut reason) = worker_status(row, running, now, lease);
     let unwell = leases.and_then(|leases| leases.unhealthy().get(&id));
-    if let ("READY", Some(cause)) = (status, unwell) {
-        (status, reason) = ("UNWELL", Some(cause.clone()));
-    }
     let live = sessions.live(id);
+    // A worker whose disk hangs stays connected, but stops its heartbeats.
+    let is_connected = status == "READY" || (status == "SILENT" && live.is_some());
+    match (unwell, &mut reason) {
+        (Some(cause), _) if is_connected => (status, reason) = ("UNWELL", Some(cause.clone())),
+        (Some(cause), Some(reason)) => *reason += &format!("; {cause}"),
+        _ => {}
+    }
     if let Some(live) = live.as_ref().filter(|live| live.clock_ahead.unsigned_abs() > 60_000) {
         let off = Millis(live.clock_ahead.unsigned_abs());
         let side = if live.clock_ahead > 0 { "ahead" } else { "behind" };

@@ -40,7 +40,7 @@ pub struct Hello {
 }
 
 /// A worker's heartbeat, with the status of all its attempts. Sent at every change, and several times per lease period.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The report's sequence number in the session. The leader's reply repeats it.
     pub number: u64,
@@ -63,6 +63,8 @@ pub struct Report {
     /// run jobs): the machine's boot id, and which version of that list of controllers the worker has saved. `None` if the worker
     /// is too old to support run leases.
     pub renewal: Option<RenewalReport>,
+    /// The running attempts that have a process which the worker cannot pause. The leader removes their run leases.
+    pub unpausable: Vec<AttemptId>,
     /// Resource usage metrics of running attempts. An attempt is included only when its next update is due.
     pub metrics: BTreeMap<AttemptId, Metrics>,
 }

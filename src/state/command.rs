@@ -119,6 +119,11 @@ pub enum Command {
         controllers: BTreeSet<u64>,
         confirmed: u64,
     },
+    /// Removes an attempt's run lease on a worker that cannot pause it. The attempt is then given up only after its `lost_after`.
+    DropRunLease {
+        attempt: AttemptId,
+        worker: WorkerId,
+    },
     /// Marks an attempt as lost because its worker is unreachable. A worker that cannot reach the controllers stops or pauses its
     /// attempts after a timeout (`lost_after` or its run lease). This command is proposed only after that timeout has passed.
     GiveUpAttempt {
@@ -261,6 +266,7 @@ impl Command {
             Command::ChangeRules(RuleChange::Policy(it)) if it.has_fair_share_settings() => {
                 SHARED_CLUSTER_LEVEL
             }
+            Command::DropRunLease { .. } => WORKER_FAULTS_LEVEL,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::RequeueInStates { .. }
             | Command::UpdateJob { .. }

@@ -140,6 +140,7 @@ impl State {
             | Command::SilenceWorker { .. }
             | Command::ReconnectWorker { .. }
             | Command::SetRenewers { .. }
+            | Command::DropRunLease { .. }
             | Command::GiveUpAttempt { .. }
             | Command::RecallAttempt { .. }
             | Command::PreemptAttempt { .. }

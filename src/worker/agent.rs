@@ -4,6 +4,7 @@
 mod attempts;
 mod batch;
 mod cleanup;
+mod disk;
 mod health;
 mod launch;
 mod membership;
@@ -22,17 +23,20 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use futures::StreamExt;
-use tokio::time::{Instant, MissedTickBehavior};
-use tokio_util::sync::CancellationToken;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, MissedTickBehavior},
+};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 use uuid::Uuid;
 
-use self::{membership::Membership, renewal::Renewal, runner::Runner};
+use self::{disk::Disk, membership::Membership, renewal::Renewal, runner::Runner};
 use crate::model::{Assignments, Capabilities, RenewalReport};
 use crate::rpc::{
     dialer::Dialer,
     hub_client::Session,
-    session::{ControllerMessage, Hello, RegisterWorker, WorkerMessage},
+    session::{ControllerMessage, Hello, RegisterWorker, Report, WorkerMessage},
 };
 use crate::worker::{
     clock::{self, BootTime},
@@ -91,14 +95,15 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let (token, connector) = (config.token.clone(), config.ways.clone());
     let credential = Credential::load(&root, identity.uuid, token, connector)?;
     let dialer = credential.dialer(config.join.clone())?;
+    let (disk, _monitor) = Disk::monitor(supervisor.dir().clone());
     let mut agent = Agent {
         streams: Listener::start(supervisor.dir().clone(), dialer.clone(), &identity),
-        renewal: Renewal::start(supervisor.dir().clone(), dialer.clone(), &identity).context(
+        renewal: Renewal::start(supervisor.dir().clone(), disk.clone(), dialer.clone(), &identity).context(
             "cannot start the worker: cannot write the lease renewal file in its data directory",
         )?,
         credential,
         dialer,
-        runner: Runner::open(&config, &identity, supervisor, events, &found).await?,
+        runner: Runner::open(&config, &identity, supervisor, events, disk, &found).await?,
         membership: Membership::new(root, identity),
         incarnation: Uuid::new_v4(),
         config,
@@ -117,7 +122,7 @@ impl Agent {
         let mut leaderless = false;
         // The last error logged for each controller, so that repeats are not logged.
         let mut logged: BTreeMap<String, String> = BTreeMap::new();
-        while !self.runner.has_terminated() {
+        while !self.runner.has_terminated() && self.wait_for_disk().await {
             let members = self.membership.identity().controllers.clone();
             let controller = picker.next(&members, &self.config.ways);
             let gpus = ReportedGpus::new(self.runner.offered_gpus());
@@ -186,6 +191,12 @@ impl Agent {
         Ok(())
     }
 
+    /// Waits while the disk is unavailable, so that the worker's lease expires. Returns `false` if the worker shuts down meanwhile.
+    async fn wait_for_disk(&mut self) -> bool {
+        let disk = &self.runner.disk;
+        disk.is_available() || self.shutdown.run_until_cancelled(disk.available()).await.is_some()
+    }
+
     fn hello(&self, snapshot: &GpuSnapshot) -> Hello {
         let (config, identity) = (&self.config, self.membership.identity());
         Hello {
@@ -237,7 +248,8 @@ impl Agent {
         let mut unacked = VecDeque::new();
         let mut number = 0;
         let (mut received_at, mut reported_at) = (Instant::now(), Instant::now());
-        loop {
+        let _reporter = report_disk_outages(self.runner.disk.clone(), outbound.clone());
+        while self.wait_for_disk().await {
             let runner = &mut self.runner;
             let may_report = runner.attempts.needs_report && unacked.len() < MAX_UNACKED;
             let is_busy = runner.attempts.can_batch_results();
@@ -262,7 +274,7 @@ impl Agent {
                 message = inbound.next() => {
                     received_at = Instant::now();
                     match message.context("the controller closed the session")?? {
-                        ControllerMessage::Orders { answers, orders } => self.on_assignments(answers, orders, &mut unacked).await?,
+                        ControllerMessage::Orders { answers, orders } => self.on_assignments(answers, orders, &mut unacked).await,
                         ControllerMessage::OpenLog { stream, request } => logs::send(runner.dir().clone(), hub.clone(), stream, request),
                         ControllerMessage::Redirect { leader } => return Ok(SessionEnd::Redirect(leader)),
                         ControllerMessage::Refused { reason, retry } => return Ok(SessionEnd::Refused { reason, retry }),
@@ -300,9 +312,11 @@ impl Agent {
                 }
                 () = tokio::time::sleep_until(next_report), if may_report => {}
                 () = tokio::time::sleep_until(heartbeat_at), if is_idle => runner.attempts.needs_report = true,
+                () = runner.disk.changed() => runner.attempts.needs_report = true,
                 _ = prune.tick() => runner.prune(),
             }
         }
+        Ok(SessionEnd::Shutdown)
     }
 
     fn set_controllers(&mut self, controllers: Vec<String>) {
@@ -317,9 +331,9 @@ impl Agent {
         acked: u64,
         assignments: Assignments,
         unacked: &mut VecDeque<(u64, BootTime)>,
-    ) -> anyhow::Result<()> {
+    ) {
         // A message from a deposed leader is stale, and does not count as contact either.
-        if self.membership.accept(assignments.stamp)? {
+        if self.membership.accept(assignments.stamp) {
             self.runner.attempts.assign(assignments.orders);
             // Contact and a new grant both thaw frozen attempts, so those that have moved to another worker are killed first.
             let may_thaw = self.runner.kill_unassigned().await;
@@ -334,6 +348,23 @@ impl Agent {
             }
             self.runner.reconcile().await;
         }
-        Ok(())
     }
+}
+
+/// Tells the leader the cause whenever the disk becomes unavailable. This runs as its own task, because the agent's main loop may be
+/// blocked on the disk by then.
+fn report_disk_outages(
+    mut disk: Disk,
+    leader: mpsc::Sender<WorkerMessage>,
+) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        loop {
+            disk.changed().await;
+            // The number 0 makes the reply acknowledge no other report.
+            let report = Report { number: 0, unwell: disk.problem(), ..Report::default() };
+            if !disk.is_available() && leader.send(WorkerMessage::Report(report)).await.is_err() {
+                return;
+            }
+        }
+    }))
 }

@@ -1,6 +1,5 @@
 //! Records in two files when the worker last reached the leader, and when any controller last renewed its run lease (its permission
-//! to run jobs). Each job's supervisor process reads these times, and freezes or stops the job when they are too old, even if the
-//! worker's main process is dead.
+//! to run jobs). Each shim reads these times and derives its job's deadline from them, even if the agent is dead.
 
 use std::{
     fs::{File, OpenOptions},
@@ -11,6 +10,7 @@ use std::{
 use crate::worker::{
     attempt_dir::{DataDir, Launch},
     clock::BootTime,
+    control::{self, ToShim},
 };
 
 const CONTACT: &str = "contact";
@@ -22,26 +22,42 @@ const TIME_LENGTH: usize = size_of::<u64>();
 pub struct Contact {
     file: File,
     last: BootTime,
+    dir: DataDir,
+    /// Builds the message that replaces the file while that cannot be written.
+    message: fn(BootTime) -> ToShim,
+}
+
+/// When the worker last reached a leader, and when a controller last renewed its run lease. `None` if that has not happened since
+/// boot.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ContactTimes {
+    pub leader: Option<BootTime>,
+    pub renewal: Option<BootTime>,
 }
 
 impl Contact {
     /// Opens the file that records the worker's last contact with a leader. Keeps any time recorded since the machine booted,
     /// because restarting the worker does not count as contact.
     pub fn open(dir: &DataDir, boot_id: &str) -> io::Result<Contact> {
-        Contact::open_file(dir, CONTACT, boot_id)
+        Contact::open_file(dir, CONTACT, ToShim::Contact, boot_id)
     }
 
     /// Like [`Contact::open`], for the file that records when a controller last renewed the worker's permission to run jobs.
     pub fn open_renewals(dir: &DataDir, boot_id: &str) -> io::Result<Contact> {
-        Contact::open_file(dir, RENEWAL, boot_id)
+        Contact::open_file(dir, RENEWAL, ToShim::Renewal, boot_id)
     }
 
-    fn open_file(dir: &DataDir, name: &str, boot_id: &str) -> io::Result<Contact> {
+    fn open_file(
+        dir: &DataDir,
+        name: &str,
+        message: fn(BootTime) -> ToShim,
+        boot_id: &str,
+    ) -> io::Result<Contact> {
         let last = read(dir, name, boot_id).unwrap_or_default();
         let path = dir.root().join(name);
         let file =
             OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-        let contact = Contact { file, last };
+        let contact = Contact { file, last, dir: dir.clone(), message };
         contact.write(last)?;
         contact.file.write_all_at(boot_id.as_bytes(), TIME_LENGTH as u64)?;
         Ok(contact)
@@ -51,12 +67,13 @@ impl Contact {
     /// that report, unless a later time is already stored.
     ///
     /// # Errors
-    /// The file cannot be written. Jobs may then be stopped for lack of contact earlier than necessary, but never later.
+    /// The file cannot be written, and the shims cannot be told either. Jobs may then be stopped for lack of contact earlier than necessary, but never later.
     pub fn record(&mut self, sent: BootTime) -> io::Result<()> {
         if sent <= self.last {
             return Ok(());
         }
-        self.write(sent)?;
+        self.write(sent)
+            .or_else(|_| control::send_to_all_shims(&self.dir, &(self.message)(sent)))?;
         self.last = sent;
         Ok(())
     }
@@ -80,20 +97,24 @@ pub fn last_renewal(dir: &DataDir, boot_id: &str) -> Option<BootTime> {
     read(dir, RENEWAL, boot_id)
 }
 
-/// Returns when an attempt must be paused or stopped if the worker does not reach a controller before then. Returns `None` if the
-/// job may run disconnected forever. The allowed time counts from the last contact, or from the attempt's start if no contact is
-/// recorded.
-pub(super) fn deadline(
-    dir: &DataDir,
-    boot_id: &str,
-    launch: &Launch,
-    started: BootTime,
-) -> Option<BootTime> {
-    launch.lost_after.or(launch.run_lease)?;
-    let contact = last_contact(dir, boot_id).unwrap_or(started);
-    let renewed = || last_renewal(dir, boot_id).unwrap_or_default().max(contact);
-    let lost = launch.lost_after.map(|length| contact + length);
-    lost.into_iter().chain(launch.run_lease.map(|length| renewed() + length)).min()
+impl ContactTimes {
+    pub fn read(dir: &DataDir, boot_id: &str) -> ContactTimes {
+        ContactTimes { leader: last_contact(dir, boot_id), renewal: last_renewal(dir, boot_id) }
+    }
+
+    pub fn latest(self, other: ContactTimes) -> ContactTimes {
+        let (leader, renewal) = (self.leader.max(other.leader), self.renewal.max(other.renewal));
+        ContactTimes { leader, renewal }
+    }
+
+    /// Returns when an attempt must be paused or stopped if the worker does not reach a controller before then. Returns `None` if
+    /// the job may run disconnected forever. Without a recorded contact, the allowed time counts from `started`.
+    pub fn deadline(self, launch: &Launch, started: BootTime) -> Option<BootTime> {
+        let contact = self.leader.unwrap_or(started);
+        let renewed = self.renewal.unwrap_or_default().max(contact);
+        let lost = launch.lost_after.map(|length| contact + length);
+        lost.into_iter().chain(launch.run_lease.map(|length| renewed + length)).min()
+    }
 }
 
 fn read(dir: &DataDir, name: &str, boot_id: &str) -> Option<BootTime> {

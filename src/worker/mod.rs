@@ -11,6 +11,7 @@ pub mod cgroup;
 pub mod clock;
 mod config;
 pub mod contact;
+mod control;
 // Public only for the simulated workers of the benchmarks, like `link`.
 #[doc(hidden)]
 pub mod credential;

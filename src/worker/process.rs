@@ -1,6 +1,7 @@
 //! Identifies processes by pid *and* start time, because pids are reused.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, Read},
     path::{Path, PathBuf},
@@ -108,6 +109,16 @@ impl Process {
         Path::new("/proc").join(self.pid.to_string())
     }
 
+    /// Returns the ids of the process's threads.
+    pub(super) fn threads(self) -> Vec<i32> {
+        numbered_entries(&self.proc_dir().join("task")).collect()
+    }
+
+    /// Reads the state of one of the process's threads.
+    pub(super) fn thread(self, thread: i32) -> Option<Stat> {
+        Stat::read_file(&format!("/proc/{}/task/{thread}/stat", self.pid), thread)
+    }
+
     /// Whether the process started with `entry` (`NAME=value`) in its environment. Returns `false` if access is denied.
     pub fn has_in_environment(self, entry: &str) -> bool {
         let Ok(environment) = fs::read(self.proc_dir().join("environ")) else { return false };
@@ -117,9 +128,13 @@ impl Process {
 
 impl Stat {
     pub fn read(pid: i32) -> Option<Stat> {
+        Stat::read_file(&format!("/proc/{pid}/stat"), pid)
+    }
+
+    fn read_file(path: &str, pid: i32) -> Option<Stat> {
         // Use a single read, because the kernel regenerates the text each time. The buffer is much larger than the text.
         let mut text = [0; 1024];
-        let length = File::open(format!("/proc/{pid}/stat")).ok()?.read(&mut text).ok()?;
+        let length = File::open(path).ok()?.read(&mut text).ok()?;
         let text = &text[..length];
         // The command name is in parentheses, and may contain parentheses or invalid UTF-8.
         let after_name = text.iter().rposition(|byte| *byte == b')')? + 2;
@@ -140,10 +155,41 @@ impl Stat {
 
     /// Reads all visible processes. The snapshot is not atomic.
     pub fn read_all() -> Vec<Stat> {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        pids.filter_map(Stat::read).collect()
+        pids().filter_map(Stat::read).collect()
     }
+}
+
+/// Returns the ids of all visible processes.
+pub(super) fn pids() -> impl Iterator<Item = i32> {
+    numbered_entries(Path::new("/proc"))
+}
+
+fn numbered_entries(dir: &Path) -> impl Iterator<Item = i32> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// Returns the descendants of the process `root`, parents first, including zombies. Where the kernel lists each thread's children,
+/// it reads no other process. A process whose parent exits meanwhile can be missed.
+pub(super) fn subtree(root: i32) -> Vec<Stat> {
+    let all = (!Path::new("/proc/thread-self/children").exists()).then(Stat::read_all);
+    let (mut found, mut seen, mut parents) = (Vec::new(), BTreeSet::new(), vec![root]);
+    while let Some(parent) = parents.pop() {
+        for child in all.clone().unwrap_or_else(|| listed_children(parent)) {
+            if child.parent == parent && seen.insert(child.process.pid) {
+                parents.push(child.process.pid);
+                found.push(child);
+            }
+        }
+    }
+    found
+}
+
+fn listed_children(pid: i32) -> Vec<Stat> {
+    let tasks = PathBuf::from(format!("/proc/{pid}/task"));
+    let list = |thread: i32| read_kernel_file(&tasks.join(format!("{thread}/children"))).ok();
+    let lists: String = numbered_entries(&tasks).filter_map(list).collect();
+    lists.split_whitespace().filter_map(|pid| Stat::read(pid.parse().ok()?)).collect()
 }
 
 /// Reads a small text file of `/proc` or `/sys`. Such files report no size, so `fs::read_to_string` would need up to ten reads.

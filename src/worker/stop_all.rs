@@ -47,7 +47,8 @@ pub async fn stop_all(data_dir: &Path) -> anyhow::Result<()> {
                 Some(Event::Ended { attempt, .. }) => {
                     live.remove(&attempt);
                 }
-                Some(Event::Started { .. } | Event::ShimLost { .. }) => {}
+                Some(Event::Started { .. } | Event::ShimLost { .. } | Event::Unpausable { .. }) => {
+                }
                 None => break,
             }
         }

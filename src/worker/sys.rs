@@ -71,6 +71,49 @@ pub struct Usage {
     pub max_rss_bytes: u64,
 }
 
+/// Makes the kernel kill a [`KillTarget`] when this process dies, by any means. Dropping the value cancels that.
+///
+/// It holds both ends of a pipe in `O_ASYNC` mode, with SIGKILL as their signal. When the kernel closes one end, the other signals.
+#[derive(Debug)]
+pub struct KillOnDeath([OwnedFd; 2]);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KillTarget {
+    /// A process group, including the processes that join it later.
+    Group(i32),
+    Process(i32),
+}
+
+/// The `fcntl` command that chooses the signal of `O_ASYNC`. The libc crate lacks it.
+const F_SETSIG: i32 = 10;
+
+impl KillOnDeath {
+    pub fn new(target: KillTarget) -> io::Result<KillOnDeath> {
+        let (reader, writer) = io::pipe()?;
+        let trigger = KillOnDeath([reader.into(), writer.into()]);
+        trigger.fcntl(F_SETSIG, libc::SIGKILL)?;
+        trigger.fcntl(libc::F_SETFL, libc::O_ASYNC)?;
+        let owner = match target {
+            KillTarget::Group(group) => -group,
+            KillTarget::Process(pid) => pid,
+        };
+        trigger.fcntl(libc::F_SETOWN, owner).map(|()| trigger)
+    }
+
+    fn fcntl(&self, command: i32, value: i32) -> io::Result<()> {
+        // SAFETY: the commands used here take an integer and touch no memory.
+        let set = |end: &OwnedFd| check(unsafe { libc::fcntl(end.as_raw_fd(), command, value) });
+        self.0.iter().try_for_each(|end| set(end).map(drop))
+    }
+}
+
+impl Drop for KillOnDeath {
+    fn drop(&mut self) {
+        // Removing the owner cannot fail.
+        let _ = self.fcntl(libc::F_SETOWN, 0);
+    }
+}
+
 impl SingleThreaded {
     /// Fails if the process has more than one thread, or if `/proc` cannot be read.
     pub fn prove() -> io::Result<Self> {
@@ -155,10 +198,15 @@ pub fn close_from(first: RawFd) {
     close_range(first..=RawFd::MAX);
 }
 
-/// Like [`close_from`], but leaves `keep` open.
-pub fn close_from_except(first: RawFd, keep: BorrowedFd<'_>) {
-    close_range(first..=keep.as_raw_fd() - 1);
-    close_range(first.max(keep.as_raw_fd() + 1)..=RawFd::MAX);
+/// Like [`close_from`], but leaves all of `keep` open.
+pub fn close_from_all_but(mut first: RawFd, keep: &[BorrowedFd<'_>]) {
+    let mut keep: Vec<RawFd> = keep.iter().map(AsRawFd::as_raw_fd).collect();
+    keep.sort_unstable();
+    for number in keep {
+        close_range(first..=number - 1);
+        first = first.max(number + 1);
+    }
+    close_from(first);
 }
 
 fn close_range(range: RangeInclusive<RawFd>) {
@@ -308,6 +356,38 @@ pub fn reap() -> Reaped {
         1.. => Reaped::Child { pid, status: read_status(status), usage: read_usage(&usage) },
         _ => Reaped::NoChildren,
     }
+}
+
+/// Sends SIGSTOP to one thread of the process `pid`.
+pub fn stop_thread(pid: i32, thread: i32) -> io::Result<()> {
+    // SAFETY: tgkill touches no memory.
+    check(unsafe { libc::syscall(libc::SYS_tgkill, pid, thread, libc::SIGSTOP) } as i32).map(drop)
+}
+
+/// Traces `thread`, and so keeps it stopped until [`untrace`]. The kernel kills it if this process exits first. Returns `thread`.
+pub fn trace(thread: i32) -> io::Result<i32> {
+    ptrace(libc::PTRACE_SEIZE.into(), thread, libc::PTRACE_O_EXITKILL)?;
+    // The thread may have been resumed just before. This fails only if it has exited.
+    let _ = ptrace(libc::PTRACE_INTERRUPT.into(), thread, 0);
+    Ok(thread)
+}
+
+/// Stops tracing `thread`. Fails while the thread has not stopped yet.
+pub fn untrace(thread: i32) -> io::Result<()> {
+    ptrace(libc::PTRACE_DETACH.into(), thread, 0)
+}
+
+fn ptrace(request: i64, thread: i32, data: i32) -> io::Result<()> {
+    let (thread, data) = (libc::c_long::from(thread), libc::c_long::from(data));
+    // SAFETY: the requests used here take no address and touch no memory.
+    check(unsafe { libc::syscall(libc::SYS_ptrace, request, thread, 0_usize, data) } as i32)
+        .map(drop)
+}
+
+/// Loads all of this program into memory and keeps it there, so that no process that runs it has to read its code from a disk.
+pub fn lock_program_in_memory() -> io::Result<()> {
+    // SAFETY: mlockall changes no memory contents.
+    check(unsafe { libc::mlockall(libc::MCL_CURRENT) }).map(drop)
 }
 
 /// Formats an I/O error without the `(os error 2)` suffix.

@@ -422,25 +422,28 @@ fn report_25_42_a_gpu_in_which_a_killed_process_hangs_gets_no_work() {
     fs::remove_dir(frozen).unwrap();
 }
 
-/// The agent, launcher and shim are killed, and a process that ignores signals keeps its VRAM.
+/// The agent, launcher and shim are killed, and a process that ignores signals keeps its VRAM. A service has started it for the job,
+/// so it does not die with the shim.
 #[test]
 fn a_zombie_with_vram_is_ended_soon_after_its_agent_is_back() {
     let mut lab = lab_with_gpus("simulated:1xT4");
     let driver = Driver::for_worker(&lab, "worker-1");
-    let [file, script] = ["zombie", "zombie.sh"].map(|name| lab.dir.path().join(name));
-    let allocate = driver.allocate(Bytes::from_gib(10));
-    let source = format!(
-        "trap '' TERM HUP INT\n{allocate}\necho $$ > '{}'\nwhile :; do sleep 1; done\n",
+    let file = lab.dir.path().join("nonce");
+    // The job's second attempt exits at once.
+    let run = format!(
+        "[ $DRIGS_ATTEMPT = 2 ] || {{ echo $DRIGS_ATTEMPT_NONCE > '{}'; sleep 600; }}",
         file.display()
     );
-    fs::write(&script, source).unwrap();
-    // The job's second attempt exits at once.
-    let run = format!("[ $DRIGS_ATTEMPT = 2 ] || setsid sh '{}' & wait", script.display());
     let first = lab.submit(with_gpu("first", &run));
+    wait_until("the job has started", || !lines(&file).is_empty());
+    let allocate = driver.allocate(Bytes::from_gib(10));
+    let mut zombie = Command::new("sh");
+    zombie.args(["-c", &format!("trap '' TERM HUP INT; {allocate}; while :; do sleep 1; done")]);
+    zombie.env("NVIDIA_VISIBLE_DEVICES", gpus(&lab)[0].uuid.as_str());
+    let mut zombie = zombie.env("DRIGS_ATTEMPT_NONCE", &lines(&file)[0]).spawn().unwrap();
     wait_until("the process holds VRAM", || {
         gpus(&lab)[0].used_memory_bytes >= Some(Bytes::from_gib(10))
     });
-    let zombie: u32 = lines(&file)[0].parse().unwrap();
     let next = lab.submit(with_gpu("next", "true"));
 
     lab.kill("worker-1");
@@ -448,7 +451,7 @@ fn a_zombie_with_vram_is_ended_soon_after_its_agent_is_back() {
     let supervisors = || processes().filter(|(_, _, cwd)| *cwd == home).map(|(pid, ..)| pid);
     supervisors().for_each(|pid| signal(pid, "KILL"));
     wait_until("the launcher and shim have exited", || supervisors().all(|pid| !alive(pid)));
-    assert!(alive(zombie));
+    assert!(zombie.try_wait().unwrap().is_none());
     // This process has the same directory and attempt id, but no nonce, so it must survive.
     let mut foreign = Command::new("sleep");
     foreign.arg("600").current_dir(&home).env("DRIGS_ATTEMPT_ID", format!("{first}.0.1"));
@@ -456,7 +459,7 @@ fn a_zombie_with_vram_is_ended_soon_after_its_agent_is_back() {
 
     let back = Instant::now();
     lab.restart("worker-1");
-    wait_until("the leftover process is killed", || !alive(zombie));
+    wait_until("the leftover process is killed", || zombie.try_wait().unwrap().is_some());
     assert!(back.elapsed() < Duration::from_secs(15), "after {:?}", back.elapsed());
     lab.wait_for_state(next, TaskState::Completed);
     assert!(foreign.try_wait().unwrap().is_none());

@@ -1,4 +1,4 @@
-//! Small filesystems for disk-full tests.
+//! Small filesystems for tests of full, hung and failed disks.
 
 use std::{
     fs::{self, File},
@@ -10,7 +10,39 @@ use std::{
 /// A mounted filesystem, unmounted on drop.
 pub struct Mount(PathBuf);
 
+/// Thaws a frozen filesystem on drop.
+pub struct Frozen<'a>(&'a Mount);
+
+fn succeeds(command: &mut Command) -> bool {
+    command.status().is_ok_and(|status| status.success())
+}
+
 impl Mount {
+    /// Mounts a new ext4 filesystem on a loop device. Reports a skipped test and returns `None` if that is not permitted.
+    pub fn ext4(path: &Path) -> Option<Mount> {
+        let image = tempfile::NamedTempFile::new().unwrap();
+        image.as_file().set_len(16 << 20).unwrap();
+        let options = ["-o", "loop,errors=remount-ro"];
+        if !succeeds(Command::new("mkfs.ext4").arg("-q").arg(image.path()))
+            || !succeeds(Command::new("mount").args(options).args([image.path(), path]))
+        {
+            test_support::skip("needs root: cannot mount an ext4 image");
+            return None;
+        }
+        Some(Mount(path.to_owned()))
+    }
+
+    /// Makes all writes to an ext4 filesystem block.
+    pub fn freeze(&self) -> Frozen<'_> {
+        assert!(succeeds(Command::new("fsfreeze").arg("--freeze").arg(&self.0)));
+        Frozen(self)
+    }
+
+    /// Makes an ext4 filesystem read-only, as after an I/O error.
+    pub fn fail(&self) {
+        assert!(succeeds(Command::new("mount").args(["-o", "remount,abort"]).arg(&self.0)));
+    }
+
     /// Reports a skipped test and returns `None` if mounting is not permitted.
     pub fn tmpfs(path: &Path, size: &str) -> Option<Mount> {
         let mounted = Command::new("mount")
@@ -36,6 +68,12 @@ impl Mount {
 
     pub fn path(&self) -> &Path {
         &self.0
+    }
+}
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        succeeds(Command::new("fsfreeze").arg("--unfreeze").arg(&self.0.0));
     }
 }
 

@@ -65,6 +65,7 @@ oneof!(Command <=> command::Kind {
     ReconnectWorker { worker, epoch },
     SetRenewers { worker, controllers, confirmed },
     GiveUpAttempt { attempt, worker },
+    DropRunLease { attempt, worker },
     RecallAttempt { attempt },
     PreemptAttempt { attempt },
     VacateWorker { worker, epoch },

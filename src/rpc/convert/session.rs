@@ -30,7 +30,7 @@ message!(Hello <=> Hello in "hello." {
     clock: clock_ms,
 });
 message!(Report <=> Report {
-    number, attempts, settled, leaving, confinement, renewal, metrics,
+    number, attempts, settled, leaving, confinement, renewal, metrics, unpausable,
     gpus where plausible_update,
     usage where one_per_gpu,
     unwell where truncated,

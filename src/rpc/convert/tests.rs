@@ -103,6 +103,7 @@ fn wire_bytes_are_stable() {
         leaving: false,
         usage: Vec::new(),
         gpu_trouble: None,
+        unpausable: Vec::new(),
         confinement: None,
         renewal: None,
         metrics: Default::default(),

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 
 use crate::model::{
-    Capabilities, JobSpec, Millis, Renewers, Slice, TaskStatus, Worker, WorkerId, run_lease,
+    AttemptId, Capabilities, JobSpec, Millis, Renewers, Slice, TaskStatus, Worker, WorkerId,
+    run_lease,
 };
 use crate::state::{Outcome, Rejection, State};
 
@@ -71,12 +72,19 @@ impl State {
     /// early. Without one, the controllers wait for the job's usual timeout (`lost_after`).
     pub(super) fn drop_run_leases(&mut self, worker: WorkerId) {
         for id in self.attempts_on(worker).collect::<Vec<_>>() {
-            let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();
-            let TaskStatus::Active(attempt) = &mut task.status else { continue };
-            let mut parts = attempt.parts.iter_mut().filter(|part| part.slice.worker == worker);
-            if parts.any(|part| part.run_lease.take().is_some()) {
-                self.put_task(id.task, task);
-            }
+            self.drop_run_lease(id, worker).expect("the attempt is live");
         }
+    }
+
+    pub(super) fn drop_run_lease(&mut self, id: AttemptId, worker: WorkerId) -> Outcome {
+        self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
+        let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();
+        if let TaskStatus::Active(attempt) = &mut task.status
+            && let Some(part) = attempt.parts.iter_mut().find(|part| part.slice.worker == worker)
+            && part.run_lease.take().is_some()
+        {
+            self.put_task(id.task, task);
+        }
+        Ok(Vec::new())
     }
 }

@@ -81,6 +81,7 @@ impl State {
             Command::SetRenewers { worker, controllers, confirmed } => {
                 self.set_renewers(worker, controllers, confirmed)
             }
+            Command::DropRunLease { attempt, worker } => self.drop_run_lease(attempt, worker),
             Command::GiveUpAttempt { attempt, worker } => self.give_up_attempt(attempt, worker),
             Command::RecallAttempt { attempt } => self.recall_attempt(attempt),
             Command::PreemptAttempt { attempt } => self.preempt_attempt(attempt),

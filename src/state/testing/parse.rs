@@ -154,6 +154,11 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let (worker, _) = part(&mut words, state, attempt);
             Command::GiveUpAttempt { attempt, worker }
         }
+        "unpausable" => {
+            let attempt = words.parse();
+            let (worker, _) = part(&mut words, state, attempt);
+            Command::DropRunLease { attempt, worker }
+        }
         "recall" => Command::RecallAttempt { attempt: words.parse() },
         "forget" => Command::ForgetWorker { worker: words.worker(state) },
         "drain" => Command::DrainWorker {

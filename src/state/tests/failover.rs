@@ -52,6 +52,13 @@ fn a_downgraded_worker_loses_its_run_leases() {
 }
 
 #[test]
+fn an_attempt_that_cannot_be_paused_loses_its_run_lease() {
+    let placed = "level 12; worker a capable; worker b; job j; place 1.0 on a; level 13";
+    assert_eq!(run_lease(placed), Some(135));
+    assert_eq!(run_lease(&format!("{placed}; unpausable 1.0.1")), None);
+}
+
+#[test]
 fn former_renewers_count_until_the_worker_confirms_the_change() {
     for (script, version, all) in [
         ("+1s", 1, vec![1, 2]),

@@ -35,6 +35,7 @@ struct Entry {
     shim: Option<Process>,
     running: bool,
     stopping: bool,
+    unpausable: bool,
     stage: Stage,
     outcome: Option<Ending>,
     /// The time limit that the worker last wrote to the attempt's directory. The outer `None` means that the value is unknown, as
@@ -227,6 +228,14 @@ impl Attempts {
 
     pub fn set_running(&mut self, attempt: AttemptId, shim: Process) {
         self.entries.entry(attempt).and_modify(|it| (it.running, it.shim) = (true, Some(shim)));
+    }
+
+    pub fn set_unpausable(&mut self, attempt: AttemptId) {
+        self.entries.entry(attempt).and_modify(|entry| entry.unpausable = true);
+    }
+
+    pub fn unpausable(&self) -> Vec<AttemptId> {
+        self.entries.iter().filter(|(_, it)| it.unpausable).map(|(id, _)| *id).collect()
     }
 
     /// Whether the worker has learned that the attempt's job has started.

@@ -11,11 +11,15 @@ use crate::worker::identity::Identity;
 pub struct Membership {
     data_dir: PathBuf,
     identity: Identity,
+    /// The Raft term that `worker.json` holds.
+    saved_term: u64,
+    /// The version of the last [`RenewalGrant`] that could not be saved, so that the failure is logged once.
+    unsaved_renewal: Option<u64>,
 }
 
 impl Membership {
     pub fn new(data_dir: PathBuf, identity: Identity) -> Self {
-        Membership { data_dir, identity }
+        Membership { data_dir, saved_term: identity.stamp.term, unsaved_renewal: None, identity }
     }
 
     pub fn identity(&self) -> &Identity {
@@ -45,6 +49,7 @@ impl Membership {
                 "the worker joined a different cluster, or a restored copy of its previous cluster; dropping its old assignments (check --join if this is unexpected)"
             );
         }
+        self.saved_term = identity.stamp.term;
         self.identity = identity;
         Ok(true)
     }
@@ -60,15 +65,19 @@ impl Membership {
         }
     }
 
-    /// Saves the list of controllers that may renew this worker's run lease (its permission to keep running jobs). Returns whether
-    /// the list or its version changed. If it cannot be saved, the worker keeps the old one.
+    /// Saves the list of controllers that may renew this worker's run lease. Returns whether the list or its version changed. If it
+    /// cannot be saved, the worker keeps the old one.
     pub fn set_renewal(&mut self, renewal: RenewalGrant) -> bool {
         if renewal == self.identity.renewal {
             return false;
         }
         let identity = Identity { renewal, ..self.identity.clone() };
         if let Err(error) = identity.save(&self.data_dir) {
-            warn!(%error, "cannot save the worker's lease renewal settings; jobs may pause while the cluster has no leader");
+            if self.unsaved_renewal.replace(identity.renewal.version)
+                != Some(identity.renewal.version)
+            {
+                warn!(%error, "cannot save the worker's lease renewal settings; jobs may pause while the cluster has no leader");
+            }
             return false;
         }
         self.identity = identity;
@@ -78,15 +87,22 @@ impl Membership {
     /// Whether a leader's list of assigned attempts is at least as new as the last one accepted. `stamp` is the Raft term and log
     /// index at which the list was sent. Each new term is saved to disk, so that lists from former leaders are rejected even after
     /// a restart.
-    pub fn accept(&mut self, stamp: AssignmentStamp) -> anyhow::Result<bool> {
+    ///
+    /// A failed save is retried with the next list. It must not cut off the running jobs, and it is safe: a former leader has no
+    /// quorum, and so sends no further lists.
+    pub fn accept(&mut self, stamp: AssignmentStamp) -> bool {
         if stamp < self.identity.stamp {
-            return Ok(false);
+            return false;
         }
-        if stamp.term != self.identity.stamp.term {
-            let stamp = AssignmentStamp { index: 0, ..stamp };
-            Identity { stamp, ..self.identity.clone() }.save(&self.data_dir)?;
+        if stamp.term != self.saved_term {
+            let first = AssignmentStamp { index: 0, ..stamp };
+            match (Identity { stamp: first, ..self.identity.clone() }).save(&self.data_dir) {
+                Ok(()) => self.saved_term = stamp.term,
+                Err(_) if stamp.term == self.identity.stamp.term => {}
+                Err(error) => warn!(%error, "cannot save the leader's term; retrying"),
+            }
         }
         self.identity.stamp = stamp;
-        Ok(true)
+        true
     }
 }

@@ -4,10 +4,11 @@
 use std::{io, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use tokio::sync::watch;
+use tokio::{sync::watch, task::spawn_blocking};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
+use super::disk::Disk;
 use crate::model::{Millis, Recipient, RunLease};
 use crate::rpc::{dialer::Dialer, failover};
 use crate::worker::{
@@ -29,10 +30,15 @@ const RENEW_AFTER: Millis = Millis::from_secs(4);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Renewal {
-    pub fn start(dir: DataDir, dialer: Dialer, identity: &Identity) -> io::Result<Renewal> {
+    pub fn start(
+        dir: DataDir,
+        disk: Disk,
+        dialer: Dialer,
+        identity: &Identity,
+    ) -> io::Result<Renewal> {
         let file = Contact::open_renewals(&dir, &identity.boot_id)?;
         let (identity, updates) = watch::channel(identity.clone());
-        let task = tokio::spawn(run(dir, dialer, file, updates));
+        let task = tokio::spawn(run(dir, disk, dialer, file, updates));
         Ok(Renewal { identity, _task: AbortOnDropHandle::new(task) })
     }
 
@@ -42,18 +48,32 @@ impl Renewal {
     }
 }
 
-async fn run(dir: DataDir, dialer: Dialer, mut file: Contact, updates: watch::Receiver<Identity>) {
+async fn run(
+    dir: DataDir,
+    disk: Disk,
+    dialer: Dialer,
+    mut file: Contact,
+    updates: watch::Receiver<Identity>,
+) {
     loop {
+        disk.available().await;
         // Read the time before the grant: once the worker has confirmed a new grant, the old one must not extend the lease.
         let sent = BootTime::now();
         let identity = updates.borrow().clone();
-        let contact = last_contact(&dir, &identity.boot_id);
+        let (dir, boot_id) = (dir.clone(), identity.boot_id.clone());
+        let Ok(contact) = spawn_blocking(move || last_contact(&dir, &boot_id)).await else {
+            return;
+        };
         let is_due = contact.is_some_and(|at| sent.since(at.max(file.last())) >= RENEW_AFTER);
-        if is_due
-            && renew_with_any(&dialer, &identity).await
-            && let Err(error) = file.record(sent)
-        {
-            warn!(%error, "cannot write the lease renewal time to the worker directory; check the disk, because jobs are paused when the lease expires");
+        if is_due && renew_with_any(&dialer, &identity).await {
+            let record = move || {
+                if let Err(error) = file.record(sent) {
+                    warn!(%error, "cannot write the lease renewal time to the worker directory; check the disk, because jobs are paused when the lease expires");
+                }
+                file
+            };
+            let Ok(recorded) = spawn_blocking(record).await else { return };
+            file = recorded;
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

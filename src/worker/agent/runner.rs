@@ -11,6 +11,7 @@ use tracing::{error, info, warn};
 use super::{
     attempts::{Attempts, Stage},
     cleanup::Cleaner,
+    disk::Disk,
     health::Health,
     launch::LaunchBuilder,
     startup,
@@ -44,6 +45,7 @@ use crate::worker::{
 pub struct Runner {
     pub attempts: Attempts,
     pub builder: LaunchBuilder,
+    pub disk: Disk,
     pub events: Events,
     pub gpus: Gpus,
     pub termination: Termination,
@@ -72,6 +74,7 @@ impl Runner {
         Identity { uuid, boot_id, epoch, .. }: &Identity,
         supervisor: Supervisor,
         events: Events,
+        disk: Disk,
         found: &[Found],
     ) -> anyhow::Result<Runner> {
         let dir = supervisor.dir();
@@ -93,6 +96,7 @@ impl Runner {
             boot_id: boot_id.clone(),
             attempts: Attempts::adopt(found, *epoch),
             builder,
+            disk,
             events,
             gpus,
             termination,
@@ -183,6 +187,7 @@ impl Runner {
             gpu_trouble: snapshot.trouble,
             confinement: Some(self.builder.groups.confinement()),
             renewal: None,
+            unpausable: self.attempts.unpausable(),
             metrics: self.metrics.take_updates(),
         }
     }
@@ -201,7 +206,8 @@ impl Runner {
             .termination
             .is_announced()
             .then_some("the machine is about to terminate (it received a termination notice)");
-        terminating.or(self.health.problem()).map(str::to_owned)
+        let failed_start = || self.health.problem().map(str::to_owned);
+        terminating.map(str::to_owned).or_else(|| self.disk.problem()).or_else(failed_start)
     }
 
     pub fn has_terminated(&self) -> bool {
@@ -214,21 +220,19 @@ impl Runner {
         }
     }
 
-    /// Requests the kill of attempts that the leader no longer assigns to this worker, if they are of the kind that is paused while
-    /// the controllers are unreachable. Returns whether all requests were written to disk.
-    ///
-    /// Otherwise a paused attempt would resume when contact returns, although its task may now run on another worker.
+    /// Requests the kill of the attempts that the leader no longer assigns to this worker. Returns whether all requests were
+    /// delivered. Otherwise a paused attempt would resume when contact returns, although its task may now run on another worker.
     pub async fn kill_unassigned(&mut self) -> bool {
-        let mut is_recorded = true;
+        let mut is_delivered = true;
         for attempt in self.attempts.unassigned() {
-            let dir = self.dir().attempt(attempt);
-            let can_freeze = dir.prepared().is_ok_and(|it| it.launch.run_lease.is_some());
-            if can_freeze && !dir.must_be_killed() {
+            if !self.dir().attempt(attempt).must_be_killed() {
                 self.stop(attempt, StopCause::NotOurs).await;
-                is_recorded &= dir.must_be_killed();
+                // An attempt without a directory has no shim that could resume it.
+                is_delivered &= !self.attempts.can_stop(attempt)
+                    || self.dir().attempt(attempt).path().try_exists().is_ok_and(|it| !it);
             }
         }
-        is_recorded
+        is_delivered
     }
 
     pub fn prune(&mut self) {
@@ -286,6 +290,10 @@ impl Runner {
                 if let Some(outcome) = outcome {
                     self.finish(attempt, outcome);
                 }
+            }
+            Event::Unpausable { attempt } => {
+                warn!(%attempt, "the job cannot be paused; asking the leader not to move it early");
+                self.attempts.set_unpausable(attempt);
             }
             Event::ShimLost { attempt } => {
                 warn!(%attempt, "the attempt's supervising process (shim) was killed; killing the job's remaining processes")

@@ -169,13 +169,10 @@ impl DataDir {
         }
     }
 
-    /// Checks for free disk space by writing and deleting a test file. The file is larger than starting one attempt requires, so
+    /// Checks for free disk space by writing an unnamed test file. The file is larger than starting one attempt requires, so
     /// that the next start does not fill the disk again.
     pub fn probe(&self) -> io::Result<()> {
-        let path = self.attempts().join("probe");
-        let written = File::create(&path).and_then(|mut file| file.write_all(&[0; PROBE_BYTES]));
-        let removed = fs::remove_file(&path);
-        written.and(removed)
+        tempfile::tempfile_in(self.attempts())?.write_all(&[0; PROBE_BYTES])
     }
 
     pub fn socket(&self, name: &str) -> io::Result<SocketPath> {

@@ -1,4 +1,4 @@
-//! The launcher is a small, single-threaded process that forks a supervising process (shim) for each attempt. A fork takes about
+//! The launcher is a small, single-threaded process that forks a watchdog, and through it a shim, for each attempt. A fork takes about
 //! 0.1 ms, whereas an exec of the whole program takes several. The launcher outlives the worker daemon (agent), and shims outlive
 //! the launcher. The shim of a very short array task is reused for a later task of that array.
 //!
@@ -114,7 +114,14 @@ fn run(dir: &Path) -> io::Result<()> {
     setsid().ok();
     match zygote.proof.fork()? {
         Fork::Parent(_) => Ok(()),
-        Fork::Child => zygote.serve(),
+        Fork::Child => {
+            if let Err(error) = sys::lock_program_in_memory() {
+                print_stderr(format_args!(
+                    "cannot lock the program in memory ({error}), so jobs may not pause if the disk that holds it hangs; raise `ulimit -l`"
+                ));
+            }
+            zygote.serve()
+        }
     }
 }
 

@@ -1,78 +1,71 @@
-//! Freezes and thaws all of a job's processes: through Docker, the job's cgroup, or else SIGSTOP.
+//! Pauses and resumes all of a job's processes: those in its cgroup through the freezer, and the others through SIGSTOP.
 
-use std::io;
+use std::collections::BTreeSet;
 
 use rustix::process::Signal;
 
-use super::tree;
-use crate::model::Millis;
-use crate::worker::{attempt_dir::Launch, cgroup::Group, clock::BootTime, process::Process};
+use super::scope::Scope;
+use crate::worker::{
+    cgroup::Group,
+    clock::BootTime,
+    process::{Process, Stat},
+    sys,
+};
 
 #[derive(Debug, Default)]
 pub struct Freezer {
-    frozen_since: Option<BootTime>,
-    /// The processes that were suspended with SIGSTOP, parents first.
+    group: Option<Group>,
+    /// The processes that were sent SIGSTOP, parents first. Those that the job has suspended itself are not among them.
     suspended: Vec<Process>,
-    /// Total time for which the job has been frozen, excluding a freeze in progress.
-    pub frozen_for: Millis,
-    pub thawed_at: BootTime,
+    /// The suspended threads that this process traces, so that SIGCONT cannot resume them.
+    traced: BTreeSet<i32>,
+    /// When a further process was last suspended.
+    pub changed_at: BootTime,
 }
-
-/// Maximum number of passes over a job's process tree to suspend the processes that were forked during the previous pass.
-const MAX_PASSES: usize = 16;
 
 impl Freezer {
-    pub fn is_frozen(&self) -> bool {
-        self.frozen_since.is_some()
-    }
-
-    /// Suspends all of the job's processes.
-    ///
-    /// # Errors
-    /// A process may still be running, so the caller must kill the job.
-    pub fn freeze(&mut self, launch: &Launch, now: BootTime) -> io::Result<()> {
-        self.frozen_since = Some(now);
-        if let Some(container) = &launch.container {
-            return container.set_paused(true);
+    /// Pauses whatever part of the job is executing, without waiting for it. Call it repeatedly: processes fork, change their cgroup
+    /// and get resumed by others. A process that this one may not signal keeps running.
+    pub fn freeze(&mut self, scope: &mut Scope, shim: i32) {
+        if let Some(group) = scope.group.as_ref().filter(|group| group.set_frozen(true).is_ok()) {
+            self.group.get_or_insert_with(|| group.clone());
         }
-        match cgroup(launch).is_some_and(|group| group.set_frozen(true).is_ok()) {
-            true => Ok(()),
-            false => self.suspend_tree(),
-        }
-    }
-
-    /// Lets the job continue, and returns how long it was frozen.
-    ///
-    /// # Errors
-    /// The job may still be frozen. The call can be repeated.
-    pub fn thaw(&mut self, launch: &Launch, now: BootTime) -> io::Result<Millis> {
-        match (&launch.container, cgroup(launch)) {
-            (Some(container), _) => container.set_paused(false)?,
-            (None, Some(group)) if self.suspended.is_empty() => group.set_frozen(false)?,
-            // Children go first, so that a shell does not see its command as suspended.
-            (None, _) => self.suspended.iter().rev().try_for_each(|it| it.signal(Signal::CONT))?,
-        }
-        let length = self.frozen_since.take().map_or(Millis(0), |since| now.since(since));
-        self.suspended.clear();
-        (self.frozen_for, self.thawed_at) = (self.frozen_for + length, now);
-        Ok(length)
-    }
-
-    /// Suspends every process of the job, except those that the job has suspended itself.
-    fn suspend_tree(&mut self) -> io::Result<()> {
-        for _ in 0..MAX_PASSES {
-            let mut running = tree::alive();
-            running.retain(|it| !self.suspended.contains(it) && !it.is_stopped());
-            if running.is_empty() {
-                return Ok(());
+        let frozen: BTreeSet<i32> = self.group.iter().flat_map(Group::members).collect();
+        for stat in scope.processes(shim).iter().filter(|it| !frozen.contains(&it.process.pid)) {
+            if self.suspend(stat.process) && !self.suspended.contains(&stat.process) {
+                self.suspended.push(stat.process);
+                self.changed_at = BootTime::now();
             }
-            running.iter().try_for_each(|process| process.signal(Signal::STOP))?;
-            self.suspended.extend(running);
         }
-        Err(io::Error::other("the job keeps creating processes faster than they can be suspended"))
     }
-}
 
-fn cgroup(launch: &Launch) -> Option<&Group> {
-    launch.groups.iter().find(|group| group.kind.can_kill())
+    /// Lets the job continue. Returns `false` if a part of it may still be paused, in which case the call must be repeated.
+    pub fn thaw(&mut self) -> bool {
+        self.traced
+            .retain(|thread| sys::untrace(*thread).is_err() && Stat::read(*thread).is_some());
+        self.group.take_if(|group| group.set_frozen(false).is_ok() || !group.path.exists());
+        // Children go first, so that a shell does not see its command as suspended.
+        self.suspended.drain(..).rev().for_each(|process| drop(process.signal(Signal::CONT)));
+        self.traced.is_empty() && self.group.is_none()
+    }
+
+    /// Suspends the threads of `process`, and returns whether one was running.
+    ///
+    /// Each thread gets its own signal. The kernel passes a signal for the whole process to one thread, and the others would keep
+    /// running while that one waits for a hung disk.
+    fn suspend(&mut self, process: Process) -> bool {
+        let mut was_running = false;
+        for thread in process.threads() {
+            if self.traced.contains(&thread) {
+                continue;
+            }
+            match process.thread(thread).filter(|stat| !stat.zombie) {
+                // Tracing a running thread could block on its `exec`. Where tracing is forbidden, the next call stops it again.
+                Some(stat) if stat.stopped => self.traced.extend(sys::trace(thread).ok()),
+                Some(_) => was_running |= sys::stop_thread(process.pid, thread).is_ok(),
+                None => {}
+            }
+        }
+        was_running
+    }
 }

@@ -78,18 +78,19 @@ const PORT_TAKEN: [&str; 2] = ["ddress already in use", "EADDRINUSE"];
 
 impl Members {
     /// Starts the main processes, each with its own output file. Returns an error if the first cannot start; a later start
-    /// failure is recorded as that rank's result, and fails the job.
+    /// failure is recorded as that rank's result, and fails the job. `may_start` is asked just before each process starts.
     pub fn start(
         proof: &SingleThreaded,
         dir: &AttemptDir,
         launch: &Launch,
+        may_start: &mut dyn FnMut() -> bool,
     ) -> Result<Members, StartError> {
         if let Some(steps) = &launch.steps {
             steps.dir.create().map_err(StartError::runtime_dir)?;
         }
         let mut members = Members::default();
         if launch.ranks.is_empty() {
-            members.all.push(Member::start(proof, dir, launch, None)?);
+            members.all.push(Member::start(proof, dir, launch, None, may_start)?);
         }
         for rank in &launch.ranks {
             let mut own = launch.clone();
@@ -97,7 +98,7 @@ impl Members {
             own.log_limit /= launch.ranks.len() as u64;
             // Only the first rank truncates the output files, which it does before any rank runs.
             own.stdio.iter_mut().for_each(|stdio| stdio.is_shared |= !members.all.is_empty());
-            match Member::start(proof, dir, &own, Some(rank.rank)) {
+            match Member::start(proof, dir, &own, Some(rank.rank), may_start) {
                 Ok(member) => members.all.push(member),
                 Err(error) if members.all.is_empty() => return Err(error),
                 Err(error) => {
@@ -257,15 +258,20 @@ impl Member {
         dir: &AttemptDir,
         launch: &Launch,
         rank: Option<u32>,
+        may_start: &mut dyn FnMut() -> bool,
     ) -> Result<Member, StartError> {
         let mut output = Output::create(dir, rank, launch.log_limit)?;
         let stdout = pipe::open_writer(output.pipe())?;
-        let main = match (launch.env.contains_key(INTERACTIVE), &launch.stdio) {
+        let is_interactive = launch.env.contains_key(INTERACTIVE);
+        if let Some(stdio) = launch.stdio.as_ref().filter(|_| !is_interactive) {
+            // Opening truncates the files, which a later attempt may already be writing.
+            may_start().then_some(()).ok_or_else(StartError::lease_expired)?;
+            open_output_files(proof, dir, launch, stdio, &mut output)?;
+        }
+        may_start().then_some(()).ok_or_else(StartError::lease_expired)?;
+        let main = match (is_interactive, &launch.stdio) {
             (true, _) => start_shell(proof, dir, launch, &stdout)?,
-            (false, Some(stdio)) => {
-                open_output_files(proof, dir, launch, stdio, &mut output)?;
-                start_with_files(proof, launch, stdio, &stdout, &output)?
-            }
+            (false, Some(stdio)) => start_with_files(proof, launch, stdio, &stdout, &output)?,
             (false, None) => {
                 start::start(proof, launch, &stdout, || start::make_checkpoint_dir(launch))?
             }
@@ -284,14 +290,18 @@ impl Member {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Returns up to `max` bytes from the end of the output, and the output file's length.
+    /// Returns up to `max` bytes from the end of the output, and the output's length. Both include what a failing disk has not
+    /// accepted yet.
     fn last_bytes(&self, max: u64) -> io::Result<(Vec<u8>, u64)> {
         let file = self.output.file();
         let end = file.metadata()?.len();
         let mut bytes = vec![0; end.min(max) as usize];
         let read = file.read_at(&mut bytes, end.saturating_sub(max))?;
         bytes.truncate(read);
-        Ok((bytes, end))
+        let unwritten = self.output.unwritten();
+        bytes.extend(&unwritten[unwritten.len().saturating_sub(max as usize)..]);
+        bytes.drain(..bytes.len().saturating_sub(max as usize));
+        Ok((bytes, end + unwritten.len() as u64))
     }
 }
 

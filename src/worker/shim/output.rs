@@ -115,6 +115,10 @@ impl Output {
         &self.file
     }
 
+    pub(super) fn unwritten(&self) -> &[u8] {
+        &self.unwritten
+    }
+
     pub fn pipe(&self) -> BorrowedFd<'_> {
         self.captures[0].pipe.as_fd()
     }

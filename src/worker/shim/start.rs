@@ -115,7 +115,7 @@ pub fn start_with(
                 .try_for_each(|cgroup| cgroup.enter().map_err(|error| (Step::Cgroup, error)))
                 .and_then(|()| prepare(launch, stdio).map_err(|it| (Step::Prepare, it)))
                 .and_then(|()| become_user(launch.account.as_ref()))
-                .and_then(|()| die_with(shim));
+                .and_then(|()| die_with_parent(shim).map_err(|error| (Step::Prepare, error)));
             if prepared.is_ok() {
                 pre_exec();
             }
@@ -142,7 +142,7 @@ pub fn fork_helper(
     let shim = getpid();
     match proof.fork()? {
         Fork::Child => {
-            let result = die_with(shim).map_err(|(_, error)| error).and_then(|()| main());
+            let result = die_with_parent(shim).and_then(|()| main());
             let result = result.inspect_err(|error| print_stderr(format_args!("drigs: {error}")));
             sys::exit_now(result.unwrap_or(EXEC_FAILED).into())
         }
@@ -220,6 +220,11 @@ impl StartError {
         let message =
             format!("cannot create the job's temporary directory: {}", error_text(&error));
         StartError { message, errno: error.raw_os_error(), is_workers_fault: true }
+    }
+
+    pub fn lease_expired() -> Self {
+        let message = "the worker lost contact with the controllers before the job could start";
+        StartError { message: message.to_owned(), errno: None, is_workers_fault: true }
     }
 
     /// Returns a failure that the job's own settings caused.
@@ -504,17 +509,13 @@ fn become_user(account: Option<&Account>) -> Result<(), StepError> {
     change().map_err(|error| (Step::User, error.into()))
 }
 
-/// Makes the kernel kill the job if the shim dies, because nothing else enforces the job's limits. The signal is tied to the
-/// parent *thread*, and the shim has only one. Changing the uid clears the setting, so call this function last.
-fn die_with(shim: Pid) -> Result<(), StepError> {
-    let set = set_parent_process_death_signal(Some(Signal::KILL));
-    set.map_err(|error| (Step::Prepare, error.into()))?;
-    match getppid() == Some(shim) {
+/// Makes the kernel kill this process if `parent` dies. The signal is tied to the parent *thread*, and shims and watchdogs have only
+/// one. Changing the uid clears the setting, so call this function last.
+pub fn die_with_parent(parent: Pid) -> io::Result<()> {
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    match getppid() == Some(parent) {
         true => Ok(()),
-        false => Err((
-            Step::Prepare,
-            io::Error::other("the job's supervising process (shim) died while starting it"),
-        )),
+        false => Err(io::Error::other("the job's supervising process died while starting it")),
     }
 }
 

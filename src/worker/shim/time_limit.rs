@@ -1,14 +1,14 @@
 //! The time limit of a running attempt, which `drigs update` can change, and the checkpoint signal that precedes it.
 
 use crate::model::Millis;
-use crate::worker::attempt_dir::{AttemptDir, Launch};
+use crate::worker::attempt_dir::Launch;
 
-/// Updates the time limit in `launch` from `time_limit.json`, which reflects `drigs update`. `elapsed` is the attempt's run time.
+/// Updates the time limit in `launch`, if `drigs update` has set a `new` one. `elapsed` is the attempt's run time.
 ///
 /// Returns whether the caller must re-arm the checkpoint signal, which a job can request shortly before its time limit. That is so
 /// if the limit has changed and the signal's new time is still in the future.
-pub(super) fn reload(dir: &AttemptDir, launch: &mut Launch, elapsed: Millis) -> bool {
-    let Some(limit) = dir.time_limit().filter(|limit| *limit != launch.time_limit) else {
+pub(super) fn update(new: Option<Option<Millis>>, launch: &mut Launch, elapsed: Millis) -> bool {
+    let Some(limit) = new.filter(|limit| *limit != launch.time_limit) else {
         return false;
     };
     launch.time_limit = limit;

@@ -5,7 +5,7 @@ mod watcher;
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File, OpenOptions},
+    fs::{File, OpenOptions},
     io::{self, ErrorKind},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
@@ -31,6 +31,7 @@ use crate::{
             DataDir, Ended, Exit, Found, Intent, Launch, Status, StopCause, Stopped, scan,
         },
         clock::{boot_id, wall_clock},
+        control::{self, ToShim},
         driver::secrets::SecretEnv,
         launcher::client::Launcher,
         process::Stat,
@@ -87,7 +88,7 @@ impl Supervisor {
         let dir = DataDir::create(root)?;
         let lock = lock(&dir)?;
         let boot_id: Arc<str> = boot_id()?.into();
-        let socket = bind(&dir)?;
+        let socket = UnixDatagram::from_std(control::bind_agent(&dir)?)?;
         let launcher = Launcher::new(dir.clone(), program.to_owned())?;
         let found = blocking({
             let (dir, boot_id) = (dir.clone(), boot_id.clone());
@@ -213,17 +214,6 @@ fn lock(dir: &DataDir) -> Result<File, Error> {
     }
 }
 
-/// Binds `agent.sock`, on which the processes that supervise jobs notify the worker of changes. Replaces any existing socket file:
-/// the caller holds the data directory's lock, so no other worker can be using it.
-fn bind(dir: &DataDir) -> io::Result<UnixDatagram> {
-    let path = dir.socket("agent.sock")?;
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    UnixDatagram::bind(&path)
-}
-
 /// Creates each attempt's directory and saves the settings for starting it there. Returns the attempts that are ready to start,
 /// and a failure result for each one whose files could not be written.
 fn prepare(dir: &DataDir, boot_id: &str, launches: Vec<(Launch, Option<SecretEnv>)>) -> Command {
@@ -250,7 +240,11 @@ fn stop(dir: &DataDir, boot_id: &str, attempt: AttemptId, intent: &Intent) -> Re
     // Write the request before checking the claim: a shim that is starting reads the request after claiming.
     match attempt_dir.write_intent(intent) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(Error::NotFound(attempt)),
-        other => other?,
+        Err(error) => {
+            let sent = control::send_to_shim(dir, attempt, &ToShim::Stop(intent.clone()));
+            return sent.map_err(|_| error.into());
+        }
+        Ok(()) => {}
     }
     match attempt_dir.status(boot_id)? {
         Status::Running { shim, .. } => {

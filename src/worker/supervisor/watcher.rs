@@ -2,7 +2,7 @@
 //! second in case a notification is lost.
 
 use std::{
-    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, VecDeque, btree_map::Entry},
     io,
     sync::Arc,
     time::{Duration, Instant},
@@ -21,6 +21,8 @@ use crate::{
     model::AttemptId,
     worker::{
         attempt_dir::{AttemptDir, DataDir, Ended, Exit, Launch, Prepared, Status},
+        clock::wall_clock,
+        control::{self, ToAgent},
         driver::secrets::SecretEnv,
         launcher::client::{Client, Launcher, Reply},
         orphans::{self, Proof},
@@ -63,6 +65,10 @@ pub enum Event {
     ShimLost {
         attempt: AttemptId,
     },
+    /// The job has a process that cannot be paused, so its task must not restart elsewhere when its run lease expires.
+    Unpausable {
+        attempt: AttemptId,
+    },
 }
 
 #[derive(Debug)]
@@ -85,7 +91,7 @@ pub struct Watcher {
     pending: VecDeque<AttemptId>,
     /// All unfinished attempts.
     attempts: BTreeMap<AttemptId, Watched>,
-    /// Sends attempt state changes to the agent. The queue needs no bound: an attempt produces at most three events, and the
+    /// Sends attempt state changes to the agent. The queue needs no bound: an attempt produces at most four events, and the
     /// controllers limit the number of attempts.
     events: mpsc::UnboundedSender<Event>,
     cleanups: JoinSet<(AttemptId, io::Result<Exit>)>,
@@ -97,6 +103,7 @@ struct Watched {
     /// The job's secrets, kept in memory until its supervising process (shim) has been forked and has received them.
     secrets: Option<SecretEnv>,
     start_reported: bool,
+    unpausable_reported: bool,
     cleanup: Cleanup,
 }
 
@@ -150,6 +157,7 @@ impl Watcher {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.connect().await;
+        let mut buffer = vec![0; control::MAX_MESSAGE_BYTES];
         loop {
             tokio::select! {
                 command = commands.recv() => match command {
@@ -157,7 +165,7 @@ impl Watcher {
                     None => return,
                 },
                 reply = next_reply(&mut self.client) => self.on_reply(reply).await,
-                hints = receive_hints(&socket) => self.poll(hints).await,
+                hints = receive_hints(&socket, &mut buffer) => self.on_hints(hints).await,
                 Some(joined) = self.cleanups.join_next() => match joined {
                     Ok((attempt, result)) => self.on_cleanup(attempt, result),
                     Err(error) => error!(%error, "internal error while cleaning up a job whose supervising process (shim) died; the job's processes may still be running"),
@@ -296,6 +304,21 @@ impl Watcher {
         }
     }
 
+    async fn on_hints(&mut self, hints: Vec<(AttemptId, Option<ToAgent>)>) {
+        let attempts: BTreeSet<AttemptId> = hints.iter().map(|(attempt, _)| *attempt).collect();
+        for (attempt, message) in hints {
+            match (message, self.attempts.get_mut(&attempt)) {
+                (Some(ToAgent::Ended(exit)), _) => self.finish(attempt, *exit),
+                (Some(ToAgent::Unpausable), Some(watched)) if !watched.unpausable_reported => {
+                    watched.unpausable_reported = true;
+                    self.emit(Event::Unpausable { attempt });
+                }
+                (Some(ToAgent::Unpausable) | None, _) => {}
+            }
+        }
+        self.poll(attempts.into_iter().collect()).await;
+    }
+
     /// Reads the status of `attempts`, and emits an event for each change.
     async fn poll(&mut self, mut attempts: Vec<AttemptId>) {
         attempts.retain(|attempt| self.attempts.contains_key(attempt));
@@ -365,6 +388,10 @@ impl Watcher {
         match spawn_blocking(move || dir.void(&boot_id)).await.map_err(io::Error::from).flatten() {
             Ok(true) => self.conclude(attempt, Ended::WorkerFailed { message }).await,
             Ok(false) => {}
+            // No shim can claim the attempt either.
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+                self.conclude(attempt, Ended::WorkerFailed { message }).await
+            }
             Err(error) => {
                 warn!(%attempt, %error, "an attempt did not start, and the worker cannot record that on disk; check the worker's data directory")
             }
@@ -373,7 +400,7 @@ impl Watcher {
 
     async fn conclude(&mut self, attempt: AttemptId, ended: Ended) {
         let dir = self.dir.attempt(attempt);
-        let conclude = move || dir.conclude(ended, Vec::new());
+        let conclude = move || conclude(&dir, ended, Vec::new());
         match spawn_blocking(conclude).await.map_err(io::Error::from).flatten() {
             Ok(exit) => self.finish(attempt, exit),
             Err(error) => warn!(%attempt, %error, "cannot record the result of an attempt"),
@@ -410,7 +437,13 @@ impl Watcher {
 
 impl Watched {
     fn new(launch: LaunchState) -> Self {
-        Watched { launch, secrets: None, start_reported: false, cleanup: Cleanup::None }
+        Watched {
+            launch,
+            secrets: None,
+            start_reported: false,
+            unpausable_reported: false,
+            cleanup: Cleanup::None,
+        }
     }
 
     fn is_overdue(&self) -> bool {
@@ -451,7 +484,18 @@ fn cleanup(dir: &AttemptDir, main: Option<Process>) -> io::Result<Exit> {
     if let Ok(Prepared { launch: Launch { container: Some(container), .. }, .. }) = &prepared {
         container.remove(CONTAINER_TIMEOUT)?;
     }
-    dir.conclude(Ended::SupervisorLost, left)
+    conclude(dir, Ended::SupervisorLost, left)
+}
+
+/// Records an attempt's result in place of its shim. On a read-only disk, which may stay so until the machine is repaired, the result
+/// is returned without being recorded.
+fn conclude(dir: &AttemptDir, ended: Ended, survivors: Vec<i32>) -> io::Result<Exit> {
+    match dir.conclude(ended.clone(), survivors) {
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+            Ok(dir.exit().unwrap_or_else(|| Exit::at_once(ended, wall_clock())))
+        }
+        concluded => concluded,
+    }
 }
 
 /// Waits for the next reply from the launcher (the helper process that starts jobs). Without a connection to it, waits forever.
@@ -463,20 +507,19 @@ async fn next_reply(client: &mut Option<Client>) -> io::Result<Reply> {
 }
 
 /// Waits until a supervising process (shim) reports that its attempt has changed, then reads further reports that are already
-/// queued. Returns the ids of the attempts to check. Ignores malformed messages.
-async fn receive_hints(socket: &UnixDatagram) -> Vec<AttemptId> {
-    let mut buffer = [0; 64];
+/// queued. Ignores malformed messages.
+async fn receive_hints(
+    socket: &UnixDatagram,
+    buffer: &mut [u8],
+) -> Vec<(AttemptId, Option<ToAgent>)> {
     let mut hints = Vec::new();
-    let mut received = socket.recv(&mut buffer).await;
+    let mut received = socket.recv(buffer).await;
     while let Ok(length) = received {
-        let hint = std::str::from_utf8(&buffer[..length]).ok();
-        hints.extend(hint.and_then(|hint| hint.parse::<AttemptId>().ok()));
+        hints.extend(control::parse_notification(&buffer[..length]));
         if hints.len() >= MAX_HINTS {
             break;
         }
-        received = socket.try_recv(&mut buffer);
+        received = socket.try_recv(buffer);
     }
-    hints.sort_unstable();
-    hints.dedup();
     hints
 }

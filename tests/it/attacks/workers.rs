@@ -269,6 +269,7 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
         leaving: false,
         usage: Vec::new(),
         gpu_trouble: None,
+        unpausable: Vec::new(),
         confinement: None,
         renewal: None,
         metrics: Default::default(),

@@ -22,14 +22,14 @@ use super::{Agent, attempt, intent, kill, shell, wait_until};
 use crate::{gpus::device_probe, lab::Lab};
 
 /// A test's cgroups, removed on drop.
-struct TestCgroups {
-    groups: Groups,
+pub struct TestCgroups {
+    pub groups: Groups,
     root: PathBuf,
 }
 
 impl TestCgroups {
     /// Reports a skipped test and returns `None` if no cgroup of this kind can be created.
-    fn of_kind(kind: Kind, root: &Path) -> Option<TestCgroups> {
+    pub fn of_kind(kind: Kind, root: &Path) -> Option<TestCgroups> {
         let places = cgroup::candidate_parents().into_iter().filter(|place| place.kind == kind);
         let groups = Groups::among(places, root);
         if groups.confine(shell(1, "")).groups.is_empty() {

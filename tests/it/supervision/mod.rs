@@ -9,6 +9,7 @@ mod ranks;
 mod reuse;
 mod settings;
 mod shutdown;
+mod watchdog;
 
 use std::{
     collections::BTreeMap,

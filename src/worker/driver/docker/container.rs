@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::failure::{Cause, RunFailure};
 use crate::worker::tool;
 
-/// A handle for inspecting, pausing and removing an attempt's Docker container.
+/// A handle for inspecting and removing an attempt's Docker container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contained {
     pub(super) client: Vec<String>,
@@ -19,19 +19,11 @@ pub const REFUSED: i32 = 125;
 /// The exit code of the Docker client, in version 29, when it cannot connect to the daemon.
 const CLIENT_ERROR: i32 = 1;
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Contained {
     /// Kills and removes the container. A missing container is not an error.
     pub fn remove(&self, timeout: Duration) -> io::Result<()> {
         run(&self.client, &["rm", "--force", "--volumes", &self.name], timeout).map(drop)
-    }
-
-    /// Pauses or resumes all processes in the container. Uses a short timeout, because a worker that has lost contact with the
-    /// controllers must pause its jobs before they are restarted elsewhere.
-    pub(crate) fn set_paused(&self, paused: bool) -> io::Result<()> {
-        let command = if paused { "pause" } else { "unpause" };
-        run(&self.client, &[command, &self.name], PAUSE_TIMEOUT).map(drop)
     }
 
     /// Returns the output of `docker inspect` for the container, using the Go template `format`. Blocks for up to five seconds.

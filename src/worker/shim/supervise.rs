@@ -1,0 +1,695 @@
+//! The shim's main loop, from the start of a job to its final exit record.
+
+use std::{
+    fs::File,
+    io,
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::net::UnixDatagram,
+    },
+    rc::Rc,
+    time::Duration,
+};
+
+use rustix::process::Signal;
+
+use super::{
+    exec::{ExecListener, StepListener},
+    hook,
+    inbox::Inbox,
+    lease::{Lease, lost_grace},
+    mask::Masker,
+    members::Members,
+    oom_kills::OomKills,
+    output::CHECK_INTERVAL,
+    reuse::{ANNOUNCE_DELAY, Reuse},
+    shutdown,
+    start::{self, StartError},
+    stop::{Escalation, StopStep},
+    time_limit,
+    tracker::Tracker,
+    tree,
+    watchdog::Watchdog,
+};
+use crate::{
+    model::{Millis, Timestamp, submit_context::Variables},
+    telemetry::print_stderr,
+    worker::{
+        attempt_dir::{
+            AttemptDir, DataDir, Ended, Exit, Launch, StopCause, Stopped, Tree, Unsynced,
+            write_line,
+        },
+        cgroup::Group,
+        clock::{BootTime, wall_clock},
+        control::{AGENT_SOCKET, ToAgent, notify_agent},
+        driver::secrets,
+        orphans,
+        symptom::{Finding, Symptom},
+        sys::{self, Reaped, SingleThreaded, Usage},
+    },
+};
+
+/// How long the other ranks may keep running after one rank fails. The first rank to exit may only have noticed a peer's crash,
+/// so this gives that peer time to exit with its own error.
+const RANK_FAILURE_DELAY: Millis = Millis::from_secs(1);
+/// How long a job's background processes may keep running after its main process exits, such as a `tee` with output left to write.
+const BACKGROUND_GRACE: Millis = Millis::from_secs(2);
+const BACKGROUND_NOTICE: &str = "stopping background processes that outlived the job's command; end the script with `wait` to let them finish";
+const FREEZE_NOTICE: &str = "job paused, because its worker has no contact with the controllers; it resumes when contact returns, unless it has restarted on another worker";
+/// If a distributed job fails within this time of its start and prints that `MASTER_PORT` is in use, the failure is reported as a
+/// port conflict. Later, it counts as an ordinary job failure.
+const RENDEZVOUS_WINDOW: Millis = Millis::from_secs(600);
+/// Timeout of `docker inspect`.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of one `docker rm`.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Total time for which the removal of a container is retried.
+const REMOVE_RETRY_PERIOD: Millis = Millis::from_secs(60);
+/// A shell exits with 128 + N when its command is killed by signal N.
+const SIGNAL_BASE: i32 = 128;
+/// Peak resident memory, in bytes, below which a job is assumed not to be a victim of the OOM killer, which picks large processes.
+const MIN_OOM_VICTIM: u64 = 64 << 20;
+const KILL: i32 = Signal::KILL.as_raw();
+/// The exit code with which a shell reports SIGKILL.
+const KILLED: i32 = SIGNAL_BASE + KILL;
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// What is the same for all attempts of one shim process.
+#[derive(Clone, Copy)]
+pub struct Context<'a> {
+    pub proof: &'a SingleThreaded,
+    pub data: &'a DataDir,
+    pub boot_id: &'a str,
+    pub watchdog: &'a Rc<Watchdog>,
+}
+
+pub struct Shim {
+    data: DataDir,
+    dir: AttemptDir,
+    inbox: Inbox,
+    launch: Launch,
+    members: Members,
+    /// The attempt's open `shim.json`, until the shim has announced the job's start.
+    unannounced: Option<File>,
+    exec: ExecListener,
+    steps: StepListener,
+    /// The in-memory file from which the Docker client reads secrets.
+    _env_file: Option<File>,
+    /// How many of the job's main processes (one per rank) had exited at the last check. Used to notice new exits.
+    exits_seen: usize,
+    started: BootTime,
+    started_at: Timestamp,
+    usage: Usage,
+    oom_kills: OomKills,
+    /// The job's result, once known.
+    exit: Option<Exit>,
+    stopped: Option<Stopped>,
+    timed_out: bool,
+    lost_contact: bool,
+    lease: Lease,
+    /// Whether the job was paused at the last check.
+    is_paused: bool,
+    tracker: Tracker,
+    stalled: bool,
+    /// Whether the job has been sent the signal that asks it to save a checkpoint before its time limit.
+    notified: bool,
+    escalation: Option<Escalation>,
+    /// A signalfd that is readable while a signal is pending.
+    signals: OwnedFd,
+    /// Whether the job has ever been seen with a SIGTERM handler. During a system shutdown, such a job can exit with any code,
+    /// even 0. Its exit is therefore reported only after checking whether the machine is shutting down.
+    handles_sigterm: bool,
+}
+
+impl Shim {
+    pub fn start(
+        Context { proof, data, boot_id, watchdog }: Context<'_>,
+        dir: &AttemptDir,
+        mut launch: Launch,
+        secrets: Variables,
+        record: File,
+    ) -> Result<Shim, StartError> {
+        let (started, started_at) = (BootTime::now(), wall_clock());
+        let masker = Masker::new(secrets.values().map(String::as_bytes));
+        let env_file = secrets::add_to(&mut launch, secrets).map_err(StartError::secrets)?;
+        launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
+        let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
+        let signals = sys::signal_fd()?;
+        let steps = StepListener::bind(data, boot_id, &mut launch);
+        let mut inbox = Inbox::new(data, dir, boot_id);
+        let mut lease = Lease::begin(watchdog.clone(), &launch, inbox.contact(), started)?;
+        // A hung disk can delay the start until the task runs elsewhere.
+        let mut may_start = || {
+            if !lease.is_paused(BootTime::now()) {
+                lease.renew(&launch, inbox.contact());
+            }
+            !lease.is_paused(BootTime::now())
+        };
+        let mut members = Members::start(proof, dir, &launch, &mut may_start)
+            .inspect_err(|_| start::remove_temporary_files(proof, &launch))?;
+        members.mask_output(masker.as_ref());
+        Ok(Shim {
+            data: data.clone(),
+            dir: dir.clone(),
+            inbox,
+            tracker: Tracker::new(&launch, started),
+            launch,
+            members,
+            unannounced: Some(record),
+            exec: ExecListener::default(),
+            steps,
+            _env_file: env_file,
+            exits_seen: 0,
+            started,
+            started_at,
+            usage: Usage::default(),
+            oom_kills,
+            exit: None,
+            stopped: None,
+            timed_out: false,
+            lost_contact: false,
+            lease,
+            is_paused: false,
+            stalled: false,
+            notified: false,
+            escalation: None,
+            signals,
+            handles_sigterm: false,
+        })
+    }
+
+    pub fn supervise(mut self, proof: &SingleThreaded, reuse: &mut Reuse) -> io::Result<()> {
+        if !reuse.is_possible() {
+            self.announce(reuse)?;
+        }
+        // The agent could not signal this shim about a stop request that was written before `shim.json` existed.
+        self.apply_intent(None);
+        if reuse.is_possible() {
+            // The task will probably end before any of the checks below is due.
+            self.wait_for_signal(self.next_timeout(CHECK_INTERVAL));
+        }
+        loop {
+            self.handles_sigterm = self.handles_sigterm || self.members.any_handles(Signal::TERM);
+            let has_children = self.reap();
+            let now = BootTime::now();
+            self.members.copy_output();
+            if !has_children {
+                let deadline = self.shutdown_deadline();
+                if deadline.is_some() {
+                    self.announce(reuse)?;
+                    if shutdown::system_is_stopping() {
+                        self.blame_shutdown();
+                    }
+                }
+                // The container goes first: a restart of Docker is only noticed while its daemon is down.
+                let tree = self.remove_container();
+                self.await_shutdown_signal(deadline);
+                return self.finish(proof, tree, reuse);
+            }
+            if self.announce_at().is_some_and(|at| now >= at) {
+                self.announce(reuse)?;
+            }
+            self.check_contact();
+            if !self.is_paused {
+                self.track_processes(now);
+                self.exec.accept(proof, &self.dir, &self.launch, self.members.processes());
+                self.steps.accept(proof, &self.launch);
+                self.check_limits(now);
+            }
+            self.oom_kills.forget_old(now);
+            if self.escalate(now) == Some(StopStep::GiveUp) {
+                return self.finish(proof, Tree::Unkillable(pids_alive()), reuse);
+            }
+            // The standby process ignores the stop signal, so that the steps on its node get the whole grace period.
+            if self.launch.is_standby() && self.members.signalled && tree::alive().len() == 1 {
+                self.members.signal(Signal::KILL);
+            }
+            self.wait_for_signal(self.next_timeout(CHECK_INTERVAL));
+        }
+    }
+
+    /// Records the job's pids in `shim.json`, begins to accept `drigs exec` requests, and tells the agent that the job has started.
+    /// The shim cannot be reused afterwards. Does nothing if called again.
+    fn announce(&mut self, reuse: &mut Reuse) -> io::Result<()> {
+        let Some(mut record) = self.unannounced.take() else { return Ok(()) };
+        reuse.disable();
+        if !reuse.prior_cpu.is_zero() {
+            // Without the record, only the job's reported CPU time is too high.
+            let _ = self.dir.write_prior_cpu_time(to_millis(reuse.prior_cpu));
+        }
+        self.inbox.listen();
+        self.exec = ExecListener::bind(&self.dir);
+        if self.exit.is_some() {
+            self.exec.close();
+        }
+        for process in self.members.processes() {
+            write_line(&mut record, &process)?;
+        }
+        notify_agent(&self.data, self.launch.attempt, None);
+        Ok(())
+    }
+
+    fn announce_at(&self) -> Option<BootTime> {
+        self.unannounced.as_ref().map(|_| self.started + ANNOUNCE_DELAY)
+    }
+
+    /// Copies the job's output to its log until a signal or a `drigs exec` request arrives or `timeout` has passed. Then handles
+    /// the next pending signal.
+    fn wait_for_signal(&mut self, timeout: Duration) {
+        let requests = self.exec.descriptor().into_iter().chain(self.steps.descriptors());
+        let requests = requests.filter(|_| !self.is_paused);
+        let requests = requests.chain(self.inbox.descriptor());
+        let wakers: Vec<_> = requests.chain([self.signals.as_fd()]).collect();
+        self.members.copy_output_until(&wakers, timeout);
+        let signal = sys::wait_signal(Duration::ZERO).and_then(Signal::from_named_raw);
+        if matches!(signal, Some(Signal::TERM | Signal::INT)) {
+            self.apply_intent(Some(StopCause::Shutdown));
+        }
+    }
+
+    /// Returns the time until which the supervisor (this process) delays recording a job's exit, to see whether a system shutdown
+    /// caused it. Returns `None` if no delay is needed.
+    ///
+    /// A shutdown may signal the job before the supervisor. If the supervisor receives SIGTERM by this time, it blames the
+    /// shutdown.
+    fn shutdown_deadline(&self) -> Option<BootTime> {
+        let exit = self.exit.as_ref().filter(|exit| exit.stopped.is_none())?;
+        let agent =
+            UnixDatagram::unbound().and_then(|it| it.connect(self.data.root().join(AGENT_SOCKET)));
+        let window = shutdown::attribution_window(exit, self.handles_sigterm, agent.is_err());
+        (window > Millis(0)).then(|| self.started + exit.ran_for + window)
+    }
+
+    fn await_shutdown_signal(&mut self, deadline: Option<BootTime>) {
+        self.wait_for_signal(Duration::ZERO);
+        let Some(deadline) = deadline else { return };
+        self.inbox.close();
+        // Keeps the exit status if the shim is killed while it waits.
+        let _ = self.publish_exit(Tree::Draining(Vec::new()));
+        while self.exit.as_ref().is_some_and(|exit| exit.stopped.is_none())
+            && BootTime::now() < deadline
+        {
+            self.wait_for_signal(deadline.since(BootTime::now()).to_duration());
+        }
+    }
+
+    /// Attributes a job's exit to a system shutdown that the supervisor noticed only afterwards, because the job was signalled
+    /// first. Does nothing if the job has not exited, or was already being stopped for another reason.
+    fn blame_shutdown(&mut self) {
+        if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
+            exit.blame_shutdown();
+        }
+    }
+
+    /// Reaps all exited children, and returns whether any children remain.
+    fn reap(&mut self) -> bool {
+        let has_children = loop {
+            match sys::reap() {
+                Reaped::Child { pid, status, usage } => {
+                    self.usage.cpu += usage.cpu;
+                    self.usage.max_rss_bytes = self.usage.max_rss_bytes.max(usage.max_rss_bytes);
+                    self.members.on_exit(pid, status, &self.launch);
+                }
+                Reaped::NoneEnded => break true,
+                Reaped::NoChildren => break false,
+            }
+        };
+        if self.exits_seen < self.members.count_ended() {
+            self.exits_seen = self.members.count_ended();
+            self.members.copy_output();
+            self.update_result(has_children);
+        }
+        has_children
+    }
+
+    /// Recomputes the job's result each time one of its main processes exits. In a distributed job, the rank that caused a
+    /// failure is not always the first to exit.
+    fn update_result(&mut self, has_children: bool) {
+        let Some(ended) = self.members.result() else { return };
+        self.exec.close();
+        self.steps.close();
+        let mut exit = self.exit.take().unwrap_or_else(|| self.new_exit(ended.clone()));
+        exit.ended = ended;
+        exit.ranks = self.members.rank_ends();
+        exit.port_taken = exit.ended != Ended::Exit(0)
+            && exit.ran_for < RENDEZVOUS_WINDOW
+            && self
+                .launch
+                .env
+                .get("MASTER_PORT")
+                .is_some_and(|port| self.members.saw_port_conflict(port));
+        if exit.stopped.is_none() {
+            self.find_cause(&mut exit);
+        }
+        self.exit = Some(exit);
+        if has_children {
+            self.drain();
+        }
+    }
+
+    /// Searches a failed job's output for known error messages, and records the finding in `exit`. Also records whether the OOM
+    /// killer hit one of the job's processes, even if the job succeeded.
+    fn find_cause(&self, exit: &mut Exit) {
+        let has_failed = exit.ended != Ended::Exit(0);
+        let is_contained = self.launch.container.is_some();
+        let fits = |it: &Finding| is_contained || it.symptom != Symptom::ContainerGpu;
+        exit.finding = has_failed.then(|| self.members.find_symptom()).flatten().filter(fits);
+        let is_kill = matches!(exit.ended, Ended::Signal(KILL) | Ended::Exit(KILLED));
+        let is_large = self.usage.max_rss_bytes > MIN_OOM_VICTIM;
+        let suggests_oom = is_large && (is_kill || exit.shows(Symptom::Killed));
+        exit.oom_killed = self.oom_kills.any(suggests_oom);
+    }
+
+    fn new_exit(&self, ended: Ended) -> Exit {
+        let mut exit = Exit::at_once(ended, wall_clock());
+        exit.started_at = self.started_at;
+        exit.ran_for = BootTime::now().since(self.started);
+        exit.stopped = self.stopped.clone();
+        exit
+    }
+
+    /// Schedules the stop of the processes that remain after the job's main process has exited or a rank has failed. First saves
+    /// the result so far to disk, in case the shim is killed before they end.
+    fn drain(&mut self) {
+        // The record is provisional, so a write error is harmless.
+        let _ = self.publish_exit(Tree::Draining(pids_alive())).and_then(Unsynced::sync);
+        let now = BootTime::now();
+        match &mut self.escalation {
+            // Ranks and steps that are being stopped keep their full grace period, whichever exits first.
+            Some(_) if self.members.any_alive() || self.steps.has_stopping_steps() => {}
+            Some(escalation) => escalation.main_ended(now),
+            None if self.members.any_alive() => {
+                self.escalation = Some(Escalation::for_leftovers(now + RANK_FAILURE_DELAY));
+            }
+            None => self.escalation = Some(Escalation::for_leftovers(now + BACKGROUND_GRACE)),
+        }
+    }
+
+    /// Removes the job's container, which may still be running after the Docker client has exited.
+    fn remove_container(&mut self) -> Tree {
+        let Some(container) = self.launch.container.clone() else { return Tree::Empty };
+        if self.members.container_never_started {
+            return Tree::Empty;
+        }
+        // The record is provisional, so a write error is harmless.
+        let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
+        if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
+            exit.oom_killed = container.was_oom_killed(INSPECT_TIMEOUT);
+        }
+        let began = BootTime::now();
+        while let Err(error) = container.remove(REMOVE_TIMEOUT) {
+            print_stderr(format_args!(
+                "cannot remove the container of {}: {error}",
+                self.launch.attempt
+            ));
+            self.blame_docker();
+            // During a shutdown the daemon does not come back, and systemd waits for this process.
+            self.wait_for_signal(Duration::ZERO);
+            let stopped = self.exit.as_ref().and_then(|exit| exit.stopped.as_ref());
+            let is_shutdown = stopped.is_some_and(|stopped| stopped.cause == StopCause::Shutdown);
+            if is_shutdown || BootTime::now().since(began) > REMOVE_RETRY_PERIOD {
+                return Tree::Unkillable(Vec::new());
+            }
+            std::thread::sleep(MIN_BACKOFF);
+        }
+        Tree::Empty
+    }
+
+    /// Changes the job's result to a worker failure if a signal killed its container. Call it when the Docker daemon appears to be
+    /// shutting down, because the daemon then kills all containers and the job is not at fault.
+    fn blame_docker(&mut self) {
+        if let Some(exit) = &mut self.exit
+            && exit.stopped.is_none()
+            && matches!(exit.ended, Ended::Exit(code) if code > SIGNAL_BASE)
+        {
+            let message = String::from("docker: the daemon was stopped, which ended the container");
+            exit.ended = Ended::WorkerFailed { message };
+        }
+    }
+
+    fn finish(mut self, proof: &SingleThreaded, tree: Tree, reuse: &mut Reuse) -> io::Result<()> {
+        if self.exit.is_none() {
+            self.exit = Some(self.new_exit(Ended::Stuck));
+        }
+        // A container that Docker could not remove stays with the watchdog, which kills it when this process exits.
+        if tree == Tree::Empty || self.launch.container.is_none() {
+            self.lease.end();
+        }
+        if self.launch.stdio.is_some() {
+            // Keeps the exit status if the shim is killed while it waits for the output files.
+            let _ = self.publish_exit(Tree::Draining(Vec::new()));
+        }
+        self.members.finish_output(self.stopped.is_some());
+        start::remove_temporary_files(proof, &self.launch);
+        if self.launch.hooks.epilog.is_some() {
+            // The record is provisional, so a write error is harmless.
+            let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
+        }
+        if let Some(exit) = &mut self.exit {
+            exit.epilog = hook::epilog(proof, &self.dir, &self.launch, exit);
+            exit.tail = self.members.tail(&exit.ended).map(Box::new);
+        }
+        let written = self.write_final_exit(tree)?;
+        // The agent writes a stop request, and then signals the shim unless it finds a final exit record. The shim works in the
+        // opposite order, so it sees the request for any signal that may still arrive.
+        if reuse.is_possible() && (self.escalation.is_some() || self.inbox.intent().is_some()) {
+            reuse.disable();
+        }
+        reuse.prior_cpu += self.usage.cpu;
+        // Notify before syncing: the attempt's resources are already free, and the record is not needed once the controllers have
+        // committed the result.
+        notify_agent(&self.data, self.launch.attempt, None);
+        written.sync()
+    }
+
+    /// Writes the final exit record. Only the shim knows the result, so it retries for as long as the attempt's directory exists, and
+    /// meanwhile sends the result to the agent.
+    fn write_final_exit(&mut self, tree: Tree) -> io::Result<Unsynced> {
+        let mut backoff = MIN_BACKOFF;
+        loop {
+            match self.publish_exit(tree.clone()) {
+                Err(error) if self.dir.path().exists() => {
+                    print_stderr(format_args!(
+                        "cannot record the result of {}: {error}",
+                        self.launch.attempt
+                    ));
+                    let message = self.exit.clone().map(|exit| ToAgent::Ended(Box::new(exit)));
+                    notify_agent(&self.data, self.launch.attempt, message.as_ref());
+                }
+                other => return other,
+            }
+            std::thread::sleep(backoff);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        }
+    }
+
+    fn publish_exit(&mut self, tree: Tree) -> io::Result<Unsynced> {
+        let exit = self.exit.as_mut().expect("the result is set before it is published");
+        exit.cpu_time = to_millis(self.usage.cpu);
+        exit.max_rss_bytes = self.usage.max_rss_bytes;
+        exit.tree = tree;
+        self.dir.publish_exit(exit)
+    }
+
+    /// Passes the worker's latest contact with the controllers to the watchdog, which pauses and resumes the job.
+    ///
+    /// At its deadline, a job with a run lease is paused until contact returns. Any other job is stopped.
+    fn check_contact(&mut self) {
+        let contact = self.inbox.contact();
+        let is_paused = self.lease.is_paused(BootTime::now());
+        // If the task has moved to another worker, the agent requests the kill before it records the contact.
+        let is_killed =
+            is_paused && self.inbox.intent().is_some_and(|intent| intent.timeout() == Millis(0));
+        if self.inbox.take_new_intent() || is_killed {
+            self.apply_intent(None);
+        }
+        let may_continue = !(is_killed || self.lost_contact);
+        let pause = may_continue.then(|| self.lease.renew(&self.launch, contact)).flatten();
+        let now = BootTime::now();
+        if may_continue && self.lease.deadline().is_some_and(|deadline| now >= deadline) {
+            match (self.launch.run_lease, &self.escalation) {
+                (None, _) => self.stop_without_contact(lost_grace(&self.launch)),
+                // A job that is being stopped would have to execute to use its grace period.
+                (Some(_), Some(_)) => self.stop_without_contact(Millis(0)),
+                (Some(_), None) => {}
+            }
+        }
+        let was_paused = std::mem::replace(&mut self.is_paused, self.lease.is_paused(now));
+        if !was_paused && !self.lost_contact && (self.is_paused || pause.is_some()) {
+            let _ = self.dir.append_notice(FREEZE_NOTICE);
+        }
+        if let Some(length) = pause {
+            let length = Millis::from_secs(length.0.div_ceil(1000));
+            let _ = self.dir.append_notice(&format!("job resumed after a pause of {length}"));
+        }
+    }
+
+    /// Lets the [`Tracker`] look at the job, and tells the agent and the user if the job cannot be paused.
+    fn track_processes(&mut self, now: BootTime) {
+        let was_known = self.tracker.obstacle.is_some();
+        if self.unannounced.is_none()
+            && self.tracker.scan(&self.launch, now)
+            && let Some(obstacle) = &self.tracker.obstacle
+        {
+            // Repeated, because the agent may restart.
+            notify_agent(&self.data, self.launch.attempt, Some(&ToAgent::Unpausable));
+            if !was_known {
+                let _ = self.dir.append_notice(&format!(
+                    "this job cannot be paused, because {obstacle}; if its worker becomes unreachable, it restarts elsewhere only after its lost_after time"
+                ));
+            }
+        }
+    }
+
+    fn stop_without_contact(&mut self, grace: Millis) {
+        self.lost_contact = true;
+        self.stop(
+            StopCause::LostContact,
+            "the worker, because it lost contact with the controllers",
+            Millis(0),
+            grace,
+        );
+    }
+
+    /// Stops the job if it reaches its time limit or prints nothing for too long. Each limit triggers at most once, and time for
+    /// which the job was frozen does not count.
+    fn check_limits(&mut self, now: BootTime) {
+        let elapsed = now.since(self.started + self.lease.paused_for);
+        self.notified &= !time_limit::update(self.inbox.time_limit(), &mut self.launch, elapsed);
+        if self.notice_at().is_some_and(|at| now >= at) {
+            self.notified = true;
+            self.request_checkpoint();
+        }
+        if self.time_limit_at().is_some_and(|limit| now >= limit) {
+            self.timed_out = true;
+            self.stop(StopCause::Timeout, "the time limit", Millis(0), self.launch.grace);
+        }
+        if let Some(length) = self.launch.stall_after
+            && self.stalled_at().is_some_and(|limit| now >= limit)
+        {
+            self.stalled = true;
+            let why = format!("nothing was printed for {length}");
+            self.stop(StopCause::Stall, &why, Millis(0), self.launch.grace);
+        }
+    }
+
+    fn time_limit_at(&self) -> Option<BootTime> {
+        let limit = self.launch.time_limit.filter(|_| !self.timed_out)?;
+        Some(self.started + self.lease.paused_for + limit)
+    }
+
+    fn notice_at(&self) -> Option<BootTime> {
+        let notice = self.launch.checkpoints.as_ref()?.notice?;
+        let limit =
+            self.launch.time_limit.filter(|_| !self.notified && self.escalation.is_none())?;
+        Some(self.started + self.lease.paused_for + Millis(limit.0.saturating_sub(notice.before.0)))
+    }
+
+    fn request_checkpoint(&self) {
+        let notice = self.launch.checkpoints.as_ref().and_then(|it| it.notice);
+        if let Some(signal) = notice.and_then(|it| Signal::from_named_raw(it.signal)) {
+            match self.launch.steps.as_ref().is_some_and(|steps| steps.signal_steps) {
+                true => self.steps.signal(signal),
+                false => tree::signal_handlers(signal),
+            }
+        }
+    }
+
+    fn contact_lost_at(&self) -> Option<BootTime> {
+        self.lease.deadline().filter(|_| !self.lost_contact)
+    }
+
+    fn stalled_at(&self) -> Option<BootTime> {
+        let length = self.launch.stall_after.filter(|_| !self.stalled)?;
+        Some(self.members.last_output_at().max(self.lease.resumed_at) + length)
+    }
+
+    /// Stops the job as the agent has requested. Without a request,
+    /// stops the job only if the caller passes a fallback cause in `otherwise`, such as a system shutdown.
+    fn apply_intent(&mut self, otherwise: Option<StopCause>) {
+        match (self.inbox.intent(), otherwise) {
+            (Some(intent), _) => {
+                if intent.notice > Millis(0) && self.escalation.is_none() {
+                    self.request_checkpoint();
+                }
+                let cause = StopCause::Intent(intent.reason);
+                self.stop(cause, &intent.by, intent.notice, intent.grace);
+            }
+            (None, Some(cause)) => {
+                self.blame_shutdown();
+                self.stop(cause, "a signal to the shim", Millis(0), self.launch.grace);
+            }
+            (None, None) => {}
+        }
+    }
+
+    /// Begins stopping the job. A repeated call keeps the first cause, and can only shorten the remaining time.
+    fn stop(&mut self, cause: StopCause, by: &str, notice: Millis, grace: Millis) {
+        let now = BootTime::now();
+        if self.exit.is_none() {
+            self.stopped.get_or_insert_with(|| Stopped { cause, by: by.to_owned() });
+        }
+        match &mut self.escalation {
+            Some(escalation) => escalation.shorten(now, notice, grace),
+            None => self.escalation = Some(Escalation::new(now, notice, grace)),
+        }
+    }
+
+    fn escalate(&mut self, now: BootTime) -> Option<StopStep> {
+        let signal = Signal::from_named_raw(self.launch.stop_signal).unwrap_or(Signal::TERM);
+        let step = self.escalation.as_mut()?.advance(now)?;
+        self.members.signalled = true;
+        self.steps.stop(signal);
+        // The signal would end the `docker exec` client of each task, and the step would then kill the task.
+        let spares_steps = self.launch.container.is_some()
+            && self.stopped.is_some()
+            && self.steps.has_stopping_steps();
+        match step {
+            StopStep::SignalMain => self.members.signal(signal),
+            StopStep::SignalTree if spares_steps => self.members.signal(signal),
+            StopStep::SignalTree if self.members.any_alive() => tree::signal_all(signal),
+            StopStep::SignalTree => {
+                if self.stopped.is_none() && self.members.result() == Some(Ended::Exit(0)) {
+                    let _ = self.dir.append_notice(BACKGROUND_NOTICE);
+                }
+                tree::signal_all(Signal::TERM);
+            }
+            StopStep::KillTree => {
+                // Docker may be unable to remove a paused container.
+                if self.is_paused
+                    && let Ok(prepared) = self.dir.prepared()
+                {
+                    orphans::kill(&prepared);
+                }
+                self.launch.groups.iter().for_each(Group::kill);
+                tree::kill();
+            }
+            StopStep::GiveUp => {}
+        }
+        Some(step)
+    }
+
+    /// Returns the time until the next deadline, capped at `max`.
+    fn next_timeout(&self, max: Duration) -> Duration {
+        let now = BootTime::now();
+        let limits =
+            [self.notice_at(), self.time_limit_at(), self.contact_lost_at(), self.stalled_at()];
+        let step = self.escalation.as_ref().map(Escalation::due);
+        let limits = limits.into_iter().flatten().filter(|_| !self.is_paused);
+        let next = limits
+            .chain(step)
+            .chain(self.announce_at())
+            .map(|at| at.since(now).to_duration())
+            .min();
+        next.map_or(max, |next| next.min(max))
+    }
+}
+
+fn to_millis(duration: Duration) -> Millis {
+    Millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+}
+
+fn pids_alive() -> Vec<i32> {
+    tree::alive().iter().map(|process| process.pid).collect()
+}
