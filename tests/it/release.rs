@@ -6,6 +6,9 @@ mod rust_client;
 #[allow(deprecated)]
 #[path = "../releases/3716d08/surface.rs"]
 mod rust_surface;
+#[allow(deprecated)]
+#[path = "../releases/36a32717/surface.rs"]
+mod rust_surface_36a32717;
 
 use std::{
     collections::BTreeSet,
