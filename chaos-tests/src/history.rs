@@ -16,6 +16,10 @@ use serde::{Deserialize, Serialize};
 pub type Node = u64;
 pub type Micros = u64;
 
+/// The `target` of a fault in a run with `--failover` names the kind of its worker with one of these.
+pub const WITH_CGROUPS: &str = "with cgroups";
+pub const WITHOUT_CGROUPS: &str = "without cgroups";
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     pub at: Micros,
@@ -34,6 +38,8 @@ pub enum HistoryEvent {
     Fault { fault: u64, nemesis: String, target: String },
     /// The fault had an observed effect, such as "pid 12 is gone" or "31 packets".
     Met { fault: u64, evidence: String },
+    /// The machine that this fault has suspended is about to resume.
+    Resumed { fault: u64 },
     /// The fault was healed.
     Healed { fault: u64 },
     /// A replica reported its status.

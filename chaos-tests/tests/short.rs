@@ -58,6 +58,7 @@ fn short_run_writes_a_complete_record() {
             }
             HistoryEvent::Invoke { .. }
             | HistoryEvent::Return { .. }
+            | HistoryEvent::Resumed { .. }
             | HistoryEvent::Healed { .. }
             | HistoryEvent::Health { .. }
             | HistoryEvent::AllHealed => {}

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     facts::{Facts, Minimums, Violation},
     model::{Attempt, AttemptId, Part, Stop, TaskId},
+    record::{Injection, Run},
 };
 use crate::history::{Micros, WitnessEvent, WitnessRecord};
 
@@ -15,6 +16,8 @@ struct Process<'a> {
     pid: u32,
     first: &'a WitnessRecord,
     last: &'a WitnessRecord,
+    /// Time of the last record, not counting those within [`RESUME_ALLOWANCE`].
+    executed_until: Option<Micros>,
     starts: usize,
     records: Vec<&'a WitnessRecord>,
 }
@@ -24,10 +27,29 @@ type Span = (Micros, Micros, u64, String);
 
 /// Time after healing in which a fault can still end an attempt, through lease expiry and `lost_after`.
 const EFFECT_WINDOW: Micros = 60_000_000;
+/// For how long a job may execute after `suspend-worker` has resumed its machine. The kernel resumes all processes at once, so the
+/// job can run before the process that pauses it does. No other fault has such an allowance.
+const RESUME_ALLOWANCE: Micros = 1_000_000;
+const SUSPEND: &str = "suspend-worker";
 /// Nemeses that may end attempts, because they disconnect a worker or kill its shims.
-const ENDS_WORK: [&str; 5] =
-    ["kill-worker", "kill-shim", "stop-worker", "partition-worker", "zombie-worker"];
-const KILLS_SHIMS: [&str; 2] = ["kill-worker", "kill-shim"];
+const ENDS_WORK: [&str; 14] = [
+    "kill-worker",
+    "kill-shim",
+    "stop-worker",
+    "partition-worker",
+    "zombie-worker",
+    "hung-worker-disk",
+    "read-only-worker-disk",
+    "full-worker-disk",
+    SUSPEND,
+    "isolate-worker",
+    "sigcont",
+    "kill-running-shim",
+    "kill-paused-shim",
+    "kill-agent-and-shim",
+];
+const KILLS_SHIMS: [&str; 5] =
+    ["kill-worker", "kill-shim", "kill-running-shim", "kill-paused-shim", "kill-agent-and-shim"];
 /// Nemeses that stop an agent. An attempt that it was about to start is lost and runs elsewhere.
 const ENDS_AGENTS: [&str; 2] = ["kill-agent", "upgrade-worker"];
 /// Nemeses that may separate workers from the leader for longer than a job's `lost_after`.
@@ -75,7 +97,9 @@ pub fn exclusion(facts: &Facts, _: &Minimums) -> Vec<Violation> {
                 } else {
                     (other, one)
                 };
-                if early.attempt.number < late.attempt.number && early.last.at >= late.first.at {
+                if early.attempt.number < late.attempt.number
+                    && early.executed_until >= Some(late.first.at)
+                {
                     let message =
                         format!("two attempts of task {} of job {} overlap", task.index, task.job);
                     violations
@@ -112,7 +136,7 @@ pub fn fencing(facts: &Facts, _: &Minimums) -> Vec<Violation> {
         }
         let Some(end) = &part.end else { continue };
         let latest = facts.bounds.latest(end.index);
-        if process.last.at > latest {
+        if process.executed_until > Some(latest) {
             let message = format!(
                 "{:?} kept running after entry {} had ended it",
                 process.attempt, end.index
@@ -247,13 +271,46 @@ fn check_cause(
 fn was_hit(facts: &Facts, worker: Option<&str>, index: u64, nemeses: &[&str]) -> bool {
     let (earliest, latest) = (facts.bounds.earliest(index), facts.bounds.latest(index));
     facts.injections.iter().any(|injection| {
-        let mut tokens = injection.target.split(|c: char| !c.is_ascii_alphanumeric());
-        let names_it = worker.is_none_or(|worker| tokens.any(|it| it == worker));
-        nemeses.contains(&injection.nemesis.as_str())
-            && names_it
-            && injection.at <= latest
+        injection.at <= latest
             && injection.healed.is_none_or(|healed| earliest <= healed + EFFECT_WINDOW)
+            && nemeses.contains(&injection.nemesis.as_str())
+            && worker.is_none_or(|worker| injection.names_worker(worker))
     })
+}
+
+/// Returns the times at which the machine of `worker` resumed from suspend.
+fn resumes(injections: &[Injection], worker: &str) -> impl Iterator<Item = Micros> {
+    let is_suspend = move |it: &&Injection| {
+        it.resumed.is_some() && it.nemesis == SUSPEND && it.names_worker(worker)
+    };
+    injections.iter().filter(is_suspend).filter_map(|it| it.resumed)
+}
+
+/// Describes how much of [`RESUME_ALLOWANCE`] the jobs used, if the run suspended any machine.
+pub fn resume_summary(run: &Run) -> Option<String> {
+    let starts = run.witnesses.iter().filter(|it| it.says == WitnessEvent::Start);
+    let starts: BTreeMap<_, _> =
+        starts.map(|it| ((it.job, it.task, it.attempt, it.pid), it.at)).collect();
+    let mut delays = Vec::new();
+    for injection in run.injections().iter().filter(|it| it.nemesis == SUSPEND) {
+        let Some(resumed) = injection.resumed else { continue };
+        let allowed = resumed..=resumed + RESUME_ALLOWANCE;
+        let is_on_it =
+            |it: &&WitnessRecord| allowed.contains(&it.at) && injection.names_worker(&it.worker);
+        let was_suspended = |it: &&WitnessRecord| {
+            starts.get(&(it.job, it.task, it.attempt, it.pid)).is_some_and(|start| *start < resumed)
+        };
+        let times = run.witnesses.iter().filter(is_on_it).filter(was_suspended).map(|it| it.at);
+        delays.push(times.max().map(|at| at - resumed));
+    }
+    let longest = delays.iter().max()?.unwrap_or_default();
+    Some(format!(
+        "A job executed after {} of {} resumes, at most {} ms later; {} ms are allowed",
+        delays.iter().flatten().count(),
+        delays.len(),
+        longest / 1000,
+        RESUME_ALLOWANCE / 1000
+    ))
 }
 
 fn placed<'a>(facts: &'a Facts, process: &Process) -> Option<(&'a Attempt, &'a Part)> {
@@ -273,7 +330,11 @@ fn processes<'a>(facts: &'a Facts) -> Vec<Process<'a>> {
         let first = records.iter().min_by_key(|record| record.at).expect("a process has a record");
         let last = records.iter().max_by_key(|record| record.at).expect("a process has a record");
         let starts = records.iter().filter(|record| record.says == WitnessEvent::Start).count();
-        Process { attempt, worker, pid, first, last, starts, records }
+        let resumes: Vec<Micros> = resumes(&facts.injections, worker).collect();
+        let is_allowed =
+            |at: &Micros| resumes.iter().any(|it| (*it..=it + RESUME_ALLOWANCE).contains(at));
+        let executed_until = records.iter().map(|it| it.at).filter(|at| !is_allowed(at)).max();
+        Process { attempt, worker, pid, first, last, executed_until, starts, records }
     };
     all.into_iter().map(process).collect()
 }

@@ -4,19 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     facts::{Facts, Minimums, Violation},
-    record::Run,
+    record::{Injection, Run},
 };
-use crate::history::{Answer, HistoryEvent, Op};
+use crate::history::{Answer, HistoryEvent, Op, WITH_CGROUPS, WITHOUT_CGROUPS};
 
 const NAME: &str = "coverage";
+const WORKER_KINDS: [&str; 2] = [WITH_CGROUPS, WITHOUT_CGROUPS];
 
 pub fn check(facts: &Facts, minimum: &Minimums) -> Vec<Violation> {
     let mut violations = ops(facts.run, minimum);
     let mut observed: BTreeMap<&str, bool> = BTreeMap::new();
     for injection in &facts.injections {
-        let is_observed =
-            injection.evidence.as_ref().is_some_and(|evidence| !evidence.trim().is_empty());
-        *observed.entry(&injection.nemesis).or_default() |= is_observed;
+        *observed.entry(&injection.nemesis).or_default() |= injection.is_observed();
         if injection.healed.is_none() {
             let message =
                 format!("fault {}, {}, was never healed", injection.fault, injection.nemesis);
@@ -38,6 +37,12 @@ pub fn check(facts: &Facts, minimum: &Minimums) -> Vec<Violation> {
     }
     for (nemesis, _) in observed.iter().filter(|(_, observed)| !**observed) {
         violations.push(Violation::new(NAME, format!("{nemesis} had no observed effect")));
+    }
+    for (nemesis, counts) in by_kind(&facts.injections) {
+        for (kind, _) in WORKER_KINDS.iter().zip(counts).filter(|(_, count)| *count == 0) {
+            let message = format!("{nemesis} had no observed effect on a worker {kind}");
+            violations.push(Violation::new(NAME, message));
+        }
     }
     let known: BTreeSet<u64> = facts.injections.iter().map(|injection| injection.fault).collect();
     for record in &facts.run.history {
@@ -63,6 +68,26 @@ pub fn check(facts: &Facts, minimum: &Minimums) -> Vec<Violation> {
             .push(Violation::new(NAME, "the leader was targeted, but leadership never changed"));
     }
     violations
+}
+
+/// Counts the observed faults on each of [`WORKER_KINDS`], for the nemeses whose targets name a kind.
+fn by_kind(injections: &[Injection]) -> BTreeMap<&str, [usize; 2]> {
+    let mut counts: BTreeMap<&str, [usize; 2]> = BTreeMap::new();
+    for injection in injections {
+        if let Some(kind) = WORKER_KINDS.iter().position(|kind| injection.target.contains(kind)) {
+            counts.entry(&injection.nemesis).or_default()[kind] +=
+                usize::from(injection.is_observed());
+        }
+    }
+    counts
+}
+
+/// Returns one line for each nemesis that distinguishes the kinds of worker.
+pub fn by_kind_summary(run: &Run) -> Vec<String> {
+    let line = |(nemesis, [with, without]): (&str, [usize; 2])| {
+        format!("{nemesis}: {with} observed {WITH_CGROUPS}, {without} {WITHOUT_CGROUPS}")
+    };
+    by_kind(&run.injections()).into_iter().map(line).collect()
 }
 
 fn ops(run: &Run, minimum: &Minimums) -> Vec<Violation> {

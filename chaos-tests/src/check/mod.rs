@@ -75,6 +75,9 @@ pub fn check_all(run: &Run, minimum: &Minimums) -> Vec<Violation> {
 pub fn report(run: &Run, dir: &Path, violations: &[Violation]) -> String {
     let mut text = String::new();
     let _ = writeln!(text, "{}", coverage::summary(run));
+    for line in coverage::by_kind_summary(run).into_iter().chain(attempts::resume_summary(run)) {
+        let _ = writeln!(text, "{line}");
+    }
     for (name, _) in CHECKERS {
         let found: Vec<&Violation> =
             violations.iter().filter(|violation| violation.checker == name).collect();

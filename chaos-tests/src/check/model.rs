@@ -101,6 +101,8 @@ pub enum Command {
     RaiseFeatureLevel {},
     SetCapabilities {},
     SetRenewers {},
+    DropRunLease {},
+    ChangeRules(Value),
     ChangeBlobs(Value),
 }
 
@@ -287,7 +289,13 @@ impl Model {
             Command::SetPriority {}
             | Command::RaiseFeatureLevel {}
             | Command::SetRenewers {}
+            | Command::DropRunLease {}
             | Command::SetCapabilities {} => {}
+            Command::ChangeRules(change) => {
+                if change["Set"].is_null() {
+                    return Err(String::from("the model supports no rules but settings"));
+                }
+            }
             Command::ChangeBlobs(change) => {
                 if change["AdvanceGcEpoch"]["from"] == self.gc_epoch {
                     self.gc_epoch += 1;

@@ -47,6 +47,8 @@ pub struct Injection {
     pub target: String,
     pub at: Micros,
     pub evidence: Option<String>,
+    /// When the machine that the fault had suspended resumed.
+    pub resumed: Option<Micros>,
     pub healed: Option<Micros>,
 }
 
@@ -93,6 +95,7 @@ impl Run {
                 }
                 HistoryEvent::Fault { .. }
                 | HistoryEvent::Met { .. }
+                | HistoryEvent::Resumed { .. }
                 | HistoryEvent::Healed { .. }
                 | HistoryEvent::Health { .. }
                 | HistoryEvent::AllHealed => {}
@@ -112,6 +115,7 @@ impl Run {
                         target: target.clone(),
                         at: record.at,
                         evidence: None,
+                        resumed: None,
                         healed: None,
                     };
                     injections.insert(*fault, injection);
@@ -119,6 +123,11 @@ impl Run {
                 HistoryEvent::Met { fault, evidence } => {
                     if let Some(injection) = injections.get_mut(fault) {
                         injection.evidence = Some(evidence.clone());
+                    }
+                }
+                HistoryEvent::Resumed { fault } => {
+                    if let Some(injection) = injections.get_mut(fault) {
+                        injection.resumed = Some(record.at);
                     }
                 }
                 HistoryEvent::Healed { fault } => {
@@ -147,6 +156,16 @@ impl Run {
             all.entry(entry.index).or_insert(entry.as_ref());
         }
         all
+    }
+}
+
+impl Injection {
+    pub fn names_worker(&self, worker: &str) -> bool {
+        self.target.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == worker)
+    }
+
+    pub fn is_observed(&self) -> bool {
+        self.evidence.as_ref().is_some_and(|evidence| !evidence.trim().is_empty())
     }
 }
 

@@ -38,6 +38,15 @@ pub enum Nemesis {
     PartitionWorker,
     ZombieWorker,
     CloneWorker,
+    HungWorkerDisk,
+    ReadOnlyWorkerDisk,
+    FullWorkerDisk,
+    SuspendWorker,
+    IsolateWorker,
+    Sigcont,
+    KillRunningShim,
+    KillPausedShim,
+    KillAgentAndShim,
 }
 
 /// A sequence of faults. Lanes run concurrently, but each has one fault at a time, so faults that take controllers down never
@@ -48,22 +57,25 @@ pub enum Lane {
     /// Faults that degrade the cluster without taking a member down.
     Background,
     Workers,
+    /// The faults of a run with `--failover`. There is one such lane for each worker.
+    Machines,
 }
 
 impl Lane {
+    /// The lanes of which a run has one each.
     pub const ALL: [Lane; 3] = [Lane::Controllers, Lane::Background, Lane::Workers];
 
     /// Returns the minimum and maximum pause between two faults, in milliseconds.
     pub fn pause_range(self) -> (u64, u64) {
         match self {
-            Lane::Controllers => (200, 1500),
+            Lane::Controllers | Lane::Machines => (200, 1500),
             Lane::Background | Lane::Workers => (500, 3000),
         }
     }
 }
 
 impl Nemesis {
-    pub const ALL: [Nemesis; 33] = [
+    pub const ALL: [Nemesis; 42] = [
         Nemesis::KillLeader,
         Nemesis::KillFollower,
         Nemesis::KillAll,
@@ -97,6 +109,15 @@ impl Nemesis {
         Nemesis::PartitionWorker,
         Nemesis::ZombieWorker,
         Nemesis::CloneWorker,
+        Nemesis::HungWorkerDisk,
+        Nemesis::ReadOnlyWorkerDisk,
+        Nemesis::FullWorkerDisk,
+        Nemesis::SuspendWorker,
+        Nemesis::IsolateWorker,
+        Nemesis::Sigcont,
+        Nemesis::KillRunningShim,
+        Nemesis::KillPausedShim,
+        Nemesis::KillAgentAndShim,
     ];
 
     pub fn name(self) -> String {
@@ -139,6 +160,15 @@ impl Nemesis {
             | Nemesis::PartitionWorker
             | Nemesis::ZombieWorker
             | Nemesis::CloneWorker => Lane::Workers,
+            Nemesis::HungWorkerDisk
+            | Nemesis::ReadOnlyWorkerDisk
+            | Nemesis::FullWorkerDisk
+            | Nemesis::SuspendWorker
+            | Nemesis::IsolateWorker
+            | Nemesis::Sigcont
+            | Nemesis::KillRunningShim
+            | Nemesis::KillPausedShim
+            | Nemesis::KillAgentAndShim => Lane::Machines,
         }
     }
 
@@ -170,6 +200,16 @@ impl Nemesis {
             // Longer than the lease, and often longer than the `lost_after` of some jobs.
             Nemesis::StopWorker | Nemesis::PartitionWorker => (5000, 18_000),
             Nemesis::ZombieWorker => (0, 1000),
+            // These count from the start of the next attempt.
+            Nemesis::HungWorkerDisk
+            | Nemesis::ReadOnlyWorkerDisk
+            | Nemesis::FullWorkerDisk
+            | Nemesis::SuspendWorker
+            | Nemesis::IsolateWorker
+            | Nemesis::Sigcont
+            | Nemesis::KillRunningShim
+            | Nemesis::KillPausedShim
+            | Nemesis::KillAgentAndShim => (2000, 4000),
         }
     }
 
@@ -193,7 +233,16 @@ impl Nemesis {
             | Nemesis::Reorder
             | Nemesis::Duplicate
             | Nemesis::PartitionWorker
-            | Nemesis::FullDisk => has_namespaces,
+            | Nemesis::FullDisk
+            | Nemesis::HungWorkerDisk
+            | Nemesis::ReadOnlyWorkerDisk
+            | Nemesis::FullWorkerDisk
+            | Nemesis::SuspendWorker
+            | Nemesis::IsolateWorker
+            | Nemesis::Sigcont
+            | Nemesis::KillRunningShim
+            | Nemesis::KillPausedShim
+            | Nemesis::KillAgentAndShim => has_namespaces,
             Nemesis::SlowDisk | Nemesis::FailingDisk | Nemesis::ClockJump => has_preload,
             Nemesis::KillLeader
             | Nemesis::KillFollower

@@ -320,7 +320,12 @@ fn random_spec(
     let gang = array.is_none() && shape < 12;
     JobSpec {
         name: name.to_owned(),
-        command: witness::command(program, dir, began, Behavior { millis, code, gang }),
+        command: witness::command(
+            program,
+            dir,
+            began,
+            Behavior { millis, code, gang, is_movable_probe: false },
+        ),
         request: Request {
             cpus: MilliCpus(250),
             memory: Bytes::from_mib(64),

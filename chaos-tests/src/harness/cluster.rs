@@ -23,6 +23,7 @@ use rustix::process::Signal;
 use super::{
     hosts::{Host, Hosts},
     inject::Injector,
+    machine::Machine,
     process::{Process, Program, describe, log_since},
 };
 
@@ -34,6 +35,8 @@ pub struct ClusterConfig {
     pub lease: String,
     pub gpus: String,
     pub cpus: u32,
+    /// Whether each worker but the last is a [`Machine`]. The last is then the *spare*: no fault hits it, and jobs move to it.
+    pub has_machines: bool,
 }
 
 /// The directory and executables of a run.
@@ -56,6 +59,7 @@ pub struct Cluster {
     members: Mutex<BTreeMap<Host, Member>>,
     /// Disk and clock fault controls for each host. Empty without the preload library.
     injectors: BTreeMap<Host, Injector>,
+    machines: BTreeMap<Host, Machine>,
     /// Descriptions of process exits that no fault explains.
     unexpected: Mutex<Vec<String>>,
     /// Set once all processes and jobs have been stopped.
@@ -76,6 +80,8 @@ struct Member {
 }
 
 pub const PORT: u16 = 7070;
+/// Enough for the jobs of all other workers.
+const SPARE_CPUS: u32 = 512;
 const HTTP_PORT: u16 = 8000;
 /// Makes garbage collection run many times in a short run. Unlike flags, variables do not stop an older `--other-binary`.
 const STORAGE_SETTINGS: [(&str, &str); 2] =
@@ -121,7 +127,14 @@ impl Cluster {
         };
         let token = uuid::Uuid::new_v4().simple().to_string();
         fs::write(paths.dir.join("token"), &token).context("cannot write the token")?;
-        let members = config.members().map(member).collect();
+        let members: BTreeMap<Host, Member> = config.members().map(member).collect();
+        let mut machines = BTreeMap::new();
+        for number in (1..config.workers).filter(|_| config.has_machines) {
+            let host = Host::Worker(number);
+            let machine =
+                Machine::create(&paths.dir, &members[&host].data_dir, hosts.prefix(), number)?;
+            machines.insert(host, machine);
+        }
         let cluster = Cluster {
             paths,
             config,
@@ -129,6 +142,7 @@ impl Cluster {
             token,
             members: Mutex::new(members),
             injectors,
+            machines,
             unexpected: Mutex::default(),
             stopped: AtomicBool::new(false),
         };
@@ -146,12 +160,19 @@ impl Cluster {
         (1..=self.config.workers).map(Host::Worker)
     }
 
+    pub fn machine(&self, host: Host) -> Option<&Machine> {
+        self.machines.get(&host)
+    }
+
     /// Starts the process of `host` if it does not run.
     ///
     /// # Errors
     /// Fails if the process cannot be started.
     pub fn ensure_running(&self, host: Host) -> anyhow::Result<()> {
-        let program = self.program(host);
+        let program = match self.machine(host) {
+            Some(machine) => machine.wrap(self.program(host)),
+            None => self.program(host),
+        };
         let mut members = self.members();
         let member = members.get_mut(&host).expect("the host belongs to this cluster");
         if member.process.as_mut().is_some_and(|process| process.exit_status().is_none()) {
@@ -197,10 +218,11 @@ impl Cluster {
     }
 
     fn worker_args(&self, number: u8) -> Vec<String> {
+        let is_spare = self.config.has_machines && number == self.config.workers;
         let flags = [
             ("--join", self.addresses()),
             ("--name", format!("w{number}")),
-            ("--cpus", self.config.cpus.to_string()),
+            ("--cpus", if is_spare { SPARE_CPUS } else { self.config.cpus }.to_string()),
             ("--memory", String::from("64G")),
             ("--gpus", self.config.gpus.clone()),
             ("--run-as", String::from("agent")),
@@ -209,6 +231,10 @@ impl Cluster {
         let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
         let mut args = vec![String::from("worker")];
         args.extend(flags);
+        for host in self.machines.keys().filter(|it| is_spare || **it == Host::Worker(number)) {
+            let (key, value) = pool_label(*host);
+            args.extend([String::from("--label"), format!("{key}={value}")]);
+        }
         args
     }
 
@@ -406,7 +432,8 @@ impl Cluster {
     /// # Errors
     /// Fails if `drigs worker stop-all` fails.
     pub fn stop_jobs(&self) -> anyhow::Result<()> {
-        for host in self.workers() {
+        // A machine kills its processes when it is dropped.
+        for host in self.workers().filter(|host| self.machine(*host).is_none()) {
             let dir = self.data_dir(host).display().to_string();
             self.run_drigs(&["worker", "stop-all", "--data-dir", &dir])?;
         }
@@ -421,6 +448,8 @@ impl Cluster {
 /// Stops all processes and jobs if the run is aborted.
 impl Drop for Cluster {
     fn drop(&mut self) {
+        // An agent that waits for a hung disk cannot be killed.
+        self.machines.values().for_each(|machine| machine.disk.heal());
         self.members().values_mut().for_each(|member| drop(member.process.take()));
         if !self.stopped.load(Ordering::Relaxed)
             && let Err(error) = self.stop_jobs()
@@ -435,6 +464,11 @@ impl ClusterConfig {
         let controllers = (1..=self.controllers).map(Host::Controller);
         controllers.chain((1..=self.workers).map(Host::Worker))
     }
+}
+
+/// Returns the label that only `worker` and the spare have.
+pub fn pool_label(worker: Host) -> (String, String) {
+    (format!("pool-{}", worker.number()), String::from("yes"))
 }
 
 /// Returns the command-line arguments that identify a worker's launcher and shims.

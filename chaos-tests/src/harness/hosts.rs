@@ -87,6 +87,10 @@ impl Hosts {
         Ok(hosts)
     }
 
+    pub fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
     pub fn address(&self, host: Host) -> Ipv4Addr {
         self.addresses[&host]
     }
@@ -175,7 +179,8 @@ impl Drop for Hosts {
 }
 
 impl Host {
-    fn number(self) -> u8 {
+    /// Returns the last byte of the host's address.
+    pub fn number(self) -> u8 {
         match self {
             Host::Controller(number) => number,
             Host::Worker(number) => 20 + number,

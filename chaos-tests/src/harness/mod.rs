@@ -8,6 +8,8 @@ mod finish;
 mod hosts;
 mod inject;
 mod journal;
+mod loop_disk;
+mod machine;
 mod nemesis;
 mod network;
 mod options;
@@ -21,7 +23,7 @@ mod world;
 
 use std::{
     process::ExitCode,
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
     thread,
     time::{Duration, Instant},
 };
@@ -50,6 +52,8 @@ use crate::history::HistoryEvent;
 
 const CONTROLLERS: u8 = 3;
 const WORKERS: u8 = 3;
+/// The shortest failover timeout that DRIGS accepts.
+const FAILOVER_TIMEOUT: &str = "30s";
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 /// Time allowed for the clients to finish their pending calls.
 const CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,15 +73,18 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     println!("Hosts: {}.", mode.describe());
     let config = ClusterConfig {
         controllers: CONTROLLERS,
-        workers: WORKERS,
-        lease: String::from("3s"),
+        workers: args.failover.map_or(WORKERS, |machines| machines + 1),
+        // A longer lease means fewer heartbeats from the many workers.
+        lease: String::from(if args.failover.is_some() { "10s" } else { "3s" }),
         gpus: String::from("simulated:4xT4"),
         cpus: 8,
+        has_machines: args.failover.is_some(),
     };
     let all: Vec<Host> = config.members().chain([Host::Clients]).collect();
     let hosts = Arc::new(Hosts::create(mode, &args.prefix, &all, args.seed)?);
     if mode == NetworkMode::Namespaces {
         tmpfs::remove_stale(&args.prefix)?;
+        loop_disk::remove_stale(&args.prefix)?;
     }
     let needs_tmpfs = nemeses.contains(&Nemesis::FullDisk);
     let tmpfs_dir = paths.dir.join("controllers").join("3");
@@ -128,6 +135,10 @@ impl Harness {
     async fn run(&self) -> anyhow::Result<()> {
         let world = &self.world;
         world.wait_until_healthy().await.context("the cluster did not form")?;
+        if self.args.failover.is_some() {
+            let set = ["settings", "set", "--failover", FAILOVER_TIMEOUT];
+            tokio::task::block_in_place(|| world.cluster.run_drigs(&set))?;
+        }
         println!("The cluster is up. {} nemeses, seed {}.", self.nemeses.len(), self.args.seed);
         let watch = tokio::spawn(world.clone().watch(WATCH_EVERY));
         let mut clients = JoinSet::new();
@@ -136,13 +147,9 @@ impl Harness {
                 ClientTask::new(world.clone(), number, self.args.seed, self.args.workload())?;
             clients.spawn(client.run());
         }
-        let blob_client = (!self.args.no_blobs)
+        let blob_client = (!self.args.no_blobs && self.args.failover.is_none())
             .then(|| tokio::spawn(BlobClient::new(world.clone(), self.args.seed).run()));
-        let mut lanes = JoinSet::new();
-        for lane in Lane::ALL {
-            let schedule = Schedule::new(self.args.seed, lane, &self.nemeses, self.args.is_long());
-            lanes.spawn(run_lane(world.clone(), lane, schedule));
-        }
+        let mut lanes = self.start_lanes();
         self.wait_for_target().await;
         // No new faults start from here on. Each nemesis heals its current fault.
         world.finished.store(true, Ordering::Relaxed);
@@ -176,6 +183,25 @@ impl Harness {
         watch.await.context("the health monitor panicked")?;
         finish::stop(world).await?;
         finish::write_logs(&world.cluster)
+    }
+
+    fn start_lanes(&self) -> JoinSet<()> {
+        let world = &self.world;
+        let schedule = |seed, lane| {
+            Arc::new(Mutex::new(Schedule::new(seed, lane, &self.nemeses, self.args.is_long())))
+        };
+        let mut lanes = JoinSet::new();
+        for lane in Lane::ALL {
+            lanes.spawn(run_lane(world.clone(), lane, None, schedule(self.args.seed, lane)));
+        }
+        // The machines of one kind share a schedule, so that each kind soon gets every nemesis.
+        let by_kind = [self.args.seed, !self.args.seed].map(|seed| schedule(seed, Lane::Machines));
+        for host in world.cluster.workers() {
+            let Some(machine) = world.cluster.machine(host) else { continue };
+            let schedule = by_kind[usize::from(machine.has_cgroups)].clone();
+            lanes.spawn(run_lane(world.clone(), Lane::Machines, Some(host), schedule));
+        }
+        lanes
     }
 
     async fn wait_for_target(&self) {
@@ -236,8 +262,14 @@ impl Harness {
 }
 
 /// Injects the faults of one lane, each after recovery from the previous one.
-async fn run_lane(world: Arc<World>, lane: Lane, schedule: Schedule) {
-    for planned in schedule {
+async fn run_lane(
+    world: Arc<World>,
+    lane: Lane,
+    worker: Option<Host>,
+    schedule: Arc<Mutex<Schedule>>,
+) {
+    let next = || schedule.lock().unwrap_or_else(PoisonError::into_inner).next();
+    while let Some(planned) = next() {
         tokio::time::sleep(planned.pause).await;
         if world.is_finished() {
             return;
@@ -246,9 +278,9 @@ async fn run_lane(world: Arc<World>, lane: Lane, schedule: Schedule) {
         let fault = world.journal.next_fault();
         let workers = match lane {
             Lane::Workers => Some(world.worker_faults.lock().await),
-            Lane::Controllers | Lane::Background => None,
+            Lane::Controllers | Lane::Background | Lane::Machines => None,
         };
-        let result = nemesis::inject(&world, &planned, fault).await;
+        let result = nemesis::inject(&world, &planned, fault, worker).await;
         drop(workers);
         if let Err(error) = result {
             world.fail(format!("{name}: {error:#}"));
@@ -256,6 +288,8 @@ async fn run_lane(world: Arc<World>, lane: Lane, schedule: Schedule) {
                 Lane::Controllers => world.recover(world.cluster.controllers()),
                 Lane::Background => Ok(()),
                 Lane::Workers => world.recover(world.cluster.workers()),
+                // These nemeses heal their faults also after an error.
+                Lane::Machines => continue,
             };
             if let Err(error) = recovered {
                 return world.abort(format!("{error:#}"));

@@ -6,9 +6,13 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use clap::Args;
+use clap::{Args, builder::ArgPredicate};
 
-use super::{catalog::Nemesis, clients::Workload, hosts::NetworkMode};
+use super::{
+    catalog::{Lane, Nemesis},
+    clients::Workload,
+    hosts::NetworkMode,
+};
 
 /// Inject faults into a cluster of real processes and record the history
 #[derive(Args, Clone, Debug)]
@@ -34,6 +38,9 @@ pub struct RunArgs {
     /// Kinds of fault to inject [default: all that this machine supports]
     #[arg(long, value_enum, value_delimiter = ',', value_name = "LIST")]
     pub nemeses: Vec<Nemesis>,
+    /// Test fast failover: inject disk, suspend, signal and shim faults into N workers at once, half of them without cgroups
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=78), conflicts_with_all = ["loopback", "submissions"])]
+    pub failover: Option<u8>,
     /// Use loopback even if network namespaces are available
     #[arg(long)]
     pub loopback: bool,
@@ -52,11 +59,16 @@ pub struct RunArgs {
     /// Prefix of the network namespace names
     #[arg(long, default_value = "dc")]
     pub prefix: String,
-    /// Number of clients [default: 8, or 24 with --submissions]
+    /// Number of clients [default: 8; 24 with --submissions; 1 with --failover]
     #[arg(long, value_name = "N")]
     pub clients: Option<u32>,
-    /// Mean pause between two calls of one client, in milliseconds
-    #[arg(long, default_value_t = 100, value_name = "MILLISECONDS")]
+    /// Mean pause between two calls of one client, in milliseconds [default with --failover: 500]
+    #[arg(
+        long,
+        default_value_t = 100,
+        default_value_if("failover", ArgPredicate::IsPresent, "500"),
+        value_name = "MILLISECONDS"
+    )]
     pub pause: u64,
 }
 
@@ -88,7 +100,12 @@ impl RunArgs {
     }
 
     pub fn clients(&self) -> u32 {
-        self.clients.unwrap_or(if self.submissions.is_some() { 24 } else { 8 })
+        let default = match (self.submissions, self.failover) {
+            (Some(_), _) => 24,
+            (None, Some(_)) => 1,
+            (None, None) => 8,
+        };
+        self.clients.unwrap_or(default)
     }
 
     pub fn network_mode(&self) -> NetworkMode {
@@ -102,7 +119,10 @@ impl RunArgs {
     pub fn nemeses(&self, mode: NetworkMode) -> anyhow::Result<Vec<Nemesis>> {
         let has_preload = self.preload().is_some();
         let is_supported = |nemesis: &Nemesis| nemesis.is_supported(mode, has_preload);
-        let wanted = if self.nemeses.is_empty() {
+        let needs_failover = |nemesis: &Nemesis| nemesis.lane() == Lane::Machines;
+        let wanted: Vec<Nemesis> = if self.nemeses.is_empty() && self.failover.is_some() {
+            Nemesis::ALL.into_iter().filter(needs_failover).collect()
+        } else if self.nemeses.is_empty() {
             if !has_preload {
                 test_support::skip("needs the preload library: disk and clock faults");
             }
@@ -111,10 +131,17 @@ impl RunArgs {
                 let missing = if is_root { "`ip` and /dev/net/tun" } else { "root" };
                 test_support::skip(&format!("needs {missing}: network and full-disk faults"));
             }
-            Nemesis::ALL.iter().copied().filter(is_supported).collect()
+            Nemesis::ALL.into_iter().filter(|it| is_supported(it) && !needs_failover(it)).collect()
         } else {
             self.nemeses.clone()
         };
+        let (excluded, remedy) = match self.failover {
+            Some(_) => (Lane::Workers, "does not work with --failover; leave one of them out"),
+            None => (Lane::Machines, "needs --failover"),
+        };
+        if let Some(nemesis) = wanted.iter().find(|nemesis| nemesis.lane() == excluded) {
+            anyhow::bail!("{} {remedy}", nemesis.name());
+        }
         if let Some(unsupported) = wanted.iter().find(|nemesis| !is_supported(nemesis)) {
             anyhow::bail!(
                 "{} needs network namespaces or the preload library (hosts: {})",

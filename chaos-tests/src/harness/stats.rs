@@ -110,7 +110,9 @@ impl Stats {
                     open.is_healed = true;
                 }
             }
-            HistoryEvent::Health { .. } | HistoryEvent::AllHealed => {}
+            HistoryEvent::Resumed { .. }
+            | HistoryEvent::Health { .. }
+            | HistoryEvent::AllHealed => {}
         }
     }
 

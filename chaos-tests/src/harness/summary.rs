@@ -46,6 +46,8 @@ pub struct Options {
     pub pause_ms: u64,
     pub nemeses: Vec<String>,
     pub preload: bool,
+    /// Number of workers that faults hit at once, in a run with `--failover`.
+    pub failover: Option<u8>,
 }
 
 impl Summary {
@@ -74,6 +76,7 @@ impl Summary {
                 pause_ms: args.pause,
                 nemeses: names,
                 preload: args.preload().is_some(),
+                failover: args.failover,
             },
             versions,
             hosts: world.hosts.mode.describe().to_owned(),

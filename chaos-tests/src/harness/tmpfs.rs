@@ -1,10 +1,10 @@
 //! Gives one controller a resizable tmpfs, so that its disk can be filled without affecting any other.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 
-use super::hosts::Host;
+use super::{hosts::Host, loop_disk::mounts, process::run};
 
 /// The host whose data directory is on the tmpfs.
 pub const HOST: Host = Host::Controller(3);
@@ -72,14 +72,8 @@ fn resize(path: &Path, size: u64) -> anyhow::Result<()> {
 /// # Errors
 /// Fails if the list of mounts cannot be read.
 pub fn remove_stale(prefix: &str) -> anyhow::Result<()> {
-    let mounts = fs::read_to_string("/proc/mounts").context("cannot read the mounts")?;
-    for line in mounts.lines() {
-        let mut words = line.split(' ');
-        if words.next() == Some(&source(prefix))
-            && let Some(path) = words.next()
-        {
-            run("umount", &["-l", path])?;
-        }
+    for (_, path, _) in mounts()?.iter().filter(|(name, ..)| *name == source(prefix)) {
+        run("umount", &["-l", path])?;
     }
     Ok(())
 }
@@ -87,12 +81,4 @@ pub fn remove_stale(prefix: &str) -> anyhow::Result<()> {
 /// Returns the source name of the tmpfs in `/proc/mounts`.
 fn source(prefix: &str) -> String {
     format!("{prefix}-disk")
-}
-
-fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
-    let output = Command::new(program).args(arguments).output();
-    let output = output.with_context(|| format!("cannot run `{program}`"))?;
-    let printed = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "`{program} {}`: {}", arguments.join(" "), printed.trim());
-    Ok(())
 }

@@ -36,6 +36,9 @@ pub struct Args {
     /// Run as part of a gang, using the worker's number as the rank
     #[arg(long)]
     pub gang: bool,
+    /// Print a line at each heartbeat, and ignore SIGTERM
+    #[arg(long)]
+    pub movable_probe: bool,
 }
 
 /// Run time, exit code and layout of a test job.
@@ -44,11 +47,14 @@ pub struct Behavior {
     pub millis: u64,
     pub code: i32,
     pub gang: bool,
+    pub is_movable_probe: bool,
 }
 
 const HEARTBEAT: Duration = Duration::from_millis(100);
 /// Jobs with a GPU log heartbeats more often, so that short overlaps on one GPU are visible.
 const GPU_HEARTBEAT: Duration = Duration::from_millis(20);
+/// Dozens of movable probes run at once. One that wakes from a pause is overdue, and logs a heartbeat at once.
+const PROBE_HEARTBEAT: Duration = Duration::from_millis(400);
 
 /// Returns the command line of a test job.
 pub fn command(program: &Path, dir: &Path, began: RunStart, behavior: Behavior) -> Vec<String> {
@@ -61,6 +67,9 @@ pub fn command(program: &Path, dir: &Path, began: RunStart, behavior: Behavior) 
     }
     if behavior.gang {
         words.push(String::from("--gang"));
+    }
+    if behavior.is_movable_probe {
+        words.push(String::from("--movable-probe"));
     }
     words
 }
@@ -80,7 +89,11 @@ async fn run_job(args: Args) -> anyhow::Result<ExitCode> {
     let end = Instant::now() + Duration::from_millis(args.life);
     witness.log(WitnessEvent::Start)?;
     let _held = witness.lock_gpus(&args.dir)?;
-    let beat = if witness.template.gpus.is_empty() { HEARTBEAT } else { GPU_HEARTBEAT };
+    let beat = match witness.template.gpus.is_empty() {
+        true if args.movable_probe => PROBE_HEARTBEAT,
+        true => HEARTBEAT,
+        false => GPU_HEARTBEAT,
+    };
     loop {
         let left = end.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -88,12 +101,16 @@ async fn run_job(args: Args) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::from(u8::try_from(args.code)?));
         }
         tokio::select! {
-            _ = terminated.recv() => {
+            _ = terminated.recv(), if !args.movable_probe => {
                 let signal = Signal::TERM.as_raw();
                 witness.log(WitnessEvent::Signalled { signal })?;
                 return Ok(ExitCode::from(128 + u8::try_from(signal)?));
             }
             () = tokio::time::sleep(beat.min(left)) => witness.log(WitnessEvent::Beat)?,
+        }
+        if args.movable_probe {
+            // The output is closed if the shim was killed.
+            let _ = writeln!(std::io::stdout(), "beat");
         }
     }
 }

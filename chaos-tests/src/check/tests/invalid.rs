@@ -108,7 +108,12 @@ pub const ALL: &[(&str, &str, Change)] = &[
     }),
     ("exclusion", "two start records", |run| records(run, 0)[1].says = WitnessEvent::Start),
     ("exclusion", "no start record", |run| records(run, 0)[0].says = WitnessEvent::Beat),
+    ("exclusion", "executing past the allowance after a resume", |run| resume(run, "suspend-worker", "worker w2", 1_000_001)),
+    ("exclusion", "executing before the resume", |run| resume(run, "suspend-worker", "worker w2", -1)),
+    ("exclusion", "executing after the resume of another machine", |run| resume(run, "suspend-worker", "worker w1", 10)),
+    ("exclusion", "executing for a moment after another fault", |run| resume(run, "sigcont", "worker w2", 10)),
     // Fencing.
+    ("fencing", "running past the allowance after a resume", |run| resume(run, "suspend-worker", "worker w2", 1_000_001)),
     ("fencing", "running after it was given up", |run| records(run, 2)[2].at = time(13)),
     ("fencing", "running after its end", |run| records(run, 0)[2].at = time(7)),
     ("fencing", "never placed", |run| records(run, 0).iter_mut().for_each(|it| it.attempt = 4)),
@@ -162,6 +167,8 @@ pub const ALL: &[(&str, &str, Change)] = &[
         run.about = serde_json::json!({"options": {"nemeses": ["kill-leader", "full-disk"]}})),
     ("coverage", "observed but never injected", |run|
         run.history.retain(|it| !matches!(it.what, HistoryEvent::Fault { fault: 1, .. }))),
+    ("coverage", "only workers with cgroups", |run| replace_fault(run, 0, "sigcont", "worker w2, with cgroups")),
+    ("coverage", "only workers without cgroups", |run| replace_fault(run, 0, "sigcont", "worker w2, without cgroups")),
     ("coverage", "no cancellation", |run| run.history.retain(|it| !matches!(it.what, HistoryEvent::Return { call: 20 | 23, .. }))),
     ("coverage", "no reads", |run| run.history.retain(|it| !matches!(it.what, HistoryEvent::Return { call: 100.., .. }))),
     ("coverage", "no jobs ran", |run| run.witnesses.clear()),
@@ -194,6 +201,13 @@ fn swap(run: &mut crate::check::Run, one: u64, other: u64) {
 fn stale(run: &mut crate::check::Run, id: u64, index: u64, at: u64) {
     let answer = Answer::Job(seen(1, false, &[("COMPLETED", 1)]));
     call(run, id, Op::Read { job: 1, stale: true }, index, 3, (at, at + 10_000), answer);
+}
+
+/// Resumes `target` while the second attempt of job 3 runs. The first attempt, on w2, logs its last record `delay` µs later.
+pub fn resume(run: &mut crate::check::Run, nemesis: &str, target: &str, delay: i64) {
+    replace_fault(run, 0, nemesis, target);
+    run.history.push(Record { at: time(15), what: HistoryEvent::Resumed { fault: 0 } });
+    records(run, 2)[2].at = time(15).saturating_add_signed(delay);
 }
 
 /// Replaces the nemesis and target of a recorded fault.

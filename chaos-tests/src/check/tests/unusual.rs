@@ -1,6 +1,10 @@
 //! Unusual but valid histories, which no checker may reject.
 
-use super::{Change, invalid::replace_fault, sample::*};
+use super::{
+    Change,
+    invalid::{replace_fault, resume},
+    sample::*,
+};
 use crate::history::{Answer, HistoryEvent, Op, Outcome, Record, WitnessEvent};
 
 #[rustfmt::skip]
@@ -57,6 +61,11 @@ pub const ALL: &[(&str, Change)] = &[
     ("a start that was lost with its agent", |run| {
         replace_fault(run, 0, "kill-agent", "the agent of worker w2");
         drop(run.witnesses.drain(6..9));
+    }),
+    ("a moved job executes for a moment after its machine resumes", |run| resume(run, "suspend-worker", "worker w2", 1_000_000)),
+    ("a nemesis that hits both kinds of worker", |run| {
+        replace_fault(run, 0, "sigcont", "worker w2, with cgroups");
+        replace_fault(run, 1, "sigcont", "worker w1, without cgroups");
     }),
     ("two tasks of one array at one time", |run| records(run, 7)[0].at -= 1_000),
     ("half a GPU each", |run| {

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use rand::{RngExt as _, rngs::StdRng};
 
-use crate::harness::{catalog::Nemesis, hosts::Host, world::World};
+use crate::harness::{catalog::Nemesis, hosts::Host, machine::Machine, world::World};
 use crate::history::HistoryEvent;
 
 /// A fault injection in progress.
@@ -12,6 +13,8 @@ pub struct Injection<'a> {
     pub world: &'a World,
     pub nemesis: Nemesis,
     pub fault: u64,
+    /// The worker of the lane, in a run with `--failover`.
+    pub own_worker: Option<Host>,
     pub duration: Duration,
     pub rng: StdRng,
 }
@@ -23,7 +26,12 @@ pub enum Role {
     Follower,
 }
 
-impl Injection<'_> {
+impl<'a> Injection<'a> {
+    pub fn own_machine(&self) -> anyhow::Result<(Host, &'a Machine)> {
+        let host = self.own_worker.context("the lane has no worker")?;
+        Ok((host, self.world.cluster.machine(host).context("the worker has no machine")?))
+    }
+
     pub fn begin(&self, target: &str) {
         let (fault, nemesis) = (self.fault, self.nemesis.name());
         self.world.journal.record(HistoryEvent::Fault {

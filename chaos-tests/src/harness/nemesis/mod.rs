@@ -2,6 +2,7 @@
 
 mod clock;
 mod disk;
+mod failover;
 mod injection;
 mod members;
 mod network;
@@ -11,16 +12,27 @@ mod workers;
 
 use rand::{SeedableRng as _, rngs::StdRng};
 
-use self::injection::{Injection, Role};
-use super::{catalog::Nemesis, schedule::PlannedFault, world::World};
+use self::{
+    failover::Fault,
+    injection::{Injection, Role},
+};
+use super::{catalog::Nemesis, hosts::Host, schedule::PlannedFault, world::World};
 
+/// Injects one fault. `worker` is the worker of the lane, if the lane has one.
+///
 /// # Errors
 /// Fails if the fault cannot be injected or healed, or the cluster reacts incorrectly.
-pub async fn inject(world: &World, planned: &PlannedFault, fault: u64) -> anyhow::Result<()> {
+pub async fn inject(
+    world: &World,
+    planned: &PlannedFault,
+    fault: u64,
+    worker: Option<Host>,
+) -> anyhow::Result<()> {
     let injection = &mut Injection {
         world,
         nemesis: planned.nemesis,
         fault,
+        own_worker: worker,
         duration: planned.duration,
         rng: StdRng::seed_from_u64(planned.seed),
     };
@@ -58,5 +70,14 @@ pub async fn inject(world: &World, planned: &PlannedFault, fault: u64) -> anyhow
         Nemesis::PartitionWorker => workers::partition(injection).await,
         Nemesis::ZombieWorker => workers::zombie(injection).await,
         Nemesis::CloneWorker => workers::clone(injection).await,
+        Nemesis::HungWorkerDisk => failover::inject(injection, Fault::HungDisk).await,
+        Nemesis::ReadOnlyWorkerDisk => failover::inject(injection, Fault::ReadOnlyDisk).await,
+        Nemesis::FullWorkerDisk => failover::inject(injection, Fault::FullDisk).await,
+        Nemesis::SuspendWorker => failover::inject(injection, Fault::Suspend).await,
+        Nemesis::IsolateWorker => failover::inject(injection, Fault::Isolate).await,
+        Nemesis::Sigcont => failover::inject(injection, Fault::Sigcont).await,
+        Nemesis::KillRunningShim => failover::inject(injection, Fault::KillRunningShim).await,
+        Nemesis::KillPausedShim => failover::inject(injection, Fault::KillPausedShim).await,
+        Nemesis::KillAgentAndShim => failover::inject(injection, Fault::KillAgentAndShim).await,
     }
 }

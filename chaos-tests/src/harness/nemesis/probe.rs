@@ -12,7 +12,7 @@ use drigs::{
     },
     model::{
         Array, Bytes, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, LostAfter, MilliCpus,
-        Millis, Request, TaskState, UserName,
+        Millis, Request, Stop, TaskState, UserName,
     },
 };
 use serde::Deserialize;
@@ -21,6 +21,7 @@ use super::injection::Injection;
 use crate::{
     harness::{
         clients::record_call,
+        cluster::pool_label,
         hosts::Host,
         witness::{self, Behavior},
     },
@@ -64,6 +65,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(90);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// High enough that probe jobs do not wait behind the clients' jobs.
 const PRIORITY: u32 = 1000;
 /// First client number for nemeses, above those of the regular clients.
@@ -71,12 +73,34 @@ const FIRST_CLIENT: u32 = 1_000_000;
 
 /// Submits a probe job, retrying until it is acknowledged.
 pub async fn submit_probe(injection: &mut Injection<'_>, probe: ProbeJob) -> anyhow::Result<JobId> {
-    let name = format!("{}-{}", injection.nemesis.name(), injection.fault);
-    let paths = &injection.world.cluster.paths;
     let behavior = Behavior { millis: probe.millis, ..Behavior::default() };
+    let spec = probe_spec(injection, probe, behavior);
+    submit(injection, spec).await
+}
+
+/// Submits a probe job that only `worker` and the spare can run. It prints, ignores SIGHUP and SIGTERM, and executes in a child of
+/// its main process. `number` tells the probes of one fault apart.
+pub async fn submit_movable_probe(
+    injection: &mut Injection<'_>,
+    worker: Host,
+    number: u32,
+) -> anyhow::Result<JobId> {
+    let probe = ProbeJob { millis: 600_000, tasks: 1, gpus: 0, lost_after: None };
+    let behavior = Behavior { millis: probe.millis, is_movable_probe: true, ..Behavior::default() };
+    let mut spec = probe_spec(injection, probe, behavior);
+    let shell = ["sh", "-c", r#"trap '' HUP TERM; "$@"; exit"#, "sh"];
+    spec.command.splice(0..0, shell.map(str::to_owned));
+    spec.name = format!("{}-{number}", spec.name);
+    spec.labels.extend([pool_label(worker)]);
+    spec.stop = Stop { grace: Millis(500), ..Stop::default() };
+    submit(injection, spec).await
+}
+
+fn probe_spec(injection: &Injection<'_>, probe: ProbeJob, behavior: Behavior) -> JobSpec {
+    let paths = &injection.world.cluster.paths;
     let began = injection.world.journal.began;
-    let spec = JobSpec {
-        name: name.clone(),
+    JobSpec {
+        name: format!("{}-{}", injection.nemesis.name(), injection.fault),
         command: witness::command(&paths.chaos, &paths.dir, began, behavior),
         request: Request {
             cpus: MilliCpus(250),
@@ -91,7 +115,11 @@ pub async fn submit_probe(injection: &mut Injection<'_>, probe: ProbeJob) -> any
         priority: PRIORITY,
         lost_after: probe.lost_after.map(LostAfter::After),
         ..JobSpec::default()
-    };
+    }
+}
+
+async fn submit(injection: &mut Injection<'_>, spec: JobSpec) -> anyhow::Result<JobId> {
+    let name = spec.name.clone();
     let key = format!("key-{name}");
     let op = Op::Submit { key: key.clone(), name, tasks: spec.tasks() };
     let request = SubmitRequest {
@@ -195,7 +223,8 @@ pub async fn wait_for_task(
         if Instant::now() > deadline {
             bail!("{job} task {index} was not {what} within {TIMEOUT:?} of one term: {last}");
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let has_many_lanes = injection.own_worker.is_some();
+        tokio::time::sleep(if has_many_lanes { SLOW_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
 }
 
