@@ -183,13 +183,14 @@ class Cluster(contextlib.ExitStack):
             self.ca = self.dir / "tls/ca.pem"
             self.env["DRIGS_TLS_CA"] = str(self.ca)
 
-    def add_controller(self, args=(), program=DRIGS):
+    def add_controller(self, args=(), program=DRIGS, start=True):
         """Starts the next controller. One beyond the cluster's initial `size` still needs `drigs cluster add`."""
         controller = Controller(self, len(self.controllers) + 1, [*self.controller_args, *args], program, self.controller_env)
         self.controllers.append(controller)
         self.env["DRIGS_CONTROLLERS"] = ",".join(it.address for it in self.controllers)
         self.callback(controller.kill)
-        controller.start()
+        if start:
+            controller.start()
         return controller
 
     def add_worker(self, args=(), env=None, program=DRIGS, join=None, inbound=False, start=True):

@@ -19,10 +19,14 @@ TICKER = """(while [ ! -e "$0/stop" ]; do echo "$DRIGS_ATTEMPT $DRIGS_WORKER_ID"
 class FailoverTest(unittest.TestCase):
     def start(self, workers=2, **options):
         self.cluster = self.enterContext(Cluster(workers=workers, controller_args=["--lease", "8s"], **options))
-        self.cluster.drigs("settings", "set", "--failover", "30s")
+        if self.cluster.controllers:
+            self.set_failover()
         self.shared = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="drigs-failover-")))
         self.shared.chmod(0o777)
         return self.cluster
+
+    def set_failover(self):
+        self.cluster.drigs("settings", "set", "--failover", "30s")
 
     def submit_ticker(self, *flags):
         """Starts a job that appends its attempt and worker to one file ten times a second. Returns the job and its worker."""
