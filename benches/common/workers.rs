@@ -229,7 +229,7 @@ impl Worker {
                             unacked.retain(|number| *number > answers);
                             self.assign(orders, answers > 0);
                         }
-                        ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } => {}
+                        ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } | ControllerMessage::DeletedJobs(_) => {}
                         ControllerMessage::Welcome(update) => self.controllers = update.controllers,
                         ControllerMessage::Redirect { leader } => return Ok(SessionEnd::Redirect(leader)),
                         ControllerMessage::Refused { reason, retry } => return Ok(SessionEnd::Refused { reason, retry }),

@@ -112,12 +112,16 @@ pub fn table(jobs: &[JobView], screen: &Screen<'_>) -> String {
         .draw(screen)
 }
 
-/// Formats an array's task counts as `finished/total`. Empty for other jobs.
+/// Formats an array's task counts as `finished/total`, followed by the number of failed tasks if there are any. Empty for other jobs.
 fn tasks(job: &JobView) -> String {
     let it = &job.tasks;
     let finished = it.completed + it.failed + it.cancelled;
     let all = finished + it.pending + it.queued + it.scheduled + it.running + it.recovering;
-    if job.is_array { format!("{finished}/{all}") } else { String::new() }
+    match (job.is_array, it.failed) {
+        (false, _) => String::new(),
+        (true, 0) => format!("{finished}/{all}"),
+        (true, failed) => format!("{finished}/{all} ({failed} failed)"),
+    }
 }
 
 /// Formats the job's run time so far. Empty while the job waits, including for a retry.

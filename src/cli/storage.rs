@@ -24,12 +24,12 @@ enum Action {
     Usage,
     /// Show or change quotas, retention and the size limit of --files
     Settings(SettingsArgs),
-    /// Delete the stored data of finished jobs
+    /// Delete the stored data of finished jobs, and their directories on workers
     Delete {
         /// Job IDs
         #[arg(required = true, value_name = "JOB")]
         jobs: Vec<JobId>,
-        /// Delete only one kind of data: files, artifacts, checkpoint or log
+        /// Delete only one kind of stored data: files, artifacts, checkpoint or log
         #[arg(long, value_parser = kind)]
         kind: Option<BlobKind>,
     },

@@ -21,8 +21,8 @@ use crate::controller::{
     term::Term,
 };
 use crate::model::{
-    AssignmentStamp, Assignments, Capabilities, GpuUsage, Timestamp, TokenChange, TokenHash,
-    TokenName, WorkerId,
+    AssignmentStamp, Assignments, Capabilities, GpuUsage, IndexSet, Timestamp, TokenChange,
+    TokenHash, TokenName, WorkerId,
     lineage::{Relation, relation},
 };
 use crate::raft::Raft;
@@ -453,6 +453,9 @@ impl Session {
         if !self.term.may_act() {
             return true;
         }
+        if !self.send_deleted_jobs(sent).await {
+            return false;
+        }
         let index = *self.hub.raft.applied().borrow();
         let lease = self.term.lease;
         let members = self.hub.raft.members().borrow().clone();
@@ -472,6 +475,16 @@ impl Session {
         let orders = Assignments { stamp, orders, lease: lease.worker_part(), renewal };
         let message = ControllerMessage::Orders { answers: sent.report_number, orders };
         self.outbound.send(message).await.is_ok()
+    }
+
+    async fn send_deleted_jobs(&self, sent: &mut Sent) -> bool {
+        let changed = self.hub.raft.read(|state| {
+            Some(&state.counters.deleted_jobs).filter(|it| **it != sent.deleted_jobs).cloned()
+        });
+        let Some(jobs) = changed else { return true };
+        sent.deleted_jobs.clone_from(&jobs);
+        !self.capabilities.contains(Capabilities::DELETION)
+            || self.outbound.send(ControllerMessage::DeletedJobs(jobs)).await.is_ok()
     }
 
     fn touch(&self) {
@@ -508,6 +521,7 @@ impl ClockOffset {
 struct Sent {
     report_number: u64,
     version: Option<u64>,
+    deleted_jobs: IndexSet,
 }
 
 fn records_leases(state: &State) -> bool {

@@ -27,13 +27,16 @@ impl Capabilities {
     pub const JOB_UPDATES: Self = Self(16);
     /// The worker supports job steps and output files.
     pub const BATCH: Self = Self(32);
+    /// The worker deletes the directories of jobs whose stored data was deleted.
+    pub(crate) const DELETION: Self = Self(128);
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0
             | Self::SECRETS.0
             | Self::FREEZE.0
             | Self::JOB_UPDATES.0
-            | Self::BATCH.0,
+            | Self::BATCH.0
+            | Self::DELETION.0,
     );
 
     pub fn contains(self, other: Self) -> bool {
@@ -62,6 +65,7 @@ impl fmt::Display for Capabilities {
             (Self::FREEZE, "fast failover"),
             (Self::JOB_UPDATES, "sweeps and time limit changes"),
             (Self::BATCH, "job steps and output files"),
+            (Self::DELETION, "deletion of job directories"),
         ];
         let names = names.into_iter().filter_map(|(bit, name)| self.contains(bit).then_some(name));
         f.pad(&names.collect::<Vec<_>>().join(", "))

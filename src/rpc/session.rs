@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use crate::api::LogRequest;
 use crate::model::{
-    Assignments, AttemptId, AttemptReport, Epoch, Gpu, GpuUsage, Isolation, LostAfter, Metrics,
-    Millis, RenewalReport, WorkerId,
+    Assignments, AttemptId, AttemptReport, Epoch, Gpu, GpuUsage, IndexSet, Isolation, LostAfter,
+    Metrics, Millis, RenewalReport, WorkerId,
 };
 /// A worker's registration, as stored in the Raft log.
 pub use crate::state::RegisterWorker;
@@ -84,6 +84,8 @@ pub enum ControllerMessage {
     /// Asks the worker for a task's output. The worker sends it to the controller on a separate stream, labelled with the id
     /// `stream`.
     OpenLog { stream: u64, request: LogRequest },
+    /// Lists all jobs whose directories the worker must delete, by id. Replaces the previous list of the session.
+    DeletedJobs(IndexSet),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -111,6 +111,9 @@ pub struct Counters {
     /// Idempotency keys that were first used before this time are only in the database, and not in memory.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keys_archived_before: Timestamp,
+    /// Ids of the finished jobs whose data a user has deleted. Workers delete their directories of these jobs.
+    #[serde(default, skip_serializing_if = "IndexSet::is_empty")]
+    pub deleted_jobs: IndexSet,
 }
 
 impl Counters {

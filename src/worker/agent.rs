@@ -276,6 +276,7 @@ impl Agent {
                     match message.context("the controller closed the session")?? {
                         ControllerMessage::Orders { answers, orders } => self.on_assignments(answers, orders, &mut unacked).await,
                         ControllerMessage::OpenLog { stream, request } => logs::send(runner.dir().clone(), hub.clone(), stream, request),
+                        ControllerMessage::DeletedJobs(jobs) => runner.delete_jobs(jobs),
                         ControllerMessage::Redirect { leader } => return Ok(SessionEnd::Redirect(leader)),
                         ControllerMessage::Refused { reason, retry } => return Ok(SessionEnd::Refused { reason, retry }),
                         ControllerMessage::Welcome(update) => self.set_controllers(update.controllers),

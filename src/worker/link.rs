@@ -102,11 +102,11 @@ impl Link<'_> {
             ControllerMessage::Refused { reason, retry } => {
                 Err(SessionEnd::Refused { reason, retry })
             }
-            ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } => {
-                Err(failed(format!(
-                    "protocol error: controller {address} sent a request before it accepted this worker's registration"
-                )))
-            }
+            ControllerMessage::Orders { .. }
+            | ControllerMessage::OpenLog { .. }
+            | ControllerMessage::DeletedJobs(_) => Err(failed(format!(
+                "protocol error: controller {address} sent a request before it accepted this worker's registration"
+            ))),
         }
     }
 }

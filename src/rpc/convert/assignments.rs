@@ -63,6 +63,7 @@ impl Encoder {
             ControllerMessage::OpenLog { stream, request } => {
                 Kind::OpenLog((stream, request).to_proto())
             }
+            ControllerMessage::DeletedJobs(jobs) => Kind::DeletedJobs(jobs.to_proto()),
             ControllerMessage::Orders { answers, orders } => return self.orders(answers, orders),
         };
         vec![proto::ControllerMessage { kind: Some(kind) }]
@@ -177,6 +178,9 @@ impl Decoder {
             Kind::OpenLog(open) => {
                 let (stream, request) = Wire::from_proto(open, "open_log")?;
                 ControllerMessage::OpenLog { stream, request }
+            }
+            Kind::DeletedJobs(jobs) => {
+                ControllerMessage::DeletedJobs(Wire::from_proto(jobs, "deleted_jobs")?)
             }
             Kind::Spec(proto::SharedSpec { number, spec, user }) => {
                 let spec: JobSpec = Wire::from_proto(spec, "shared_spec.spec")?;

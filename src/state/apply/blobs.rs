@@ -3,7 +3,7 @@
 use crate::model::{
     BlobChange, BlobCommit, BlobKey, BlobKind, BlobRef, Bytes, JobId, TreeRef, UserName,
 };
-use crate::state::{Outcome, Rejection, State};
+use crate::state::{Outcome, Rejection, State, command::WORKER_FAULTS_LEVEL};
 
 /// Maximum number of stored uploads other than logs. Every controller keeps their records in memory.
 const MAX_UPLOADS: usize = 400_000;
@@ -11,6 +11,8 @@ const MAX_UPLOADS: usize = 400_000;
 const MAX_LOGS: usize = 100_000;
 /// Maximum number of uploads that one command deletes, so that a large array cannot stall the Raft log.
 const MAX_DELETED: usize = 10_000;
+/// Maximum number of ranges in [`deleted_jobs`](crate::state::Counters::deleted_jobs). Beyond it, the oldest jobs are dropped.
+const MAX_DELETED_RANGES: usize = 1024;
 
 impl State {
     pub(super) fn change_blobs(&mut self, change: BlobChange) -> Outcome {
@@ -19,6 +21,9 @@ impl State {
             BlobChange::Delete { job, kind } => {
                 self.check_deletable(job, kind)?;
                 self.delete_blobs(job, kind);
+                if kind.is_none() && self.counters.feature_level >= WORKER_FAULTS_LEVEL {
+                    self.mark_deleted(job);
+                }
             }
             BlobChange::Expire { job } => {
                 let finished_at = self.retained_jobs.get(&job);
@@ -120,6 +125,16 @@ impl State {
         if kind.is_none_or(|kind| kind == BlobKind::Files) {
             self.drop_inline_files(job);
         }
+    }
+
+    fn mark_deleted(&mut self, job: JobId) {
+        let Ok(number) = u32::try_from(job.0) else { return };
+        let deleted = &mut self.counters.deleted_jobs;
+        let excess = (deleted.ranges().count() + 1).saturating_sub(MAX_DELETED_RANGES);
+        for (first, last) in deleted.ranges().take(excess).collect::<Vec<_>>() {
+            deleted.remove_range(first, last);
+        }
+        deleted.insert(number);
     }
 
     /// Records an upload under a key that is not in use.

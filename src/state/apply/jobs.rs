@@ -330,6 +330,9 @@ impl State {
         job.attempt_base = job.highest_attempt;
         job.finished_at = None;
         self.cancel_retention(id);
+        if let Ok(number) = u32::try_from(id.0) {
+            self.counters.deleted_jobs.remove(number);
+        }
         if job.first_failure.as_ref().is_some_and(|failure| finished.contains(failure.index)) {
             job.first_failure = None;
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
 
-use crate::model::Millis;
+use crate::model::{IndexSet, Millis};
 use crate::worker::attempt_dir::{self, DataDir, Retention};
 use crate::worker::{cgroup::Groups, clock::BootTime, sweep};
 
@@ -14,6 +14,8 @@ pub struct Cleaner {
     sweeper: Option<JoinHandle<()>>,
     /// When the worker first saw VRAM held by a process whose job is not running here. `None` while there is no such process.
     leak_since: Option<BootTime>,
+    /// Ids of the jobs whose directories must be deleted.
+    deleted_jobs: IndexSet,
 }
 
 /// How long the worker keeps trying, once per GPU poll, to kill a process that a finished job left holding VRAM. Must exceed ten
@@ -28,7 +30,23 @@ impl Cleaner {
                 warn!(%error, "cannot remove expired job output");
             }
         });
+        // A job's last attempt may have been archived only after the list arrived.
+        self.delete_jobs(dir, self.deleted_jobs.clone());
         self.sweep(dir, groups);
+    }
+
+    /// Starts deleting the directories of `jobs`, and repeats that at each [`Cleaner::prune`] until the next call.
+    pub fn delete_jobs(&mut self, dir: &DataDir, jobs: IndexSet) {
+        self.deleted_jobs = jobs.clone();
+        if jobs.is_empty() {
+            return;
+        }
+        let dir = dir.clone();
+        spawn_blocking(move || {
+            if let Err(error) = attempt_dir::delete_jobs(&dir, &jobs) {
+                warn!(%error, "cannot remove the directories of deleted jobs");
+            }
+        });
     }
 
     /// Starts killing the processes that finished jobs left behind, if one of them holds VRAM (`has_leak`). Call it after each GPU

@@ -19,7 +19,7 @@ use super::{
     time_limits,
 };
 use crate::model::{
-    Assignment, AttemptId, EndReason, Ending, Epoch, LostAfter, Millis, StopReason,
+    Assignment, AttemptId, EndReason, Ending, Epoch, IndexSet, LostAfter, Millis, StopReason,
 };
 use crate::rpc::session::Report;
 use crate::worker::{
@@ -134,6 +134,7 @@ impl Runner {
     pub fn begin_session(&mut self, is_new_cluster: bool) {
         self.attempts.begin_session(is_new_cluster);
         self.metrics.begin_session();
+        self.delete_jobs(IndexSet::new());
         let live = self.attempts.live().map(|(id, _)| id);
         let outdated: Vec<_> = live
             .filter(|id| is_new_cluster && self.attempts.stage(*id) == Stage::Downloading)
@@ -238,6 +239,10 @@ impl Runner {
     pub fn prune(&mut self) {
         self.transfers.trim_cache();
         self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, self.config.retention);
+    }
+
+    pub fn delete_jobs(&mut self, jobs: IndexSet) {
+        self.cleaner.delete_jobs(self.supervisor.dir(), jobs);
     }
 
     pub async fn on_heartbeat(&mut self) {

@@ -49,7 +49,11 @@ pub use self::{
     retention::{Retention, prune},
     scan::{Found, FoundState, scan},
 };
-pub(crate) use self::{files::allow_traversal, record::outcome_now, retention::KEEP};
+pub(crate) use self::{
+    files::allow_traversal,
+    record::outcome_now,
+    retention::{KEEP, delete_jobs, free_space, retry_with_space},
+};
 
 deprecated_aliases! { JobFiles as Brought }
 

@@ -13,8 +13,10 @@ use std::{
 };
 
 use anyhow::Context as _;
-use rustix::fs::fstatvfs;
-use tokio::{sync::oneshot, task::spawn_blocking};
+use tokio::{
+    sync::oneshot,
+    task::{JoinHandle, spawn_blocking},
+};
 
 use super::{
     cache::Cache,
@@ -22,6 +24,7 @@ use super::{
     client::{Client, is_store_failure},
     merge::{Merge, MergeRules},
     plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
+    space::Shortfall,
     user::{self, io_error},
 };
 use crate::api::{ErrorKind, blob::ChunkStore};
@@ -38,6 +41,8 @@ use crate::worker::{
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum unpacked size of a job's `--files`, when they are embedded in the job spec as a compressed archive.
 const MAX_INLINE_SIZE: Bytes = Bytes::from_gib(16);
+/// Space to free beyond what a download is known to lack. It quadruples with each further try.
+const FIRST_MARGIN: Bytes = Bytes::from_mib(1);
 
 /// The result of downloading everything that an attempt needs before it can start.
 pub struct Staged {
@@ -55,6 +60,7 @@ pub struct Draft {
     path: PathBuf,
     target: AttemptDir,
     account: Option<Account>,
+    shortfall: Arc<Shortfall>,
     _in_use: oneshot::Sender<()>,
 }
 
@@ -82,16 +88,50 @@ impl Download {
             Some(owner) => self.cache.wrap(owner.as_str(), self.client.store()),
             None => self.client.store(),
         };
-        let mut result = self.stage(&cached).await;
-        if result.as_ref().is_err_and(|error| io_cause(error).is_some_and(is_disk_full)) {
-            let cache = self.cache.clone();
-            let _ = spawn_blocking(move || cache.clear()).await;
-            result = self.stage(&self.client.store()).await;
+        let (mut result, _) = self.stage_and_measure(&cached).await;
+        if !lacks_space(&result) {
+            return result.map_err(|error| classify(&error));
         }
-        result.map_err(|error| classify(&error))
+        // Give up the cache first, and then the directories of finished attempts.
+        let cache = self.cache.clone();
+        let _ = spawn_blocking(move || cache.clear()).await;
+        let mut margin = FIRST_MARGIN.0;
+        loop {
+            let needed;
+            (result, needed) = self.stage_and_measure(&self.client.store()).await;
+            let dir = self.dir.clone();
+            let free = move || needed.is_some_and(|it| attempt_dir::free_space(&dir, it.0, margin));
+            if !spawn_blocking(free).await.unwrap_or(false) {
+                return result.map_err(|error| classify(&error));
+            }
+            margin = margin.saturating_mul(4);
+        }
     }
 
-    async fn stage(&self, cached: &Arc<dyn ChunkStore>) -> anyhow::Result<Staged> {
+    /// Tries the download once. If the disk of the data directory is too full, also returns how much is known to be missing, after
+    /// the partial download is removed.
+    async fn stage_and_measure(
+        &self,
+        store: &Arc<dyn ChunkStore>,
+    ) -> (anyhow::Result<Staged>, Option<Bytes>) {
+        let (shortfall, mut removal) = (Arc::new(Shortfall::default()), None);
+        let result = self.stage(store, &shortfall, &mut removal).await;
+        if !lacks_space(&result) {
+            return (result, None);
+        }
+        if let Some(removal) = removal {
+            let _ = tokio::time::timeout(PROBE_TIMEOUT, removal).await;
+        }
+        (result, shortfall.bytes())
+    }
+
+    /// Sets `removal` to the task that removes the [`Draft`].
+    async fn stage(
+        &self,
+        cached: &Arc<dyn ChunkStore>,
+        shortfall: &Arc<Shortfall>,
+        removal: &mut Option<JoinHandle<()>>,
+    ) -> anyhow::Result<Staged> {
         let Assignment { attempt, spec, .. } = &self.assignment;
         let (remote, account) = (spec.remote(), self.account.as_ref());
         let target = self.dir.attempt(*attempt);
@@ -109,7 +149,9 @@ impl Download {
             Plan::new(&self.assignment, account.cloned(), &target, has_submit_dir)
                 .map_err(anyhow::Error::msg)?;
         let path = self.dir.staging().join(format!("{attempt}-{:x}", rand::random::<u64>()));
-        let (draft, saved) = (Draft::new(path, target, account.cloned()), plan.clone());
+        let (draft, task) = Draft::new(path, target, account.cloned(), shortfall.clone());
+        *removal = Some(task);
+        let saved = plan.clone();
         let created =
             spawn_blocking(move || draft.create(&saved).map(|()| Arc::new(draft))).await?;
         let draft =
@@ -195,8 +237,10 @@ impl Download {
         let enter = Arc::new(move || {
             if !is_new {
                 user::switch_thread(draft.account.as_ref())?;
+                draft.shortfall.set_destination(None);
                 fs::create_dir_all(&path).map_err(io_error("create", &path))?;
-                return user::open_dir(&path);
+                return user::open_dir(&path)
+                    .inspect(|it| draft.shortfall.set_destination(Some(it)));
             }
             draft.enter(&path)
         });
@@ -206,14 +250,19 @@ impl Download {
 }
 
 impl Draft {
-    fn new(path: PathBuf, target: AttemptDir, account: Option<Account>) -> Draft {
+    fn new(
+        path: PathBuf,
+        target: AttemptDir,
+        account: Option<Account>,
+        shortfall: Arc<Shortfall>,
+    ) -> (Draft, JoinHandle<()>) {
         // A task removes the directory, because the last owner may be a thread with the job user's rights.
         let ((_in_use, dropped), unused) = (oneshot::channel(), path.clone());
-        tokio::spawn(async move {
+        let removal = tokio::spawn(async move {
             let _ = dropped.await;
             let _ = tokio::fs::remove_dir_all(unused).await;
         });
-        Draft { path, target, account, _in_use }
+        (Draft { path, target, account, shortfall, _in_use }, removal)
     }
 
     pub fn path(&self) -> &Path {
@@ -222,6 +271,7 @@ impl Draft {
 
     fn create(&self, plan: &Plan) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
+        self.shortfall.set_own_disk(&self.path)?;
         let mut file = create_private(&self.path.join(PLAN_FILE))?;
         file.write_all(&serde_json::to_vec(plan)?)?;
         if plan.has_results() {
@@ -252,9 +302,10 @@ impl Draft {
     fn enter(&self, path: &Path) -> blob::Result<Dir> {
         let own = user::open_dir(&self.path)?;
         user::switch_thread(self.account.as_ref())?;
+        self.shortfall.set_destination(Some(&own));
         match path.strip_prefix(self.target.path()) {
             Ok(below) => user::create_below(&own, below),
-            Err(_) => user::open_dir(path),
+            Err(_) => user::open_dir(path).inspect(|it| self.shortfall.set_destination(Some(it))),
         }
     }
 }
@@ -328,26 +379,13 @@ async fn extract(
     let write = move |download: blob::Download| {
         let dir = user::create_below(&draft.enter(&base)?, &below)?;
         if is_whole {
-            ensure_space(&dir, tree.size)?;
+            draft.shortfall.ensure_space(&dir, tree.size)?;
         }
         let mut extractor = Extractor::new(&dir, Limits::with_size(tree.size.0))?;
         download.copy_to(&mut Merge { rules: &mut rules, dir: &dir, sink: &mut extractor })?;
         extractor.finish().map(|()| rules)
     };
     Tree::open(store, tree.root).await?.download(Path::new(part), write).await
-}
-
-/// Fails if the file system of `dir` has less than `size` free, so that a download does not fill the disk that running jobs use.
-fn ensure_space(dir: &Dir, size: Bytes) -> blob::Result<()> {
-    // Some file systems report no size at all.
-    let disk = fstatvfs(dir).ok().filter(|disk| disk.f_blocks > 0);
-    match disk.map(|disk| Bytes(disk.f_bavail * disk.f_frsize)) {
-        Some(free) if free < size => Err(blob::Error::Io {
-            context: format!("the download needs {size}, and the worker's disk has {free} free"),
-            source: io::ErrorKind::StorageFull.into(),
-        }),
-        Some(_) | None => Ok(()),
-    }
 }
 
 fn unpack(packed: &[u8], dir: &Dir) -> blob::Result<()> {
@@ -361,6 +399,10 @@ fn unpack(packed: &[u8], dir: &Dir) -> blob::Result<()> {
 /// Whether `error` means that the disk is full. An exceeded user quota does not count.
 fn is_disk_full(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::StorageFull
+}
+
+fn lacks_space(result: &anyhow::Result<Staged>) -> bool {
+    result.as_ref().is_err_and(|error| io_cause(error).is_some_and(is_disk_full))
 }
 
 fn io_cause(error: &anyhow::Error) -> Option<&io::Error> {

@@ -10,6 +10,7 @@ mod glob;
 mod log;
 mod merge;
 mod plan;
+mod space;
 mod transfers;
 mod upload;
 mod user;

@@ -28,7 +28,8 @@ use crate::{
     model::AttemptId,
     worker::{
         attempt_dir::{
-            DataDir, Ended, Exit, Found, Intent, Launch, Status, StopCause, Stopped, scan,
+            DataDir, Ended, Exit, Found, Intent, Launch, Status, StopCause, Stopped,
+            retry_with_space, scan,
         },
         clock::{boot_id, wall_clock},
         control::{self, ToShim},
@@ -135,7 +136,9 @@ impl Supervisor {
     /// Checks that the data directory is writable and has space for new attempts.
     pub async fn probe(&self) -> Result<(), String> {
         let dir = self.dir.clone();
-        blocking(move || dir.probe()).await.map_err(|error| cannot_write(&self.dir, &error))
+        blocking(move || retry_with_space(&dir, || dir.probe()))
+            .await
+            .map_err(|error| cannot_write(&self.dir, &error))
     }
 
     /// Requests that an attempt stop. A repeated request can shorten the grace period, but not extend it.
@@ -220,7 +223,7 @@ fn prepare(dir: &DataDir, boot_id: &str, launches: Vec<(Launch, Option<SecretEnv
     let (mut pending, mut failed) = (Vec::new(), BTreeMap::new());
     for (launch, secrets) in launches {
         let attempt = launch.attempt;
-        match dir.attempt(attempt).create(launch, boot_id) {
+        match retry_with_space(dir, || dir.attempt(attempt).create(launch.clone(), boot_id)) {
             Ok(_) => pending.push((attempt, secrets)),
             Err(error) => {
                 let ended = Ended::WorkerFailed { message: cannot_write(dir, &error) };
