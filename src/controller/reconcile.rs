@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::controller::lease::{Lease, Leases};
 use crate::model::{
     AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange,
-    Capabilities, LostAfter, Master, Millis, Part, PartStatus, Phase, RenewalGrant, RunLease,
-    Timestamp, Worker, WorkerId, submit_context,
+    Capabilities, EndReason, LostAfter, Master, Millis, Part, PartStatus, Phase, RenewalGrant,
+    RunLease, Timestamp, Worker, WorkerId, submit_context,
 };
-use crate::scheduler::{Planner, View};
-use crate::state::{Command, State};
+use crate::scheduler::{Planner, View, may_try_elsewhere};
+use crate::state::{Command, State, WORKER_FAULTS_LEVEL};
 
 /// Approximate maximum number of expired uploads (logs, artifacts and so on) that the leader deletes in one round of its reconcile
 /// loop. The limit is checked between jobs, so a round can exceed it.
@@ -87,8 +87,11 @@ pub fn commands_for(state: &State, worker: WorkerId, reports: &[AttemptReport]) 
     let reconnect = row.map(|row| Command::ReconnectWorker { worker, epoch: row.epoch });
     let mut reports: Vec<&AttemptReport> = reports.iter().collect();
     // Ended attempts go first, because they free the capacity that prefetched attempts start in.
-    reports.sort_by_key(|report| report.phase == Phase::Running);
-    let updates = reports.into_iter().filter_map(|report| command_for(state, worker, report));
+    reports.sort_by_key(|report| !matches!(report.phase, Phase::Ended(_)));
+    let updates = reports.into_iter().flat_map(|report| {
+        [reinstatement(state, worker, report), command_for(state, worker, report)]
+    });
+    let updates = updates.flatten();
     reconnect.into_iter().chain(updates).collect()
 }
 
@@ -135,19 +138,30 @@ pub(crate) fn capabilities_command(
     (state.counters.feature_level >= command.level()).then_some(command)
 }
 
+/// Returns the command that reinstates an attempt which was given up, if `report` has a result that the task can still take.
+fn reinstatement(state: &State, worker: WorkerId, report: &AttemptReport) -> Option<Command> {
+    let &AttemptReport { attempt, epoch, ref phase } = report;
+    let (Phase::Uploading(ending) | Phase::Ended(ending)) = phase else { return None };
+    let command = Command::ReinstateAttempt { attempt, worker, epoch };
+    state.accepts_late(attempt, worker, ending).then_some(command)
+}
+
 fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Option<Command> {
-    let attempt = report.attempt;
-    let epoch = report.epoch;
-    let part = state.live_attempt(attempt)?.part_on(worker)?;
-    match (&report.phase, &part.status) {
-        (Phase::Running, PartStatus::Assigned) => {
-            Some(Command::StartPart { attempt, worker, epoch })
-        }
-        (Phase::Ended(ending), PartStatus::Assigned | PartStatus::Running) => {
-            Some(Command::EndPart { attempt, worker, epoch, ending: ending.clone() })
-        }
-        (Phase::Running, PartStatus::Running) | (_, PartStatus::Ended(_)) => None,
+    let &AttemptReport { attempt, epoch, ref phase } = report;
+    let part = state.live_attempt(attempt).and_then(|it| it.part_on(worker));
+    let Phase::Ended(ending) = phase else {
+        let start = Command::StartPart { attempt, worker, epoch };
+        return (part?.status == PartStatus::Assigned).then_some(start);
+    };
+    if !part.is_some_and(Part::is_live) && !state.accepts_late(attempt, worker, ending) {
+        return None;
     }
+    let mut ending = ending.clone();
+    if ending.reason == EndReason::StartFailed {
+        ending.blameless = state.counters.feature_level >= WORKER_FAULTS_LEVEL
+            && may_try_elsewhere(state, attempt.task, worker);
+    }
+    Some(Command::EndPart { attempt, worker, epoch, ending })
 }
 
 /// Returns the attempts (runs of tasks) that are assigned to a worker: first those to run now, then those that are queued on the
@@ -182,7 +196,7 @@ fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Op
         node: node as u32,
         nodes: attempt.parts.len() as u32,
         world_size: attempt.parts.iter().map(|part| part.slice.ranks).sum(),
-        begun: state.predates_recovery(attempt_id),
+        begun: attempt.reinstated || state.predates_recovery(attempt_id),
         master: master(state, attempt_id, attempt),
         user: Some(job.user.clone()),
         idle_gpus: state.queues.get(&job.spec.queue).map(|it| it.idle_gpus).unwrap_or_default(),
@@ -349,6 +363,11 @@ fn expire_blobs(state: &State, now: Timestamp, commands: &mut Vec<Command>) {
 }
 
 deprecated_aliases! { settle_command as settlement, vacate_command as vacancy }
+
+#[cfg(test)]
+mod late_result_tests;
+#[cfg(test)]
+mod refusal_tests;
 
 #[cfg(test)]
 mod tests {

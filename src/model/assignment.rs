@@ -55,8 +55,8 @@ pub struct Assignment {
     /// The address at which rank 0 of a distributed job listens, so that the job's other processes can connect to it. `None` if the
     /// task is not distributed.
     pub master: Option<Master>,
-    /// Whether this attempt (run of a task) dates from before the cluster was recovered or restored from a backup. If so, it may
-    /// already have run, so the worker must not start it. The worker only reports whether the attempt is running, has ended or is
+    /// Whether this attempt (run of a task) dates from before the cluster was recovered or restored from a backup, or was
+    /// reinstated. If so, it may already have run, so the worker must not start it. The worker only reports whether the attempt is running, has ended or is
     /// lost.
     pub begun: bool,
     /// The job's owner. Older controllers do not send this field.
@@ -86,5 +86,7 @@ pub struct AttemptReport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
     Running,
+    /// The job has ended by itself with this outcome, and the worker is uploading its results. The attempt still counts as running.
+    Uploading(Ending),
     Ended(Ending),
 }

@@ -26,6 +26,10 @@ pub struct Task {
     #[serde(default, skip_serializing_if = "is_default")]
     pub served: Millis,
     pub status: TaskStatus,
+    /// The latest attempt, if it was given up on an unreachable worker and the task still waits for the next one. That worker may
+    /// yet return with the attempt's result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub given_up: Option<Box<Attempt>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +67,9 @@ pub struct Attempt {
     /// attempt keeps running.
     #[serde(default, skip_serializing_if = "is_default")]
     pub adjustable: bool,
+    /// Whether the attempt was given up, and then [reinstated](crate::state::Command::ReinstateAttempt) to receive its result.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reinstated: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -246,6 +253,11 @@ impl Ending {
             ran_for: None,
             metrics: None,
         }
+    }
+
+    /// Whether the outcome is the job's own result, and not that of an interruption.
+    pub(crate) fn is_own_result(&self) -> bool {
+        !self.is_clusters_fault() && self.reason != EndReason::User
     }
 
     /// Appends `text` to the outcome's message.

@@ -9,8 +9,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Blockers, DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Millis, Notified,
-    NotifyEvent, Timestamp, UserName, is_default,
+    Blockers, DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Layout, Millis, Notified,
+    NotifyEvent, Refusals, Timestamp, UserName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -58,6 +58,9 @@ pub struct Job {
     pub revision: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notified: Option<Box<Notified>>,
+    /// `None` if there are none. Copies of this record share them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusals: Option<Arc<Refusals>>,
 }
 
 /// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
@@ -110,6 +113,7 @@ impl Job {
             blockers: None,
             revision: 0,
             notified: None,
+            refusals: None,
         }
     }
 
@@ -171,6 +175,29 @@ impl Job {
             && self.started_at.is_some()
             && !self.is_finished();
         self.spec.time_limit.filter(|limit| is_wanted && warned != Some(*limit))
+    }
+
+    /// Whether a worker that can start one of the job's tasks can start all of them.
+    pub(crate) fn tasks_start_alike(&self) -> bool {
+        let (spec, stdio) = (&self.spec, &self.spec.batch().stdio);
+        let sweeps_program = spec.sweep.as_ref().is_some_and(|sweep| {
+            sweep.0.contains_key("PATH") || spec.command.first().is_some_and(|it| it.contains('{'))
+        });
+        // An output file is created, so only its directory must exist.
+        let outputs = stdio.stdout.iter().chain(&stdio.stderr);
+        let directories = outputs.filter_map(|path| Some(path.rsplit_once('/')?.0));
+        let mut paths = directories.chain(stdio.stdin.as_deref());
+        !sweeps_program
+            && !paths.any(|path| path.contains("{task") || path.contains("{number"))
+            && !spec.remote().checkpoint_sync
+            && self.blockers.is_none()
+    }
+
+    /// Whether the job's command has certainly run somewhere. A start time does not prove that for a container, which Docker may
+    /// still reject, or for a gang, which another node may refuse.
+    pub(crate) fn has_run(&self) -> bool {
+        let start_is_proof = !self.spec.uses_container() && self.spec.layout == Layout::Single;
+        !self.completed.is_empty() || (self.started_at.is_some() && start_is_proof)
     }
 
     /// Returns the number of finished tasks.

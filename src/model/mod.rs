@@ -33,6 +33,7 @@ mod outbox;
 pub(crate) mod path_pattern;
 mod policy;
 mod queue;
+mod refusal;
 mod remote;
 mod rules;
 mod secret;
@@ -99,6 +100,7 @@ pub use self::outbox::{
 };
 pub use self::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
 pub use self::queue::{Queue, QueueLimits};
+pub use self::refusal::Refusals;
 pub use self::remote::{Input, Remote, Service};
 pub use self::rules::{Reservation, RuleChange, Rules, UserRule};
 pub use self::secret::{Secret, SecretChange, SecretId};

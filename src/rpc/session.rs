@@ -34,6 +34,9 @@ pub struct Hello {
     pub cluster_id: Option<String>,
     /// The results of attempts that ended before this worker restarted, and that the leader has not yet received. The leader must
     /// record them before it registers the restarted worker, because after that it would reject them as outdated.
+    ///
+    /// Also the attempts that have ended by themselves since. If one was given up, the leader must learn of its result before it
+    /// places the task on this worker again.
     pub owed: Vec<AttemptReport>,
     /// Milliseconds since the Unix epoch by the worker's clock: used to convert reported end times, and to warn of a wrong clock.
     pub clock: u64,

@@ -37,6 +37,8 @@ pub(super) struct JobClass {
     pub queue_workers: BTreeSet<WorkerName>,
     /// Names of the workers that the job excludes.
     pub excluded: BTreeSet<WorkerName>,
+    /// Names of the workers that the job avoids, because they could not start it.
+    pub avoided: BTreeSet<WorkerName>,
     /// The workers and worker features that the job requires.
     pub requirements: NodeRequirements,
 }
@@ -63,7 +65,7 @@ impl Deref for NodeRequest {
 pub(super) struct ClassId(u64);
 
 impl ClassId {
-    pub fn new(state: &State, spec: &JobSpec) -> Self {
+    pub fn new(state: &State, spec: &JobSpec, avoided: &BTreeSet<WorkerName>) -> Self {
         let mut hasher = DefaultHasher::new();
         (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels)
             .hash(&mut hasher);
@@ -78,6 +80,9 @@ impl ClassId {
         if !is_default(&spec.batch().nodes) {
             spec.batch().nodes.hash(&mut hasher);
         }
+        if !avoided.is_empty() {
+            avoided.hash(&mut hasher);
+        }
         ClassId(hasher.finish())
     }
 
@@ -89,6 +94,7 @@ impl ClassId {
 }
 
 impl JobClass {
+    /// Returns a class that avoids no worker. For a submitted job, use [`job_class`](super::avoidance::job_class).
     pub fn new(state: &State, spec: &JobSpec) -> Self {
         let requirements = spec.batch().nodes.clone();
         let NodeRequirements { exclusive, all_memory, .. } = requirements;
@@ -102,11 +108,13 @@ impl JobClass {
             capabilities: spec.required_capabilities(),
             queue_workers: state.queue_limits(&spec.queue).workers.clone(),
             excluded: spec.constraints().exclude.clone(),
+            avoided: BTreeSet::new(),
         }
     }
 
-    pub fn matches(&self, state: &State, spec: &JobSpec) -> bool {
+    pub fn matches(&self, state: &State, spec: &JobSpec, avoided: &BTreeSet<WorkerName>) -> bool {
         self.request.minimum == spec.request
+            && self.avoided == *avoided
             && self.requirements == spec.batch().nodes
             && self.layout == spec.layout
             && (self.backend, self.containerized) == (spec.backend, containerized(spec))
@@ -143,13 +151,16 @@ impl JobClass {
             && self.requirements.has_features(&worker.labels)
     }
 
-    /// Returns the reason why the job's queue, its list of required workers or its `--exclude` rules out the worker, if one does.
+    /// Returns the reason why the job's queue, its list of required workers, its `--exclude` or a refusal rules out the worker, if one does.
     pub fn exclusion(&self, worker: &Worker) -> Option<&'static str> {
         if !self.queue_workers.is_empty() && !self.queue_workers.contains(&worker.name) {
             return Some("excluded by the worker list of the job's queue");
         }
         if self.requirements.required.len() == self.nodes() && !self.requires(worker) {
             return Some("missing from the job's list of required nodes");
+        }
+        if self.avoided.contains(&worker.name) {
+            return Some("avoided after a start failure");
         }
         self.excluded.contains(&worker.name).then_some("excluded by the job (--exclude)")
     }

@@ -8,8 +8,9 @@ use std::{
 };
 
 use crate::{
-    model::{GpuSet, JobSpec, Layout},
+    model::{GpuSet, Job, JobId, Layout},
     scheduler::{
+        avoidance::avoided,
         capacity::{Capacity, Resources, eligible_gpus},
         class::{ClassId, JobClass},
         fleet::{Change, Cursor, Fleet, Slot},
@@ -47,12 +48,16 @@ pub(super) struct Hosts {
 
 impl ClassCache {
     /// Returns the id of the job's class, which all jobs with identical requirements share. Adds the class if it is new.
-    pub fn intern(&mut self, state: &State, spec: &JobSpec) -> ClassId {
-        let mut class_id = ClassId::new(state, spec);
-        while self.0.get(&class_id).is_some_and(|hosts| !hosts.class.matches(state, spec)) {
+    pub fn intern(&mut self, state: &State, id: JobId, job: &Job) -> ClassId {
+        let (spec, avoided) = (&*job.spec, avoided(state, id, job));
+        let mut class_id = ClassId::new(state, spec, &avoided);
+        while self.0.get(&class_id).is_some_and(|hosts| !hosts.class.matches(state, spec, &avoided))
+        {
             class_id = class_id.next();
         }
-        self.0.entry(class_id).or_insert_with(|| Hosts::new(JobClass::new(state, spec)));
+        self.0
+            .entry(class_id)
+            .or_insert_with(|| Hosts::new(JobClass { avoided, ..JobClass::new(state, spec) }));
         class_id
     }
 

@@ -6,6 +6,7 @@
 //! cost of a round depends on what changed. Resources are reserved for the first job that does not fit, so that it does not starve
 //! (`backfill`).
 
+mod avoidance;
 mod backfill;
 mod capacity;
 mod class;
@@ -32,6 +33,7 @@ mod subqueue;
 mod time_window;
 mod traversal;
 
+pub(crate) use self::avoidance::may_try_elsewhere;
 pub use self::explain::{beyond_quota, explain, infeasible};
 pub use self::fair_share::standings;
 pub use self::plan::{MeasuredVram, Plan, Reserved, View};

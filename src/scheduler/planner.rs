@@ -134,18 +134,19 @@ impl Planner {
         touched.sort_unstable();
         touched.dedup();
         self.fleet.refresh(state, view);
-        let mut unreconciled = Vec::new();
+        let mut depend_on_workers = Vec::new();
         for touched in touched {
             match touched {
                 Touched::Worker(id) => {
                     self.fleet.reload(state, view, id, Change::Config);
-                    unreconciled = self.subqueues.unreconciled();
+                    depend_on_workers = self.subqueues.unreconciled();
+                    depend_on_workers.extend(&self.subqueues.refused);
                 }
                 Touched::Room(id) => self.fleet.reload(state, view, id, Change::Capacity),
                 Touched::Job(id) => self.reload_job(state, view, id),
             }
         }
-        for id in unreconciled.into_iter().chain(self.subqueues.due(view.now)) {
+        for id in depend_on_workers.into_iter().chain(self.subqueues.due(view.now)) {
             self.reload_job(state, view, id);
         }
     }

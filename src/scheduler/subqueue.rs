@@ -50,6 +50,8 @@ pub(super) struct Subqueues {
     blocked: BTreeMap<WaitReason, usize>,
     /// Jobs that are blocked until a known time, earliest first.
     timers: BTreeSet<(Timestamp, JobId)>,
+    /// The waiting jobs that a worker has refused. Their class depends on the other workers.
+    pub refused: BTreeSet<JobId>,
 }
 
 impl Subqueue {
@@ -135,11 +137,15 @@ impl Subqueues {
             }
             blocked_state(state, id, job, retry, now).or_else(|| {
                 let owner = self.intern_owner(&job.spec.queue, &job.user);
-                let class = classes.intern(state, &job.spec);
+                let class = classes.intern(state, id, job);
                 let subqueue = Subqueue { owner, class, limit: job.spec.time_limit };
                 Some(WaitState::Queued(subqueue, rank(state, estimator, id, job)))
             })
         });
+        match wait_state.is_some() && job.is_some_and(|job| job.refusals.is_some()) {
+            true => self.refused.insert(id),
+            false => self.refused.remove(&id),
+        };
         let old = match wait_state {
             Some(wait_state) => self.jobs.insert(id, wait_state),
             None => self.jobs.remove(id),

@@ -130,6 +130,13 @@ pub enum Command {
         attempt: AttemptId,
         worker: WorkerId,
     },
+    /// Undoes [`Command::GiveUpAttempt`], because the worker has returned with the attempt's result and the task has no later
+    /// attempt. The attempt has no processes left; it stays active only until its uploads and its end are committed.
+    ReinstateAttempt {
+        attempt: AttemptId,
+        worker: WorkerId,
+        epoch: Epoch,
+    },
     /// Withdraws an attempt that was sent to a busy worker to run next, and has not started. Its task can then run elsewhere.
     RecallAttempt {
         attempt: AttemptId,
@@ -266,7 +273,7 @@ impl Command {
             Command::ChangeRules(RuleChange::Policy(it)) if it.has_fair_share_settings() => {
                 SHARED_CLUSTER_LEVEL
             }
-            Command::DropRunLease { .. } => WORKER_FAULTS_LEVEL,
+            Command::DropRunLease { .. } | Command::ReinstateAttempt { .. } => WORKER_FAULTS_LEVEL,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::RequeueInStates { .. }
             | Command::UpdateJob { .. }
@@ -330,6 +337,8 @@ fn spec_level(spec: &JobSpec) -> u32 {
 /// - 11: job steps, output files, exclusive and required nodes, node features, numbered array tasks and annotations.
 /// - 12: only the newest idempotency keys stay in memory.
 /// - 13: rules for failing workers.
+///   A job avoids the workers that could not start it. Workers delete the directories of jobs whose data was deleted. An
+///   attempt that was given up can be reinstated to receive its result.
 pub const FEATURE_LEVEL: u32 = 13;
 
 /// First feature level with scheduling policies, quotas, reservations and preemption.

@@ -1,6 +1,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::{BlobKey, Bytes, IndexSet, JobId, MilliCpus, TaskStatus, Worker, WorkerId};
+use crate::model::{
+    Attempt, BlobKey, Bytes, IndexSet, JobId, MilliCpus, TaskStatus, Worker, WorkerId,
+};
 use crate::state::{MAX_PREFETCHED, State, blob_index::BlobIndex, indexes::Indexes, indexes::Used};
 
 impl State {
@@ -115,6 +117,11 @@ impl State {
     fn check_allocations(&self) {
         let mut held: BTreeMap<_, Used> = BTreeMap::new();
         for (id, task) in self.tasks.iter() {
+            let waits_after = |it: &Attempt| task.attempt().is_none() && it.number == task.attempts;
+            assert!(
+                task.given_up.as_deref().is_none_or(waits_after),
+                "{id} keeps a superseded attempt"
+            );
             let attempt = match &task.status {
                 TaskStatus::Queued { .. } => continue,
                 TaskStatus::Ended { .. } => panic!(

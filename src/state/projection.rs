@@ -117,6 +117,10 @@ impl State {
                 let detail = ": the machine is shutting down; its tasks are requeued";
                 worker("WORKER_LEAVING", id, detail)
             }
+            Command::ReinstateAttempt { attempt, worker: id, .. } => {
+                let text = format!("{attempt}: {} returned with its result", self.name_of(*id));
+                job("REINSTATED", attempt.task.job, text)
+            }
             Command::PutQueue { name, .. } => Note::new("QUEUE", format!("queue {name}")),
             Command::ChangeRules(change) => Note::new("RULES", rule(change)),
             Command::ChangeTokens(change) => Note::new("TOKEN", token(change)),

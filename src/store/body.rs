@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::model::{
     BlobRef, Blockers, DependencyKind, Destination, FirstFailure, GpuFaults, Hold, IndexSet, Job,
-    JobId, JobSpec, Millis, Notification, Notified, PastUsage, Queue, Secret, Task, Timestamp,
-    Token, UserName, Worker, is_default,
+    JobId, JobSpec, Millis, Notification, Notified, PastUsage, Queue, Refusals, Secret, Task,
+    Timestamp, Token, UserName, Worker, is_default,
 };
 use crate::state::KeyUse;
 
@@ -133,6 +133,8 @@ struct ShortJob {
     revision: u32,
     #[serde(default, skip_serializing_if = "is_default")]
     notified: Option<Box<Notified>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    refusals: Option<Arc<Refusals>>,
 }
 
 mod shared_spec {

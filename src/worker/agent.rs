@@ -220,7 +220,7 @@ impl Agent {
             },
             incarnation: self.incarnation,
             cluster_id: identity.cluster_id.clone(),
-            owed: self.runner.attempts.reports().filter(|it| it.epoch < identity.epoch).collect(),
+            owed: self.runner.attempts.owed(identity.epoch),
             clock: clock::wall_clock().0,
         }
     }

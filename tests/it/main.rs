@@ -3,6 +3,7 @@
 mod access;
 mod attacks;
 mod backup;
+mod bad_workers;
 mod checkpoints;
 mod cli;
 mod cluster;

@@ -429,7 +429,7 @@ fn a_worker_waits_until_it_can_persist_the_new_leader() {
 }
 
 /// Restarts a worker with its data directory on a small tmpfs.
-fn move_worker_onto_tmpfs(lab: &mut Lab, name: &str) -> Option<Mount> {
+pub fn move_worker_onto_tmpfs(lab: &mut Lab, name: &str) -> Option<Mount> {
     lab.kill(name);
     let dir = lab.lab_dir().join(name);
     let mount = move_onto_tmpfs(&dir, &lab.dir.path().join("kept"), "4m")?;

@@ -92,6 +92,11 @@ pub enum Command {
         attempt: AttemptId,
         worker: u64,
     },
+    ReinstateAttempt {
+        attempt: AttemptId,
+        worker: u64,
+        epoch: u64,
+    },
     RecallAttempt {
         attempt: AttemptId,
     },
@@ -235,6 +240,7 @@ pub struct Part {
     pub worker: String,
     pub running: bool,
     pub end: Option<End>,
+    is_given_up: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -344,8 +350,12 @@ impl Model {
                 if self.workers.get(worker).is_some_and(|worker| worker.connected) {
                     return Err(format!("worker {worker} is still connected"));
                 }
+                self.live_part(*attempt, *worker, None)?.is_given_up = true;
                 self.close(*attempt, *worker, &lost());
                 self.promote(*worker);
+            }
+            Command::ReinstateAttempt { attempt, worker, epoch } => {
+                self.reinstate(*attempt, *worker, *epoch)?
             }
             Command::RecallAttempt { attempt } => {
                 let attempt = self.active_attempt(*attempt)?;
@@ -491,6 +501,7 @@ impl Model {
             worker: self.workers[&slice.worker].name.clone(),
             running: false,
             end: None,
+            is_given_up: false,
         });
         let attempt = Attempt {
             placed: self.index,
@@ -564,6 +575,30 @@ impl Model {
         }
         self.live_part(id, worker, Some(epoch))?.running = true;
         self.active_attempt(id)?.waits = None;
+        Ok(())
+    }
+
+    /// Makes a part that was given up live again, if its task still waits for the next attempt.
+    fn reinstate(&mut self, id: AttemptId, worker: u64, epoch: u64) -> Result<(), String> {
+        let mut attempt = self.attempts.get(&id).ok_or("no such attempt")?.clone();
+        let task = self.task(id.task);
+        if task.attempts != id.number || !matches!(task.status, Status::Retrying { .. }) {
+            return Err(String::from("the task has finished or has a later attempt"));
+        }
+        let has_started = attempt.parts.iter().any(Part::has_run);
+        let part = attempt.parts.iter_mut().find(|it| it.slice.worker == worker && it.is_given_up);
+        let part = part.filter(|it| it.slice.epoch == epoch).ok_or("the part was not given up")?;
+        if !self.worker(worker, epoch)?.connected || !self.fits(&part.slice) {
+            return Err(String::from("the worker is unreachable or full"));
+        }
+        (part.end, part.is_given_up, part.running) = (None, false, has_started);
+        let task = self.task(id.task);
+        task.status = Status::Active;
+        if attempt.stop != Some(Stop::Recalled) {
+            task.cluster_failures = task.cluster_failures.saturating_sub(1);
+        }
+        self.attempts.insert(id, Attempt { waits: None, ..attempt });
+        self.active.insert(id);
         Ok(())
     }
 
@@ -688,6 +723,12 @@ impl Job {
 
     fn clear_hold_if_finished(&mut self) {
         self.held &= !self.is_finished();
+    }
+}
+
+impl Part {
+    fn has_run(&self) -> bool {
+        self.running || self.end.as_ref().is_some_and(|end| end.ending.exit_code.is_some())
     }
 }
 

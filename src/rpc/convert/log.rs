@@ -66,6 +66,7 @@ oneof!(Command <=> command::Kind {
     SetRenewers { worker, controllers, confirmed },
     GiveUpAttempt { attempt, worker },
     DropRunLease { attempt, worker },
+    ReinstateAttempt { attempt, worker, epoch },
     RecallAttempt { attempt },
     PreemptAttempt { attempt },
     VacateWorker { worker, epoch },

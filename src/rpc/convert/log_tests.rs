@@ -43,7 +43,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 38, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 40, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -188,6 +188,7 @@ fn samples() -> Vec<(&'static str, Command)> {
         ("reconnect_worker", Command::ReconnectWorker { worker, epoch }),
         ("give_up_attempt", Command::GiveUpAttempt { attempt, worker }),
         ("drop_run_lease", Command::DropRunLease { attempt, worker }),
+        ("reinstate_attempt", Command::ReinstateAttempt { attempt, worker, epoch }),
         ("recall_attempt", Command::RecallAttempt { attempt }),
         ("vacate_worker", Command::VacateWorker { worker, epoch }),
         ("preempt_attempt", Command::PreemptAttempt { attempt }),
@@ -445,6 +446,7 @@ fn name_of(command: &Command) -> &'static str {
         Command::ReconnectWorker { .. } => "reconnect_worker",
         Command::DropRunLease { .. } => "drop_run_lease",
         Command::GiveUpAttempt { .. } => "give_up_attempt",
+        Command::ReinstateAttempt { .. } => "reinstate_attempt",
         Command::RecallAttempt { .. } => "recall_attempt",
         Command::VacateWorker { .. } => "vacate_worker",
         Command::PreemptAttempt { .. } => "preempt_attempt",

@@ -56,19 +56,31 @@ convert!(
     },
     |guard, _| Ok(guard.unenforced.map_or(Self::Enforced, |why| Self::Unenforced { why }))
 );
-message!(AttemptReport <=> AttemptReport in "report." { attempt, epoch, phase: ended });
 convert!(
-    Phase,
-    Option<proto::Ending>,
-    |phase| match phase {
-        Phase::Running => None,
-        Phase::Ended(outcome) => outcome.to_proto(),
+    AttemptReport,
+    proto::AttemptReport,
+    |AttemptReport { attempt, epoch, phase }| {
+        let (uploading, ended) = match phase {
+            Phase::Running => (None, None),
+            Phase::Uploading(outcome) => (outcome.to_proto(), None),
+            Phase::Ended(outcome) => (None, outcome.to_proto()),
+        };
+        proto::AttemptReport {
+            attempt: attempt.to_proto(),
+            epoch: epoch.to_proto(),
+            ended,
+            uploading,
+        }
     },
-    |outcome, field| {
-        let Some(outcome) = outcome else { return Ok(Phase::Running) };
-        let outcome = Ending::from_proto(outcome, field)?;
-        Ok(Phase::Ended(Ending { message: truncated(outcome.message, field)?, ..outcome }))
-    }
+    |report, _| Ok(AttemptReport {
+        attempt: Wire::from_proto(report.attempt, "report.attempt")?,
+        epoch: Wire::from_proto(report.epoch, "report.epoch")?,
+        phase: match (report.ended, report.uploading) {
+            (Some(outcome), _) => Phase::Ended(reported(outcome, "report.ended")?),
+            (None, Some(outcome)) => Phase::Uploading(reported(outcome, "report.uploading")?),
+            (None, None) => Phase::Running,
+        },
+    })
 );
 
 message!(Welcome <=> Welcome in "welcome." {
@@ -78,6 +90,11 @@ message!(Welcome <=> Welcome in "welcome." {
 });
 message!((u64, LogRequest) <=> OpenLog { stream, request });
 message!((Uuid, TokenHash) <=> EnrolRequest { worker, hash });
+
+fn reported(outcome: proto::Ending, field: &'static str) -> Checked<Ending> {
+    let outcome = Ending::from_proto(outcome, field)?;
+    Ok(Ending { message: truncated(outcome.message, field)?, ..outcome })
+}
 
 fn plausible_worker(worker: RegisterWorker, _: &'static str) -> Checked<RegisterWorker> {
     valid_name(&worker.name, "registration.name")?;

@@ -93,7 +93,18 @@ pub fn explain(
         result.lines.extend(active.describe_recovering());
         result.lines.extend(active.describe(None));
     }
+    result.lines.extend(describe_refusals(id, job));
     Ok(result)
+}
+
+fn describe_refusals(id: JobId, job: &Job) -> Vec<String> {
+    let Some(refusals) = &job.refusals else { return Vec::new() };
+    vec![
+        format!("the job could not start on {}", refusals.describe()),
+        format!(
+            "it avoids these workers while others are suitable; after a repair, run `drigs release {id}`"
+        ),
+    ]
 }
 
 /// Returns why a finished job or task ended, as a reason code and a line of text. Only a job's first failure is kept in memory,

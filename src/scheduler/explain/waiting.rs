@@ -13,6 +13,7 @@ use crate::{
     },
     scheduler::{
         Reasons,
+        avoidance::job_class,
         backfill::{estimate_start, sort},
         capacity::{Allocation, Capacity, allocations, eligible_gpus},
         class::JobClass,
@@ -86,7 +87,7 @@ impl Waiting<'_> {
     /// Returns when the job would fit if running jobs used their full time limits and no other job started.
     fn first_fit(&self) -> Option<Timestamp> {
         let (state, view) = (self.state, self.reasons.view);
-        let class = JobClass::new(self.state, &self.job.spec);
+        let class = job_class(self.state, self.id, self.job);
         let (window, now) = (self.window(), view.now);
         let estimates = (0..).zip(&view.in_touch).filter_map(|(slot, id)| {
             let worker = state.workers.get(id).filter(|row| view.accepts_tasks(*id, row))?;
@@ -274,7 +275,7 @@ impl Waiting<'_> {
     /// Returns what one worker must provide to run part of the job. This is the per-node request or, for a `--nodes any` job, one
     /// GPU with its share of the CPUs and memory.
     fn per_worker_class(&self) -> JobClass {
-        let mut class = JobClass::new(self.state, &self.job.spec);
+        let mut class = job_class(self.state, self.id, self.job);
         if class.layout == Layout::Anywhere {
             // With `--nodes any`, a worker may contribute a single GPU.
             class.request = scale_request(&class.request, 1);

@@ -9,7 +9,7 @@ use crate::model::{
 };
 use crate::state::{
     Conflict, Event, Outcome, Rejection, State,
-    apply::{gpu_faults, vram::Demand},
+    apply::{gpu_faults, late_results::GIVEN_UP, vram::Demand},
     command::{
         ATTEMPTS_FROM_ONE, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LOG_TAILS, MACHINE_FAULT_FIRST,
         OOM_CAUSES, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
@@ -65,10 +65,12 @@ impl State {
             stop: None,
             prefetched,
             adjustable,
+            reinstated: false,
         };
         job.queued.remove(id.index);
         job.highest_attempt = job.highest_attempt.max(number);
-        self.put_task(id, Task { attempts: number, status: TaskStatus::Active(attempt), ..task });
+        let status = TaskStatus::Active(attempt);
+        self.put_task(id, Task { attempts: number, status, given_up: None, ..task });
         self.put_job(id.job, job);
         Ok(vec![Event::AttemptPlaced(AttemptId { task: id, number })])
     }
@@ -89,6 +91,7 @@ impl State {
                 preemptions: 0,
                 served: Millis(0),
                 status: TaskStatus::Queued { not_before: Timestamp(0), last: None },
+                given_up: None,
             }),
             None => Err(Rejection::TaskNotQueued(id)),
         }
@@ -234,7 +237,7 @@ impl State {
             return Err(Rejection::WorkerEstranged(worker));
         }
         let mut events = Vec::new();
-        let ending = self.node_lost("its worker was out of touch for too long");
+        let ending = self.node_lost(GIVEN_UP);
         self.close_part(id, worker, ending, &mut events);
         self.promote_prefetched(worker, &mut events);
         Ok(events)
@@ -312,6 +315,7 @@ impl State {
         let metrics = ending.metrics;
         let ending = Ending { at, blameless, tail, ran_for: None, metrics: None, ..ending };
         let failed = ending.reason != EndReason::Success;
+        self.record_refusal(id.task, worker, &ending);
         // A part with an exit code or signal did run, even if its start was never reported.
         let has_run = ending.exit_code.or(ending.signal).is_some();
         if has_run && level >= 3 {
@@ -374,8 +378,18 @@ impl State {
     fn close_attempt(&mut self, id: AttemptId, attempt: Attempt, events: &mut Vec<Event>) {
         let level = self.counters.feature_level;
         let mut ending = attempt_outcome(&attempt, self.batch_of(id).steps.is_some(), level);
-        events.push(Event::AttemptEnded(id, ending.clone()));
         let succeeded = ending.reason == EndReason::Success;
+        if let Some(refusal) = self.deciding_refusal(&attempt).filter(|_| !succeeded) {
+            ending = Ending { at: ending.at, ..refusal };
+        }
+        let tries_elsewhere = self.is_refusal(&ending) && std::mem::take(&mut ending.blameless);
+        let cannot_start = self.is_refusal(&ending)
+            && !tries_elsewhere
+            && matches!(attempt.stop, None | Some(StopReason::GangFailed));
+        if cannot_start {
+            self.blame_task(id.task, &mut ending);
+        }
+        events.push(Event::AttemptEnded(id, ending.clone()));
         if attempt.stop == Some(StopReason::User) && !succeeded {
             ending.reason = EndReason::User;
         }
@@ -387,16 +401,23 @@ impl State {
         let job = self.jobs.get(&id.task.job).expect("a task's job is in memory");
         let demand = self.demand_after(&ending, &attempt, &job.spec);
         let retry = &job.spec.retry;
-        let next = next_retry(&mut task, &attempt, &ending, retry, demand, self.now(), level);
-        let is_interrupted =
-            ending.is_clusters_fault() || attempt.stop == Some(StopReason::Preempted);
+        let next = match tries_elsewhere && attempt.stop != Some(StopReason::User) {
+            true => Some(self.now()),
+            false => next_retry(&mut task, &attempt, &ending, retry, demand, self.now(), level),
+        };
+        let is_interrupted = ending.is_clusters_fault()
+            || attempt.stop == Some(StopReason::Preempted)
+            || (tries_elsewhere && attempt.parts.len() > 1);
         let forbids_requeue = job.spec.batch().no_requeue
             && is_interrupted
             && attempt.started_at.is_some()
             && attempt.stop != Some(StopReason::Requeue);
         let next = next.filter(|_| !is_fatal && !forbids_requeue);
-        self.charge(id.task.job, &attempt, next.is_some() || ending.is_clusters_fault());
-        self.charge_share(id.task.job, &attempt);
+        // A reinstated attempt was charged when it was given up.
+        if !attempt.reinstated {
+            self.charge(id.task.job, &attempt, next.is_some() || ending.is_clusters_fault());
+            self.charge_share(id.task.job, &attempt);
+        }
         self.emit_end(id, &attempt, &ending, next.is_some());
         match next {
             Some(not_before) => {
@@ -405,6 +426,7 @@ impl State {
                     ending.append_message(&format!("its next try asks for {memory} of VRAM"));
                 }
                 task.status = TaskStatus::Queued { not_before, last: Some(ending) };
+                task.given_up = self.keep_if_given_up(attempt);
                 self.put_task(id.task, task);
                 events.push(Event::TaskRequeued(id.task));
             }
@@ -414,6 +436,9 @@ impl State {
                 }
                 self.put_task(id.task, task);
                 self.record_task_end(id.task, Some(attempt), ending, events);
+                if cannot_start {
+                    self.fail_unstartable(id.task.job, events);
+                }
                 self.finish_if_done(id.task.job, events);
             }
         }
@@ -438,7 +463,7 @@ impl State {
     }
 
     /// Whether the resources that an attempt needs on one worker are free there now.
-    fn fits_now(&self, part: &Part) -> bool {
+    pub(super) fn fits_now(&self, part: &Part) -> bool {
         let id = part.slice.worker;
         let (Some(worker), Some(free)) = (self.workers.get(&id), self.free(id)) else {
             return false;

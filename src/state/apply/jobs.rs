@@ -158,7 +158,7 @@ impl State {
 
     pub(super) fn release_job(&mut self, id: JobId) -> Outcome {
         let job = self.unfinished_job(id)?;
-        self.put_job(id, Job { hold: None, ..job.clone() });
+        self.put_job(id, Job { hold: None, refusals: None, ..job.clone() });
         Ok(vec![Event::JobReleased(id)])
     }
 
@@ -220,6 +220,10 @@ impl State {
         let mut events = Vec::new();
         for task in active {
             self.stop_attempt(task, StopReason::Requeue, &mut events);
+        }
+        self.clear_refusals(id);
+        if states.contains(TaskState::Recovering) {
+            self.refuse_late_results(id, &targets);
         }
         if !finished.is_empty() {
             self.requeue_finished(id, &finished, &mut events);
@@ -351,7 +355,7 @@ impl State {
         let task = self.tasks.get(&id).expect("only tasks with rows end here").clone();
         let (task_served, last_run) = (task.served, attempt.as_ref().and_then(|it| it.started_at));
         let status = TaskStatus::Ended { attempt, ending: ending.clone() };
-        self.put_task(id, Task { status, ..task });
+        self.put_task(id, Task { status, given_up: None, ..task });
         let mut job = self.jobs.get(&id.job).expect("a task's job is in memory").clone();
         self.record_ending(&mut job, &IndexSet::from_range(id.index, id.index), &ending);
         let end = (self.counters.feature_level >= WORKER_TIMES).then_some(ending.at);
@@ -426,6 +430,7 @@ impl State {
         job.blockers = None;
         job.hold = None;
         job.notified = None;
+        job.refusals = None;
         if job.spec.files.is_some() && self.counters.feature_level < REQUEUE_FILES {
             job.spec = Arc::new(job.spec.without_file_contents());
         }

@@ -9,8 +9,10 @@ mod generation;
 mod gpu_faults;
 mod jobs;
 mod keys;
+mod late_results;
 mod notify;
 mod queues;
+mod refusals;
 mod remote;
 mod rules;
 mod secrets;
@@ -83,6 +85,9 @@ impl State {
             }
             Command::DropRunLease { attempt, worker } => self.drop_run_lease(attempt, worker),
             Command::GiveUpAttempt { attempt, worker } => self.give_up_attempt(attempt, worker),
+            Command::ReinstateAttempt { attempt, worker, epoch } => {
+                self.reinstate_attempt(attempt, worker, epoch)
+            }
             Command::RecallAttempt { attempt } => self.recall_attempt(attempt),
             Command::PreemptAttempt { attempt } => self.preempt_attempt(attempt),
             Command::VacateWorker { worker, epoch } => self.vacate_worker(worker, epoch),

@@ -24,6 +24,7 @@ impl State {
             self.replace_dependencies(id, &mut job)?;
         }
         self.put_job(id, job);
+        self.clear_refusals(id);
         if has_new_limit {
             self.refresh_assignments(id);
         }

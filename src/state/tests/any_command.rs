@@ -271,6 +271,8 @@ fn leader() -> impl Strategy<Value = Command> {
         2 => (worker_id(), epoch())
             .prop_map(|(worker, epoch)| Command::ReconnectWorker { worker, epoch }),
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::GiveUpAttempt { attempt, worker }),
+        1 => (attempt_id(), worker_id(), epoch())
+            .prop_map(|(attempt, worker, epoch)| Command::ReinstateAttempt { attempt, worker, epoch }),
         1 => attempt_id().prop_map(|attempt| Command::RecallAttempt { attempt }),
         1 => (worker_id(), epoch())
             .prop_map(|(worker, epoch)| Command::VacateWorker { worker, epoch }),

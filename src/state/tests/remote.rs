@@ -49,6 +49,19 @@ fn inputs(world: &World, attempt: &str) -> Vec<String> {
 }
 
 #[test]
+fn a_deleted_job_is_listed_for_the_workers_until_it_is_requeued() {
+    let mut world = crate::state::testing::World::default();
+    let mut deleted_after = |lines: &[&str]| {
+        lines.iter().for_each(|line| assert!(!world.run(line).contains(": NO"), "{line}"));
+        Vec::from_iter(world.state.counters.deleted_jobs.iter())
+    };
+    assert!(deleted_after(&["level 12", "job j", "cancel 1", "blob delete 1 all"]).is_empty());
+    assert!(deleted_after(&["level 13", "blob delete 1 log"]).is_empty());
+    assert_eq!(deleted_after(&["blob delete 1 all"]), [1]);
+    assert!(deleted_after(&["requeue 1"]).is_empty());
+}
+
+#[test]
 fn only_the_assigned_worker_commits() {
     let mut world = cluster();
     accept(&mut world, "job j artifacts; place 1.0 on a");

@@ -38,6 +38,8 @@ struct Entry {
     unpausable: bool,
     stage: Stage,
     outcome: Option<Ending>,
+    /// The job's own result, without details, while it is uploaded.
+    uploading: Option<Ending>,
     /// The time limit that the worker last wrote to the attempt's directory. The outer `None` means that the value is unknown, as
     /// after a worker restart. `Some(None)` means that the job has no limit.
     time_limit: Option<Option<Millis>>,
@@ -170,9 +172,19 @@ impl Attempts {
     pub fn reports(&self) -> impl Iterator<Item = AttemptReport> + '_ {
         self.entries.iter().filter_map(|(attempt, entry)| {
             let running = entry.running.then_some(Phase::Running);
-            let phase = entry.outcome.clone().map(Phase::Ended).or(running)?;
+            let uploading = || entry.uploading.clone().map(Phase::Uploading);
+            let phase = entry.outcome.clone().map(Phase::Ended).or_else(uploading).or(running)?;
             Some(AttemptReport { attempt: *attempt, epoch: entry.held.epoch, phase })
         })
+    }
+
+    /// Returns the reports for [`Hello::owed`](crate::rpc::session::Hello::owed). `epoch` is the worker's current one.
+    pub fn owed(&self, epoch: Epoch) -> Vec<AttemptReport> {
+        let is_owed = |report: &AttemptReport| match &report.phase {
+            Phase::Uploading(it) | Phase::Ended(it) if it.is_own_result() => true,
+            Phase::Running | Phase::Uploading(_) | Phase::Ended(_) => report.epoch < epoch,
+        };
+        self.reports().filter(is_owed).collect()
     }
 
     pub fn insert(&mut self, launch: &Launch) {
@@ -211,8 +223,10 @@ impl Attempts {
 
     /// Records that an attempt's process has exited and that its results are being uploaded. The worker reports the attempt as
     /// running until the upload ends. Any earlier stop request is forgotten, so that a new one is not ignored as a duplicate.
-    pub fn set_uploading(&mut self, attempt: AttemptId) {
+    pub fn set_uploading(&mut self, attempt: AttemptId, outcome: &Ending) {
         if let Some(entry) = self.entries.get_mut(&attempt) {
+            entry.uploading =
+                outcome.is_own_result().then(|| Ending::new(outcome.reason, outcome.at));
             (entry.stage, entry.running, entry.stopping) = (Stage::Uploading, true, false);
         }
     }

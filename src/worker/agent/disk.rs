@@ -2,11 +2,15 @@
 
 use std::{fs, time::Duration};
 
-use tokio::{sync::watch, task::spawn_blocking, time};
+use tokio::{
+    sync::watch,
+    task::{JoinHandle, spawn_blocking},
+    time,
+};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use crate::worker::attempt_dir::DataDir;
+use crate::worker::attempt_dir::{DataDir, free_space, is_full};
 
 /// The result of the latest check, with the cause of a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +30,8 @@ pub struct Disk(watch::Receiver<DiskStatus>);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A check that takes this many seconds counts as hung. It does not sync, so a disk that is only busy passes.
 const HANG_SECONDS: u32 = 5;
+/// Space to free after each check that finds the disk full.
+const FREED_BYTES: u64 = 1 << 20;
 
 impl Disk {
     /// Starts the checks, which run until the returned handle is dropped.
@@ -68,7 +74,8 @@ async fn run(dir: DataDir, sender: watch::Sender<DiskStatus>) {
         "the disk of {} hangs: a write has not completed for more than {HANG_SECONDS}s",
         dir.root().display()
     );
-    loop {
+    let mut deletion = None;
+    'checks: loop {
         let mut check = spawn_blocking({
             let dir = dir.clone();
             move || check(&dir)
@@ -76,7 +83,10 @@ async fn run(dir: DataDir, sender: watch::Sender<DiskStatus>) {
         // Seconds are counted one by one, so that the time for which this process is suspended counts as only one.
         for seconds in 1.. {
             match time::timeout(Duration::from_secs(1), &mut check).await {
-                Ok(Ok(status)) => {
+                Ok(Ok((status, is_full))) => {
+                    if is_full && make_room(&dir, &mut deletion).await {
+                        continue 'checks;
+                    }
                     publish(&sender, status);
                     break;
                 }
@@ -91,13 +101,27 @@ async fn run(dir: DataDir, sender: watch::Sender<DiskStatus>) {
     }
 }
 
-fn check(dir: &DataDir) -> DiskStatus {
-    let Err(error) = dir.probe() else { return DiskStatus::Working };
+/// Deletes old directories, and returns whether that has freed space. A slow deletion continues in `running`, and is not a hung disk.
+async fn make_room(dir: &DataDir, running: &mut Option<JoinHandle<bool>>) -> bool {
+    let dir = dir.clone();
+    let task =
+        running.get_or_insert_with(|| spawn_blocking(move || free_space(&dir, 0, FREED_BYTES)));
+    let Ok(freed) = time::timeout(CHECK_INTERVAL, task).await else { return false };
+    *running = None;
+    freed.unwrap_or(false)
+}
+
+/// Also returns whether the disk is full.
+fn check(dir: &DataDir) -> (DiskStatus, bool) {
+    let Err(error) = dir.probe() else { return (DiskStatus::Working, false) };
     let path = dir.attempts();
-    match fs::read_dir(&path).and_then(|mut entries| entries.try_for_each(|it| it.map(drop))) {
+    let status = match fs::read_dir(&path)
+        .and_then(|mut entries| entries.try_for_each(|it| it.map(drop)))
+    {
         Ok(()) => DiskStatus::Unwritable(format!("cannot write to {}: {error}", path.display())),
         Err(error) => DiskStatus::Unavailable(format!("cannot read {}: {error}", path.display())),
-    }
+    };
+    (status, is_full(&error))
 }
 
 fn publish(sender: &watch::Sender<DiskStatus>, status: DiskStatus) {

@@ -335,9 +335,9 @@ impl Runner {
         if assignment.is_none() && self.attempts.is_current() {
             self.transfers.cancel(attempt);
         }
-        match self.transfers.finish(attempt, outcome, assignment) {
+        match self.transfers.finish(attempt, outcome.clone(), assignment) {
             Some(outcome) => self.attempts.finish(attempt, outcome),
-            None => self.attempts.set_uploading(attempt),
+            None => self.attempts.set_uploading(attempt, &outcome),
         }
     }
 

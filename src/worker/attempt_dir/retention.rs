@@ -97,7 +97,9 @@ pub(crate) fn free_space(dir: &DataDir, needed: u64, margin: u64) -> bool {
             (bytes, removed) = (bytes + size, removed + 1);
         }
     }
-    info!(removed, bytes, "deleted directories of finished attempts to make room");
+    if removed > 0 {
+        info!(removed, bytes, "deleted directories of finished attempts to make room");
+    }
     removed > 0
 }
 

@@ -198,6 +198,9 @@ impl World {
                     self.check_give_up(attempt, machine);
                 }
             }
+            Command::ReinstateAttempt { attempt, worker, .. } => {
+                self.check_reinstatement(*attempt, self.oracle.machine_of[worker]);
+            }
             Command::RegisterWorker(registration) => {
                 for (attempt, machine) in closed {
                     self.check_reboot(attempt, machine, registration.epoch);
@@ -400,6 +403,16 @@ impl World {
             self.cover("frozen attempt given up");
         }
         self.close(attempt, machine, Closed::GivenUp);
+    }
+
+    /// Asserts that a reinstated attempt was given up, has ended on its machine and has no successor.
+    fn check_reinstatement(&mut self, attempt: AttemptId, machine: usize) {
+        self.cover("late result");
+        assert_eq!(self.oracle.highest_number[&attempt.task], attempt.number, "it has a successor");
+        let ran = self.oracle.ran.get_mut(&(attempt, machine));
+        let ran = ran.unwrap_or_else(|| panic!("{attempt} is reinstated where it never was"));
+        assert!(!ran.live && ran.ending.is_some(), "{attempt} is reinstated without a result");
+        assert_eq!(ran.closed.take(), Some(Closed::GivenUp), "{attempt} was not given up");
     }
 
     /// Returns the attempt's effective `lost_after`, or the shortest possible one if its job sets none.

@@ -10,7 +10,7 @@ pub struct RunFailure {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The daemon or a registry rejected the request. Another worker would get the same answer.
+    /// The daemon or a registry rejected the request.
     Rejected,
     /// The client could not connect to the daemon, so no container was started.
     DaemonUnreachable,
