@@ -24,6 +24,8 @@ pub mod blocking;
 pub mod cli;
 pub mod controller;
 mod doctor;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 pub mod raft;
 pub mod rest;
 pub mod role;

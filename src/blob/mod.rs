@@ -14,6 +14,8 @@ mod entry;
 mod error;
 mod extract;
 mod format;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod live;
 pub(crate) mod log;
 mod pack;

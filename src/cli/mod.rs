@@ -38,7 +38,7 @@ mod share;
 mod shell;
 mod signals;
 mod simulate;
-mod slurm;
+pub(crate) mod slurm;
 mod status;
 mod step;
 mod storage;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::model::{
     Backend, Bytes, Container, Files, GpuRequest, Grant, HalfLife, JobId, JobSpec, Launcher,
     Layout, LostAfter, MAX_FAILOVER, MIN_FAILOVER, MilliCpus, Millis, Notice, Queue, RetryCause,
-    RuleChange, Setting, TokenName,
+    RuleChange, Setting, TokenName, text::shorten,
 };
 
 /// A validation error in one field.
@@ -591,7 +591,7 @@ pub(super) fn at_most<T: PartialOrd + std::fmt::Display>(
 }
 
 pub(super) fn invalid(field: &'static str, message: impl Into<String>) -> Check {
-    Err(SpecError { field, message: message.into() })
+    Err(SpecError { field, message: shorten(message.into()) })
 }
 
 #[cfg(test)]

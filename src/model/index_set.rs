@@ -32,6 +32,13 @@ impl IndexSet {
         set
     }
 
+    /// Counts the indices that `text` gives in ranges with a step, such as `0-100:10`, without expanding them. Each such index
+    /// is stored separately, whereas the rest of a set is no larger than its text.
+    pub(crate) fn count_stepped(text: &str) -> u64 {
+        let stepped = text.split(',').filter_map(parse_part).filter(|(.., step)| *step > 1);
+        stepped.map(|(first, last, step)| u64::from((last - first) / step) + 1).sum()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
@@ -173,41 +180,39 @@ impl FromStr for IndexSet {
 
     /// Parses `0-99`, `1,5,9`, `0-100:10` (step 10) and combinations. An empty string is the empty set.
     fn from_str(text: &str) -> Result<Self, ParseIndexSetError> {
+        let error = || ParseIndexSetError { text: text.to_owned() };
         let mut set = IndexSet::new();
         if text.is_empty() {
             return Ok(set);
         }
+        if IndexSet::count_stepped(text) > MAX_STEPPED {
+            return Err(error());
+        }
         for part in text.split(',') {
-            insert_part(&mut set, part.trim())
-                .ok_or_else(|| ParseIndexSetError { text: text.to_owned() })?;
+            match parse_part(part).ok_or_else(error)? {
+                (first, last, 1) => set.insert_range(first, last),
+                (first, last, step) => {
+                    (first..=last).step_by(step as usize).for_each(|index| set.insert(index));
+                }
+            }
         }
         Ok(set)
     }
 }
 
-/// Maximum number of indices in a range with a step, such as `0-100:10`. Each such index is stored separately, so the limit is
-/// checked before memory is allocated.
-const MAX_STEPPED: u32 = 1_000_000;
+/// Maximum of [`IndexSet::count_stepped`] in one text.
+const MAX_STEPPED: u64 = 1_000_000;
 
-fn insert_part(set: &mut IndexSet, part: &str) -> Option<()> {
+/// Parses `7`, `0-99` or `0-100:10` into the first index, the last index and the step.
+fn parse_part(part: &str) -> Option<(u32, u32, u32)> {
+    let part = part.trim();
     let (range, step) = match part.split_once(':') {
         Some((range, step)) => (range, step.parse::<u32>().ok().filter(|step| *step > 0)?),
         None => (part, 1),
     };
     let (first, last) = range.split_once('-').unwrap_or((range, range));
-    let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
-    if first > last {
-        return None;
-    }
-    if step == 1 {
-        set.insert_range(first, last);
-        return Some(());
-    }
-    if (last - first) / step >= MAX_STEPPED {
-        return None;
-    }
-    (first..=last).step_by(step as usize).for_each(|index| set.insert(index));
-    Some(())
+    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    (first <= last).then_some((first, last, step))
 }
 
 string_conversions!(IndexSet);

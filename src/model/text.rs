@@ -48,6 +48,18 @@ fn without_code_fence(text: &str) -> Option<String> {
     before.trim().is_empty().then(|| format!("{before}\n{body}"))
 }
 
+/// Cuts the middle out of a long error message, which usually quotes an oversized value there.
+pub(crate) fn shorten(message: String) -> String {
+    const KEPT_CHARS: usize = 400;
+    let start = message.char_indices().nth(KEPT_CHARS);
+    match start.zip(message.char_indices().nth_back(KEPT_CHARS)) {
+        Some(((start, _), (end, _))) if start < end => {
+            format!("{}[...]{}", &message[..start], &message[end..])
+        }
+        Some(_) | None => message,
+    }
+}
+
 /// Parses a whole number from 0 to 2^53, also in the forms `12.0` and `1.2e3`.
 ///
 /// Rejects `1.000`, which means one in some locales and a thousand in others.

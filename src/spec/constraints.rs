@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::model::{
-    Condition, Dependencies, Dependency, DependencyKind, JobId, MAX_LISTED_WORKERS, TaskId,
+    Condition, Dependencies, Dependency, DependencyKind, JobId, JobSpec, MAX_LISTED_WORKERS, TaskId,
     WorkerName, text::whole_number,
 };
 use crate::spec::value::Parsed;
@@ -56,7 +56,7 @@ fn add_dependencies(all: &mut Dependencies, part: &str) -> Parsed<()> {
 /// Parses comma-separated worker names. As in Slurm, `gpu[01-03,7]` means `gpu01,gpu02,gpu03,gpu7`.
 ///
 /// # Errors
-/// A name is empty, a range is invalid, or there are too many names.
+/// A name is empty or too long, a range is invalid, or there are too many names.
 pub fn worker_names(text: &str) -> Parsed<BTreeSet<WorkerName>> {
     let error = || {
         format!(
@@ -79,8 +79,9 @@ pub fn worker_names(text: &str) -> Parsed<BTreeSet<WorkerName>> {
 /// gets too long.
 fn add_names(names: &mut Vec<String>, item: &str) -> Option<()> {
     let mut add = |name: String| {
-        let is_valid =
-            !name.is_empty() && !name.contains(['[', ']']) && names.len() < MAX_LISTED_WORKERS;
+        let is_valid = (1..=JobSpec::MAX_NAME).contains(&name.len())
+            && !name.contains(['[', ']'])
+            && names.len() < MAX_LISTED_WORKERS;
         is_valid.then(|| names.push(name))
     };
     let Some((prefix, rest)) = item.split_once('[') else { return add(item.to_owned()) };

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::model::text::shorten;
+
 /// An error in a submission, with its location.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {message}")]
@@ -20,7 +22,7 @@ impl Span {
     }
 
     pub fn error(&self, message: impl Into<String>) -> InputError {
-        InputError { place: self.clone(), message: message.into() }
+        InputError { place: self.clone(), message: shorten(message.into()) }
     }
 }
 

@@ -109,7 +109,9 @@ fn unknown_key(name: &str, known: &[&str]) -> String {
 /// Returns the valid key that is closest to a misspelled one, for a "did you mean" hint.
 fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     let distance = |candidate: &str| strsim::damerau_levenshtein(word, candidate);
-    let close = known.iter().copied().filter(|it| distance(it) <= 1 + it.len() / 4);
+    // The distance takes time and memory for each pair of letters, so a long word is ruled out first.
+    let similar = known.iter().copied().filter(|it| word.len() <= 4 * it.len());
+    let close = similar.filter(|it| distance(it) <= 1 + it.len() / 4);
     close.min_by_key(|it| (distance(it), it.len().abs_diff(word.len())))
 }
 

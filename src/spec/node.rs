@@ -35,6 +35,10 @@ const MAX_DEPTH: usize = 16;
 /// Limit on how much YAML aliases (`*name`) may expand, in parser events (about one per value). Without it, a small file of
 /// nested aliases could exhaust memory.
 const MAX_ALIAS_EVENTS: usize = 10_000;
+/// Maximum number of keys and values in a job file, and of items that one list expands to. Each takes a few hundred bytes.
+const MAX_VALUES: usize = 50_000;
+/// Maximum combined size of a job file's keys and values in bytes, counting every use of an alias.
+const MAX_EXPANDED: usize = 2 * MAX_TEXT;
 
 /// Parses one YAML document. `file` is the name used in errors.
 pub fn parse(file: &str, text: &str) -> Result<Node, InputError> {
@@ -47,13 +51,19 @@ pub fn parse(file: &str, text: &str) -> Result<Node, InputError> {
     let text =
         text.trim_end().strip_suffix("---").filter(|rest| rest.ends_with('\n')).unwrap_or(&text);
     let options = serde_saphyr::options! {
-        budget: serde_saphyr::budget! { max_depth: MAX_DEPTH, flow_nesting_limit: MAX_DEPTH },
+        budget: serde_saphyr::budget! {
+            max_depth: MAX_DEPTH,
+            flow_nesting_limit: MAX_DEPTH,
+            max_nodes: MAX_VALUES,
+            max_total_scalar_bytes: MAX_EXPANDED,
+            max_recorded_anchor_events: MAX_VALUES,
+            max_recorded_anchor_bytes: MAX_EXPANDED,
+        },
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: MAX_ALIAS_EVENTS },
     };
     let spanned: Spanned<Raw> = serde_saphyr::from_str_with_options(text, options)
         .map_err(|error| parse_error(file, &error))?;
-    let lines: Vec<&str> = text.lines().collect();
-    Ok(Source { file, lines: &lines }.node(spanned))
+    Ok(Source { file, text }.node(spanned))
 }
 
 /// Looks for copy-and-paste mistakes, such as typographic quotes or no-break spaces, in an invalid job file. The YAML parser's
@@ -87,7 +97,9 @@ fn message_of(error: &serde_saphyr::Error) -> String {
     let text = error.without_snippet().to_string();
     let line = text.lines().next().unwrap_or_default();
     if ["budget breached", "recursion limit", "alias replay"].iter().any(|it| line.contains(it)) {
-        return String::from("the file is nested too deeply or expands too many YAML aliases");
+        return format!(
+            "the file has more than {MAX_VALUES} values, is nested too deeply or expands too many YAML aliases"
+        );
     }
     if line.contains("multiple YAML documents") {
         return String::from(
@@ -123,8 +135,15 @@ impl Node {
     where
         C: IntoIterator<Item = T> + FromIterator<T>,
     {
-        let parts: Result<Vec<C>, _> = self.items().iter().map(|item| item.parse(parse)).collect();
-        Ok(parts?.into_iter().flatten().collect())
+        let mut all = Vec::new();
+        for item in self.items() {
+            all.extend(item.parse(parse)?);
+            if all.len() > MAX_VALUES {
+                let message = format!("the list expands to more than {MAX_VALUES} items; shorten it");
+                return Err(item.span.error(message));
+            }
+        }
+        Ok(all.into_iter().collect())
     }
 
     pub fn boolean(&self) -> Result<bool, InputError> {
@@ -187,7 +206,7 @@ enum Raw {
 
 struct Source<'a> {
     file: &'a str,
-    lines: &'a [&'a str],
+    text: &'a str,
 }
 
 impl Source<'_> {
@@ -213,15 +232,11 @@ impl Source<'_> {
         (key.value, span(self.file, key.referenced), self.node(value))
     }
 
-    /// Returns a YAML number or boolean exactly as the user wrote it. Reads only one line, because such a value never spans
-    /// lines.
+    /// Returns a YAML number or boolean exactly as the user wrote it.
     fn source_text(&self, location: Location) -> String {
-        let line = (location.line() as usize).checked_sub(1).and_then(|line| self.lines.get(line));
-        let start = (location.column() as usize).saturating_sub(1);
-        let length = location.span().len() as usize;
-        line.map(|line| line.chars().skip(start).take(length).collect::<String>())
-            .map(|text| text.trim().to_owned())
-            .unwrap_or_default()
+        let bytes = location.span().byte_offset().zip(location.span().byte_len());
+        let text = bytes.and_then(|(start, len)| self.text.get(start as usize..(start + len) as usize));
+        text.unwrap_or_default().trim().to_owned()
     }
 }
 

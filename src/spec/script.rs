@@ -12,6 +12,9 @@ use crate::spec::{
     slurm::{self, Slurm},
 };
 
+/// Maximum number of words in all directives of a script, counting each `#DRIGS` or `#SBATCH` too.
+const MAX_DIRECTIVE_WORDS: usize = 2000;
+
 /// A parsed job script, with warnings for the user.
 #[derive(Clone, Debug)]
 pub struct Script {
@@ -49,12 +52,11 @@ pub fn read_script_with(
     let name = file.rsplit('/').next().unwrap_or(file);
     let mut script = Script { draft: Draft::default(), warnings: Vec::new() };
     let mut slurm: Option<Slurm> = None;
-    for (number, line) in directives(text) {
-        let span = Span::new(format!("{file}:{number}"));
-        let words = match line {
-            Directive::Drigs(rest) => words_of(rest, &span)?,
-            Directive::Sbatch(rest) => {
-                let translated = sbatch::translate(&select(words_of(rest, &span)?, &span));
+    for (span, kind, words) in split_directives(file, text)? {
+        let words = match kind {
+            Directive::Drigs => words,
+            Directive::Sbatch => {
+                let translated = sbatch::translate(&select(words, &span));
                 let slurm = slurm.get_or_insert_default();
                 slurm.tasks = translated.tasks.or(slurm.tasks);
                 slurm.tasks_per_node = translated.tasks_per_node.or(slurm.tasks_per_node);
@@ -90,13 +92,33 @@ pub fn read_sbatch_options(
     Ok((flags.into_draft(&|_| None, |_| span.clone())?, translated.warnings))
 }
 
-enum Directive<'a> {
-    Drigs(&'a str),
-    Sbatch(&'a str),
+enum Directive {
+    Drigs,
+    Sbatch,
+}
+
+/// Splits the directives into words, with shell quoting and comments.
+fn split_directives(
+    file: &str,
+    text: &str,
+) -> Result<Vec<(Span, Directive, Vec<String>)>, InputError> {
+    let mut count = 0;
+    let split = |(number, kind, rest)| {
+        let span = Span::new(format!("{file}:{number}"));
+        let words = shlex::split(rest).ok_or_else(|| span.error("unclosed quote"))?;
+        count += 1 + words.len();
+        if count > MAX_DIRECTIVE_WORDS {
+            return Err(span.error(format!(
+                "the script's directives have more than {MAX_DIRECTIVE_WORDS} words; move long lists into a job file"
+            )));
+        }
+        Ok((span, kind, words))
+    };
+    directives(text).map(split).collect()
 }
 
 /// Returns the directives with their line numbers. As in Slurm, directives after the first command are ignored.
-fn directives(text: &str) -> impl Iterator<Item = (usize, Directive<'_>)> {
+fn directives(text: &str) -> impl Iterator<Item = (usize, Directive, &str)> {
     let head = text.lines().enumerate().take_while(|(_, line)| {
         let line = line.trim_start();
         line.is_empty() || line.starts_with('#')
@@ -106,13 +128,7 @@ fn directives(text: &str) -> impl Iterator<Item = (usize, Directive<'_>)> {
             let rest: &str = line.strip_prefix(name)?;
             (rest.is_empty() || rest.starts_with([' ', '\t'])).then_some(rest)
         };
-        let line = directive("#DRIGS").map(Directive::Drigs);
-        let line = line.or_else(|| directive("#SBATCH").map(Directive::Sbatch))?;
-        Some((number + 1, line))
+        let drigs = directive("#DRIGS").map(|rest| (number + 1, Directive::Drigs, rest));
+        drigs.or_else(|| Some((number + 1, Directive::Sbatch, directive("#SBATCH")?)))
     })
-}
-
-/// Splits a directive into words, with shell quoting and comments.
-fn words_of(rest: &str, span: &Span) -> Result<Vec<String>, InputError> {
-    shlex::split(rest).ok_or_else(|| span.error("unclosed quote"))
 }

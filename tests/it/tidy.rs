@@ -38,6 +38,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("worker", &["model", "api", "blob", "rpc", "telemetry"]),
     ("doctor", &["model", "api", "rpc", "worker"]),
     ("cli", &["doctor", "model", "spec", "replay", "api", "blob", "rpc", "telemetry"]),
+    ("fuzz", &["model", "spec", "api", "blob", "cli"]),
     ("telemetry", &[]),
     ("role", &["controller", "worker", "api", "rpc", "model", "telemetry"]),
 ];

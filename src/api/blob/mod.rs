@@ -1,12 +1,12 @@
 //! The interface of blob storage, which holds uploaded files, artifacts, checkpoints and logs as content-addressed chunks.
 
 mod handle;
-#[cfg(test)]
+#[cfg(any(test, fuzzing))]
 mod memory;
 mod messages;
 
 pub use self::handle::{Blobs, ChunkStore};
-#[cfg(test)]
+#[cfg(any(test, fuzzing))]
 pub(crate) use self::memory::MemoryStore;
 pub(crate) use self::messages::{
     ChunkHold, MAX_PAUSE, Operation, PeerRequest, Request, Response, full, incomplete, is_copying,

@@ -4,6 +4,8 @@
 pub const MAX_HOSTS: u64 = 65_536;
 /// Maximum length of one name in bytes, as for a DNS name.
 const MAX_NAME: usize = 255;
+/// Maximum number of pairs of brackets in one name. Each pair builds all names again.
+const MAX_BRACKETS: usize = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -105,6 +107,9 @@ impl<'a> Pattern<'a> {
     fn parse(entry: &'a str) -> Result<Pattern<'a>, &'static str> {
         let mut pattern = Pattern { groups: Vec::new(), suffix: entry };
         while let Some((text, rest)) = pattern.suffix.split_once('[') {
+            if pattern.groups.len() == MAX_BRACKETS {
+                return Err("a host name has more than 8 pairs of brackets");
+            }
             let (ranges, rest) = rest.split_once(']').ok_or("a `[` is not closed")?;
             let ranges = ranges.split(',').map(Range::parse).collect::<Result<_, _>>()?;
             pattern.groups.push((text, ranges));
@@ -209,6 +214,7 @@ mod tests {
     #[test]
     fn malformed_and_oversized_lists_are_refused() {
         let long = format!("{}[1-9]", "n".repeat(255));
+        assert!(expand(&"[1]".repeat(8)).is_ok() && expand(&"[1]".repeat(9)).is_err());
         for list in ["n[1", "n]", "n[]", "n[a]", "n[3-1]", "n[1-]", "n[+1]", "n[[1]]", &long] {
             assert!(matches!(expand(list), Err(Error::Invalid { .. })), "{list}");
         }

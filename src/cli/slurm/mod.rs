@@ -7,6 +7,8 @@ mod container;
 mod context;
 mod directives;
 mod export;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod guard;
 mod hold;
 mod hostlist;

@@ -2,6 +2,8 @@
 
 /// Slurm pads a number to at most this many digits.
 const MAX_WIDTH: usize = 10;
+/// The length in bytes at which expansion stops. The result is then longer than any path, and is refused as such.
+const MAX_EXPANDED: usize = 4096;
 /// The value of `%a` in a job that is not an array.
 pub const NO_ARRAY_INDEX: u64 = 4_294_967_294;
 
@@ -69,7 +71,7 @@ fn replace(
         return literal(&pattern.replace('\\', ""));
     }
     let (mut result, mut rest) = (String::new(), pattern);
-    while let Some((text, after)) = rest.split_once('%') {
+    while let Some((text, after)) = rest.split_once('%').filter(|_| result.len() <= MAX_EXPANDED) {
         result += &literal(text);
         let mut letters = after.trim_start_matches(|c: char| c.is_ascii_digit()).chars();
         let digits = &after[..after.len() - letters.as_str().len()];
@@ -103,6 +105,12 @@ mod tests {
         }
         let plain = BatchNames { numbered_tasks: false, ..array };
         assert_eq!(to_stdio_path("%j", &plain), "{job}_{task}");
+    }
+
+    #[test]
+    fn expansion_stops_once_the_result_is_too_long_for_a_path() {
+        let name = expand(&"%x".repeat(1000), &|_| Some(Field::Text("a".repeat(3000))));
+        assert_eq!(name, "a".repeat(6000) + &"%x".repeat(998));
     }
 
     #[test]

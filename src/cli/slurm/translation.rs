@@ -368,8 +368,11 @@ fn host_list(options: &Options, option: Opt) -> Result<Vec<String>, Failure> {
         let mut list = String::new();
         if option == Opt::NodeFile || text.contains('/') {
             fs::File::open(text)
-                .and_then(|file| file.take(JobSpec::MAX_SIZE as u64).read_to_string(&mut list))
+                .and_then(|file| file.take(JobSpec::MAX_SIZE as u64 + 1).read_to_string(&mut list))
                 .map_err(|error| format!("cannot read `{text}`: {error}"))?;
+            if list.len() > JobSpec::MAX_SIZE {
+                return Err(format!("`{text}` is larger than the limit of 1M; use ranges such as node[1-99]"));
+            }
         } else {
             list += text;
         }

@@ -292,6 +292,8 @@ fn find_long(program: Program, name: &str) -> Result<&'static Definition, String
         [only] => Ok(only),
         [] => {
             let names = program.definitions().map(|it| it.names[0]);
+            // The distance takes time and memory for each pair of letters, so a long word is ruled out first.
+            let names = names.filter(|known| name.len() <= known.len() + 8);
             let closest = names.min_by_key(|known| strsim::damerau_levenshtein(known, name));
             let hint = match closest.filter(|it| strsim::damerau_levenshtein(it, name) <= 2) {
                 Some(known) => format!("did you mean '--{known}'?"),

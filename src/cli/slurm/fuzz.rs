@@ -1,0 +1,42 @@
+//! The fuzz targets for the Slurm adapter's parsers.
+
+use super::options::{Opt, Options, Program};
+use super::pattern::{self, BatchNames};
+use super::resources::Demand;
+use super::{constraint, container, directives, hostlist, script, timing};
+use crate::spec::{self, Draft};
+
+/// Reads a script that calls no `srun`, whose `#SBATCH` options are split between both readers.
+pub fn draft(text: &str) -> Option<Draft> {
+    let mut options = Options::new(Program::Sbatch);
+    let script = spec::read_script_with("job.sh", text, &[], &|_| None, &mut |words, span| {
+        script::take_options(&words, span, &mut options)
+    });
+    script.ok().map(|script| script.draft)
+}
+
+/// Reads the `#SBATCH` lines, and the option values that need neither a cluster nor a file.
+pub fn directives(text: &str) {
+    let Ok(options) = directives::parse("job.sh", text) else { return };
+    if let Ok(demand) = Demand::from_options(&options)
+        && let Ok(counts) = demand.node_counts(0)
+    {
+        demand.shape(*counts.start());
+        demand.shape(*counts.end());
+    }
+    drop(options.parse(Opt::Time, timing::time_limit));
+    drop(options.parse(Opt::Begin, timing::begin));
+    drop(options.parse(Opt::Signal, timing::signal));
+    drop(options.parse(Opt::Constraint, |text| constraint::parse(text, false)));
+    drop(options.parse(Opt::ContainerImage, container::image));
+    let job_name = options.text(Opt::JobName).unwrap_or_default();
+    let names = BatchNames { job_name, user: "ann", is_array: true, numbered_tasks: false };
+    pattern::to_stdio_path(options.text(Opt::Output).unwrap_or_default(), &names);
+}
+
+pub fn host_list(text: &str) {
+    let Ok(mut names) = hostlist::expand(text) else { return };
+    assert!(names.len() as u64 <= hostlist::MAX_HOSTS);
+    names.truncate(100);
+    assert_eq!(hostlist::expand(&hostlist::compress(&names)), Ok(names));
+}
