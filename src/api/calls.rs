@@ -22,232 +22,230 @@ use super::views::{
 };
 use crate::model::{
     BlobKey, BlobKind, DestinationSettings, Explanation, IdempotencyKey, JobId, JobSpec,
-    ParseIdError, Queue,
-    Role::{self, Admin, User, Viewer},
-    RuleChange, Rules, Standings, StateSet, TaskId, TaskState, Timestamp, TokenChange, TokenName,
-    UsageBy, UserName,
+    ParseIdError, Queue, Role, RuleChange, Rules, Standings, StateSet, TaskId, TaskState,
+    Timestamp, TokenChange, TokenName, UsageBy, UserName,
 };
 use crate::state::Target;
 
 declare_calls! {
     /// Submits a job. Repeating the request with the same idempotency key returns the same job.
-    Unary Submit: fn submit(request: SubmitRequest) -> Submitted {
-        CallInfo::write(User, SubmitRequest::ACTION, &request.spec.name)
+    Unary Submit for User: fn submit(request: SubmitRequest) -> Submitted {
+        CallInfo::write(SubmitRequest::ACTION, &request.spec.name)
     }
 
-    Unary ListJobs: fn jobs(filter: JobFilter, consistency: Consistency) -> JobPage {
-        CallInfo::read(Viewer, "list jobs", consistency)
+    Unary ListJobs for Viewer: fn jobs(filter: JobFilter, consistency: Consistency) -> JobPage {
+        CallInfo::read("list jobs", consistency)
     }
 
     /// Returns a job with its spec. The submitter's environment is shown only to the job's owner and to admins.
-    Unary GetJob: fn job(id: JobId, consistency: Consistency) -> JobDetail {
-        CallInfo::read(Viewer, "inspect jobs", consistency)
+    Unary GetJob for Viewer: fn job(id: JobId, consistency: Consistency) -> JobDetail {
+        CallInfo::read("inspect jobs", consistency)
     }
 
-    Unary ListTasks: fn tasks(filter: TaskFilter, consistency: Consistency) -> TaskPage {
-        CallInfo::read(Viewer, "list tasks", consistency)
+    Unary ListTasks for Viewer: fn tasks(filter: TaskFilter, consistency: Consistency) -> TaskPage {
+        CallInfo::read("list tasks", consistency)
     }
 
     /// Lists many jobs at once, each with its settings and its tasks.
-    Unary ListRecords: fn records(filter: RecordFilter, consistency: Consistency) -> RecordPage {
-        CallInfo::read(Viewer, "list jobs", consistency)
+    Unary ListRecords for Viewer: fn records(filter: RecordFilter, consistency: Consistency) -> RecordPage {
+        CallInfo::read("list jobs", consistency)
     }
 
     /// Explains why a job or task is waiting, or how it ended.
-    Unary Explain: fn explain(target: TargetRef, consistency: Consistency) -> Explanation {
-        CallInfo::read(Viewer, "explain jobs", consistency)
+    Unary Explain for Viewer: fn explain(target: TargetRef, consistency: Consistency) -> Explanation {
+        CallInfo::read("explain jobs", consistency)
     }
 
     /// Cancels, holds, releases, requeues or reprioritizes a job. A repeated request with the same idempotency key has no further
     /// effect.
-    Unary ActOnJob: fn act_once(request: ActRequest) -> Acted {
+    Unary ActOnJob for User: fn act_once(request: ActRequest) -> Acted {
         CallInfo {
             owned_job: Some(request.target.job()),
             idempotent: request.key.is_some(),
-            ..CallInfo::write(User, request.action.description(), request.target)
+            ..CallInfo::write(request.action.description(), request.target)
         }
     }
 
     /// Changes the settings of an unfinished job. A repeated request with the same idempotency key has no further effect.
-    Unary UpdateJob: fn update_job(request: UpdateRequest) -> Updated {
-        let write = CallInfo::write(User, "update jobs", request.job);
+    Unary UpdateJob for User: fn update_job(request: UpdateRequest) -> Updated {
+        let write = CallInfo::write("update jobs", request.job);
         CallInfo { owned_job: Some(request.job), read_barrier: true, ..write }
     }
 
     /// Returns when all the jobs have finished, or after `timeout` (at most a minute) with their current state.
-    LongPoll Wait: fn wait(jobs: Vec<JobId>, timeout: Duration) -> WaitAnswer {
-        let read = CallInfo::read(Viewer, "wait for jobs", &Consistency::Linearizable);
+    LongPoll Wait for Viewer: fn wait(jobs: Vec<JobId>, timeout: Duration) -> WaitAnswer {
+        let read = CallInfo::read("wait for jobs", &Consistency::Linearizable);
         CallInfo { poll_timeout: *timeout, ..read }
     }
 
     /// Streams a task's output.
-    Stream ReadLog: fn logs(request: LogRequest) -> LogStream {
-        CallInfo::read(Viewer, "read logs", &Consistency::Linearizable)
+    Stream ReadLog for Viewer: fn logs(request: LogRequest) -> LogStream {
+        CallInfo::read("read logs", &Consistency::Linearizable)
     }
 
-    Unary ListWorkers: fn workers(consistency: Consistency) -> Vec<WorkerView> {
-        CallInfo::read(Viewer, "list workers", consistency)
+    Unary ListWorkers for Viewer: fn workers(consistency: Consistency) -> Vec<WorkerView> {
+        CallInfo::read("list workers", consistency)
     }
 
     /// Drains or resumes a worker, or removes it from the cluster. The worker is given by name or by id, such as `w3`.
-    Unary ActOnWorker: fn act_on_worker(worker: String, action: WorkerAction) -> () {
+    Unary ActOnWorker for Admin: fn act_on_worker(worker: String, action: WorkerAction) -> () {
         let action = match action {
             WorkerAction::Drain { .. } => "drain workers",
             WorkerAction::Resume => "resume workers",
             WorkerAction::Forget => "forget workers",
         };
-        CallInfo { read_barrier: true, ..CallInfo::write(Admin, action, worker) }
+        CallInfo { read_barrier: true, ..CallInfo::write(action, worker) }
     }
 
-    Unary ListGpus: fn gpus(consistency: Consistency) -> Vec<GpuView> {
-        CallInfo::read(Viewer, "list GPUs", consistency)
+    Unary ListGpus for Viewer: fn gpus(consistency: Consistency) -> Vec<GpuView> {
+        CallInfo::read("list GPUs", consistency)
     }
 
     /// Lists the services (jobs that answer HTTP requests) and the gateways (reverse proxies) that reach them. Works without a
     /// leader.
-    Unary ListServices: fn services(consistency: Consistency) -> super::services::ServiceList {
+    Unary ListServices for Viewer: fn services(consistency: Consistency) -> super::services::ServiceList {
         let routing = if *consistency == Consistency::Stale { Routing::Local } else { Routing::PreferLeader };
-        CallInfo { routing, ..CallInfo::read(Viewer, "list services", &Consistency::Stale) }
+        CallInfo { routing, ..CallInfo::read("list services", &Consistency::Stale) }
     }
 
-    Unary ListQueues: fn queues(consistency: Consistency) -> Vec<QueueView> {
-        CallInfo::read(Viewer, "list queues", consistency)
+    Unary ListQueues for Viewer: fn queues(consistency: Consistency) -> Vec<QueueView> {
+        CallInfo::read("list queues", consistency)
     }
 
     /// Creates or replaces a queue.
-    Unary PutQueue: fn put_queue(name: String, queue: Queue) -> () {
-        CallInfo::write(Admin, "change queues", name)
+    Unary PutQueue for Admin: fn put_queue(name: String, queue: Queue) -> () {
+        CallInfo::write("change queues", name)
     }
 
     /// Deletes a queue that has no unfinished jobs.
-    Unary DeleteQueue: fn delete_queue(name: String) -> () {
-        CallInfo::write(Admin, "delete queues", name)
+    Unary DeleteQueue for Admin: fn delete_queue(name: String) -> () {
+        CallInfo::write("delete queues", name)
     }
 
     /// Returns the scheduling policy, the user quotas and the reservations.
-    Unary GetRules: fn rules(consistency: Consistency) -> Rules {
-        CallInfo::read(Viewer, "read the policy", consistency)
+    Unary GetRules for Viewer: fn rules(consistency: Consistency) -> Rules {
+        CallInfo::read("read the policy", consistency)
     }
 
-    Unary ChangeRules: fn change_rules(change: RuleChange) -> () {
+    Unary ChangeRules for Admin: fn change_rules(change: RuleChange) -> () {
         match change {
-            RuleChange::Policy(policy) => CallInfo::write(Admin, "change the policy", policy),
-            RuleChange::Set(setting) => CallInfo::write(Admin, "change settings", setting),
-            RuleChange::User { name, .. } => CallInfo::write(Admin, "change quotas", name),
+            RuleChange::Policy(policy) => CallInfo::write("change the policy", policy),
+            RuleChange::Set(setting) => CallInfo::write("change settings", setting),
+            RuleChange::User { name, .. } => CallInfo::write("change quotas", name),
             RuleChange::Book { name, .. } | RuleChange::Unbook { name } => {
-                CallInfo::write(Admin, "change reservations", name)
+                CallInfo::write("change reservations", name)
             }
         }
     }
 
-    Unary ListTokens: fn tokens(consistency: Consistency) -> Vec<TokenView> {
-        CallInfo::read(Admin, "list tokens", consistency)
+    Unary ListTokens for Admin: fn tokens(consistency: Consistency) -> Vec<TokenView> {
+        CallInfo::read("list tokens", consistency)
     }
 
-    Unary ChangeTokens: fn change_tokens(change: TokenChange) -> () {
+    Unary ChangeTokens for Admin: fn change_tokens(change: TokenChange) -> () {
         match change {
-            TokenChange::Create { name, .. } => CallInfo::write(Admin, "create tokens", name),
-            TokenChange::Revoke { name } => CallInfo::write(Admin, "revoke tokens", name),
+            TokenChange::Create { name, .. } => CallInfo::write("create tokens", name),
+            TokenChange::Revoke { name } => CallInfo::write("revoke tokens", name),
             TokenChange::Enrol { worker, .. } => {
-                CallInfo::write(Admin, "let workers in", TokenName::of_worker(*worker))
+                CallInfo::write("let workers in", TokenName::of_worker(*worker))
             }
         }
     }
 
     /// Lists a job's files, artifacts, checkpoints and logs in the blob store.
-    Unary ListBlobs: fn list_blobs(filter: BlobFilter, consistency: Consistency) -> BlobPage {
-        CallInfo { owned_job: Some(filter.job), ..CallInfo::read(Viewer, "list stored data", consistency) }
+    Unary ListBlobs for Viewer: fn list_blobs(filter: BlobFilter, consistency: Consistency) -> BlobPage {
+        CallInfo { owned_job: Some(filter.job), ..CallInfo::read("list stored data", consistency) }
     }
 
     /// Deletes a finished job's stored data of one kind, or of all kinds.
-    Slow DeleteBlobs: fn delete_blobs(job: JobId, kind: Option<BlobKind>) -> () {
-        CallInfo { owned_job: Some(*job), ..CallInfo::write(User, "delete stored data", job) }
+    Slow DeleteBlobs for User: fn delete_blobs(job: JobId, kind: Option<BlobKind>) -> () {
+        CallInfo { owned_job: Some(*job), ..CallInfo::write("delete stored data", job) }
     }
 
     /// Returns the storage use of each user who has stored data or an individual quota.
-    Unary ListStorageUsage: fn storage_usage(consistency: Consistency) -> Vec<StorageUsage> {
-        CallInfo::read(Viewer, "read storage usage", consistency)
+    Unary ListStorageUsage for Viewer: fn storage_usage(consistency: Consistency) -> Vec<StorageUsage> {
+        CallInfo::read("read storage usage", consistency)
     }
 
-    Unary ListSecrets: fn secrets(owner: SecretOwner, consistency: Consistency) -> Vec<SecretView> {
-        CallInfo::read(User, "list secrets", consistency)
+    Unary ListSecrets for User: fn secrets(owner: SecretOwner, consistency: Consistency) -> Vec<SecretView> {
+        CallInfo::read("list secrets", consistency)
     }
 
     /// Creates or replaces a secret. No call returns its value.
-    Unary SetSecret: fn set_secret(owner: SecretOwner, name: String, value: SecretValue) -> () {
-        CallInfo { read_barrier: true, ..CallInfo::write(User, "set secrets", owner.audit_target(name)) }
+    Unary SetSecret for User: fn set_secret(owner: SecretOwner, name: String, value: SecretValue) -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write("set secrets", owner.audit_target(name)) }
     }
 
-    Unary DeleteSecret: fn delete_secret(owner: SecretOwner, name: String) -> () {
-        CallInfo::write(User, "delete secrets", owner.audit_target(name))
+    Unary DeleteSecret for User: fn delete_secret(owner: SecretOwner, name: String) -> () {
+        CallInfo::write("delete secrets", owner.audit_target(name))
     }
 
     /// Replaces the key that encrypts secrets, and deletes the secrets of all users.
-    Slow ResetSecretKey: fn reset_secret_key() -> () {
-        CallInfo { read_barrier: true, ..CallInfo::write(Admin, "reset the secrets key", "") }
+    Slow ResetSecretKey for Admin: fn reset_secret_key() -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write("reset the secrets key", "") }
     }
 
     /// Returns the peak memory, CPU time, peak VRAM and GPU utilization of a job's attempts.
-    Unary GetMetrics: fn metrics(filter: MetricsFilter, consistency: Consistency) -> MetricsReport {
-        CallInfo::read(Viewer, "read job metrics", consistency)
+    Unary GetMetrics for Viewer: fn metrics(filter: MetricsFilter, consistency: Consistency) -> MetricsReport {
+        CallInfo::read("read job metrics", consistency)
     }
 
-    Unary GetJobUsage: fn job_usage(filter: JobUsageFilter, consistency: Consistency) -> JobUsageReport {
-        CallInfo::read(Viewer, "read usage", consistency)
+    Unary GetJobUsage for Viewer: fn job_usage(filter: JobUsageFilter, consistency: Consistency) -> JobUsageReport {
+        CallInfo::read("read usage", consistency)
     }
 
     /// Returns the fair-share standings of queues and users.
-    Unary GetShares: fn shares(consistency: Consistency) -> Standings {
-        CallInfo::read(Viewer, "read the fair shares", consistency)
+    Unary GetShares for Viewer: fn shares(consistency: Consistency) -> Standings {
+        CallInfo::read("read the fair shares", consistency)
     }
 
     /// Lists the webhooks and mail servers that receive notifications.
-    Unary ListDestinations: fn destinations(consistency: Consistency) -> Vec<DestinationView> {
-        CallInfo::read(Admin, "list destinations", consistency)
+    Unary ListDestinations for Admin: fn destinations(consistency: Consistency) -> Vec<DestinationView> {
+        CallInfo::read("list destinations", consistency)
     }
 
     /// Creates or replaces a notification destination. No call returns its URL.
-    Unary SetDestination: fn set_destination(name: String, settings: DestinationSettings, url: SecretValue) -> () {
-        CallInfo { read_barrier: true, ..CallInfo::write(Admin, "set destinations", printable_name(name)) }
+    Unary SetDestination for Admin: fn set_destination(name: String, settings: DestinationSettings, url: SecretValue) -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write("set destinations", printable_name(name)) }
     }
 
-    Unary DeleteDestination: fn delete_destination(name: String) -> () {
-        CallInfo { read_barrier: true, ..CallInfo::write(Admin, "delete destinations", printable_name(name)) }
+    Unary DeleteDestination for Admin: fn delete_destination(name: String) -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write("delete destinations", printable_name(name)) }
     }
 
     /// Sends a test notification to a webhook or mail server, and fails unless it is accepted. For mail, `to` is the recipient.
-    Slow TestDestination: fn test_destination(name: String, to: Option<String>) -> () {
-        CallInfo { read_barrier: true, ..CallInfo::write(Admin, "test destinations", printable_name(name)) }
+    Slow TestDestination for Admin: fn test_destination(name: String, to: Option<String>) -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write("test destinations", printable_name(name)) }
     }
 
-    Unary GetUsage: fn usage(filter: UsageFilter, consistency: Consistency) -> UsageReport {
-        CallInfo::read(Viewer, "read usage", consistency)
+    Unary GetUsage for Viewer: fn usage(filter: UsageFilter, consistency: Consistency) -> UsageReport {
+        CallInfo::read("read usage", consistency)
     }
 
     /// Returns cluster events as soon as one matches the filter, or an empty page when the filter's timeout expires.
-    LongPoll GetEvents: fn events(filter: EventFilter, consistency: Consistency) -> EventPage {
-        let read = CallInfo::read(Viewer, "list events", consistency);
+    LongPoll GetEvents for Viewer: fn events(filter: EventFilter, consistency: Consistency) -> EventPage {
+        let read = CallInfo::read("list events", consistency);
         CallInfo { poll_timeout: filter.patience, ..read }
     }
 
     /// Returns the cluster's load over time. Works without a leader. A stale read returns only the samples that the answering
     /// controller recorded.
-    Unary GetUtilization: fn utilization(filter: UtilizationFilter, consistency: Consistency) -> UtilizationReport {
-        CallInfo::read(Viewer, "read utilization", &Consistency::Stale)
+    Unary GetUtilization for Viewer: fn utilization(filter: UtilizationFilter, consistency: Consistency) -> UtilizationReport {
+        CallInfo::read("read utilization", &Consistency::Stale)
     }
 
-    Unary GetStatus: fn status(consistency: Consistency) -> StatusView {
-        CallInfo::read(Viewer, "read the status", consistency)
+    Unary GetStatus for Viewer: fn status(consistency: Consistency) -> StatusView {
+        CallInfo::read("read the status", consistency)
     }
 
     /// Returns the Raft membership. Works without a leader, but only the leader reports replication progress.
-    Unary GetCluster: fn cluster() -> ClusterView {
-        let read = CallInfo::read(Viewer, "list controllers", &Consistency::Stale);
+    Unary GetCluster for Viewer: fn cluster() -> ClusterView {
+        let read = CallInfo::read("list controllers", &Consistency::Stale);
         CallInfo { routing: Routing::PreferLeader, ..read }
     }
 
     /// Changes the Raft membership, or transfers leadership.
-    Slow ActOnMembers: fn act_on_members(action: MemberAction) -> () {
+    Slow ActOnMembers for Admin: fn act_on_members(action: MemberAction) -> () {
         let target = match action {
             MemberAction::Add { id, address } => format!("add {id} at {address}"),
             MemberAction::Promote { id } => format!("promote {id}"),
@@ -256,13 +254,13 @@ declare_calls! {
             MemberAction::Replace { old, new } => format!("replace {old} by {new}"),
             MemberAction::TransferLeader { .. } => String::from("transfer the leadership"),
         };
-        CallInfo { read_barrier: true, ..CallInfo::write(Admin, "change the controllers", target) }
+        CallInfo { read_barrier: true, ..CallInfo::write("change the controllers", target) }
     }
 
     /// Streams a backup file of the receiving controller's applied state. The call is audited, because a backup contains
     /// all cluster data. A broken stream cannot be resumed, because each controller produces a different file.
-    Stream Backup: fn backup() -> BackupStream {
-        CallInfo { routing: Routing::Local, ..CallInfo::write(Admin, "make backups", "") }
+    Stream Backup for Admin: fn backup() -> BackupStream {
+        CallInfo { routing: Routing::Local, ..CallInfo::write("make backups", "") }
     }
 }
 
@@ -278,6 +276,16 @@ pub trait Handler: Send + Sync + 'static {
     /// Checks that the caller has the role that an action needs, for [`Api::allows`].
     fn check_role(&self, _needed: Role, _action: &str) -> Result<(), ApiError> {
         Ok(())
+    }
+
+    /// Implements [`Api::authorize`].
+    fn check_and_audit(
+        &self,
+        needed: Role,
+        action: &'static str,
+        _target: &str,
+    ) -> Result<(), ApiError> {
+        self.check_role(needed, action)
     }
 
     /// Returns the client for uploading and downloading stored job data, for [`Api::blobs`].

@@ -79,10 +79,11 @@ pub struct CallInfo {
 
 impl CallInfo {
     /// Returns the rules for a read-only call. It is not audited, and goes to the leader unless the caller accepts stale data.
-    pub(super) fn read(role: Role, action: &'static str, consistency: &Consistency) -> CallInfo {
+    pub(super) fn read(action: &'static str, consistency: &Consistency) -> CallInfo {
         let read_barrier = *consistency == Consistency::Linearizable;
         CallInfo {
-            role,
+            // `Call::info` sets the declared role.
+            role: Role::Admin,
             action,
             owned_job: None,
             audit_target: None,
@@ -93,13 +94,13 @@ impl CallInfo {
         }
     }
 
-    /// Returns the routing and access rules for an API call that changes the cluster. The call requires the given role, runs on the
+    /// Returns the routing and access rules for an API call that changes the cluster. The call runs on the
     /// leader, may be retried, and is audited. The audit record names `target`, the object that the call changes, such as a queue.
-    pub(super) fn write(role: Role, action: &'static str, target: impl ToString) -> CallInfo {
+    pub(super) fn write(action: &'static str, target: impl ToString) -> CallInfo {
         CallInfo {
             audit_target: Some(target.to_string()),
             read_barrier: false,
-            ..CallInfo::read(role, action, &Consistency::Linearizable)
+            ..CallInfo::read(action, &Consistency::Linearizable)
         }
     }
 }
@@ -116,10 +117,10 @@ pub(super) fn interrupt<T: Send + 'static>(
     .boxed()
 }
 
-/// Generates `Method`, `Call`, `Reply` and `Api` from a list of API calls. Each call is declared as `CallKind GrpcName: fn
-/// method(arguments) -> Response { ... }`. The code in braces returns the call's `CallInfo`, and gets the arguments by reference.
+/// Generates `Method`, `Call`, `Reply` and `Api` from a list of API calls. Each call is declared as `CallKind GrpcName for Role:
+/// fn method(arguments) -> Response { ... }`. The code in braces returns the call's `CallInfo`, and gets the arguments by reference.
 macro_rules! declare_calls {
-    ($($(#[$doc:meta])* $kind:ident $name:ident: fn $method:ident($($arg:ident: $type:ty),*) -> $reply:ty $info:block)+) => {
+    ($($(#[$doc:meta])* $kind:ident $name:ident for $role:ident: fn $method:ident($($arg:ident: $type:ty),*) -> $reply:ty $info:block)+) => {
         /// The name of an API call.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[non_exhaustive]
@@ -134,6 +135,13 @@ macro_rules! declare_calls {
             pub fn name(self) -> &'static str {
                 match self {
                     $(Method::$name => stringify!($name),)+
+                }
+            }
+
+            /// Returns the lowest role that may make the call.
+            pub(crate) fn role(self) -> Role {
+                match self {
+                    $(Method::$name => Role::$role,)+
                 }
             }
 
@@ -161,9 +169,10 @@ macro_rules! declare_calls {
 
             #[allow(unused_variables, reason = "a declaration uses only some of its arguments")]
             pub fn info(&self) -> CallInfo {
-                match self {
+                let info = match self {
                     $(Call::$name { $($arg),* } => $info)+
-                }
+                };
+                CallInfo { role: self.method().role(), ..info }
             }
         }
 
@@ -201,6 +210,15 @@ macro_rules! declare_calls {
             /// `Denied` if the caller's role is lower than the needed one.
             fn allows(&self, _needed: Role, _action: &str) -> Result<(), ApiError> {
                 Ok(())
+            }
+
+            /// Checks the caller's role before a request's body is read. Unlike [`Api::allows`], audits a denial as an attempt to
+            /// change `target`.
+            ///
+            /// # Errors
+            /// `Denied` if the caller's role is lower than the needed one.
+            fn authorize(&self, needed: Role, action: &'static str, _target: &str) -> Result<(), ApiError> {
+                self.allows(needed, action)
             }
 
             /// Returns a handle for uploading and downloading stored job data.
@@ -242,6 +260,10 @@ macro_rules! declare_calls {
 
             fn allows(&self, needed: Role, action: &str) -> Result<(), ApiError> {
                 self.check_role(needed, action)
+            }
+
+            fn authorize(&self, needed: Role, action: &'static str, target: &str) -> Result<(), ApiError> {
+                self.check_and_audit(needed, action, target)
             }
 
             fn blobs(&self) -> Blobs {

@@ -10,7 +10,7 @@ use futures::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{
-    ApiError,
+    ApiError, ErrorKind,
     blob::{Blobs, unsupported},
 };
 use crate::model::Timestamp;
@@ -20,6 +20,19 @@ pub trait Offline: Sync {
     /// Writes a backup of a stopped controller's data to `target`. Raft log entries that the controller had not yet applied are
     /// left out.
     fn backup(&self, data_dir: &Path, target: &Path) -> Result<BackupView, ApiError>;
+
+    /// Like [`Offline::backup`], with the state just before the log entry with the index `entry`.
+    fn backup_before(
+        &self,
+        _data_dir: &Path,
+        _target: &Path,
+        _entry: u64,
+    ) -> Result<BackupView, ApiError> {
+        Err(ApiError::new(
+            ErrorKind::Invalid,
+            "this program cannot end a backup before a log entry",
+        ))
+    }
 
     /// Verifies a whole backup file and returns its summary.
     fn inspect(&self, file: &Path) -> Result<BackupView, ApiError>;

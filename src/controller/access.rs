@@ -8,7 +8,7 @@ use crate::controller::{
     privacy,
     secrets::job_tokens::JobIdentity,
 };
-use crate::model::{Role, Timestamp, TokenName, UserName, submit_context};
+use crate::model::{Role, Timestamp, TokenName, UserName, submit_context, text::shorten};
 
 /// An authenticated client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +53,16 @@ impl Handler for Access {
         (self.check)()?;
         self.caller.require(needed, action)
     }
+
+    fn check_and_audit(
+        &self,
+        needed: Role,
+        action: &'static str,
+        target: &str,
+    ) -> Result<(), ApiError> {
+        let denied = |error: &ApiError| self.record(action, target.to_owned(), &Err(error.clone()));
+        self.check_role(needed, action).inspect_err(denied)
+    }
 }
 
 impl Access {
@@ -68,7 +78,7 @@ impl Access {
 
     async fn serve(self, mut call: Call) -> Result<Reply, ApiError> {
         let mut info = call.info();
-        let result = match self.authorize(&mut call, &info).await {
+        let result = match self.authorize_call(&mut call, &info).await {
             Ok(()) => {
                 // An authorized submission is audited by its job id, and a dry run is not audited.
                 if let Call::Submit { request } = &call {
@@ -95,7 +105,7 @@ impl Access {
 
     /// Checks that the caller has the required role and, where needed, owns the job. Also writes the authenticated user name into
     /// the request, so that a non-admin cannot act as someone else.
-    async fn authorize(&self, call: &mut Call, info: &CallInfo) -> Result<(), ApiError> {
+    async fn authorize_call(&self, call: &mut Call, info: &CallInfo) -> Result<(), ApiError> {
         self.caller.require(info.role, info.action)?;
         if let (Some(id), Some(user)) = (info.owned_job, self.caller.restricted_to()) {
             let owner = self.api.job(id, Consistency::Linearizable).await?.job.user;
@@ -168,7 +178,8 @@ impl Access {
     fn record(&self, action: &'static str, target: String, result: &Result<Reply, ApiError>) {
         let target = match result {
             Ok(Reply::Submit(submitted)) => submitted.job_id.map_or(target, |id| id.to_string()),
-            _ => target,
+            // The target comes from the request, and records stay in memory.
+            _ => shorten(target),
         };
         audit(&self.caller, self.from, action, &target, result);
         let record = AuditRecord {

@@ -20,6 +20,7 @@ use crate::rpc::{
     admit::{Admit, AdmitWorker, Credentials, WorkerPrincipal},
     auth,
     peer::Peer,
+    server::{Audience, Gate},
 };
 
 /// Authenticates and rate-limits callers on all ports of a controller.
@@ -101,6 +102,24 @@ impl Admission {
     ) -> Result<Principal, ApiError> {
         let identity = self.identify_unmetered(caller.token.as_deref(), caller.peer).await?;
         self.principal(identity, caller).await
+    }
+
+    /// Returns the check that precedes reading a gRPC request. The call's handler counts it against the rate limit.
+    pub(super) fn gate(self) -> Gate {
+        Gate(Arc::new(move |audience, caller| {
+            let this = self.clone();
+            Box::pin(async move {
+                let identity =
+                    this.identify_unmetered(caller.token.as_deref(), caller.peer).await?;
+                match audience {
+                    Audience::Workers => worker_principal(identity).map(drop),
+                    Audience::Controllers if identity != Identity::Cluster => {
+                        Err(auth::invalid_token())
+                    }
+                    Audience::Controllers | Audience::Authenticated => Ok(()),
+                }
+            })
+        }))
     }
 
     async fn principal(
@@ -316,29 +335,31 @@ impl AdmitWorker for Admission {
 
     fn admit_worker_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<WorkerPrincipal> {
         let (this, credential) = (self.clone(), credential.map(str::to_owned));
-        Box::pin(async move {
-            match this.identify(credential.as_deref(), peer).await? {
-                Identity::Cluster => Ok(WorkerPrincipal::Any),
-                Identity::LocalUser { uid, .. } => {
-                    let message = format!(
-                        "a worker that runs as uid {uid} needs a join token: ask the controller's owner for one (`drigs token create --role worker`)"
-                    );
-                    Err(ApiError::new(ErrorKind::Denied, message))
-                }
-                Identity::Job(_) => {
-                    let message = "the token belongs to a job; workers need a join token from `drigs token create --role worker`";
-                    Err(ApiError::new(ErrorKind::Denied, message))
-                }
-                Identity::Token(_, Grant::Worker { uuid }) => Ok(WorkerPrincipal::Worker(uuid)),
-                Identity::Token(name, Grant::Join { .. }) => Ok(WorkerPrincipal::Joining(name)),
-                Identity::Token(name, Grant::Person { .. }) => {
-                    let message = format!(
-                        "token `{name}` is a user token; workers need a join token from `drigs token create --role worker`"
-                    );
-                    Err(ApiError::new(ErrorKind::Denied, message))
-                }
-            }
-        })
+        Box::pin(async move { worker_principal(this.identify(credential.as_deref(), peer).await?) })
+    }
+}
+
+fn worker_principal(identity: Identity) -> Result<WorkerPrincipal, ApiError> {
+    match identity {
+        Identity::Cluster => Ok(WorkerPrincipal::Any),
+        Identity::LocalUser { uid, .. } => {
+            let message = format!(
+                "a worker that runs as uid {uid} needs a join token: ask the controller's owner for one (`drigs token create --role worker`)"
+            );
+            Err(ApiError::new(ErrorKind::Denied, message))
+        }
+        Identity::Job(_) => {
+            let message = "the token belongs to a job; workers need a join token from `drigs token create --role worker`";
+            Err(ApiError::new(ErrorKind::Denied, message))
+        }
+        Identity::Token(_, Grant::Worker { uuid }) => Ok(WorkerPrincipal::Worker(uuid)),
+        Identity::Token(name, Grant::Join { .. }) => Ok(WorkerPrincipal::Joining(name)),
+        Identity::Token(name, Grant::Person { .. }) => {
+            let message = format!(
+                "token `{name}` is a user token; workers need a join token from `drigs token create --role worker`"
+            );
+            Err(ApiError::new(ErrorKind::Denied, message))
+        }
     }
 }
 

@@ -68,6 +68,15 @@ impl Handler for ClientApi {
         self.access.check_role(needed, action)
     }
 
+    fn check_and_audit(
+        &self,
+        needed: Role,
+        action: &'static str,
+        target: &str,
+    ) -> Result<(), ApiError> {
+        self.access.check_and_audit(needed, action, target)
+    }
+
     fn blob_service(&self) -> Blobs {
         self.backends.storage.for_principal(self.principal.clone())
     }

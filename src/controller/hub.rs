@@ -17,12 +17,12 @@ use uuid::Uuid;
 
 use crate::api::{Answer, Api};
 use crate::controller::{
-    audit::audit, job_metrics::LiveMetrics, log_broker::LogBroker, meter::Meter, reconcile,
-    term::Term,
+    assignment_limit, audit::audit, job_metrics::LiveMetrics, log_broker::LogBroker, meter::Meter,
+    reconcile, term::Term,
 };
 use crate::model::{
-    AssignmentStamp, Assignments, Capabilities, GpuUsage, IndexSet, Timestamp, TokenChange,
-    TokenHash, TokenName, WorkerId,
+    AssignmentStamp, Assignments, AttemptId, Capabilities, GpuUsage, IndexSet, Timestamp,
+    TokenChange, TokenHash, TokenName, WorkerId,
     lineage::{Relation, relation},
 };
 use crate::raft::Raft;
@@ -464,13 +464,16 @@ impl Session {
             let row = state.workers.get(&self.worker)?;
             let is_recorded = !records_leases(state) || row.lease >= lease.length;
             let renewal = reconcile::renewal_grant(row, &members);
-            is_recorded.then(|| (reconcile::orders(state, self.worker, lease), renewal, version))
+            let limit = |all| assignment_limit::limit(state, self.worker, all, &sent.attempts);
+            let orders = || reconcile::orders(state, self.worker, lease).map(limit);
+            is_recorded.then(|| (orders(), renewal, version))
         });
         // End the session so that the worker registers again. Either it was forgotten and would stay idle forever, or its lease
         // length is not recorded and a later leader could not respect it.
         let Some((orders, renewal, version)) = read else { return false };
         let Some(orders) = orders else { return true };
         sent.version = Some(version);
+        sent.attempts = orders.iter().map(|order| order.attempt).collect();
         let stamp = AssignmentStamp { term: self.term.number, index };
         let orders = Assignments { stamp, orders, lease: lease.worker_part(), renewal };
         let message = ControllerMessage::Orders { answers: sent.report_number, orders };
@@ -515,13 +518,14 @@ impl ClockOffset {
     }
 }
 
-/// What the leader last sent to a worker: the number of the status report that it acknowledged, and the version of the worker's
-/// task assignments.
+/// What the leader last sent to a worker: the number of the status report that it acknowledged, and the version and the
+/// attempts of the worker's assignments.
 #[derive(Default)]
 struct Sent {
     report_number: u64,
     version: Option<u64>,
     deleted_jobs: IndexSet,
+    attempts: Vec<AttemptId>,
 }
 
 fn records_leases(state: &State) -> bool {

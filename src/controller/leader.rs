@@ -19,6 +19,7 @@ use crate::controller::{
 use crate::model::Millis;
 use crate::raft::{Clock, Fence, Raft};
 use crate::scheduler::Planner;
+use crate::state::State;
 
 /// The scheduler's planner, shared by the reconcile loop and by queries such as `drigs explain`. To avoid deadlock, lock it only
 /// while holding the read lock of the cluster state.
@@ -32,6 +33,9 @@ const IDLE_BACKOFF_FACTOR: u32 = 5;
 /// Largest forward jump of the cluster's clock that the leader tolerates. After a larger jump, the leader restarts its reconcile
 /// loop and gives every worker a fresh lease (heartbeat timeout).
 const MAX_CLOCK_JUMP: Millis = Millis::from_secs(1);
+/// If the data directory has a file of this name when a term begins, the leader does not run the planner. An operator can then
+/// cancel a job on which the planner panics.
+const PAUSE_FILE: &str = "pause-scheduling";
 /// Delay before a new leader tries again to commit the empty log entry that begins its term.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
 
@@ -135,6 +139,12 @@ impl Leader {
     }
 
     async fn reconcile_loop(&self, term: &Term) -> LoopExit {
+        let mut limits = Limits::default();
+        let pause = self.raft.dir().join(PAUSE_FILE);
+        if pause.exists() {
+            warn!(file = %pause.display(), "scheduling is paused; delete the file and restart the controller to resume");
+            limits.placements = 0;
+        }
         let mut applied = self.raft.applied();
         let mut leadership = self.raft.leadership();
         loop {
@@ -142,7 +152,7 @@ impl Leader {
             let started = Instant::now();
             // Without a quorum a proposal can block for a long time, which must not delay shutdown.
             let idle = tokio::select! {
-                decided = self.reconcile_once(term) => !decided,
+                decided = self.reconcile_once(term, limits) => !decided,
                 () = term.ended.cancelled() => return LoopExit::Deposed,
             };
             if self.clock.now().since(term.now()) > MAX_CLOCK_JUMP {
@@ -164,15 +174,17 @@ impl Leader {
     }
 
     /// Runs one reconcile round and proposes its commands. Returns whether any command was accepted.
-    async fn reconcile_once(&self, term: &Term) -> bool {
+    async fn reconcile_once(&self, term: &Term, limits: Limits) -> bool {
         let commands = {
             let now = term.now();
             let leases = term.leases_now();
             let started = Instant::now();
-            let commands = self.raft.read(|state| {
+            let decide = |state: &State| {
                 let mut planner = self.planner.lock().unwrap_or_else(PoisonError::into_inner);
-                reconcile::reconcile(&mut planner, state, &leases, now, Limits::default())
-            });
+                reconcile::reconcile(&mut planner, state, &leases, now, limits)
+            };
+            let commands =
+                if limits.placements > 0 { self.raft.plan(decide) } else { self.raft.read(decide) };
             self.metrics.scheduling_latency.observe(started.elapsed().as_secs_f64());
             commands
         };

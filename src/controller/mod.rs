@@ -2,6 +2,8 @@
 
 // These modules are pure, like the core: they make decisions and do no I/O.
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
+pub(crate) mod assignment_limit;
+#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod failover;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod lease;

@@ -26,6 +26,15 @@ impl Offline for Tools {
         offline::backup(data_dir, target).map_err(conflict)
     }
 
+    fn backup_before(
+        &self,
+        data_dir: &Path,
+        target: &Path,
+        entry: u64,
+    ) -> Result<BackupView, ApiError> {
+        offline::backup_before(data_dir, target, Some(entry)).map_err(conflict)
+    }
+
     fn inspect(&self, file: &Path) -> Result<BackupView, ApiError> {
         offline::inspect(file).map_err(conflict)
     }

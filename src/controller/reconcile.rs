@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::controller::lease::{Lease, Leases};
 use crate::model::{
     AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange,
-    Capabilities, EndReason, LostAfter, Master, Millis, Part, PartStatus, Phase, RenewalGrant,
-    RunLease, Timestamp, Worker, WorkerId, submit_context,
+    Capabilities, EndReason, JobSpec, LostAfter, Master, Millis, Part, PartStatus, Phase,
+    RenewalGrant, RunLease, Timestamp, Worker, WorkerId, submit_context,
 };
 use crate::scheduler::{Planner, View, may_try_elsewhere};
 use crate::state::{Command, State, WORKER_FAULTS_LEVEL};
@@ -19,7 +19,7 @@ const EXPIRED_PER_ROUND: usize = 512;
 /// Limits on the work per reconcile round and on the history kept in memory.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Maximum number of tasks to place on workers in one scheduling round.
+    /// Maximum number of tasks to place on workers in one scheduling round. With 0, the planner does not run.
     pub placements: usize,
     /// Finished jobs kept in memory, to within 1 %; older ones are read from the store.
     pub finished_jobs: usize,
@@ -59,6 +59,9 @@ pub fn reconcile(
     }
     retire_jobs(state, limits.finished_jobs, &mut commands);
     expire_blobs(state, now, &mut commands);
+    if limits.placements == 0 {
+        return commands;
+    }
     let plan = planner.plan(state, &view(state, leases, now), limits.placements);
     commands.extend(plan.recalls.into_iter().map(|attempt| Command::RecallAttempt { attempt }));
     let preempted = plan.preemptions.into_iter();
@@ -235,7 +238,9 @@ fn master(state: &State, id: AttemptId, attempt: &Attempt) -> Option<Master> {
     }
     let requested = spec.distribution.as_ref();
     let first = state.workers.get(&attempt.parts.first()?.slice.worker)?;
-    let address = requested.and_then(|it| it.master_addr.clone());
+    // Releases accepted addresses of any length. One that is cut is still too long to resolve.
+    let cut = |address: &String| address.chars().take(JobSpec::MAX_ADDRESS + 1).collect();
+    let address = requested.and_then(|it| it.master_addr.as_ref()).map(cut);
     Some(Master {
         address: address.unwrap_or_else(|| first.address.clone()),
         port: requested

@@ -134,6 +134,7 @@ impl ControllerServices {
         ));
         let peers = PeerAdmission { admission: admission.clone(), local: Arc::new(local) };
         let services = Services::new(authentication.uses_uids())
+            .gate(admission.clone().gate())
             .api(clients.clone(), Arc::new(peers))
             .hub(Arc::new(Hub { sessions, router: router.clone() }), Arc::new(admission.clone()))
             .mount(stream::server::routes(relay.clone()))

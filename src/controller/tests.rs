@@ -165,6 +165,26 @@ impl TestNode {
 }
 
 #[tokio::test]
+async fn extreme_jobs_are_stored_and_shown() {
+    let node = TestNode::start().await;
+    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
+    node.register_worker().await;
+    let submit = |(key, spec): (usize, JobSpec)| {
+        let key = IdempotencyKey::new(key.to_string());
+        Command::SubmitJob(Box::new(SubmitJob { spec, user: "ada".into(), key }))
+    };
+    let commands = crate::spec::testing::all_specs().into_iter().enumerate().map(submit).collect();
+    let outcomes = node.local.replica.raft.propose(commands).await.unwrap().outcomes;
+    let accepted = outcomes.iter().flatten().count();
+    assert!(accepted > outcomes.len() / 2, "{accepted}");
+    let jobs = node.listed(10_000).await;
+    assert_eq!(jobs.len(), accepted);
+    for job in jobs {
+        node.local.job(JobId(job), Consistency::Stale).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn responses_carry_their_log_position() {
     let node = TestNode::start().await;
     let request = |key: &str| SubmitRequest {

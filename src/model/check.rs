@@ -23,11 +23,13 @@ pub(super) type Check = Result<(), SpecError>;
 pub(super) const FILES_WITH_WORKING_DIR: &str = "uploaded files cannot be combined with `working_dir` (-C, --chdir); the job runs in a copy of the uploaded files";
 
 impl JobSpec {
-    /// Maximum combined size of a spec's command, environment, labels and volumes, in bytes.
+    /// Maximum size of a whole spec in its stored form (JSON), in bytes. The archive of [`Files`] has its own limit.
     pub const MAX_SIZE: usize = 1 << 20;
     /// The kernel's size limit for one argument or environment variable: `MAX_ARG_STRLEN` minus the final NUL.
     pub const MAX_WORD: usize = (128 << 10) - 1;
     pub const MAX_NAME: usize = 200;
+    /// Maximum length of a rendezvous address, as for a DNS name.
+    pub(crate) const MAX_ADDRESS: usize = 253;
     pub const MAX_NODES: u32 = 1024;
     /// Maximum number of GPUs per node.
     pub const MAX_GPUS: u32 = 1024;
@@ -44,7 +46,6 @@ impl JobSpec {
     /// # Errors
     /// Reports the first invalid field.
     pub fn check(&self) -> Check {
-        self.check_size()?;
         check_name("name", "the job's name", &self.name)?;
         check_queue(self.queue.as_str())?;
         at_most("priority", self.priority, Self::MAX_PRIORITY)?;
@@ -67,22 +68,18 @@ impl JobSpec {
         self.check_dependencies()?;
         self.check_constraints()?;
         self.check_batch()?;
-        self.labels.iter().try_for_each(|(key, value)| check_label(key, value))
+        self.labels.iter().try_for_each(|(key, value)| check_label(key, value))?;
+        // Last, because the other errors name their field.
+        self.check_size()
     }
 
     fn check_size(&self) -> Check {
-        let texts = self.command.iter().chain(self.env.keys()).chain(self.env.values());
-        let labels = self.labels.keys().chain(self.labels.values());
-        let volumes =
-            self.container.iter().flat_map(|it| it.volumes.keys().chain(it.volumes.values()));
-        let size: usize = texts.chain(labels).chain(volumes).map(String::len).sum();
-        match size > Self::MAX_SIZE {
-            true => invalid(
-                "spec",
-                format!("the job spec's size {} exceeds the limit of 1M", Bytes(size as u64)),
-            ),
-            false => Ok(()),
+        let size = serde_json::to_vec(self).expect("a spec's maps have string keys").len();
+        if size <= Self::MAX_SIZE {
+            return Ok(());
         }
+        let (size, remedy) = (Bytes(size as u64), "put long arguments and variables into files");
+        invalid("spec", format!("the job spec's size {size} exceeds the limit of 1M; {remedy}"))
     }
 
     fn check_request(&self) -> Check {
@@ -218,6 +215,8 @@ impl JobSpec {
     fn check_distribution(&self) -> Check {
         let Some(distribution) = &self.distribution else { return Ok(()) };
         let (size, gpus) = (distribution.world_size, self.request.gpus.count);
+        at_most("mode", Bytes(distribution.mode.len() as u64), Bytes(Self::MAX_NAME as u64))?;
+        distribution.master_addr.iter().try_for_each(|address| check_address(address))?;
         if distribution.stall_after == Some(Millis(0)) {
             return invalid("stall_after", "must be longer than 0");
         }
@@ -539,6 +538,8 @@ fn check_setting(setting: &Setting) -> Check {
     }
 }
 
+/// Maximum length of an absolute path: Linux's `PATH_MAX` without the final NUL.
+const MAX_PATH: usize = 4095;
 /// Upper bound for a queue's GPU limit and guarantee.
 const MAX_GPUS: u64 = 1_000_000;
 /// Maximum length of a queue's list of allowed users.
@@ -552,7 +553,25 @@ fn check_weight(weight: u32) -> Check {
     }
 }
 
+fn check_address(address: &str) -> Check {
+    let (length, max) = (address.len(), JobSpec::MAX_ADDRESS);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._:%[]".contains(c);
+    let problem = if length > max {
+        format!("is {length} bytes long, and the limit is {max}")
+    } else if length == 0 || address.starts_with('-') || !address.chars().all(is_allowed) {
+        format!("is {address:?}")
+    } else {
+        return Ok(());
+    };
+    let remedy = "give a host name or IP address, or omit the key to use the worker of rank 0";
+    invalid("master_addr", format!("`master_addr` {problem}; {remedy}"))
+}
+
 fn check_path(field: &'static str, path: &str) -> Check {
+    if path.len() > MAX_PATH {
+        let length = path.len();
+        return invalid(field, format!("the path is {length} bytes long; the limit is {MAX_PATH}"));
+    }
     if let Some(control) = find_control(path) {
         return invalid(field, format!("the path {path:?} contains a {control}"));
     }

@@ -61,6 +61,14 @@ impl JobSpec {
             size += values.iter().chain([name]).map(|text| text.len() + 1).sum::<usize>();
         }
         at_most("sweep", Bytes(size as u64), Bytes(MAX_SWEEP_SIZE as u64))?;
+        let lengths = Vec::from_iter(sweep.longest_command(&self.command).iter().map(String::len));
+        if lengths.iter().any(|length| *length > Self::MAX_WORD)
+            || lengths.iter().sum::<usize>() > Self::MAX_SIZE
+        {
+            return error(String::from(
+                "with the longest values, the command exceeds the limit of 128K for an argument or 1M in total; read the values from their environment variables instead of `{NAME}`",
+            ));
+        }
         let (count, max) = (sweep.combinations(), Self::MAX_TASKS);
         match self.indices().last() {
             _ if count > max => error(format!(

@@ -22,6 +22,10 @@ pub struct ParseIndexSetError {
 }
 
 impl IndexSet {
+    /// Maximum of [`IndexSet::count_stepped`] for a job array. Ranges can interleave and merge, so this is higher than the limit on
+    /// the ranges of the result.
+    pub(crate) const MAX_STEPPED_IN_ARRAY: u64 = 10_000;
+
     pub fn new() -> Self {
         IndexSet::default()
     }

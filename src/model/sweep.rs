@@ -11,6 +11,10 @@ use serde::{Deserialize, Serialize};
 pub struct Sweep(pub BTreeMap<String, Vec<String>>);
 
 impl Sweep {
+    /// The size of a command in bytes at which substitution stops. Linux starts no program with more than 6 MiB of arguments.
+    /// Validation allows far less, but jobs from earlier releases were not checked.
+    pub(crate) const MAX_COMMAND: usize = 8 << 20;
+
     /// Returns the number of combinations of values, saturating.
     pub fn combinations(&self) -> u64 {
         self.0.values().fold(1, |count, values| count.saturating_mul(values.len() as u64))
@@ -26,23 +30,27 @@ impl Sweep {
         chosen
     }
 
-    /// Returns the command of the task with this index, in which each `{NAME}` is replaced by the parameter's value.
+    /// Returns the command of the task with this index, in which each `{NAME}` is replaced by the parameter's value. Once the
+    /// command is too long for the kernel to start, the remaining placeholders are kept.
     pub fn command(&self, command: &[String], index: u32) -> Vec<String> {
-        let values = self.values(index);
-        command.iter().map(|word| substitute(word, &values)).collect()
+        substitute(command, &self.values(index))
+    }
+
+    /// Returns the command with the longest value of each parameter.
+    pub(crate) fn longest_command(&self, command: &[String]) -> Vec<String> {
+        let longest = self.0.iter().filter_map(|(name, values)| {
+            Some((name.clone(), values.iter().max_by_key(|value| value.len())?.clone()))
+        });
+        substitute(command, &longest.collect())
     }
 
     /// Returns the name of a sweep parameter whose `{NAME}` placeholder will not be replaced, so that the user can be warned.
     /// [`Sweep::command`] skips placeholders in arguments that may be scripts, as after `sh -c`, because the inserted value would
     /// run as code.
     pub fn ignored_placeholder(&self, command: &[String]) -> Option<&str> {
-        self.0.keys().map(String::as_str).find(|name| {
-            let mut texts = command.iter().filter(|word| is_program_text(word));
-            let placeholder = format!("{{{name}}}");
-            texts.any(|text| {
-                text.match_indices(&placeholder).any(|(at, _)| !text[..at].ends_with('$'))
-            })
-        })
+        let parts = command.iter().filter(|word| is_program_text(word)).flat_map(|it| parts(it));
+        let names = parts.filter_map(|(_, placeholder)| self.0.get_key_value(placeholder?.0));
+        names.map(|(name, _)| name.as_str()).min()
     }
 }
 
@@ -52,24 +60,33 @@ fn is_program_text(word: &str) -> bool {
     word.contains(char::is_whitespace)
 }
 
-/// Replaces the `{NAME}` placeholders in one command argument. Inserted values are not expanded again, and a shell's `${NAME}` is
-/// left alone.
-fn substitute(word: &str, values: &BTreeMap<String, String>) -> String {
-    if is_program_text(word) {
-        return word.to_owned();
-    }
-    let mut parts = word.split('{');
-    let mut previous = parts.next().unwrap_or_default();
-    let mut result = previous.to_owned();
-    for part in parts {
-        let placeholder = part.split_once('}').filter(|_| !previous.ends_with('$'));
-        match placeholder.and_then(|(name, rest)| Some((values.get(name)?, rest))) {
-            Some((value, rest)) => result.extend([value.as_str(), rest]),
-            None => result.extend(["{", part]),
+/// Returns the text after each `{` of `word`, up to the next. If it starts a placeholder, also returns the name and the rest. A
+/// shell's `${NAME}` is no placeholder.
+fn parts(word: &str) -> impl Iterator<Item = (&str, Option<(&str, &str)>)> {
+    let pairs = word.split('{').zip(word.split('{').skip(1));
+    pairs.map(|(previous, part)| (part, part.split_once('}').filter(|_| !previous.ends_with('$'))))
+}
+
+/// Replaces the `{NAME}` placeholders, up to [`Sweep::MAX_COMMAND`]. Inserted values are not expanded again.
+fn substitute(command: &[String], values: &BTreeMap<String, String>) -> Vec<String> {
+    let mut inserted = 0;
+    let substitute_word = |word: &String| {
+        if is_program_text(word) {
+            return word.clone();
         }
-        previous = part;
-    }
-    result
+        let mut result = word.split('{').next().unwrap_or_default().to_owned();
+        for (part, placeholder) in parts(word) {
+            match placeholder.and_then(|(name, rest)| Some((values.get(name)?, rest))) {
+                Some((value, rest)) if inserted <= Sweep::MAX_COMMAND => {
+                    inserted += value.len();
+                    result.extend([value.as_str(), rest]);
+                }
+                Some(_) | None => result.extend(["{", part]),
+            }
+        }
+        result
+    };
+    command.iter().map(substitute_word).collect()
 }
 
 #[cfg(test)]
@@ -88,6 +105,14 @@ mod tests {
             (0..6).flat_map(|index| sweep.command(&texts(&["{a}{b}"]), index)).collect();
         assert_eq!(all, ["1x", "1y", "1z", "2x", "2y", "2z"]);
         assert_eq!(sweep.combinations(), 6);
+    }
+
+    #[test]
+    fn substitution_stops_when_no_kernel_could_start_the_command() {
+        let sweep = Sweep([("a".into(), vec!["x".repeat(60_000)])].into());
+        let command = sweep.command(&vec!["{a}".repeat(40_000); 8], 0);
+        let size: usize = command.iter().map(String::len).sum();
+        assert!((Sweep::MAX_COMMAND..Sweep::MAX_COMMAND + (1 << 20)).contains(&size), "{size}");
     }
 
     #[test]

@@ -48,7 +48,7 @@ fn without_code_fence(text: &str) -> Option<String> {
     before.trim().is_empty().then(|| format!("{before}\n{body}"))
 }
 
-/// Cuts the middle out of a long error message, which usually quotes an oversized value there.
+/// Cuts the middle out of a long text, such as an error message that quotes an oversized value.
 pub(crate) fn shorten(message: String) -> String {
     const KEPT_CHARS: usize = 400;
     let start = message.char_indices().nth(KEPT_CHARS);

@@ -17,6 +17,7 @@ use tokio::{
     sync::{mpsc, watch},
     time::Instant,
 };
+use tonic::service::interceptor::InterceptedService;
 
 use crate::api::{ClusterView, Position};
 use crate::blocking::BlockingExecutor;
@@ -76,13 +77,21 @@ impl Raft {
         let service = PeerServer::new(self.inner.peer_service())
             .max_decoding_message_size(MAX_MESSAGE)
             .max_encoding_message_size(MAX_MESSAGE);
-        tonic::service::Routes::new(service)
+        // The generated service would decode a request before its handler checks the token.
+        let identity = self.inner.network.identity.clone();
+        let check = move |head: tonic::Request<()>| identity.check(head.metadata()).map(|()| head);
+        tonic::service::Routes::new(InterceptedService::new(service, check))
     }
 
     /// Runs a closure on this replica's copy of the cluster state. Keep the closure short, because no log entry can be applied
     /// while it runs.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(&self.inner.shared.state())
+    }
+
+    /// Like [`Raft::read`], for the planner: a panic in the closure logs the entries that led to the state.
+    pub(crate) fn plan<T>(&self, plan: impl FnOnce(&State) -> T) -> T {
+        self.inner.shared.plan(plan)
     }
 
     /// Like [`Raft::read`], and also returns the log position of the state that was read.

@@ -17,6 +17,7 @@ mod log_storage;
 mod members;
 mod network;
 pub mod offline;
+mod panic_log;
 mod peer_monitor;
 mod peers;
 mod proposer;

@@ -48,14 +48,35 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Backs up the applied state of a stopped controller. Fails if `data_dir` is in use or is not a controller's directory.
 pub fn backup(data_dir: &Path, target: &Path) -> anyhow::Result<BackupView> {
+    backup_before(data_dir, target, None)
+}
+
+/// Like [`backup`]. With `entry`, the backup has the state just before that log entry, which is not applied.
+pub(crate) fn backup_before(
+    data_dir: &Path,
+    target: &Path,
+    entry: Option<u64>,
+) -> anyhow::Result<BackupView> {
     let dir = Arc::new(open(data_dir)?);
     let log = Log::open(&dir)?;
+    let after_committed = log.contents.head.committed.map_or(0, |committed| committed.index + 1);
+    let last = log.contents.last.map_or(0, |last| last.index);
+    if let Some(entry) = entry.filter(|entry| *entry > last) {
+        anyhow::bail!(
+            "this controller's log ends before entry {entry}; use one that logged the panic"
+        );
+    }
     // A backup without these entries is better than none, and the result says how many are missing.
-    let _ = log.apply_committed(&dir);
+    let _ = log.apply_before(&dir, entry.unwrap_or(after_committed));
     let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
+    let applied = loaded.applied.position.map_or(0, |applied| applied.index);
+    if let Some(entry) = entry.filter(|entry| *entry != applied + 1) {
+        anyhow::bail!(
+            "this controller's state is at entry {applied}, not just before entry {entry}; use one that logged a panic while applying that entry"
+        );
+    }
     let node_id = node_id(data_dir)?;
     let header = backup::save(db.snapshots().take()?, target, origin(node_id))?;
-    let applied = loaded.applied.position.map_or(0, |applied| applied.index);
     let beyond = log.contents.last.map_or(0, |last| last.index.saturating_sub(applied));
     db.close()?;
     log.db.close();
@@ -250,14 +271,13 @@ struct Log {
 }
 
 impl Log {
-    /// Applies the entries that are known to be committed and that the state database lacks. A busy controller that crashed had
-    /// not written its newest changes.
-    fn apply_committed(&self, dir: &Arc<DataDir>) -> anyhow::Result<()> {
+    /// Applies the entries before `end` that the state database lacks. A busy controller that crashed had not written its newest
+    /// changes.
+    fn apply_before(&self, dir: &Arc<DataDir>, end: u64) -> anyhow::Result<()> {
         let (executor, fatal) = (BlockingExecutor::Threads, Arc::new(drop));
         let (machine, ..) =
             StateMachine::open(dir.clone(), &executor, u64::MAX, FEATURE_LEVEL, fatal)?;
         let next = machine.shared().stored().applied.map_or(0, |applied| applied.index + 1);
-        let end = self.contents.head.committed.map_or(0, |committed| committed.index + 1);
         let missing = self.entries.iter().filter(|entry| (next..end).contains(&entry.log_id.index));
         let missing: Vec<Entry> = missing.cloned().collect();
         if missing.first().is_some_and(|first| first.log_id.index == next) {

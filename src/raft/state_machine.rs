@@ -13,6 +13,7 @@ use std::{
     },
 };
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use openraft::{
     EntryPayload, OptionalSend,
@@ -24,6 +25,7 @@ use crate::blocking::{Actor, BlockingExecutor, Mailbox};
 use crate::model::{ClusterEvent, EventKind, IdempotencyKey, Note, Timestamp};
 use crate::raft::{
     Fatal, NodeId,
+    panic_log::{self, Context, Logged, Stage},
     types::{
         Encoded, Entry, LogId, Membership, Outcomes, Snapshot, SnapshotMeta, StoredMembership,
         Types,
@@ -61,6 +63,8 @@ pub struct Shared {
     /// State hash after each recent log entry, compared with peers to detect divergence. Cleared when an upgrade raises the
     /// cluster's feature level, because the hashed encoding may change.
     hashes: Mutex<VecDeque<(u64, [u8; 32])>>,
+    /// The newest entries with commands that the planner has not seen, for the log of a panic.
+    unplanned: Mutex<VecDeque<Logged>>,
     pub progress: Progress,
     pub flusher: Flusher,
     pub events: EventBuffer,
@@ -89,6 +93,8 @@ const BACKLOG: usize = 16;
 /// Number of recent log entries whose state hash is kept. It must cover all entries that a busy cluster applies between two hash
 /// comparisons with peers.
 const MAX_HASHES: usize = 8192;
+/// Maximum number of entries whose commands a panic in the planner logs.
+const MAX_UNPLANNED: usize = 8;
 /// Maximum number of log entries per request to the thread that applies them.
 const MAX_BATCH_ENTRIES: usize = 256;
 
@@ -126,6 +132,7 @@ impl StateMachine {
             state: RwLock::new(loaded.state),
             in_memory: Mutex::new(stored.applied),
             stored: Mutex::new(stored),
+            unplanned: Mutex::default(),
             progress,
             flusher: db.flusher(),
             next_temp_file: AtomicU64::new(0),
@@ -236,6 +243,20 @@ impl Shared {
         let state = self.state();
         let at = *self.in_memory.lock().unwrap_or_else(PoisonError::into_inner);
         (read(&state), at)
+    }
+
+    /// Runs the planner's closure on the cluster state. A panic logs the newest entries since its last run.
+    pub fn plan<T>(&self, plan: impl FnOnce(&State) -> T) -> T {
+        let state = self.state();
+        let at = *self.in_memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries: Vec<Logged> = self.unplanned().drain(..).collect();
+        let _context = Context::enter(Stage::Plan, at.map_or(0, |at| at.index), entries);
+        panic_log::plant(Stage::Plan, &state);
+        plan(&state)
+    }
+
+    fn unplanned(&self) -> MutexGuard<'_, VecDeque<Logged>> {
+        self.unplanned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn replace(&self, state: State, at: Option<LogId>) {
@@ -390,7 +411,7 @@ impl Applier {
                 let newer =
                     |reason: Malformed| store::Error::NewerEntry { index, why: reason.to_string() };
                 let batch = convert::decode_batch(bytes).map_err(newer)?;
-                (Some(batch), &bytes[..])
+                (Some(batch), bytes.clone())
             }
             EntryPayload::Membership(membership) => {
                 // Include the previous members, because older versions did not record their addresses.
@@ -402,16 +423,26 @@ impl Applier {
                 let stored = StoredMembership::new(Some(entry.log_id), membership.clone());
                 self.applied.membership = wire::encode_stored_membership(&stored);
                 self.applied.members_ever.extend(membership.nodes().map(|(id, _)| *id));
-                (None, &[][..])
+                (None, Bytes::new())
             }
-            EntryPayload::Blank => (None, &[][..]),
+            EntryPayload::Blank => (None, Bytes::new()),
         };
+        let logged = Logged { index, batch: encoded.clone() };
+        let _context = Context::enter(Stage::Apply, index, vec![logged.clone()]);
         let keys = batch.as_ref().map(|batch| self.find_archived_keys(batch)).transpose()?;
         self.shared.progress.in_memory(index);
         let mut state = self.shared.state.write().unwrap_or_else(PoisonError::into_inner);
         state.recall_keys(keys.unwrap_or_default());
         let level = state.counters.feature_level;
         let outcomes = batch.map_or_else(Vec::new, |batch| state.apply_batch(batch));
+        panic_log::plant(Stage::Apply, &state);
+        if !outcomes.is_empty() {
+            let mut unplanned = self.shared.unplanned();
+            if unplanned.len() == MAX_UNPLANNED {
+                unplanned.pop_front();
+            }
+            unplanned.push_back(logged);
+        }
         if state.counters.feature_level > self.max_level {
             let (found, max_level) = (state.counters.feature_level, self.max_level);
             let reason = format!(
@@ -435,7 +466,7 @@ impl Applier {
         if restart {
             self.shared.hashes().clear();
         }
-        self.applied.hash = next_hash(before, index, encoded, &rows);
+        self.applied.hash = next_hash(before, index, &encoded, &rows);
         self.shared.record_hash(index, self.applied.hash);
         self.applied.position = Some(wire::position(entry.log_id));
         Ok((Outcomes(outcomes), rows))

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::{
     Json,
-    extract::{Path, rejection::JsonRejection},
+    extract::Path,
     http::{HeaderMap, StatusCode},
     response::Response,
 };
@@ -18,11 +18,11 @@ use utoipa::{
 use super::{
     Problem,
     etag::with_etag,
-    extract::Caller,
+    extract::{Caller, Payload},
     number::Integer,
     responses::{Job, Worker},
 };
-use crate::api::{Consistency, ErrorKind, JobFilter, json};
+use crate::api::{Consistency, ErrorKind, JobFilter, Method, json};
 use crate::model::{
     self, IdleGpuRule, Millis, QueueLimits, Timestamp, UserName, WorkerName, is_default,
 };
@@ -197,9 +197,10 @@ pub(super) async fn queues(Caller(api): Caller, headers: HeaderMap) -> Result<Re
 pub(super) async fn put_queue(
     Caller(api): Caller,
     Path(name): Path<String>,
-    body: Result<Json<QueueChange>, JsonRejection>,
+    body: Payload,
 ) -> Result<Json<Queue>, Problem> {
-    let Json(change) = body?;
+    let Json::<QueueChange>(change) =
+        body.read(&*api, Method::PutQueue, "change queues", &name).await??;
     let existing = api.queues(Consistency::Linearizable).await?;
     let existing = existing.into_iter().find(|view| view.name == name);
     let queue = change.apply_to(existing.map(|view| view.queue).unwrap_or_default())?;

@@ -15,9 +15,9 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     AppState, Problem,
-    extract::{Caller, Params},
+    extract::{Caller, Params, Payload},
 };
-use crate::api::{Consistency, SecretValue, json};
+use crate::api::{Consistency, Method, SecretValue, json};
 use crate::model::{DestinationSettings, UserName};
 
 #[derive(Deserialize, ToSchema)]
@@ -74,8 +74,11 @@ async fn list_destinations(Caller(api): Caller) -> Result<Json<Value>, Problem> 
 async fn set_destination(
     Caller(api): Caller,
     name: Result<Path<String>, PathRejection>,
-    body: Result<Json<NewDestination>, JsonRejection>,
+    body: Payload,
 ) -> Result<StatusCode, Problem> {
+    let body = body
+        .read::<Json<NewDestination>>(&*api, Method::SetDestination, "set destinations", "")
+        .await?;
     let Json(body) = body.map_err(|rejection| match rejection {
         // The parser's message can quote the URL.
         JsonRejection::JsonDataError(_) | JsonRejection::JsonSyntaxError(_) => Problem::invalid(

@@ -1,15 +1,15 @@
-//! Request extractors: the authenticated caller, the job in the path, and the query parameters.
+//! Request extractors: the authenticated caller, the job in the path, the query parameters and the body.
 
-use std::{net::IpAddr, str::FromStr, sync::Arc};
+use std::{convert::Infallible, net::IpAddr, str::FromStr, sync::Arc};
 
 use axum::{
-    extract::{ConnectInfo, FromRequestParts, Path, Query},
+    extract::{ConnectInfo, FromRequest, FromRequestParts, Path, Query, Request},
     http::{HeaderMap, header, request::Parts},
 };
 use serde::de::DeserializeOwned;
 
 use super::{AppState, Origin, Problem, responses::now};
-use crate::api::{Api, ErrorKind, MAX_PAGE_SIZE, TargetRef};
+use crate::api::{Api, ErrorKind, MAX_PAGE_SIZE, Method, TargetRef};
 use crate::model::Timestamp;
 use crate::rpc::{auth, peer::Peer};
 use crate::spec;
@@ -25,6 +25,10 @@ pub struct Target(pub TargetRef);
 /// Query parameters. Parse errors become a [`Problem`] response.
 #[derive(Clone, Copy, Debug)]
 pub struct Params<T>(pub T);
+
+/// A request's unread body. Reading it requires the caller's role, so that no handler parses what a denied caller sent.
+#[derive(Debug)]
+pub struct Payload(Request);
 
 /// The token header of DRIGS 0.1, accepted as an alternative to `Authorization: Bearer`.
 pub const KEY_HEADER: &str = "X-API-Key";
@@ -45,6 +49,29 @@ impl FromRequestParts<AppState> for Caller {
             ErrorKind::Denied => Problem::unauthorized(auth::reword_for_http(&error.message)),
             _ => Problem::from(error),
         })
+    }
+}
+
+impl<S: Send + Sync> FromRequest<S> for Payload {
+    type Rejection = Infallible;
+
+    async fn from_request(request: Request, _: &S) -> Result<Payload, Infallible> {
+        Ok(Payload(request))
+    }
+}
+
+impl Payload {
+    /// Checks that the caller has the role that `method` needs, and then reads the body with the extractor `T`. `action` and
+    /// `target` describe the request in a denial's message and audit record.
+    pub async fn read<T: FromRequest<()>>(
+        self,
+        api: &dyn Api,
+        method: Method,
+        action: &'static str,
+        target: &str,
+    ) -> Result<Result<T, T::Rejection>, Problem> {
+        api.authorize(method.role(), action, target)?;
+        Ok(T::from_request(self.0, &()).await)
     }
 }
 

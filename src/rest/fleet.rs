@@ -2,7 +2,7 @@
 
 use axum::{
     Json,
-    extract::{Path, State, rejection::JsonRejection},
+    extract::{Path, State},
     http::{HeaderMap, StatusCode},
     response::Response,
 };
@@ -12,11 +12,11 @@ use utoipa::{IntoParams, ToSchema};
 use super::{
     AppState, Problem,
     etag::with_etag,
-    extract::{Caller, Params},
+    extract::{Caller, Params, Payload},
     legacy_agents::{AgentAck, Registration},
     responses::{Device, Worker, now},
 };
-use crate::api::{Consistency, WorkerAction};
+use crate::api::{Consistency, Method, WorkerAction};
 use crate::model::Role;
 
 /// List workers with their GPUs.
@@ -111,10 +111,10 @@ const ACTION: &str = "register legacy agents";
 pub(super) async fn register(
     State(app): State<AppState>,
     Caller(api): Caller,
-    body: Result<Json<Registration>, JsonRejection>,
+    body: Payload,
 ) -> Result<(StatusCode, Json<AgentAck>), Problem> {
-    api.allows(Role::User, ACTION)?;
-    let Json(info) = body?;
+    // Whoever may submit jobs may register.
+    let Json::<Registration>(info) = body.read(&*api, Method::Submit, ACTION, "").await??;
     Ok((StatusCode::CREATED, Json(app.legacy_agents.register(info)?)))
 }
 

@@ -15,9 +15,9 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     AppState, Problem,
-    extract::{Caller, Params},
+    extract::{Caller, Params, Payload},
 };
-use crate::api::{Consistency, SecretOwner, SecretValue, json};
+use crate::api::{Consistency, Method, SecretOwner, SecretValue, json};
 use crate::model::{UserName, check_user};
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -62,8 +62,9 @@ async fn set_secret(
     Caller(api): Caller,
     name: Result<Path<String>, PathRejection>,
     Params(query): Params<OwnerQuery>,
-    body: Result<Json<NewSecret>, JsonRejection>,
+    body: Payload,
 ) -> Result<StatusCode, Problem> {
+    let body = body.read::<Json<NewSecret>>(&*api, Method::SetSecret, "set secrets", "").await?;
     let Json(body) = body.map_err(|rejection| match rejection {
         // The parser's message can quote the value.
         JsonRejection::JsonDataError(_) | JsonRejection::JsonSyntaxError(_) => {

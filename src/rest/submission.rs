@@ -3,7 +3,7 @@
 use axum::{
     Json,
     body::Bytes,
-    extract::{State, rejection::BytesRejection},
+    extract::State,
     http::{HeaderMap, StatusCode},
 };
 use jiff::tz::TimeZone;
@@ -12,11 +12,11 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     AppState, Problem,
-    extract::{Caller, Params},
+    extract::{Caller, Params, Payload},
     job_file::JobFile,
     responses::now,
 };
-use crate::api::{SubmitRequest, new_key};
+use crate::api::{Method, SubmitRequest, new_key};
 use crate::model::{IdempotencyKey, JobSpec, TaskState, UserName, check_user, text};
 use crate::spec::{self, SubmitContext};
 
@@ -73,9 +73,10 @@ pub(super) async fn submit(
     Caller(api): Caller,
     Params(query): Params<SubmitQuery>,
     headers: HeaderMap,
-    body: Result<Bytes, BytesRejection>,
+    body: Payload,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
-    let spec = read(&body?)?;
+    let body: Bytes = body.read(&*api, Method::Submit, SubmitRequest::ACTION, "").await??;
+    let spec = read(&body)?;
     let held = spec.held || spec.begin.is_some() || spec.dependency_texts().next().is_some();
     let explicit = query.user.as_deref().map(parse_user).transpose()?;
     let default = query.default_user.as_deref().map(parse_user).transpose()?;

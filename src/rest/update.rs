@@ -1,21 +1,18 @@
 //! `PATCH /v1/jobs/{id}`: changes the settings of an unfinished job.
 
-use axum::{
-    Json,
-    extract::{State, rejection::JsonRejection},
-};
+use axum::{Json, extract::State};
 use jiff::tz::TimeZone;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::{
     AppState, Problem,
-    extract::{Caller, Target},
+    extract::{Caller, Payload, Target},
     jobs::{ActionResult, act},
     number::Integer,
     responses::now,
 };
-use crate::api::{Consistency, JobAction, TargetRef, UpdateRequest, new_key};
+use crate::api::{Consistency, JobAction, Method, TargetRef, UpdateRequest, new_key};
 use crate::model::{JobSpec, JobUpdate};
 use crate::spec::{SubmitContext, Syntax, UpdateDraft};
 
@@ -109,10 +106,12 @@ pub(super) async fn change(
     app: State<AppState>,
     Caller(api): Caller,
     Target(target): Target,
-    body: Result<Json<Change>, JsonRejection>,
+    body: Payload,
 ) -> Result<Json<ActionResult>, Problem> {
+    let Json::<Change>(change) =
+        body.read(&*api, Method::UpdateJob, "update jobs", &target.to_string()).await??;
     let context = SubmitContext { now: now(), time_zone: TimeZone::UTC, directory: None };
-    let update = UpdateDraft::from(body?.0).finish(&context, Syntax::Keys);
+    let update = UpdateDraft::from(change).finish(&context, Syntax::Keys);
     let update = update.map_err(|error| Problem::invalid(error.to_string()))?;
     if let Some(priority) = update.priority.filter(|priority| *priority > JobSpec::MAX_PRIORITY) {
         return Err(Problem::invalid(format!("priority {priority} is out of range: 0 to 1000000")));

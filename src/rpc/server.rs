@@ -2,6 +2,7 @@
 
 mod api;
 pub(crate) mod connection;
+mod gate;
 mod hub;
 pub(crate) mod maybe_tls;
 
@@ -16,6 +17,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::{service::Routes, transport::Server};
 
+pub(crate) use self::gate::{Audience, Gate};
 pub use self::hub::{Hub, Inbound, LogUpload, Outbound};
 use self::{connection::Caller, hub::HubService, maybe_tls::Trust};
 use crate::api::{ApiError, ErrorKind};
@@ -36,6 +38,7 @@ use crate::rpc::{
 pub struct Services {
     routes: Routes,
     look_up_uids: bool,
+    gate: Option<Gate>,
 }
 
 /// Maximum concurrent streams per connection. A follower forwards the calls of all its clients over one connection.
@@ -50,7 +53,12 @@ impl Services {
     /// Creates an empty set of gRPC services. With `look_up_uids`, the server finds the uid of each loopback caller, and allows
     /// controller-to-controller calls only from root and this process's own user.
     pub fn new(look_up_uids: bool) -> Services {
-        Services { routes: Routes::default(), look_up_uids }
+        Services { routes: Routes::default(), look_up_uids, gate: None }
+    }
+
+    /// Sets the check that precedes the calls of all services, including those that are added later.
+    pub(crate) fn gate(self, gate: Gate) -> Services {
+        Services { gate: Some(gate), ..self }
     }
 
     /// Adds the gRPC service for the client API. `clients` authenticates calls that come directly from clients. `forwarded`
@@ -77,7 +85,14 @@ impl Services {
 
     /// Returns the gRPC services without listening on a port, so that a simulated network can serve them.
     pub fn into_routes(self) -> Routes {
-        self.routes.prepare()
+        self.gated_routes().prepare()
+    }
+
+    fn gated_routes(self) -> Routes {
+        match self.gate {
+            Some(gate) => gate.protect(self.routes),
+            None => self.routes,
+        }
     }
 
     /// Adds controller-to-controller routes. Over TLS, they require a controller certificate.
@@ -165,8 +180,8 @@ pub async fn serve(
         abort.clone(),
     );
     let routes = match tls {
-        Some(_) => services.routes.into_axum_router().layer(from_fn(encrypted_only)).into(),
-        None => services.routes,
+        Some(_) => services.gated_routes().into_axum_router().layer(from_fn(encrypted_only)).into(),
+        None => services.gated_routes(),
     };
     // The end of `accepted` shuts the server down. With tonic's own signal, the port would stay open during the drain and new
     // clients would hang.

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::model::{
-    Condition, Dependencies, Dependency, DependencyKind, JobId, JobSpec, MAX_LISTED_WORKERS, TaskId,
-    WorkerName, text::whole_number,
+    Condition, Dependencies, Dependency, DependencyKind, JobId, JobSpec, MAX_LISTED_WORKERS,
+    TaskId, WorkerName, text::whole_number,
 };
 use crate::spec::value::Parsed;
 

@@ -19,6 +19,8 @@ mod remote;
 mod sbatch;
 mod script;
 mod slurm;
+#[cfg(test)]
+pub(crate) mod testing;
 mod update;
 mod value;
 

@@ -139,7 +139,8 @@ impl Node {
         for item in self.items() {
             all.extend(item.parse(parse)?);
             if all.len() > MAX_VALUES {
-                let message = format!("the list expands to more than {MAX_VALUES} items; shorten it");
+                let message =
+                    format!("the list expands to more than {MAX_VALUES} items; shorten it");
                 return Err(item.span.error(message));
             }
         }
@@ -235,7 +236,8 @@ impl Source<'_> {
     /// Returns a YAML number or boolean exactly as the user wrote it.
     fn source_text(&self, location: Location) -> String {
         let bytes = location.span().byte_offset().zip(location.span().byte_len());
-        let text = bytes.and_then(|(start, len)| self.text.get(start as usize..(start + len) as usize));
+        let text =
+            bytes.and_then(|(start, len)| self.text.get(start as usize..(start + len) as usize));
         text.unwrap_or_default().trim().to_owned()
     }
 }

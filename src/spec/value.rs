@@ -173,8 +173,7 @@ pub fn array(text: &str) -> Parsed<Array> {
     let error = || format!("`{text}` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4)");
     let max_running = max.map(str::parse).transpose().map_err(|_| error())?;
     let (stepped, ranges) = (IndexSet::count_stepped(indices), JobSpec::MAX_RANGES);
-    // Ranges can interleave and merge, so the exact limit is checked on the result.
-    if stepped > 10 * ranges as u64 {
+    if stepped > IndexSet::MAX_STEPPED_IN_ARRAY {
         return Err(format!(
             "the array's indices form {stepped} separate ranges; the limit is {ranges} (0-9 is one range, 0-9:2 is five)"
         ));

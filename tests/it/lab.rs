@@ -141,6 +141,13 @@ impl Lab {
         wait_until("the process has exited", || !alive(pid));
     }
 
+    /// Kills a process that the lab started, and that may be exiting by itself.
+    pub fn kill_if_alive(&mut self, name: &str) {
+        let pid = self.pid(name);
+        Command::new("kill").args(["-KILL", &pid.to_string()]).output().expect("kill starts");
+        wait_until("the process has exited", || !alive(pid));
+    }
+
     /// Restarts a killed process with its recorded command line.
     pub fn restart(&mut self, name: &str) {
         let child = self.spawn(name, &[]);

@@ -33,6 +33,9 @@ pub struct BackupArgs {
     /// Leave out stored files, artifacts, checkpoints and logs
     #[arg(long)]
     state_only: bool,
+    /// With --data-dir, end the backup before this log entry, on which the controllers panic
+    #[arg(long, value_name = "INDEX", requires = "data_dir")]
+    before_entry: Option<u64>,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -66,7 +69,12 @@ struct Summary<'a> {
 }
 
 pub async fn backup(args: BackupArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let BackupArgs { file, data_dir, state_only } = args;
+    let BackupArgs { file, data_dir, state_only, before_entry } = args;
+    let offline = session.offline;
+    let back_up = |dir: &Path, target: &Path| match before_entry {
+        Some(entry) => offline.backup_before(dir, target, entry),
+        None => offline.backup(dir, target),
+    };
     let to_stdout = file.as_os_str() == "-";
     let view = match data_dir {
         Some(_) if to_stdout => {
@@ -80,12 +88,12 @@ pub async fn backup(args: BackupArgs, session: &mut Session<'_>) -> Result<(), F
                 || !dir.join("blobs").exists()
                 || session.offline.draft_of(&file).is_err() =>
         {
-            session.offline.backup(&dir, &file)?
+            back_up(&dir, &file)?
         }
         Some(dir) => {
             let draft = Draft::create(&file, session.offline)?;
             let state = temporary_file(file.parent())?;
-            let entries_beyond = session.offline.backup(&dir, state.path())?.entries_beyond;
+            let entries_beyond = back_up(&dir, state.path())?.entries_beyond;
             let source = ChunkSource::DataDir(dir);
             let incomplete =
                 session.offline.add_job_data(state.path(), source, &mut &draft.file).await?;

@@ -56,3 +56,19 @@ pub fn now() -> Timestamp {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     Timestamp(since.map_or(0, |since| since.as_millis() as u64))
 }
+
+/// Reads a file that an option names, such as a host list.
+///
+/// # Errors
+/// The file is unreadable or larger than 1 MiB.
+pub fn read_file(path: &str) -> Result<String, String> {
+    use std::io::Read as _;
+    let (mut text, limit) = (String::new(), crate::spec::MAX_TEXT);
+    std::fs::File::open(path)
+        .and_then(|file| file.take(limit as u64 + 1).read_to_string(&mut text))
+        .map_err(|error| format!("cannot read `{path}`: {error}"))?;
+    match text.len() > limit {
+        true => Err(format!("`{path}` is larger than the limit of 1 MiB")),
+        false => Ok(text),
+    }
+}

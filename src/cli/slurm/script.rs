@@ -367,7 +367,11 @@ async fn drop_unknown_constraint(
 /// Splits the words of one `#SBATCH` line in two. Options that have no `drigs submit` equivalent are added to `options`; the other
 /// words are returned. Options for CPUs, memory or a single node name go to both places, because their meaning depends on other
 /// options.
-pub(super) fn take_options(mut words: &[String], span: &Span, options: &mut Options) -> Vec<String> {
+pub(super) fn take_options(
+    mut words: &[String],
+    span: &Span,
+    options: &mut Options,
+) -> Vec<String> {
     let (source, mut remaining) = (Source::Directive(span.to_string()), Vec::new());
     while let Some(first) = words.first() {
         let (before, mut parsed) = (words, Options::new(Program::Sbatch));

@@ -1,10 +1,8 @@
 //! Translates the options of `sbatch`, `srun` and `salloc` into job settings.
 
-use std::{fs, io::Read as _};
-
 use crate::api::{Api, Consistency};
 use crate::cli::Failure;
-use crate::cli::slurm::context::CLUSTER_NAME;
+use crate::cli::slurm::context::{CLUSTER_NAME, read_file};
 use crate::cli::slurm::inventory::{Inventory, Needs};
 use crate::cli::slurm::options::{Opt, Options, Program};
 use crate::cli::slurm::pattern::{self, BatchNames};
@@ -365,17 +363,8 @@ fn required_nodes(options: &Options) -> Result<Vec<String>, Failure> {
 /// Expands an option's host list. As in Slurm, a value with a `/` is the name of a file that holds the list.
 fn host_list(options: &Options, option: Opt) -> Result<Vec<String>, Failure> {
     let expand = |text: &str| {
-        let mut list = String::new();
-        if option == Opt::NodeFile || text.contains('/') {
-            fs::File::open(text)
-                .and_then(|file| file.take(JobSpec::MAX_SIZE as u64 + 1).read_to_string(&mut list))
-                .map_err(|error| format!("cannot read `{text}`: {error}"))?;
-            if list.len() > JobSpec::MAX_SIZE {
-                return Err(format!("`{text}` is larger than the limit of 1M; use ranges such as node[1-99]"));
-            }
-        } else {
-            list += text;
-        }
+        let is_file = option == Opt::NodeFile || text.contains('/');
+        let list = if is_file { read_file(text)? } else { text.to_owned() };
         let lines: Vec<&str> = list.lines().filter_map(|line| line.split('#').next()).collect();
         hostlist::expand(&lines.join(",")).map_err(|error| error.to_string())
     };

@@ -21,6 +21,7 @@ use crate::api::{
 };
 use crate::blob::Tree;
 use crate::model::{BlobHash, Bytes, TreeRef, UserName};
+use crate::state::Rejection;
 
 /// Proof that an uploaded directory tree is stored durably. Keep it until the Raft command that records the upload has been
 /// proposed.
@@ -109,7 +110,11 @@ impl SubmissionVerifier {
 
 impl Verification {
     fn start(node: Arc<Node>, (owner, root): Root) -> Verification {
-        let result = async move { verify(&node, &owner, root).await }.boxed().shared();
+        let result = async move {
+            let limit = node.peers.replica.raft.read(|state| state.settings().max_files_size);
+            verify_within(&node, &owner, root, limit).await
+        };
+        let result = result.boxed().shared();
         let pending = result.clone();
         let task = tokio::spawn(async move {
             let Ok(verified) = pending.await else { return };
@@ -127,6 +132,16 @@ pub async fn verify(
     owner: &UserName,
     root: BlobHash,
 ) -> Result<Verified, ApiError> {
+    verify_within(node, owner, root, Bytes(u64::MAX)).await
+}
+
+/// Like [`verify`], but refuses a tree that is larger than `limit` before its chunks are listed.
+async fn verify_within(
+    node: &Arc<Node>,
+    owner: &UserName,
+    root: BlobHash,
+    limit: Bytes,
+) -> Result<Verified, ApiError> {
     let peers = &node.peers;
     peers.require_support().await?;
     let term = peers.own_term()?;
@@ -139,6 +154,10 @@ pub async fn verify(
     let epoch = peers.replica.raft.read(|state| state.counters.gc_epoch);
     let quorum = Quorum::new(node, owner.clone(), peers.voters())?;
     let tree = Tree::open(&reader(&quorum), root).await?;
+    let size = Bytes(tree.summary().size);
+    if size > limit {
+        return Err(Rejection::FilesTooLarge { size, limit }.into());
+    }
     let (mut batches, mut hashes) =
         (walk::chunks(&tree).chunks(BATCHES_PER_REQUEST).boxed(), BTreeSet::new());
     while let Some(parts) = batches.next().await {
@@ -150,7 +169,7 @@ pub async fn verify(
     peers.check_term(term)?;
     Ok(Verified {
         epoch,
-        tree: TreeRef { root, size: Bytes(tree.summary().size) },
+        tree: TreeRef { root, size },
         commits: Arc::new(Mutex::new(Some(commits))),
         quorum,
         hashes: hashes.into_iter().collect(),

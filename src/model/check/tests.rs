@@ -44,7 +44,9 @@ fn names_and_arguments() {
     );
     check(
         |spec| spec.command.extend((0..20).map(|_| "x".repeat(100 << 10))),
-        expect!["spec: the job spec's size 1.9M exceeds the limit of 1M"],
+        expect![
+            "spec: the job spec's size 1.9M exceeds the limit of 1M; put long arguments and variables into files"
+        ],
     );
 }
 

@@ -12,8 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::{
     model::{
-        Array, Bytes, ComputeCapability, GpuRequest, JobSpec, Layout, MilliCpus, Millis, QueueName,
-        Request, Timestamp, UserName, text::whole_number,
+        Array, Bytes, ComputeCapability, GpuRequest, IndexSet, JobSpec, Layout, MilliCpus, Millis,
+        QueueName, Request, Timestamp, UserName, text::whole_number,
     },
     replay::{
         read::{MAX_GPUS, MachineNames, ReadError},
@@ -426,7 +426,10 @@ impl<'de> Deserialize<'de> for Tasks {
         parse(from, |text| {
             let (indices, max) = text.split_once('%').map_or((text, None), |(a, b)| (a, Some(b)));
             let max = max.map(str::parse).transpose();
-            let array = match (indices.parse::<crate::model::IndexSet>(), max) {
+            if IndexSet::count_stepped(indices) > IndexSet::MAX_STEPPED_IN_ARRAY {
+                return Err(format!("`{text}` has too many separate ranges; use fewer steps"));
+            }
+            let array = match (indices.parse::<IndexSet>(), max) {
                 (Ok(indices), Ok(max_running)) if !indices.is_empty() => {
                     Array { indices, max_running }
                 }

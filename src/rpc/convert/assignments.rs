@@ -10,8 +10,11 @@ use std::{
     sync::Arc,
 };
 
+use prost::Message as _;
+
 use crate::model::{
-    Assignment, AssignmentStamp, Assignments, AttemptId, JobId, JobSpec, Master, Millis, UserName,
+    Assignment, AssignmentStamp, Assignments, AttemptId, JobId, JobSpec, Master, Millis, Sweep,
+    UserName,
 };
 use crate::rpc::{
     convert::{
@@ -20,7 +23,11 @@ use crate::rpc::{
     },
     proto::{self, controller_message::Kind},
     session::ControllerMessage,
+    transport::MESSAGE_LIMIT,
 };
+
+/// Maximum size of an encoded spec in bytes, which leaves room for the rest of its message.
+const MAX_SPEC: usize = MESSAGE_LIMIT - 1024;
 
 /// Encodes the leader's messages to one worker. It remembers the assignments and job specs already sent, to avoid repeating them.
 #[derive(Debug, Default)]
@@ -115,7 +122,11 @@ impl Encoder {
         self.last_number += 1;
         let number = self.last_number;
         let user = order.user.as_ref().map(ToString::to_string);
-        messages.push(Kind::Spec(proto::SharedSpec { number, spec: order.spec.to_proto(), user }));
+        messages.push(Kind::Spec(proto::SharedSpec {
+            number,
+            spec: Some(encode_spec(&order.spec)),
+            user,
+        }));
         self.specs.insert(job, (number, order.spec.clone()));
         number
     }
@@ -125,6 +136,21 @@ impl Encoder {
         let used: BTreeSet<u64> = self.sent.values().map(|sent| sent.spec).collect();
         self.specs.retain(|_, (number, _)| used.contains(number));
     }
+}
+
+/// Encodes a job's spec for a worker. Releases accepted jobs that exceed the message limit, or whose sweep would exhaust an old
+/// worker's memory. Such a job cannot run, so its command is replaced by one that says so and fails.
+fn encode_spec(spec: &JobSpec) -> proto::JobSpec {
+    let encoded: proto::JobSpec = spec.to_proto();
+    let command = spec.sweep.iter().flat_map(|sweep| sweep.longest_command(&spec.command));
+    if encoded.encoded_len() <= MAX_SPEC
+        && command.map(|word| word.len()).sum::<usize>() <= Sweep::MAX_COMMAND
+    {
+        return encoded;
+    }
+    let script = "echo 'drigs: the job is too large to run; submit it again to see which limit it exceeds' >&2; exit 125";
+    let command = ["/bin/sh", "-c", script].map(String::from).into();
+    JobSpec { command, ..JobSpec::default() }.to_proto()
 }
 
 fn same_body(one: &Assignment, other: &Assignment) -> bool {

@@ -17,6 +17,7 @@ mod model;
 mod notify;
 mod policy;
 mod remote;
+mod request_size;
 mod secret;
 mod session;
 mod spec;
@@ -30,6 +31,7 @@ pub(crate) use self::calls::{
 };
 pub(crate) use self::failure::{Failure, from_status, root_cause, to_status, too_large};
 pub(crate) use self::log::{decode_batch, encode_commands, join_commands};
+pub(crate) use self::request_size::check_request_size;
 pub(crate) use self::session::{decode_upload, encode_upload};
 pub(crate) use self::wire::{Malformed, Wire};
 

@@ -1,22 +1,22 @@
-//! The gRPC service for clients. Every call is counted against a concurrency limit, authenticated, decoded and dispatched.
+//! The gRPC service for clients. Every call is counted against a concurrency limit, authenticated and authorized, and only then
+//! read, decoded and dispatched.
 
 use std::sync::Arc;
 
-use axum::{Router, routing::any};
-use bytes::Bytes;
-use futures::{StreamExt as _, TryFutureExt as _, stream::BoxStream};
+use axum::{Router, extract::Request as HttpRequest, routing::any};
+use futures::StreamExt as _;
 use tokio::sync::Semaphore;
-use tonic::{Request, Response, Status, server::Grpc};
-use tower::service_fn;
+use tonic::{
+    Status, Streaming, body::Body, codec::EncodeBody, codegen::http, metadata::GRPC_CONTENT_TYPE,
+};
 
-use super::connection::Caller;
-use crate::api::{ApiError, CallKind, ErrorKind, Method};
+use super::{gate::credentials_of, hub::api_error};
+use crate::api::{ApiError, Call, CallKind, ErrorKind, Method};
 use crate::rpc::{
     admit::Admit,
-    auth::credential,
     codec::{API_SERVICE, RawCodec},
-    convert::{decode_call, encode_reply, to_status},
-    transport::{FORWARDED_HEADER, MEMBERS_HEADER, MESSAGE_LIMIT},
+    convert::{Malformed, check_request_size, decode_call, encode_reply, to_status},
+    transport::{FORWARDED_HEADER, MEMBERS_HEADER, MESSAGE_LIMIT, SLOW_LINK_TIMEOUT},
 };
 
 struct ApiService {
@@ -30,6 +30,11 @@ struct ApiService {
 
 const MAX_CALLS: usize = 4096;
 const MAX_LONG_CALLS: usize = 8192;
+/// Maximum number of bytes that are read of a request whose caller lacks the role. Such a request is decoded only so that its
+/// denial and audit record can name the action and the target.
+const DENIED_LIMIT: usize = 4 << 10;
+/// The action in the denial of a request that was not decoded.
+const ANY_ACTION: &str = "make this call";
 
 /// Adds a route for each API call to `router`.
 pub(super) fn mount(router: Router, clients: Arc<dyn Admit>, forwarded: Arc<dyn Admit>) -> Router {
@@ -37,15 +42,9 @@ pub(super) fn mount(router: Router, clients: Arc<dyn Admit>, forwarded: Arc<dyn 
     let service = Arc::new(ApiService { clients, forwarded, calls, long_calls });
     Method::ALL.iter().fold(router, |router, &method| {
         let service = service.clone();
-        let serve = service_fn(move |request| {
-            service.clone().serve(method, request).map_err(|error| to_status(&error))
-        });
-        let handler = move |request: axum::extract::Request| async move {
-            let mut grpc = Grpc::new(RawCodec)
-                .max_decoding_message_size(MESSAGE_LIMIT)
-                .max_encoding_message_size(MESSAGE_LIMIT);
-            // On the wire, a unary response is a stream of one message.
-            grpc.server_streaming(serve, request).await
+        let handler = move |request: HttpRequest| async move {
+            let served = service.serve(method, request).await;
+            served.unwrap_or_else(|error| to_status(&error).into_http())
         };
         router.route(&format!("/{API_SERVICE}/{}", method.name()), any(handler))
     })
@@ -53,10 +52,10 @@ pub(super) fn mount(router: Router, clients: Arc<dyn Admit>, forwarded: Arc<dyn 
 
 impl ApiService {
     async fn serve(
-        self: Arc<Self>,
+        &self,
         method: Method,
-        request: Request<Bytes>,
-    ) -> Result<Response<BoxStream<'static, Result<Bytes, Status>>>, ApiError> {
+        request: HttpRequest,
+    ) -> Result<http::Response<Body>, ApiError> {
         let limit = match method.kind() {
             CallKind::Unary | CallKind::Slow => &self.calls,
             CallKind::LongPoll | CallKind::Stream => &self.long_calls,
@@ -65,20 +64,46 @@ impl ApiService {
             let message = "the controller has too many requests in flight; retry later";
             ApiError::new(ErrorKind::Overloaded, message)
         })?;
-        let is_forwarded = request.metadata().contains_key(FORWARDED_HEADER);
+        let is_forwarded = request.headers().contains_key(FORWARDED_HEADER);
         let admission = if is_forwarded { &self.forwarded } else { &self.clients };
-        let api = admission.admit_peer(credential(request.metadata()), Caller::peer_of(&request));
-        let api = api.await?;
-        let reply = api.dispatch(decode_call(method, request.into_inner())?).await?;
+        let caller = credentials_of(&request);
+        let api = admission.admit_peer(caller.token.as_deref(), caller.peer).await?;
+        let is_allowed = api.allows(method.role(), ANY_ACTION).is_ok();
+        let call =
+            read_call(method, request, if is_allowed { MESSAGE_LIMIT } else { DENIED_LIMIT }).await;
+        if call.is_err() {
+            api.authorize(method.role(), ANY_ACTION, method.name())?;
+        }
+        let reply = api.dispatch(call?).await?;
         let permit = (method.kind() == CallKind::Stream).then_some(permit);
         let frames = encode_reply(reply).map(move |frame| {
             let _held_while_streaming = &permit;
             frame.map_err(|error| to_status(&error))
         });
-        let mut response = Response::new(frames.boxed());
+        // On the wire, a unary response is a stream of one message.
+        let (compression, limit) = (Default::default(), Some(MESSAGE_LIMIT));
+        let body = EncodeBody::new_server(RawCodec, frames, None, compression, limit);
+        let mut response = http::Response::new(Body::new(body));
+        response.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
         if let Ok(members) = api.members().join(",").parse() {
-            response.metadata_mut().insert(MEMBERS_HEADER, members);
+            response.headers_mut().insert(MEMBERS_HEADER, members);
         }
         Ok(response)
     }
+}
+
+/// Reads and decodes a request of at most `limit` bytes.
+async fn read_call(method: Method, request: HttpRequest, limit: usize) -> Result<Call, ApiError> {
+    let mut messages = Streaming::new_request(RawCodec, request.into_body(), None, Some(limit));
+    let timed_out = || Status::unavailable("the request's body did not arrive in time");
+    let message = tokio::time::timeout(SLOW_LINK_TIMEOUT, async {
+        let message = messages.message().await?;
+        // A body that is dropped before its end would reset the stream.
+        messages.trailers().await.map(|_| message)
+    });
+    let message =
+        message.await.unwrap_or_else(|_| Err(timed_out())).map_err(|it| api_error(&it))?;
+    let message = message.ok_or(Malformed::Missing("message"))?;
+    check_request_size(method, &message)?;
+    Ok(decode_call(method, message)?)
 }

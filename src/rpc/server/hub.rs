@@ -132,7 +132,7 @@ fn address<T>(call: &Request<T>) -> Option<SocketAddr> {
     Caller::of(call)?.address
 }
 
-fn api_error(status: &Status) -> ApiError {
+pub(super) fn api_error(status: &Status) -> ApiError {
     match convert::from_status(status) {
         Failure::Answered(error) => error,
         Failure::Broken(reason) => {

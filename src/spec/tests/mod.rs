@@ -1,5 +1,6 @@
 mod constraints;
 mod errors;
+mod limits;
 mod notify;
 mod remote;
 

@@ -4,14 +4,19 @@ use proptest::prelude::*;
 use uuid::Uuid;
 
 use crate::{
+    controller::assignment_limit::tests::deliver,
     model::{
         Array, AttemptId, Backend, Bytes, Capabilities, Dependency, DependencyKind, EndReason,
         Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUuid, Grant, IndexSet, JobId,
         JobSpec, Layout, MilliCpus, Millis, Placement, Queue, QueueName, Request, Retry, Slice,
         TaskId, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     },
-    scheduler::{Planner, View},
-    state::{Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target, testing::World},
+    scheduler::{self, Planner, View},
+    spec::testing::{all_specs, any_spec},
+    state::{
+        Command, FEATURE_LEVEL, RegisterWorker, SubmitJob, Target,
+        testing::{World, parse_command},
+    },
 };
 
 #[derive(Clone, Debug)]
@@ -169,6 +174,21 @@ fn submission() -> impl Strategy<Value = Command> {
     )
 }
 
+/// Generates a valid submission with any job settings, including extreme ones.
+fn extreme_submission() -> impl Strategy<Value = Command> {
+    (any_spec(), any::<u32>()).prop_map(|(spec, key)| submit(spec, key))
+}
+
+fn submit(spec: JobSpec, key: u32) -> Command {
+    let has_files = spec.remote().files.is_some();
+    let submission =
+        Box::new(SubmitJob { spec, user: "ann".into(), key: key.to_string().as_str().into() });
+    match has_files {
+        true => Command::SubmitJobWithFiles { submission, gc_epoch: 0 },
+        false => Command::SubmitJob(submission),
+    }
+}
+
 fn placement() -> impl Strategy<Value = Command> {
     let grant = (0u32..5, prop::option::of(gib())).prop_map(|(index, share)| GpuGrant {
         gpu: GpuUuid::from(format!("GPU-{index}").as_str()),
@@ -322,6 +342,64 @@ fn update_step() -> impl Strategy<Value = Step> {
     prop_oneof![8 => line.prop_map(Step::Line), 3 => Just(Step::Plan), 4 => report, 1 => step().boxed()]
 }
 
+/// Generates extreme jobs under every policy, and runs them.
+fn extreme_step() -> impl Strategy<Value = Step> {
+    let line = "(cancel|requeue|retire) [1-5]|update [1-5] (limit (0|1s)|cpus 1|gpus [0-2]|nodes [12]|prio 5)";
+    let report = (any::<usize>(), prop::option::of(end_reason()))
+        .prop_map(|(index, ending)| Step::Report { index, ending });
+    let submission = extreme_submission().prop_map(|command| Step::Command(Box::new(command)));
+    let policy = "policy (fifo|priority|fair-share|srsf|drf|best-fit|topology-aware|ageing 1s)"
+        .prop_map(Step::Line);
+    prop_oneof![5 => submission, 4 => Just(Step::Plan), 5 => report, 2 => line.prop_map(Step::Line), 1 => policy, 2 => step().boxed()]
+}
+
+/// Returns a cluster that can run most jobs.
+fn capable_world() -> World {
+    let mut world = World::default();
+    world.apply(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).unwrap();
+    for name in ["a", "b"] {
+        let line = format!("worker {name} capable docker gpus 2xA100:80G label a=a");
+        let mut command = parse_command(&line, &world.state);
+        let Command::RegisterWorker(worker) = &mut command else { unreachable!() };
+        worker.backends.insert(Backend::Distributed);
+        world.apply(command).unwrap();
+    }
+    for line in ["queue q", "secret key k", "secret put ann a k"] {
+        world.run(line);
+    }
+    world
+}
+
+/// Explains every job, and sends every worker its assignments.
+fn explain_and_assign(world: &World) {
+    let (state, view, mut planner) = (&world.state, view_of(world), Planner::default());
+    for (id, job) in state.jobs.iter() {
+        scheduler::explain(&mut planner, state, &view, *id, None).unwrap();
+        drop((
+            scheduler::infeasible(state, &job.spec),
+            scheduler::beyond_quota(state, &job.user, &job.spec),
+        ));
+    }
+    for (worker, _) in state.workers.iter().filter(|(_, worker)| worker.is_connected()) {
+        let orders = deliver(state, *worker, &[]);
+        assert_eq!(orders.len(), state.attempts_on(*worker).count());
+    }
+}
+
+#[test]
+fn every_extreme_value_is_applied_planned_assigned_and_retried() {
+    for spec in all_specs() {
+        let mut world = capable_world();
+        world.run("job first");
+        let _ = world.apply(submit(spec, 0));
+        for ending in [None, Some(EndReason::Exit), Some(EndReason::NodeLost)] {
+            apply_plan(&mut world);
+            report(&mut world, 1, ending);
+            explain_and_assign(&world);
+        }
+    }
+}
+
 fn run_step(world: &mut World, step: Step) {
     match step {
         Step::Command(command) => drop(world.apply(*command)),
@@ -402,6 +480,15 @@ proptest! {
             // A copy of the state makes a planner rebuild its caches.
             let fresh = uncached.plan(&state.clone(), &view, 5);
             prop_assert_eq!(planner.plan(state, &view, 5), fresh, "a cache of the planner is outdated");
+        }
+    }
+
+    #[test]
+    fn invariants_hold_with_extreme_jobs(steps in prop::collection::vec(extreme_step(), 1..30)) {
+        let mut world = capable_world();
+        for step in steps {
+            run_step(&mut world, step);
+            explain_and_assign(&world);
         }
     }
 

@@ -111,6 +111,7 @@ pub async fn attacks(fixture: &Fixture) -> Vec<Attack> {
         if row.endpoint.starts_with("Controller/") || row.endpoint == "Streams/Open" {
             attacks.push(forwarded(fixture, row));
         }
+        attacks.extend(unparsed(fixture, row));
         if row.endpoint.starts_with("Peer/") {
             attacks.extend(misaddressed(fixture, row));
         }
@@ -164,6 +165,29 @@ fn route(fixture: &Fixture, row: &Row, caller: &Caller) -> Attack {
 fn call(fixture: &Fixture, row: &Row, caller: &Caller) -> Attack {
     let call = build_call(fixture, row).with_token(caller.token.as_deref());
     refused(fixture, format!("{} by {}", row.endpoint, caller.name), call, is_denial)
+}
+
+/// Malformed bodies from callers who lack the role. They are denied, and not reported as malformed, because they are not parsed.
+fn unparsed(fixture: &Fixture, row: &Row) -> Vec<Attack> {
+    // A viewer may make these calls for some jobs, which the request names.
+    let depends_on_request =
+        ["Controller/ListBlobs", "Blobs/CallBlobs", "Streams/Open", "JobSecrets/Fetch"];
+    let denies_viewers = !row.required.allows(Identity::User(Role::Viewer))
+        && !depends_on_request.contains(&row.endpoint.as_str());
+    let callers = ["nobody"].into_iter().chain(denies_viewers.then_some("a viewer"));
+    let attack = |caller: &Caller| match row.is_route() {
+        true => route(
+            fixture,
+            &Row { body: String::from("{["), endpoint: row.endpoint.clone(), ..*row },
+            caller,
+        ),
+        false => {
+            let call = Call { message: vec![0xff; 100], ..build_call(fixture, row) };
+            let name = format!("malformed {} by {}", row.endpoint, caller.name);
+            refused(fixture, name, call.with_token(caller.token.as_deref()), is_denial)
+        }
+    };
+    callers.map(|name| attack(fixture.caller(name))).collect()
 }
 
 /// Only controllers may mark a call as forwarded, and so already authorized.

@@ -132,8 +132,19 @@ impl Query {
     }
 }
 
+/// Maximum number of array indices in the ranges with a step, such as `12_[0-99:2]`, of one command.
+const MAX_STEPPED: u64 = 500_000;
+
 /// Parses lists of job ids.
 pub fn parse_ids(lists: &[String]) -> Result<Vec<JobRef>, Failure> {
+    let sets = lists
+        .iter()
+        .flat_map(|list| list.split(|c: char| "_[]%.".contains(c) || c.is_whitespace()));
+    if sets.map(crate::model::IndexSet::count_stepped).sum::<u64>() > MAX_STEPPED {
+        return Err(Failure::failed(format!(
+            "the job ids have more than {MAX_STEPPED} indices in ranges with a step; use several commands"
+        )));
+    }
     let invalid = |error: crate::model::ParseIdError| format!("Invalid job id: {}", error.text);
     let lists = lists.iter().map(|list| JobRef::parse_list(list).map_err(invalid));
     Ok(lists.collect::<Result<Vec<_>, _>>().map_err(Failure::failed)?.concat())

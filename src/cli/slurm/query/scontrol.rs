@@ -141,10 +141,7 @@ fn expand(list: &str) -> Result<Vec<String>, Failure> {
 /// file.
 fn compress(list: &str, sorted: bool) -> Result<String, Failure> {
     let mut names = match list.starts_with('/') {
-        true => {
-            let unreadable = |error| Failure::failed(format!("cannot read {list}: {error}"));
-            expand(&std::fs::read_to_string(list).map_err(unreadable)?)?
-        }
+        true => expand(&crate::cli::slurm::context::read_file(list).map_err(Failure::failed)?)?,
         false => expand(list)?,
     };
     if sorted {

@@ -203,8 +203,7 @@ fn find_nodes(
     let Some(text) = options.text(option) else { return Ok(Vec::new()) };
     let failed = |message: String| Failure::failed(format!("{}: {message}", options.place(option)));
     let list = match option == Opt::NodeFile || text.contains('/') {
-        true => std::fs::read_to_string(text)
-            .map_err(|error| failed(format!("cannot read `{text}`: {error}")))?,
+        true => crate::cli::slurm::context::read_file(text).map_err(failed)?,
         false => text.to_owned(),
     };
     let nodes: Vec<Node> = nodes.iter().map(Node::from).collect();
