@@ -9,7 +9,6 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use tracing::error;
 
 use crate::api::{ApiError, ErrorKind};
@@ -17,8 +16,8 @@ use crate::controller::{
     admission::Admission,
     failover::{Fences, Renewals},
 };
-use crate::model::{FenceReply, Recipient, RunLease, Timestamp};
-use crate::raft::Raft;
+use crate::model::{FenceReply, Recipient, RunLease};
+use crate::raft::{Raft, Steady};
 use crate::rpc::{
     admit::{AdmitWorker as _, Credentials},
     auth,
@@ -33,7 +32,8 @@ struct Inner {
     admission: Admission,
     /// The kernel's boot id, which identifies the machine that this controller runs on.
     machine: String,
-    started: Instant,
+    /// Counts suspended time, as the workers do.
+    clock: Steady,
     renewals: Mutex<Renewals>,
     /// The leases that this controller refuses to renew, as last saved to `fences.json`. The lock is held while the file is
     /// written, so that an older copy never replaces a newer one.
@@ -51,7 +51,7 @@ struct FenceFile {
 const FILE: &str = "fences.json";
 
 impl Renewer {
-    pub fn open(raft: Raft, admission: Admission) -> Renewer {
+    pub fn open(raft: Raft, admission: Admission, clock: Steady) -> Renewer {
         let path = raft.dir().join(FILE);
         let fences = read(&path, &raft.cluster_id()).unwrap_or_else(|error| {
             error!(path = %path.display(), %error, "cannot read the file of revoked worker leases, so this controller will not renew any lease; when all workers are reachable, delete the file and restart the controller");
@@ -62,15 +62,16 @@ impl Renewer {
             raft,
             admission,
             machine: machine.trim().to_owned(),
-            started: Instant::now(),
-            renewals: Mutex::new(Renewals::new(fences.clone(), Timestamp(0))),
+            renewals: Mutex::new(Renewals::new(fences.clone(), clock.now())),
+            clock,
             saved: Mutex::new(fences),
         }))
     }
 
     /// Makes this controller stop renewing the given worker leases, and returns once that decision is saved to disk.
     pub async fn fence_locally(&self, leases: Vec<RunLease>) -> Result<FenceReply, ApiError> {
-        let fence = |it: &RunLease| self.0.renewals().fence(it.worker, it.version, self.0.now());
+        let fence =
+            |it: &RunLease| self.0.renewals().fence(it.worker, it.version, self.0.clock.now());
         let ages = leases.iter().map(fence).collect();
         if !leases.is_empty() {
             let inner = self.0.clone();
@@ -105,7 +106,7 @@ impl RunLeaseHandler for Renewer {
             return Err(ApiError::new(ErrorKind::Denied, message));
         }
         self.check_recipient(&to)?;
-        match self.0.renewals().renew(lease.worker, lease.version, self.0.now()) {
+        match self.0.renewals().renew(lease.worker, lease.version, self.0.clock.now()) {
             true => Ok(()),
             false => Err(ApiError::new(
                 ErrorKind::Conflict,
@@ -129,11 +130,6 @@ impl RunLeaseHandler for Renewer {
 }
 
 impl Inner {
-    /// Returns the time since this controller started, on a monotonic clock.
-    fn now(&self) -> Timestamp {
-        Timestamp(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
-    }
-
     fn renewals(&self) -> MutexGuard<'_, Renewals> {
         self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -140,7 +140,7 @@ impl ControllerServices {
             .mount(stream::server::routes(relay.clone()))
             .merge(raft.peer_service());
         let services = blob_admission::mount(services, admission.clone(), storage);
-        let renewer = Renewer::open(raft.clone(), admission.clone());
+        let renewer = Renewer::open(raft.clone(), admission.clone(), clock.steady());
         let services = failover::mount(services, Arc::new(renewer.clone()));
         if let Some(dialer) = dialer {
             let fencer = Fencer { raft: raft.clone(), dialer, renewer };

@@ -84,6 +84,11 @@ impl Clock {
         self.set_forward(self.steady.offset_to(seen));
     }
 
+    /// Reads `CLOCK_BOOTTIME`.
+    pub(super) fn boot(&self) -> Timestamp {
+        Timestamp((self.steady.boot)().0)
+    }
+
     /// Returns the local wall clock time, which is reported to peers.
     pub(super) fn wall(&self) -> Timestamp {
         (self.wall)()

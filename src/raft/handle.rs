@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
@@ -24,7 +24,8 @@ use crate::blocking::BlockingExecutor;
 use crate::model::lineage::{Relation, relation};
 use crate::raft::{
     Config, Fatal, Fence, Leadership, MemberError, NodeId, NotLeader, OpenError, ProposeError,
-    Status, Written, eviction::Eviction, network::MAX_MESSAGE, replica::Replica, upgrade,
+    Status, Written, eviction::Eviction, network::MAX_MESSAGE, quorum_age::Reading,
+    replica::Replica, upgrade,
 };
 use crate::rpc::proto::{ProbeRequest, peer_server::PeerServer};
 use crate::state::{Command, Outcome, State};
@@ -188,7 +189,8 @@ impl Raft {
         }
     }
 
-    /// Returns the time since a quorum last acknowledged this leader. `None` on a follower or before the first acknowledgement.
+    /// Returns the time since a quorum last acknowledged this leader, including suspended time. `None` on a follower or before the
+    /// first acknowledgement.
     pub fn quorum_age(&self) -> Option<Duration> {
         if !self.inner.peers.leadership.borrow().is_me {
             return None;
@@ -199,7 +201,9 @@ impl Raft {
         if metrics.membership_config.membership().voter_ids().all(|id| id == self.inner.id) {
             return Some(Duration::ZERO);
         }
-        metrics.last_quorum_acked.map(|at| at.into_inner().elapsed())
+        let acknowledged = metrics.last_quorum_acked?.into_inner();
+        let mut age = self.inner.quorum_age.lock().unwrap_or_else(PoisonError::into_inner);
+        Some(age.of(acknowledged, Reading::of(&self.inner.config.clock)))
     }
 
     /// Whether this leader has been without a quorum for so long that another leader may exist.

@@ -21,6 +21,7 @@ mod panic_log;
 mod peer_monitor;
 mod peers;
 mod proposer;
+mod quorum_age;
 mod removal_notifier;
 mod replica;
 mod state_machine;

@@ -35,6 +35,7 @@ use crate::raft::{
     peer_monitor,
     peers::Peers,
     proposer::Proposer,
+    quorum_age::{QuorumAge, Reading},
     removal_notifier,
     state_machine::{Core, Shared, StateMachine},
     status::{hex_hash, matched, voters},
@@ -54,6 +55,7 @@ pub struct Replica {
     pub bootstrap_blocker: watch::Receiver<Option<String>>,
     pub proposer: Proposer,
     pub peers: Peers,
+    pub(super) quorum_age: Mutex<QuorumAge>,
     pub members: Arc<Members>,
     pub backups: Backups,
     pub alarm: Alarm,
@@ -288,6 +290,7 @@ async fn start(
         }
     }
     let core_config = Arc::new(core_config(&config)?);
+    let quorum_age = Mutex::new(QuorumAge::new(Reading::of(&config.clock)));
     let started = Core::new(id, core_config, network.clone(), log.clone(), state_machine.clone());
     let core = match started.await {
         Ok(core) => core,
@@ -354,6 +357,7 @@ async fn start(
         bootstrap_blocker,
         proposer,
         peers,
+        quorum_age,
         members,
         alarm,
         leaving: CancellationToken::new(),

@@ -223,6 +223,32 @@ async fn reads_and_writes_fail_without_a_quorum() {
     .await;
 }
 
+/// A leader lease on a clock that stands still outlives the next election (tikv/tikv#964, etcd-io/etcd#6005).
+#[tokio::test]
+async fn a_suspend_counts_towards_the_age_of_the_quorum() {
+    use std::sync::atomic::{AtomicU64, Ordering};
+    static SUSPENDED_MS: AtomicU64 = AtomicU64::new(0);
+    let mut cluster = Cluster::new(3);
+    cluster.tune = |config| {
+        let (real, started) = (Clock::start(), Instant::now());
+        let boot = move || {
+            Millis(started.elapsed().as_millis() as u64 + SUSPENDED_MS.load(Ordering::Relaxed))
+        };
+        config.clock = Clock::of(Arc::new(move || real.wall()), Arc::new(boot));
+    };
+    for id in 1..=3 {
+        cluster.start(id).await;
+    }
+    cluster.submit(1).await;
+    let leader = cluster.leader().await;
+    for id in (1..=3).filter(|id| *id != leader) {
+        cluster.stop(id).await;
+    }
+    SUSPENDED_MS.store(3_600_000, Ordering::Relaxed);
+    let age = cluster.raft(leader).quorum_age();
+    assert!(age.is_none_or(|age| age > Duration::from_secs(3599)), "{age:?}");
+}
+
 #[tokio::test]
 async fn full_restart_skips_the_election_timeout() {
     let mut cluster = Cluster::started(3).await;
