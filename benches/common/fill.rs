@@ -147,6 +147,7 @@ impl Store<'_> {
                     slices: vec![slice],
                     prefetch: false,
                     revision: 0,
+                    pinned: [].into(),
                 }),
                 Command::StartPart { attempt, worker, epoch: EPOCH },
                 Command::EndPart { attempt, worker, epoch: EPOCH, ending },

@@ -24,8 +24,7 @@ use crate::state::Command;
 /// - which controllers have stopped renewing a worker's run lease (its time-limited permission to run jobs).
 #[derive(Clone, Debug, Default)]
 pub struct Observations {
-    /// The boot id of each voter's machine, or `None` if the voter has not answered this leader.
-    voters: BTreeMap<u64, Option<String>>,
+    voters: BTreeMap<u64, Voter>,
     /// Rarely changed, and therefore shared between copies.
     workers: Arc<BTreeMap<WorkerId, RenewalReport>>,
     /// Which controllers have confirmed that they no longer renew a worker's run lease (permission to run jobs).
@@ -33,6 +32,17 @@ pub struct Observations {
     /// The key is (worker, controller ID). The value is the lease version that the controller stopped renewing, and the latest time
     /// at which it may have renewed the lease.
     fences: BTreeMap<(WorkerId, u64), (u64, Timestamp)>,
+}
+
+/// What the leader knows about one voter.
+#[derive(Clone, Debug, Default)]
+struct Voter {
+    /// The boot id of the voter's machine, or `None` if the voter has not answered this leader.
+    machine: Option<String>,
+    /// The time of the first failed request since the voter's last answer.
+    failing_since: Option<Timestamp>,
+    /// Whether the voter is left out of the renewers until it answers again.
+    is_down: bool,
 }
 
 /// One controller's record of when it last renewed each worker's run lease (permission to run attempts), and of which leases it
@@ -59,15 +69,33 @@ pub struct Fences {
 
 /// Maximum number of workers for which a controller tracks lease renewals and refusals individually.
 const MAX_WORKERS: usize = 10_000;
+/// Time for which a voter's requests must fail before it counts as down. Every change of the renewers writes to the log and to
+/// each worker's disk, so one slow answer should not cause it.
+const DOWN_AFTER: Millis = Millis::from_secs(3);
 
 impl Observations {
     pub fn set_voters(&mut self, voters: &BTreeSet<u64>) {
-        self.voters = voters.iter().map(|id| (*id, self.voters.remove(id).flatten())).collect();
+        self.voters =
+            voters.iter().map(|id| (*id, self.voters.remove(id).unwrap_or_default())).collect();
     }
 
     /// Records the boot id of the machine on which `voter` runs.
     pub fn record_machine(&mut self, voter: u64, machine: String) {
-        self.voters.entry(voter).and_modify(|known| *known = Some(machine));
+        let answered = Voter { machine: Some(machine), ..Voter::default() };
+        self.voters.entry(voter).and_modify(|known| *known = answered);
+    }
+
+    /// Records that `voter` did not answer a request. If it has never answered this leader, it counts as down at once, so that
+    /// frequent changes of leader cannot keep it among the renewers.
+    pub fn record_failure(&mut self, voter: u64, now: Timestamp) {
+        let Some(voter) = self.voters.get_mut(&voter) else { return };
+        let since = *voter.failing_since.get_or_insert(now);
+        voter.is_down = voter.machine.is_none() || now.since(since) >= DOWN_AFTER;
+    }
+
+    /// Whether `controller` is known to be no voter any more.
+    pub(crate) fn is_removed(&self, controller: u64) -> bool {
+        !self.voters.is_empty() && !self.voters.contains_key(&controller)
     }
 
     pub fn record_report(&mut self, worker: WorkerId, report: Option<RenewalReport>) {
@@ -126,17 +154,17 @@ impl Observations {
     /// Normally these are the voters on other machines. Before the worker's tasks can restart elsewhere, every chosen voter must
     /// confirm that it has stopped renewing, and a voter that died with the worker's machine could not. If at least half of the
     /// voters run on that machine, all voters are chosen, because the cluster cannot survive its loss anyway.
+    ///
+    /// A voter that is down could not confirm either, so it is left out until it answers.
     fn renewers_for(&self, machine: &str, current: &Renewers) -> BTreeSet<u64> {
-        let is_remote = |(id, known): &(&u64, &Option<String>)| match known {
-            Some(known) => known != machine,
+        let local = self.voters.values().filter(|it| it.machine.as_deref() == Some(machine));
+        let needs_all = 2 * local.count() >= self.voters.len();
+        let renews = |(id, voter): &(&u64, &Voter)| match &voter.machine {
+            _ if voter.is_down => false,
+            Some(known) => needs_all || known != machine,
             None => current.version == 0 || current.controllers.contains(id),
         };
-        let remote: BTreeSet<u64> = self.voters.iter().filter(is_remote).map(|it| *it.0).collect();
-        let local = self.voters.values().filter(|it| it.as_deref() == Some(machine)).count();
-        match 2 * local < self.voters.len() {
-            true => remote,
-            false => self.voters.keys().copied().collect(),
-        }
+        self.voters.iter().filter(renews).map(|(id, _)| *id).collect()
     }
 }
 
@@ -224,6 +252,23 @@ mod tests {
         assert_eq!(renewers("?bc", &[2, 3]), [2, 3]);
         assert_eq!(renewers("?bc", &[1, 2, 3]), [1, 2, 3]);
         assert_eq!(renewers("?bc", &[]), [1, 2, 3]);
+    }
+
+    #[test]
+    fn a_voter_does_not_renew_while_it_is_down() {
+        let current = Renewers { version: 1, controllers: [1, 2, 3].into(), ..Renewers::default() };
+        let renewers = |seen: &Observations| Vec::from_iter(seen.renewers_for("a", &current));
+        let mut seen = Observations::default();
+        seen.set_voters(&[1, 2, 3].into());
+        seen.record_machine(1, "b".into());
+        seen.record_machine(2, "c".into());
+        [2, 3].into_iter().for_each(|voter| seen.record_failure(voter, Timestamp(0)));
+        assert_eq!(renewers(&seen), [1, 2], "3 has never answered");
+        seen.record_failure(2, Timestamp(0) + DOWN_AFTER);
+        assert_eq!(renewers(&seen), [1]);
+        seen.record_machine(2, "c".into());
+        seen.record_machine(3, "d".into());
+        assert_eq!(renewers(&seen), [1, 2, 3]);
     }
 
     #[test]

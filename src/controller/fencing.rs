@@ -25,27 +25,49 @@ pub struct Fencer {
 #[derive(Clone, Copy)]
 struct Asked {
     at: Instant,
+    is_answered: bool,
     /// Whether the leader's request that this voter stop renewing a worker's lease has failed. Used to log the failure only once.
     has_failed: bool,
 }
 
 const TICK: Duration = Duration::from_millis(500);
-/// Interval at which the leader asks each voter for its machine's boot id, which changes when the voter moves or reboots.
+/// Interval at which the leader asks each voter for its machine's boot id, which changes when the voter moves or reboots. A
+/// voter that did not answer is asked again at every tick.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Fencer {
     /// Polls the voters and tells them which workers' leases to stop renewing, whenever this controller leads a cluster that uses
     /// fast failover. Runs until `stopping` is cancelled.
-    pub async fn run(self, terms: watch::Receiver<Option<Arc<Term>>>, stopping: CancellationToken) {
-        let mut asked = BTreeMap::new();
-        while stopping.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
-            let term = terms.borrow().clone().filter(|_| self.raft.read(is_in_use));
-            match term {
-                Some(term) => {
-                    _ = term.ended.run_until_cancelled(self.round(&term, &mut asked)).await
+    pub async fn run(
+        self,
+        mut terms: watch::Receiver<Option<Arc<Term>>>,
+        stopping: CancellationToken,
+    ) {
+        loop {
+            let term = terms.borrow_and_update().clone();
+            let poll = async {
+                match term {
+                    Some(term) => self.poll(&term).await,
+                    None => std::future::pending().await,
                 }
-                None => asked.clear(),
+            };
+            tokio::select! {
+                biased;
+                () = stopping.cancelled() => return,
+                changed = terms.changed() => if changed.is_err() { return },
+                () = poll => {}
             }
+        }
+    }
+
+    /// Serves one term. Never returns.
+    async fn poll(&self, term: &Term) {
+        let mut asked = BTreeMap::new();
+        loop {
+            if self.raft.read(is_in_use) {
+                self.round(term, &mut asked).await;
+            }
+            tokio::time::sleep(TICK).await;
         }
     }
 
@@ -58,14 +80,18 @@ impl Fencer {
         let requests = members.iter().filter_map(|member| {
             let workers = pending.get(&member.id).cloned().unwrap_or_default();
             let last = asked.get(&member.id).copied();
-            let is_due = last.is_none_or(|last| last.at.elapsed() >= REFRESH_INTERVAL);
+            let is_due = last.is_none_or(|it| !it.is_answered || it.at.elapsed() >= REFRESH_INTERVAL);
             (is_due || !workers.is_empty()).then_some(async move {
                 let result = self.fence(term, member.id, &member.address, &workers).await;
+                let is_answered = result.is_ok();
+                if !is_answered {
+                    term.observe(|seen| seen.record_failure(member.id, term.now()));
+                }
                 let error = result.err().filter(|_| !workers.is_empty());
                 if let Some(error) = error.as_ref().filter(|_| last.is_none_or(|it| !it.has_failed)) {
                     warn!(controller = member.id, %error, "cannot requeue an unreachable worker's jobs yet, because another controller may still be renewing the worker's lease; waiting for that controller's confirmation or the jobs' lost_after timeout");
                 }
-                (member.id, Asked { at: Instant::now(), has_failed: error.is_some() })
+                (member.id, Asked { at: Instant::now(), is_answered, has_failed: error.is_some() })
             })
         });
         let answered = join_all(requests).await;

@@ -176,10 +176,10 @@ impl Leader {
     /// Runs one reconcile round and proposes its commands. Returns whether any command was accepted.
     async fn reconcile_once(&self, term: &Term, limits: Limits) -> bool {
         let commands = {
-            let now = term.now();
-            let leases = term.leases_now();
             let started = Instant::now();
             let decide = |state: &State| {
+                // Read after the state, so that the leases include every report that was answered before that state.
+                let (now, leases) = (term.now(), term.leases_now());
                 let mut planner = self.planner.lock().unwrap_or_else(PoisonError::into_inner);
                 reconcile::reconcile(&mut planner, state, &leases, now, limits)
             };

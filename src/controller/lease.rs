@@ -1,4 +1,5 @@
-//! Worker leases and reported health. Only the current leader holds them, timed by its own clock; they are not replicated.
+//! Worker leases and reported health. Only the current leader holds them, timed by its own clock. Nothing is replicated but the
+//! [`Silence`] of workers without contact.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,9 +10,10 @@ use uuid::Uuid;
 
 use crate::controller::failover::Observations;
 use crate::model::{
-    Bytes, GpuUsage, GpuUuid, Isolation, LostAfter, Millis, Timestamp, Worker, WorkerId,
+    Bytes, GpuUsage, GpuUuid, Isolation, LostAfter, Millis, Silence, Timestamp, Worker, WorkerId,
 };
-use crate::scheduler::MeasuredVram;
+use crate::scheduler::{Countdown, MeasuredVram};
+use crate::state::{Command, State, WORKER_FAULTS_LEVEL};
 
 /// A worker's lease: how long the leader waits for a heartbeat before it considers the worker unreachable.
 ///
@@ -33,6 +35,9 @@ pub struct Leases {
     leading_since: Timestamp,
     last_quorum_ack: Timestamp,
     last_report: BTreeMap<WorkerId, Timestamp>,
+    /// The time of each worker's first report after its lease had expired.
+    returned_at: BTreeMap<WorkerId, Timestamp>,
+    inherited: Arc<BTreeMap<WorkerId, Inherited>>,
     /// Workers that disconnected and have not reported since.
     disconnected: BTreeSet<WorkerId>,
     /// Workers that are still registering. The leader must not mark them unreachable: the cluster state already shows them as
@@ -50,6 +55,18 @@ pub struct Leases {
     vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
 }
 
+/// A worker's [`Connection`](crate::model::Connection) at the start of a term.
+#[derive(Clone, Copy, Debug)]
+struct Inherited {
+    number: u64,
+    /// The start of the term, less the [`Silence`] that earlier leaders recorded.
+    silent_since: Timestamp,
+}
+
+/// The shortest time between two records of one worker's [`Silence`].
+const MIN_RECORD_INTERVAL: Millis = Millis::from_secs(1);
+/// A longer [`Silence`] is recorded less often: a change of leader loses at most 1/32 of the time that this leader has counted.
+const RECORD_PRECISION: u64 = 32;
 /// VRAM measurements are rounded down to a multiple of this many bytes, so that small changes do not trigger rescheduling.
 const VRAM_GRANULARITY: u64 = 64 << 20;
 /// The safety margin for clock drift between machines, as a divisor: a timeout is extended by 1/32 of its length. That is about 3%,
@@ -102,6 +119,8 @@ impl Leases {
             leading_since: now,
             last_quorum_ack: now,
             last_report: BTreeMap::new(),
+            returned_at: BTreeMap::new(),
+            inherited: Arc::default(),
             disconnected: BTreeSet::new(),
             joining: BTreeSet::new(),
             unhealthy: BTreeMap::new(),
@@ -110,6 +129,26 @@ impl Leases {
             isolation: Arc::default(),
             vram: Arc::default(),
         }
+    }
+
+    /// Like [`Leases::new`], but continues the countdowns that earlier leaders recorded. `state` must include all their entries,
+    /// and no worker may have registered with this leader yet.
+    pub fn take_over(lease: Lease, state: &State, now: Timestamp) -> Self {
+        let mut leases = Leases::new(lease, now);
+        // At earlier levels, a registration does not change the connection's number.
+        if state.counters.feature_level < WORKER_FAULTS_LEVEL {
+            return leases;
+        }
+        let ago = |age: Millis| Timestamp(now.0.saturating_sub(age.0));
+        let inherit = |(id, worker): (&WorkerId, &Worker)| {
+            let Silence { length, version, fenced } = &worker.connection.silence;
+            for (controller, age) in fenced {
+                leases.failover.record_fence(*id, *controller, *version, ago(*age));
+            }
+            (*id, Inherited { number: worker.connection.number, silent_since: ago(*length) })
+        };
+        let inherited = state.workers.iter().filter(|(_, it)| !it.estranged).map(inherit).collect();
+        Leases { inherited: Arc::new(inherited), ..leases }
     }
 
     pub fn lease(&self) -> Lease {
@@ -121,6 +160,9 @@ impl Leases {
     }
 
     pub fn renew(&mut self, worker: WorkerId, now: Timestamp) {
+        if self.is_expired(worker, now) {
+            self.returned_at.insert(worker, now);
+        }
         self.last_report.insert(worker, now);
         self.disconnected.remove(&worker);
     }
@@ -145,6 +187,12 @@ impl Leases {
     /// Whether `worker` is connected with a valid lease, and so receives new placements immediately.
     pub fn is_reached(&self, worker: WorkerId, now: Timestamp) -> bool {
         self.is_in_touch(worker, now) && !self.disconnected.contains(&worker)
+    }
+
+    /// Whether a worker has been reachable for more than a whole lease, under this leader or earlier ones.
+    pub(crate) fn is_stable(&self, id: WorkerId, worker: &Worker, now: Timestamp) -> bool {
+        let returned_at = self.returned_at.get(&id).copied().unwrap_or_default();
+        now.since(returned_at.max(worker.connected_since())) > self.lease.length
     }
 
     /// Records why `worker` cannot start jobs, or `None` if it is healthy.
@@ -243,9 +291,56 @@ impl Leases {
         (self.last_contact(worker) + self.lease.length).since(now)
     }
 
-    /// Returns the time of the last report from `worker`, or the start of this term if that is later.
+    /// Returns the time of the last report from `worker` to this leader. Without one, returns the start of this term, less the
+    /// [`Silence`] that earlier leaders recorded.
     pub fn last_contact(&self, worker: WorkerId) -> Timestamp {
-        self.last_report.get(&worker).copied().unwrap_or_default().max(self.leading_since)
+        match self.last_report.get(&worker) {
+            Some(last_report) => self.leading_since.max(*last_report),
+            None => self.countdown_start(worker),
+        }
+    }
+
+    /// Returns the time after which no earlier leader has answered `worker` for longer than its [`Lease::quorum_part`].
+    fn countdown_start(&self, worker: WorkerId) -> Timestamp {
+        self.inherited.get(&worker).map_or(self.leading_since, |it| it.silent_since)
+    }
+
+    /// Returns the command that saves a worker's countdown for the next leader, if it has advanced enough. Needs feature level 13.
+    ///
+    /// Only workers that this leader cannot answer without a new connection number qualify: those that are marked unreachable, and
+    /// those that have not registered with it. So no contact can follow a record without deleting it.
+    pub(crate) fn silence_command(
+        &self,
+        id: WorkerId,
+        worker: &Worker,
+        now: Timestamp,
+    ) -> Option<Command> {
+        let (connection, recorded) = (worker.connection.number, &worker.connection.silence);
+        if worker.is_connected() && self.inherited.get(&id)?.number != connection {
+            return None;
+        }
+        let (length, version) = (now.since(self.last_contact(id)), worker.renewers.version);
+        let age = |controller| {
+            Some((controller, now.since(self.failover.fenced_at(id, controller, version)?)))
+        };
+        let fenced: Vec<_> = worker.renewers.all().filter_map(age).collect();
+        let counted = length.min(now.since(self.leading_since));
+        let interval = Millis(counted.0 / RECORD_PRECISION).max(MIN_RECORD_INTERVAL);
+        let is_due = length >= recorded.length + interval || fenced.len() > recorded.fenced.len();
+        let silence = Silence { length, version, fenced };
+        is_due.then_some(Command::RecordSilence { worker: id, connection, silence })
+    }
+
+    pub(crate) fn countdown(&self, id: WorkerId, worker: &Worker) -> Countdown {
+        let version = worker.renewers.version;
+        let is_unfenced = |it: &u64| self.failover.fenced_at(id, *it, version).is_none();
+        let unfenced = || worker.renewers.all().filter(is_unfenced);
+        Countdown {
+            last_contact: self.last_contact(id),
+            last_renewal: self.last_renewal(id, worker),
+            unfenced: unfenced().collect(),
+            removed: unfenced().filter(|it| self.failover.is_removed(*it)).collect(),
+        }
     }
 
     /// Returns the time by which an unreachable worker has certainly stopped a task, or `None` if the task may run indefinitely.
@@ -276,17 +371,20 @@ impl Leases {
 
     /// Returns the time by which an unreachable worker has certainly paused its jobs. A worker pauses them when its run lease
     /// (time-limited permission to run jobs) expires. Returns `None` while any controller might still renew that lease.
-    ///
-    /// The lease is assumed to start at the latest of these times:
+    pub fn frozen_at(&self, id: WorkerId, worker: &Worker, run_lease: Millis) -> Option<Timestamp> {
+        let renewed = self.last_renewal(id, worker)?;
+        Some(renewed + run_lease + Millis(run_lease.0 / CLOCK_TOLERANCE) + LostAfter::GRACE)
+    }
+
+    /// Returns the time from which a worker's run lease counts, or `None` while a renewer is not fenced. It is the latest of:
     /// - the worker's last report to this leader;
     /// - the last renewal by any controller;
-    /// - the last moment at which the previous leader could have replied to the worker.
-    pub fn frozen_at(&self, id: WorkerId, worker: &Worker, run_lease: Millis) -> Option<Timestamp> {
+    /// - the last moment at which an earlier leader could have replied to the worker.
+    fn last_renewal(&self, id: WorkerId, worker: &Worker) -> Option<Timestamp> {
         let renewed = self.failover.last_renewal(id, &worker.renewers)?;
         let longest = Lease { length: self.lease.length.max(worker.lease) };
-        let previous_leader = self.leading_since + longest.quorum_part();
-        let contact = self.last_contact(id).max(renewed).max(previous_leader);
-        Some(contact + run_lease + Millis(run_lease.0 / CLOCK_TOLERANCE) + LostAfter::GRACE)
+        let earlier_leader = self.countdown_start(id) + longest.quorum_part();
+        Some(self.last_contact(id).max(renewed).max(earlier_leader))
     }
 }
 

@@ -9,7 +9,7 @@ use crate::model::{
     Capabilities, EndReason, JobSpec, LostAfter, Master, Millis, Part, PartStatus, Phase,
     RenewalGrant, RunLease, Timestamp, Worker, WorkerId, submit_context,
 };
-use crate::scheduler::{Planner, View, may_try_elsewhere};
+use crate::scheduler::{Destinations, Planner, View, may_try_elsewhere};
 use crate::state::{Command, State, WORKER_FAULTS_LEVEL};
 
 /// Approximate maximum number of expired uploads (logs, artifacts and so on) that the leader deletes in one round of its reconcile
@@ -42,7 +42,8 @@ pub fn reconcile(
     if !leases.may_act(now) {
         return Vec::new();
     }
-    let mut commands = Vec::new();
+    let (mut commands, mut moves) = (Vec::new(), Moves::new(state, leases, now));
+    let records_silence = state.counters.feature_level >= WORKER_FAULTS_LEVEL;
     for (id, worker) in state.workers.iter() {
         if leases.is_joining(worker.uuid) {
             continue;
@@ -52,9 +53,13 @@ pub fn reconcile(
         } else if !worker.is_connected() && leases.is_in_touch(*id, now) {
             commands.push(Command::ReconnectWorker { worker: *id, epoch: worker.epoch });
         } else if !worker.is_connected() && !worker.estranged {
-            give_up_attempts(state, leases, *id, worker, now, &mut commands);
+            give_up_attempts(&mut moves, *id, worker, &mut commands);
+            if records_silence && state.attempts_on(*id).next().is_some() {
+                commands.extend(leases.silence_command(*id, worker, now));
+            }
         } else if worker.is_connected() {
             commands.extend(leases.failover.renewers_command(*id, worker));
+            commands.extend(leases.silence_command(*id, worker, now));
         }
     }
     retire_jobs(state, limits.finished_jobs, &mut commands);
@@ -73,6 +78,10 @@ pub fn reconcile(
 /// Builds the scheduler's view of the workers. Only workers connected to this leader are eligible for placement.
 pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
     let in_touch = |id: &WorkerId| leases.is_reached(*id, now);
+    let is_awaited = |(id, worker): &(&WorkerId, &Worker)| {
+        !worker.is_connected() && state.attempts_on(**id).next().is_some()
+    };
+    let awaited = state.workers.iter().filter(is_awaited);
     View {
         now,
         in_touch: state.workers.keys().copied().filter(in_touch).collect(),
@@ -80,6 +89,7 @@ pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
         leading_since: leases.leading_since(),
         lease: leases.lease().length,
         vram: leases.vram().clone(),
+        countdowns: awaited.map(|(id, worker)| (*id, leases.countdown(*id, worker))).collect(),
     }
 }
 
@@ -114,8 +124,7 @@ pub(crate) fn unpausable_commands(
     worker: WorkerId,
     unpausable: &[AttemptId],
 ) -> Vec<Command> {
-    let run_lease = |attempt| state.live_attempt(attempt)?.part_on(worker)?.run_lease;
-    let leased = unpausable.iter().copied().filter(|attempt| run_lease(*attempt).is_some());
+    let leased = unpausable.iter().copied().filter(|it| run_lease(state, *it, worker).is_some());
     let commands = leased.map(|attempt| Command::DropRunLease { attempt, worker });
     commands.filter(|command| state.counters.feature_level >= command.level()).collect()
 }
@@ -269,49 +278,50 @@ fn lost_after(requested: Option<LostAfter>, worker: &Worker) -> LostAfter {
     requested.unwrap_or_else(|| worker.default_lost_after())
 }
 
-fn give_up_attempts(
-    state: &State,
-    leases: &Leases,
-    id: WorkerId,
-    worker: &Worker,
-    now: Timestamp,
-    commands: &mut Vec<Command>,
-) {
+fn give_up_attempts(moves: &mut Moves, id: WorkerId, worker: &Worker, commands: &mut Vec<Command>) {
+    let Moves { state, leases, now, .. } = *moves;
+    let has_passed = |end: Option<Timestamp>| end.is_some_and(|end| end < now);
     for attempt in state.attempts_on(id) {
         let Some(job) = state.jobs.get(&attempt.task.job) else { continue };
-        let lost_after = lost_after(job.spec.lost_after, worker);
-        let stopped = leases.given_up_at(id, lost_after, worker.lease);
-        let run_lease = movable_run_lease(state, leases, attempt, id, now);
-        let frozen = run_lease.and_then(|length| leases.frozen_at(id, worker, length));
-        if [stopped, frozen].into_iter().flatten().any(|end| end < now) {
+        let stopped = leases.given_up_at(id, lost_after(job.spec.lost_after, worker), worker.lease);
+        let frozen = run_lease(state, attempt, id).and_then(|it| leases.frozen_at(id, worker, it));
+        if has_passed(stopped) || has_passed(frozen) && moves.has_destination(attempt) {
             commands.push(Command::GiveUpAttempt { attempt, worker: id });
         }
     }
 }
 
-/// Checks whether another worker could now take over an attempt (run of a task) from an unreachable worker. If so, returns the
-/// attempt's run lease: how long it keeps executing without contact with a controller. Returns `None` if no worker can take over or
-/// the attempt has no run lease.
-///
-/// A worker can take over only after it has been connected for a full heartbeat timeout. After a network outage, workers reconnect
-/// within seconds of each other, and the first one back must not take the tasks of those that are about to return.
-fn movable_run_lease(
-    state: &State,
-    leases: &Leases,
-    id: AttemptId,
-    worker: WorkerId,
+fn run_lease(state: &State, attempt: AttemptId, worker: WorkerId) -> Option<Millis> {
+    state.live_attempt(attempt)?.part_on(worker)?.run_lease
+}
+
+/// Decides which attempts of unreachable workers could restart elsewhere now.
+struct Moves<'a> {
+    state: &'a State,
+    leases: &'a Leases,
     now: Timestamp,
-) -> Option<Millis> {
-    let (attempt, job) = (state.live_attempt(id)?, state.jobs.get(&id.task.job)?);
-    let part = attempt.part_on(worker)?;
-    let can_take_over = |(other, row): (&WorkerId, &Worker)| {
-        row.is_ready()
-            && leases.is_reached(*other, now)
-            && now.since(row.registered_at) > leases.lease().length
-            && attempt.part_on(*other).is_none()
-            && row.could_run(&job.spec, &part.slice)
-    };
-    part.run_lease.filter(|_| state.workers.iter().any(can_take_over))
+    /// Built on first use, because most rounds have no attempt to move.
+    destinations: Option<Destinations<'a>>,
+}
+
+impl<'a> Moves<'a> {
+    fn new(state: &'a State, leases: &'a Leases, now: Timestamp) -> Self {
+        Moves { state, leases, now, destinations: None }
+    }
+
+    /// Whether the scheduler could run the attempt's task on workers that have been connected for a whole lease. After a network
+    /// outage, workers reconnect within seconds of each other, and the first must not take the tasks of the others.
+    fn has_destination(&mut self, attempt: AttemptId) -> bool {
+        let Moves { state, leases, now, .. } = *self;
+        let destinations = self.destinations.get_or_insert_with(|| {
+            let mut view = view(state, leases, now);
+            let is_stable =
+                |id| state.workers.get(&id).is_some_and(|it| leases.is_stable(id, it, now));
+            view.in_touch.retain(|id| is_stable(*id));
+            Destinations::new(state, view)
+        });
+        destinations.can_run(attempt.task.job)
+    }
 }
 
 /// Returns the requests that the leader must send before it can restart the tasks of unreachable workers elsewhere. For each
@@ -322,8 +332,9 @@ pub fn pending_fences(
     now: Timestamp,
 ) -> BTreeMap<u64, Vec<(WorkerId, RunLease)>> {
     let mut pending: BTreeMap<u64, Vec<_>> = BTreeMap::new();
+    let mut moves = Moves::new(state, leases, now);
     for (id, worker) in state.workers.iter().filter(|(_, it)| !it.is_connected() && !it.estranged) {
-        let can_move = |attempt| movable_run_lease(state, leases, attempt, *id, now).is_some();
+        let can_move = |it| run_lease(state, it, *id).is_some() && moves.has_destination(it);
         if !state.attempts_on(*id).any(can_move) {
             continue;
         }
@@ -369,6 +380,8 @@ fn expire_blobs(state: &State, now: Timestamp, commands: &mut Vec<Command>) {
 
 deprecated_aliases! { settle_command as settlement, vacate_command as vacancy }
 
+#[cfg(test)]
+mod failover_tests;
 #[cfg(test)]
 mod late_result_tests;
 #[cfg(test)]

@@ -26,7 +26,7 @@ pub struct Term {
     pub number: u64,
     raft: Raft,
     fence: Fence,
-    /// A monotonic clock, so that a jump in wall-clock time cannot expire a worker's lease.
+    /// Counts elapsed time, also during suspend, so that a jump in wall-clock time cannot expire a worker's lease.
     clock: Steady,
     pub lease: Lease,
     leases: Mutex<Arc<Leases>>,
@@ -58,7 +58,8 @@ impl Term {
         lease: Lease,
         ended: CancellationToken,
     ) -> Self {
-        let leases = Mutex::new(Arc::new(Leases::new(lease, clock.now())));
+        let leases = raft.read(|state| Leases::take_over(lease, state, clock.now()));
+        let leases = Mutex::new(Arc::new(leases));
         let (wakeups, rounds) = (raft.read(Wakeups::new), AtomicU64::new(0));
         Term { number, raft, fence, clock, lease, leases, wakeups, rounds, ended }
     }
@@ -171,9 +172,10 @@ impl Term {
     }
 
     fn refresh_quorum(&self, leases: &mut Leases) {
+        // The clock is read first, so that a delay or a suspend between the two calls makes the acknowledgement older.
+        let now = self.clock.now();
         if let Some(age) = self.raft.quorum_age() {
             let age = Millis(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-            let now = self.clock.now();
             leases.quorum_acknowledged(Timestamp(now.0.saturating_sub(age.0)));
         }
     }

@@ -137,7 +137,13 @@ impl TestNode {
             first_rank: 0,
             ranks: 1,
         };
-        let placement = Placement { task, slices: vec![slice], prefetch: false, revision: 0 };
+        let placement = Placement {
+            task,
+            slices: vec![slice],
+            prefetch: false,
+            revision: 0,
+            pinned: [].into(),
+        };
         self.run(Command::PlaceTask(placement)).await;
         let number = self.local.replica.raft.read(|state| state.tasks.get(&task).unwrap().attempts);
         let attempt = AttemptId { task, number };

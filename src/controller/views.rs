@@ -31,6 +31,7 @@ pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> Vie
             lease: Millis(0),
             unwell: BTreeMap::new(),
             vram: Arc::default(),
+            countdowns: BTreeMap::new(),
             in_touch: state
                 .workers
                 .iter()

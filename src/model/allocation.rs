@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::model::{Bytes, Epoch, GpuUuid, MilliCpus, TaskId, WorkerId, is_default};
@@ -37,4 +39,7 @@ pub struct Placement {
     /// The job's [revision](crate::model::Job::revision) (its number of updates) when the scheduler planned this placement.
     #[serde(default, skip_serializing_if = "is_default")]
     pub revision: u32,
+    /// The workers in `slices` without which the cluster could not run the task. The attempt gets no run lease on them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pinned: BTreeSet<WorkerId>,
 }

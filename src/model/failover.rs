@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::model::{Millis, is_default};
+use crate::model::{Millis, Timestamp, is_default};
 
 /// The default failover timeout: the time within which a dead machine's tasks are rescheduled on other workers.
 pub const DEFAULT_FAILOVER: Millis = Millis::from_secs(180);
@@ -29,6 +29,30 @@ pub struct Renewers {
     /// are remembered until the worker confirms that it has the new list, because until then it may still ask them for renewals.
     #[serde(default, skip_serializing_if = "is_default")]
     pub former: BTreeSet<u64>,
+}
+
+/// The replicated record of a worker's latest connection to a leader. Empty below feature level 13.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Connection {
+    /// Increases whenever the worker registers or is marked reachable again. A leader answers a worker only after one of these.
+    pub number: u64,
+    /// The time since which the worker has not been marked unreachable.
+    pub since: Timestamp,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub silence: Silence,
+}
+
+/// How far the countdown for a worker without contact had advanced when a leader last recorded it. The next leader continues from
+/// there. The values are durations, because cluster time can jump forward.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Silence {
+    /// A lower bound on the time since the worker's last report. It counts from the start of the first term without a report if
+    /// the previous leader recorded nothing.
+    pub length: Millis,
+    /// The version of the run lease that the controllers in `fenced` refuse to renew.
+    pub version: u64,
+    /// For each fenced controller, a lower bound on the time since it last renewed the run lease.
+    pub fenced: Vec<(u64, Millis)>,
 }
 
 /// Tells a worker which controllers, leader or not, may renew its run lease: its time-limited permission to keep executing

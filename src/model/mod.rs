@@ -73,8 +73,8 @@ pub use self::condition::{Blocker, Blockers, Condition, Constraints, DependencyK
 pub(crate) use self::encoding::is_default;
 pub use self::explanation::{Explanation, WaitReason};
 pub use self::failover::{
-    DEFAULT_FAILOVER, FenceReply, MAX_FAILOVER, MIN_FAILOVER, Recipient, RenewalGrant,
-    RenewalReport, Renewers, RunLease, run_lease,
+    Connection, DEFAULT_FAILOVER, FenceReply, MAX_FAILOVER, MIN_FAILOVER, Recipient, RenewalGrant,
+    RenewalReport, Renewers, RunLease, Silence, run_lease,
 };
 pub use self::files::Files;
 pub use self::gpu::{ComputeCapability, Gpu, GpuHealth, GpuUsage, VramGuard};

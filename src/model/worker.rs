@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::{
-    Backend, Bytes, Capabilities, Epoch, Gpu, GpuUuid, JobSpec, LostAfter, MilliCpus, Millis,
-    Renewers, Slice, Timestamp, WorkerName, is_default, topology::Topology,
+    Backend, Bytes, Capabilities, Connection, Epoch, Gpu, GpuUuid, JobSpec, LostAfter, MilliCpus,
+    Millis, Renewers, Slice, Timestamp, WorkerName, is_default, topology::Topology,
 };
 
 /// A registered worker in the replicated state.
@@ -52,6 +52,8 @@ pub struct Worker {
     /// the cluster uses fast failover.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renewers: Renewers,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub connection: Connection,
 }
 
 /// The resource isolation that a worker reports for its jobs.
@@ -103,6 +105,12 @@ impl Worker {
         self.link == Link::Connected
     }
 
+    /// Returns the time since which a connected worker has not been marked unreachable. Below feature level 13, it is the time of
+    /// the last registration, which every change of leader repeats.
+    pub(crate) fn connected_since(&self) -> Timestamp {
+        if self.connection.number == 0 { self.registered_at } else { self.connection.since }
+    }
+
     pub fn gpu(&self, uuid: &GpuUuid) -> Option<&Gpu> {
         self.gpus.iter().find(|gpu| gpu.uuid == *uuid)
     }
@@ -110,8 +118,8 @@ impl Worker {
     /// Estimates whether this worker, if idle, could take over a task from a failed worker. It can if it has the labels that the
     /// job requires, and at least the CPUs, memory and GPUs that the task holds on the failed worker (`slice`).
     ///
-    /// The estimate affects only how soon a failover happens, so it need not be exact. But all replicas must compute the same
-    /// result, so changing this function requires a new feature level (state machine version).
+    /// Only feature levels 10 to 12 use this estimate, and their logs must replay unchanged. Later levels use the scheduler's
+    /// answer in [`Placement::pinned`](crate::model::Placement::pinned).
     pub fn could_run(&self, spec: &JobSpec, slice: &Slice) -> bool {
         let has_label = |(key, value): (&String, &String)| match self.labels.get(key) {
             Some(own) => own == value,

@@ -10,6 +10,7 @@ use super::{
     capacity::{Allocation, Deadline, Resources},
     class::ClassId,
     fair_share::RecentUsage,
+    feasibility::Pinned,
     fleet::{Fleet, Slot},
     hosts::{ClassCache, Hosts},
     ledger::{Amounts, Ledger, gpu_quotas},
@@ -20,7 +21,7 @@ use super::{
     time_window::TimeWindow,
 };
 use crate::{
-    model::{AttemptId, Job, JobId, Placement, QueueOrder, Timestamp, WorkerId},
+    model::{AttemptId, Job, JobId, Placement, QueueOrder, Slice, TaskId, Timestamp, WorkerId},
     state::State,
 };
 
@@ -47,6 +48,7 @@ pub(super) struct Context<'a> {
     pub planned: BTreeMap<Slot, Vec<(Deadline, Resources)>>,
     /// The indices of the tasks that this round has placed, by job.
     pub placed: BTreeMap<JobId, BTreeSet<u32>>,
+    pub pinned: Pinned,
 }
 
 /// A waiting job that the round is trying to place.
@@ -167,9 +169,20 @@ impl<'a> Context<'a> {
         self.state.active_of(id) as usize + self.placed.get(&id).map_or(0, BTreeSet::len)
     }
 
-    pub fn push(&mut self, placement: Placement) {
-        self.placed.entry(placement.task.job).or_default().insert(placement.task.index);
-        self.plan.placements.push(placement);
+    /// Adds a placement to the plan.
+    pub fn push(
+        &mut self,
+        candidate: &Candidate,
+        task: TaskId,
+        slices: Vec<Slice>,
+        prefetch: bool,
+    ) {
+        let Candidate { id, job, subqueue, .. } = *candidate;
+        let class = self.classes.class(subqueue.class);
+        let pinned = self.pinned.of(self.state, (id, job), class, &slices);
+        self.placed.entry(id).or_default().insert(task.index);
+        let revision = job.revision;
+        self.plan.placements.push(Placement { task, slices, prefetch, revision, pinned });
     }
 
     pub fn is_budget_spent(&self) -> bool {

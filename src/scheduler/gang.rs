@@ -6,11 +6,11 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use crate::{
-    model::{Bytes, GpuSet, MilliCpus, Worker},
+    model::{Bytes, GpuSet, MilliCpus, Worker, WorkerId},
     scheduler::{
         capacity::{Capacity, Resources},
         class::{JobClass, NETWORK, NodeRequest, RACK},
-        fleet::{Fleet, Slot},
+        fleet::Slot,
     },
     state::State,
 };
@@ -30,20 +30,20 @@ pub(super) fn network(worker: &Worker) -> Option<&str> {
 /// single rack that has enough candidates, so that larger racks stay free.
 pub(super) fn select_gang(
     state: &State,
-    fleet: &Fleet,
+    worker_of: &dyn Fn(Slot) -> WorkerId,
     found: Parts,
     class: &JobClass,
 ) -> Option<Parts> {
     let nodes = class.nodes();
     let mut networks: BTreeMap<&str, Parts> = BTreeMap::new();
     for (slot, resources) in found {
-        if let Some(network) = state.workers.get(&fleet.capacity(slot).id).and_then(network) {
+        if let Some(network) = state.workers.get(&worker_of(slot)).and_then(network) {
             networks.entry(network).or_default().push((slot, resources));
         }
     }
     let mut found =
         networks.into_values().filter(|it| it.len() >= nodes).find_map(|mut found| {
-            class.required_first(state, &mut found, |(slot, _)| fleet.capacity(*slot).id)?;
+            class.required_first(state, &mut found, |(slot, _)| worker_of(*slot))?;
             Some(found)
         })?;
     if !class.requirements.required.is_empty() {
@@ -51,7 +51,7 @@ pub(super) fn select_gang(
         return Some(found);
     }
     let rack = |slot: Slot| {
-        let labels = &state.workers.get(&fleet.capacity(slot).id)?.labels;
+        let labels = &state.workers.get(&worker_of(slot))?.labels;
         labels.get(RACK).map(String::as_str)
     };
     let mut racks: BTreeMap<Option<&str>, usize> = BTreeMap::new();

@@ -11,10 +11,11 @@ use crate::{
     model::{GpuSet, Job, JobId, Layout},
     scheduler::{
         avoidance::avoided,
-        capacity::{Capacity, Resources, eligible_gpus},
+        capacity::{Capacity, eligible_gpus},
         class::{ClassId, JobClass},
+        feasibility::fits_idle,
         fleet::{Change, Cursor, Fleet, Slot},
-        gang::{Parts, select_gang, spread_gpus},
+        gang::{Parts, spread_gpus},
         placement::{Score, Scorer},
     },
     state::State,
@@ -184,12 +185,8 @@ impl Hosts {
         {
             return feasible;
         }
-        let resources = Resources::without_gpus(&self.class.request);
-        let parts: Parts = self.feasible(fleet).map(|slot| (slot, resources)).collect();
-        let feasible = match self.class.nodes() {
-            1 => !parts.is_empty() || self.spread(state, fleet, &|it| Some(it.idle())).is_some(),
-            _ => select_gang(state, fleet, parts, &self.class).is_some(),
-        };
+        let host = |slot| self.eligible(slot).map(|gpus| (fleet.capacity(slot).clone(), gpus));
+        let feasible = fits_idle(state, &self.class, (0..fleet.len()).filter_map(host));
         self.feasible = Some((fleet.config_version, feasible));
         feasible
     }

@@ -13,6 +13,7 @@ mod class;
 mod context;
 mod explain;
 mod fair_share;
+mod feasibility;
 mod fleet;
 mod fragmentation;
 mod gang;
@@ -36,7 +37,8 @@ mod traversal;
 pub(crate) use self::avoidance::may_try_elsewhere;
 pub use self::explain::{beyond_quota, explain, infeasible};
 pub use self::fair_share::standings;
-pub use self::plan::{MeasuredVram, Plan, Reserved, View};
+pub(crate) use self::feasibility::Destinations;
+pub use self::plan::{Countdown, MeasuredVram, Plan, Reserved, View};
 pub use self::planner::Planner;
 pub use self::reason::Reasons;
 

@@ -24,6 +24,21 @@ pub struct View {
     /// Measured VRAM usage of each GPU. On a GPU without a measurement, jobs are assumed to use exactly the VRAM that they
     /// requested.
     pub vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
+    /// The countdown of each unreachable worker that has attempts. Only `drigs explain` uses it.
+    pub countdowns: BTreeMap<WorkerId, Countdown>,
+}
+
+/// What the leader waits for before it gives up the attempts of an unreachable worker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Countdown {
+    /// The time from which `lost_after` counts.
+    pub last_contact: Timestamp,
+    /// The time from which the run lease counts, once all renewers are fenced.
+    pub last_renewal: Option<Timestamp>,
+    /// The renewers that are not fenced yet.
+    pub unfenced: BTreeSet<u64>,
+    /// The unfenced renewers that have left the cluster, and so can no longer be fenced.
+    pub removed: BTreeSet<u64>,
 }
 
 /// VRAM in use on one GPU.

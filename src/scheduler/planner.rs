@@ -8,6 +8,7 @@ use crate::{
         Plan, View,
         context::Context,
         fair_share::RecentUsage,
+        feasibility::Pinned,
         fleet::{Change, Fleet},
         fragmentation::Forecast,
         hosts::ClassCache,
@@ -107,6 +108,7 @@ impl Planner {
             stopping: state.stopping().collect(),
             planned: BTreeMap::new(),
             placed: BTreeMap::new(),
+            pinned: Pinned::default(),
         })
     }
 

@@ -12,7 +12,7 @@ use super::{
     subqueue::max_running,
 };
 use crate::{
-    model::{Attempt, AttemptId, Job, JobId, Millis, Placement, TaskId, WorkerId},
+    model::{Attempt, AttemptId, Job, JobId, Millis, TaskId, WorkerId},
     state::{MAX_PREFETCHED, State},
 };
 
@@ -66,7 +66,7 @@ pub(super) fn prefetch(
             let Some(task) = waiting.next().filter(|_| !cx.is_budget_spent()) else { return };
             // The resources that the task will hold once it starts.
             let slices = vec![Resources::without_gpus(request).slice(worker, row)];
-            cx.push(Placement { task, slices, prefetch: true, revision: job.revision });
+            cx.push(candidate, task, slices, true);
         }
     }
 }

@@ -20,7 +20,7 @@ use super::{
     traversal::{Progress, Traversal, Waits},
 };
 use crate::model::{
-    Backend, JobId, JobSpec, Layout, Millis, Placement, Slice, TaskId, TaskStatus, WaitReason,
+    Backend, JobId, JobSpec, Layout, Millis, Slice, TaskId, TaskStatus, WaitReason,
 };
 
 struct Round<'a> {
@@ -247,7 +247,7 @@ impl<'a> Round<'a> {
             });
         }
         assign_ranks(&mut slices, &job.spec);
-        cx.push(Placement { task, slices, prefetch: false, revision: job.revision });
+        cx.push(candidate, task, slices, false);
         Ok(())
     }
 
@@ -310,7 +310,7 @@ impl<'a> Round<'a> {
                 parts.filter(|it| it.iter().all(|(slot, resources)| is_allowed(*slot, resources)))
             }
             (1, _) => (!found.is_empty()).then_some(found),
-            _ => select_gang(state, fleet, found, &class),
+            _ => select_gang(state, &|slot| fleet.capacity(slot).id, found, &class),
         };
         // Other workers cannot replace a required one.
         let fitting =

@@ -102,6 +102,7 @@ impl Fixture {
             leading_since: crate::state::testing::NOON,
             lease: Millis::from_secs(20),
             vram: self.vram.clone().into(),
+            ..View::default()
         }
     }
 

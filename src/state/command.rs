@@ -8,8 +8,8 @@ use uuid::Uuid;
 use crate::model::{
     AttemptId, Backend, BlobChange, Bytes, Capabilities, Ending, Epoch, Gpu, IdempotencyKey, JobId,
     JobSpec, JobUpdate, Launcher, MilliCpus, Millis, NotifyChange, Placement, Queue, QueueName,
-    RetryCause, RuleChange, SecretChange, Setting, StateSet, TaskId, Timestamp, TokenChange,
-    UserName, WorkerId, WorkerName, topology::Topology,
+    RetryCause, RuleChange, SecretChange, Setting, Silence, StateSet, TaskId, Timestamp,
+    TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -123,6 +123,13 @@ pub enum Command {
     DropRunLease {
         attempt: AttemptId,
         worker: WorkerId,
+    },
+    /// Saves a leader's countdown for a worker without contact, so that the next leader continues it. Rejected if the worker has
+    /// connected since: `connection` is the [number](crate::model::Connection::number) that the leader saw.
+    RecordSilence {
+        worker: WorkerId,
+        connection: u64,
+        silence: Silence,
     },
     /// Marks an attempt as lost because its worker is unreachable. A worker that cannot reach the controllers stops or pauses its
     /// attempts after a timeout (`lost_after` or its run lease). This command is proposed only after that timeout has passed.
@@ -273,7 +280,9 @@ impl Command {
             Command::ChangeRules(RuleChange::Policy(it)) if it.has_fair_share_settings() => {
                 SHARED_CLUSTER_LEVEL
             }
-            Command::DropRunLease { .. } | Command::ReinstateAttempt { .. } => WORKER_FAULTS_LEVEL,
+            Command::DropRunLease { .. }
+            | Command::ReinstateAttempt { .. }
+            | Command::RecordSilence { .. } => WORKER_FAULTS_LEVEL,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::RequeueInStates { .. }
             | Command::UpdateJob { .. }
@@ -339,6 +348,7 @@ fn spec_level(spec: &JobSpec) -> u32 {
 /// - 13: rules for failing workers.
 ///   A job avoids the workers that could not start it. Workers delete the directories of jobs whose data was deleted. An
 ///   attempt that was given up can be reinstated to receive its result.
+///   The scheduler decides which attempts get a run lease, and the countdown for a lost worker survives a change of leader.
 pub const FEATURE_LEVEL: u32 = 13;
 
 /// First feature level with scheduling policies, quotas, reservations and preemption.

@@ -108,6 +108,7 @@ pub enum Command {
     SetRenewers {},
     DropRunLease {},
     ChangeRules(Value),
+    RecordSilence {},
     ChangeBlobs(Value),
 }
 
@@ -296,6 +297,7 @@ impl Model {
             | Command::RaiseFeatureLevel {}
             | Command::SetRenewers {}
             | Command::DropRunLease {}
+            | Command::RecordSilence {}
             | Command::SetCapabilities {} => {}
             Command::ChangeRules(change) => {
                 if change["Set"].is_null() {

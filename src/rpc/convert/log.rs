@@ -3,7 +3,7 @@
 use prost::Message;
 
 use super::wire::{Malformed, Wire, invalid};
-use crate::model::{Timestamp, topology::Topology};
+use crate::model::{Millis, Silence, Timestamp, topology::Topology};
 use crate::rpc::proto;
 use crate::state::{Batch, Command, RegisterWorker, SubmitJob};
 
@@ -64,6 +64,7 @@ oneof!(Command <=> command::Kind {
     SilenceWorker { worker, epoch },
     ReconnectWorker { worker, epoch },
     SetRenewers { worker, controllers, confirmed },
+    RecordSilence { worker, connection, silence },
     GiveUpAttempt { attempt, worker },
     DropRunLease { attempt, worker },
     ReinstateAttempt { attempt, worker, epoch },
@@ -87,6 +88,8 @@ oneof!(Command <=> command::Kind {
     ChangeNotifications(change),
 });
 message!(SubmitJob <=> command::SubmitJob in "submit_job." { spec, user, key });
+message!(Silence <=> Silence { length: length_ms, version, fenced });
+message!((u64, Millis) <=> FencedController { controller, age_ms });
 message!(RegisterWorker <=> command::RegisterWorker in "register_worker." {
     uuid, name, epoch, address, version, gpus, labels, backends, ephemeral, topology, capabilities,
     cpus: milli_cpus,

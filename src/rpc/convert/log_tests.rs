@@ -43,7 +43,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 40, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 41, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -252,6 +252,11 @@ fn remote_samples(
             Command::RegisterWorker(RegisterWorker { capabilities, ..registration() }),
         ),
         ("set_capabilities", Command::SetCapabilities { worker, epoch, capabilities }),
+        ("record_silence", {
+            let fenced = vec![(1, Millis(4)), (3, Millis(6))];
+            let silence = crate::model::Silence { length: Millis(7), version: 5, fenced };
+            Command::RecordSilence { worker, connection: 2, silence }
+        }),
         ("set_renewers", Command::SetRenewers { worker, controllers: [1, 3].into(), confirmed: 5 }),
         (
             "change_rules_failover",
@@ -318,6 +323,10 @@ fn update_samples(task: TaskId) -> Vec<(&'static str, Command)> {
         (
             "place_task_of_updated_job",
             Command::PlaceTask(Placement { revision: 3, ..placement(task) }),
+        ),
+        (
+            "place_task_on_pinned_worker",
+            Command::PlaceTask(Placement { pinned: [WorkerId(2)].into(), ..placement(task) }),
         ),
         (
             "requeue_in_states",
@@ -423,6 +432,7 @@ fn name_of(command: &Command) -> &'static str {
         Command::SubmitJob(_) => "submit_job",
         Command::SubmitJobWithFiles { .. } => "submit_stored_files",
         Command::SetRenewers { .. } => "set_renewers",
+        Command::RecordSilence { .. } => "record_silence",
         Command::SetCapabilities { .. } => "set_capabilities",
         Command::ChangeBlobs(_) => "change_blobs",
         Command::ChangeSecrets(_) => "change_secrets",
@@ -676,7 +686,7 @@ fn placement(task: TaskId) -> Placement {
         ranks: 1,
     };
     let slices = vec![slice(7, 0, vec![whole]), slice(8, 1, vec![shared])];
-    Placement { task, slices, prefetch: true, revision: 0 }
+    Placement { task, slices, prefetch: true, revision: 0, pinned: [].into() }
 }
 
 fn outcome() -> Ending {

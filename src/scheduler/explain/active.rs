@@ -1,12 +1,16 @@
 //! Explains placed tasks: those that are starting, running, stopping or on an unreachable worker.
 
+use std::collections::BTreeSet;
+
 use super::format::{MAX_LISTED, expected_time, more, names, relative_time};
 use crate::{
     model::{
-        Attempt, AttemptId, Job, JobId, Link, LostAfter, PartStatus, StopReason, Task, Timestamp,
-        WorkerId, counted,
+        Attempt, AttemptId, Job, JobId, Link, LostAfter, Millis, PartStatus, StopReason, Task,
+        Timestamp, Worker, WorkerId, counted,
     },
-    scheduler::{View, capacity::Deadline, subqueue::retry_times},
+    scheduler::{
+        Countdown, View, capacity::Deadline, feasibility::Destinations, subqueue::retry_times,
+    },
     state::State,
 };
 
@@ -73,7 +77,8 @@ impl Active<'_> {
     /// If the worker is unreachable, describes the attempt on it and when the attempt will be marked lost.
     fn describe_lost(&self, id: AttemptId, attempt: &Attempt, worker: WorkerId) -> Option<String> {
         let run_lease = attempt.part_on(worker)?.run_lease;
-        let (worker, view) = (self.state.workers.get(&worker)?, self.view);
+        let (worker_id, view) = (worker, self.view);
+        let worker = self.state.workers.get(&worker_id)?;
         let Link::Silent { since } = worker.link else { return None };
         // The worker was marked unreachable one lease after its last heartbeat.
         let last_heartbeat = Timestamp(since.0.saturating_sub(view.lease.0));
@@ -85,18 +90,15 @@ impl Active<'_> {
             LostAfter::Keep => String::from(
                 "the attempt is never marked lost automatically, because lost_after is `keep`",
             ),
-            LostAfter::After(length) => 'expiry: {
+            LostAfter::After(length) => {
                 // The worker counts `lost_after` from its last contact with a leader.
-                let at = last_heartbeat.max(view.leading_since) + length + view.lease;
-                let at = expected_time(at, view.now);
-                let expiry = format!("the attempt will be marked lost {at} (lost_after {length})");
-                let Some(run_lease) = run_lease else { break 'expiry expiry };
-                let ids = worker.renewers.all().map(|id| id.to_string()).collect::<Vec<_>>();
-                format!(
-                    "{expiry}. The task fails over sooner, after {run_lease} without worker contact, if another worker can run it and \
-                     these controllers are reachable: {}",
-                    ids.join(", ")
-                )
+                let countdown = view.countdowns.get(&worker_id);
+                let contact = countdown.map(|it| it.last_contact);
+                let contact = contact.unwrap_or(last_heartbeat.max(view.leading_since));
+                let at = expected_time(contact + length + view.lease, view.now);
+                let failover = run_lease.map(|it| self.describe_failover(worker, it, countdown));
+                let failover = failover.unwrap_or_default();
+                format!("the attempt will be marked lost {at} (lost_after {length}){failover}")
             }
         };
         let action = if attempt.stop.is_some() { "stops" } else { "continues" };
@@ -104,6 +106,40 @@ impl Active<'_> {
         Some(format!(
             "{id} may still be running on {name} (unreachable for {downtime}). The attempt {action} if the worker reconnects. Otherwise {expiry}. To mark it lost now, run `drigs worker forget {name}`"
         ))
+    }
+
+    /// Describes what the failover of an attempt with a run lease waits for, in sentences that continue another one.
+    fn describe_failover(
+        &self,
+        worker: &Worker,
+        run_lease: Millis,
+        countdown: Option<&Countdown>,
+    ) -> String {
+        let list = |ids: &BTreeSet<u64>| Vec::from_iter(ids.iter().map(u64::to_string)).join(", ");
+        if let Some(Countdown { removed, .. }) = countdown.filter(|it| !it.removed.is_empty()) {
+            return format!(
+                ". The task cannot fail over sooner, because these controllers were removed and may still renew its run lease: {}",
+                list(removed)
+            );
+        }
+        let mut text = format!(
+            ". The task fails over sooner, after {run_lease} without worker contact, if another worker can run it"
+        );
+        let renewers: BTreeSet<u64> = worker.renewers.all().collect();
+        if !renewers.is_empty() {
+            text += &format!(" and these controllers are reachable: {}", list(&renewers));
+        }
+        let Some(countdown) = countdown else { return text };
+        text + &match countdown.last_renewal {
+            _ if !Destinations::new(self.state, self.view.clone()).can_run(self.id) => {
+                String::from(". No other worker can run it now")
+            }
+            Some(at) => {
+                let at = expected_time(at + run_lease + LostAfter::GRACE, self.view.now);
+                format!(". The leader has reached them, and expects to move the task {at}")
+            }
+            None => format!(". The leader still waits for: {}", list(&countdown.unfenced)),
+        }
     }
 
     /// Describes the job's tasks that were requeued after a cluster failure.

@@ -26,7 +26,7 @@ pub const MAX_PREFETCHED: usize = 256;
 
 impl State {
     pub(super) fn place_task(&mut self, placement: Placement) -> Outcome {
-        let Placement { task: id, slices, prefetch, revision } = placement;
+        let Placement { task: id, slices, prefetch, revision, pinned } = placement;
         let job = self.job(id.job)?;
         if revision != job.revision {
             return Err(Conflict::StalePlacement(id.job).into());
@@ -57,7 +57,7 @@ impl State {
             parts: slices
                 .iter()
                 .map(|slice| Part {
-                    run_lease: self.run_lease_for(&job.spec, slice, &slices),
+                    run_lease: self.run_lease_for(&job.spec, slice, &slices, &pinned),
                     slice: slice.clone(),
                     status: PartStatus::Assigned,
                 })

@@ -6,30 +6,63 @@
 use std::collections::BTreeSet;
 
 use crate::model::{
-    AttemptId, Capabilities, JobSpec, Millis, Renewers, Slice, TaskStatus, Worker, WorkerId,
-    run_lease,
+    AttemptId, Capabilities, Connection, JobSpec, Millis, Renewers, Silence, Slice, TaskStatus,
+    Worker, WorkerId, run_lease,
 };
-use crate::state::{Outcome, Rejection, State};
+use crate::state::{Outcome, Rejection, State, command::WORKER_FAULTS_LEVEL};
 
 impl State {
     /// Returns a new attempt's run lease on one worker: how long it may run there without contact with any controller before it is
     /// paused. `slice` is the attempt's allocation on that worker, and `slices` its allocations on all workers.
     ///
     /// Returns `None`, meaning never pause, if fast failover is off, the job sets its own timeout (`lost_after`), the worker's
-    /// version cannot pause jobs, or no other worker could take over.
+    /// version cannot pause jobs, or no other worker could take over. The scheduler decides the latter, and lists such workers in
+    /// `pinned`.
     pub(super) fn run_lease_for(
         &self,
         spec: &JobSpec,
         slice: &Slice,
         slices: &[Slice],
+        pinned: &BTreeSet<WorkerId>,
     ) -> Option<Millis> {
         let failover = self.settings().failover.filter(|_| spec.lost_after.is_none())?;
         let can_freeze =
             self.workers.get(&slice.worker)?.capabilities.contains(Capabilities::FREEZE);
         let is_spare = |id: &WorkerId| slices.iter().all(|used| used.worker != *id);
         let mut others = self.workers.iter().filter(|(id, _)| is_spare(id));
-        (can_freeze && others.any(|(_, other)| other.could_run(spec, slice)))
-            .then(|| run_lease(failover))
+        let can_move = match self.counters.feature_level >= WORKER_FAULTS_LEVEL {
+            true => !pinned.contains(&slice.worker),
+            false => others.any(|(_, other)| other.could_run(spec, slice)),
+        };
+        (can_freeze && can_move).then(|| run_lease(failover))
+    }
+
+    pub(super) fn record_silence(
+        &mut self,
+        id: WorkerId,
+        number: u64,
+        silence: Silence,
+    ) -> Outcome {
+        let mut worker = self.workers.get(&id).ok_or(Rejection::UnknownWorker(id))?.clone();
+        if worker.connection.number != number {
+            return Err(Rejection::WorkerNotSilent(id));
+        }
+        worker.connection.silence = silence;
+        self.put_worker(id, worker);
+        Ok(Vec::new())
+    }
+
+    /// Returns the connection record of a worker that registers or is reachable again. `before` is its previous row.
+    pub(super) fn next_connection(&self, before: Option<&Worker>) -> Connection {
+        if self.counters.feature_level < WORKER_FAULTS_LEVEL {
+            return Connection::default();
+        }
+        let since = before.filter(|it| it.is_connected()).map(Worker::connected_since);
+        Connection {
+            number: before.map_or(0, |it| it.connection.number) + 1,
+            since: since.unwrap_or(self.counters.now),
+            silence: Silence::default(),
+        }
     }
 
     pub(super) fn set_renewers(

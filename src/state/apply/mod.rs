@@ -84,6 +84,9 @@ impl State {
                 self.set_renewers(worker, controllers, confirmed)
             }
             Command::DropRunLease { attempt, worker } => self.drop_run_lease(attempt, worker),
+            Command::RecordSilence { worker, connection, silence } => {
+                self.record_silence(worker, connection, silence)
+            }
             Command::GiveUpAttempt { attempt, worker } => self.give_up_attempt(attempt, worker),
             Command::ReinstateAttempt { attempt, worker, epoch } => {
                 self.reinstate_attempt(attempt, worker, epoch)

@@ -33,6 +33,7 @@ impl State {
         let old_lease = known.as_ref().map_or(Millis(0), |(_, worker)| worker.lease);
         let renewers = known.as_ref().map(|(_, worker)| worker.renewers.clone());
         let renewers = self.reissue(renewers.unwrap_or_default());
+        let connection = self.next_connection(known.as_ref().map(|(_, worker)| worker));
         let (mode, old_epoch, was_ephemeral, was_unreconciled) = match known {
             Some((_, worker)) => (worker.mode, worker.epoch, worker.ephemeral, worker.estranged),
             None => (Mode::Active, registration.epoch, true, false),
@@ -67,6 +68,7 @@ impl State {
             lease: if is_idle { lease } else { lease.max(old_lease) },
             capabilities: registration.capabilities,
             renewers,
+            connection,
         };
         self.put_worker(id, worker);
         self.unblock_if_reconciled();
@@ -153,7 +155,8 @@ impl State {
         // Another worker may have registered the same GPUs while this one was unreachable and idle.
         self.check_gpus(Some(id), &worker.gpus)?;
         let renewers = self.reissue(worker.renewers.clone());
-        self.put_worker(id, Worker { link: Link::Connected, renewers, ..worker });
+        let connection = self.next_connection(Some(&worker));
+        self.put_worker(id, Worker { link: Link::Connected, renewers, connection, ..worker });
         Ok(vec![Event::WorkerBack(id)])
     }
 

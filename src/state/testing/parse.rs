@@ -560,7 +560,7 @@ fn place(words: &mut Words, state: &State) -> Command {
     let task: TaskId = words.parse();
     let request = state.jobs.get(&task.job).map(|job| job.spec.request.clone()).unwrap_or_default();
     let mut slices: Vec<Slice> = Vec::new();
-    let mut prefetch = false;
+    let (mut prefetch, mut pinned) = (false, BTreeSet::new());
     let mut revision = state.jobs.get(&task.job).map_or(0, |job| job.revision);
     while words.rest.peek().is_some() {
         let word = words.next();
@@ -586,6 +586,7 @@ fn place(words: &mut Words, state: &State) -> Command {
             "epoch" => slice.epoch = Epoch(words.parse()),
             "cpus" => slice.cpus = words.cpus(),
             "mem" => slice.memory = words.bytes(),
+            "pinned" => drop(pinned.insert(slice.worker)),
             "revision" => revision = words.parse(),
             "gpu" => {
                 let worker = state.workers.get(&slice.worker).expect("a known worker");
@@ -603,7 +604,7 @@ fn place(words: &mut Words, state: &State) -> Command {
             word => panic!("unknown placement option `{word}`"),
         }
     }
-    Command::PlaceTask(Placement { task, slices, prefetch, revision })
+    Command::PlaceTask(Placement { task, slices, prefetch, revision, pinned })
 }
 
 /// Parses an optional `on WORKER` and `epoch N`. Defaults to the first worker on which the attempt has not ended.

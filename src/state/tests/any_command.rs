@@ -207,7 +207,7 @@ fn placement() -> impl Strategy<Value = Command> {
     );
     (task_id(), prop::collection::vec(slice, 0..3), any::<bool>()).prop_map(
         |(task, slices, prefetch)| {
-            Command::PlaceTask(Placement { task, slices, prefetch, revision: 0 })
+            Command::PlaceTask(Placement { task, slices, prefetch, revision: 0, pinned: [].into() })
         },
     )
 }

@@ -74,7 +74,13 @@ fn place(task: TaskId, worker: WorkerId, prefetch: bool) -> Command {
         first_rank: 0,
         ranks: 1,
     };
-    Command::PlaceTask(Placement { task, slices: vec![slice], prefetch, revision: 0 })
+    Command::PlaceTask(Placement {
+        task,
+        slices: vec![slice],
+        prefetch,
+        revision: 0,
+        pinned: [].into(),
+    })
 }
 
 fn end(attempt: AttemptId, worker: WorkerId, code: i32) -> Command {

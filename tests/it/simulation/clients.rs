@@ -12,6 +12,9 @@ use drigs::state::{Command, Event, Outcome, SubmitJob, Target};
 use super::cluster::Origin;
 use super::world::{MINUTE, SECOND, SimEvent, World};
 
+/// More tasks than any array but the big ones has.
+const MAX_ARRAY_PROGRESS: u32 = 256;
+
 #[derive(Default)]
 pub struct Clients {
     requests: Vec<ClientRequest>,
@@ -248,6 +251,14 @@ impl World {
             5..8 => Some(LostAfter::After(Millis(self.rng.between(1, 90) * SECOND))),
             8 => Some(LostAfter::After(Millis(30 * MINUTE))),
             _ => Some(LostAfter::Keep),
+        }
+    }
+
+    /// Cancels a big array after a few hundred of its tasks. It would otherwise keep every worker busy until the faults stop, and
+    /// the oracle checks the whole state after each command.
+    pub fn cancel_if_endless(&mut self, TaskId { job, index }: TaskId) {
+        if index % MAX_ARRAY_PROGRESS == MAX_ARRAY_PROGRESS - 1 {
+            self.start_request(Command::CancelTasks { target: Target::Job(job), by: "ada".into() });
         }
     }
 

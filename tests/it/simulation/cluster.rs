@@ -474,7 +474,8 @@ impl World {
         lead.ready = true;
         let term = lead.term;
         let since = if trusts_nobody { Timestamp(0) } else { it.time(now) };
-        it.lead.as_mut().expect("checked above").leases = Leases::new(lease, since);
+        let leases = Leases::take_over(lease, &it.state, since);
+        it.lead.as_mut().expect("checked above").leases = leases;
         self.after(1, SimEvent::Decide(number, term, true));
     }
 
@@ -520,6 +521,7 @@ impl World {
             limits,
         );
         commands.extend(self.planted_decisions(number));
+        self.corrupt_countdowns(number, &mut commands);
         if commands.is_empty() {
             return;
         }

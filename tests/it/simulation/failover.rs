@@ -1,10 +1,12 @@
 //! Fast failover in the simulation: renewal and fencing of run leases around `controller::failover`, and the faults that test them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drigs::controller::failover::{Fences, Renewals};
 use drigs::controller::reconcile;
-use drigs::model::{AttemptId, Millis, RuleChange, RunLease, Setting, Timestamp, WorkerId};
+use drigs::model::{
+    AttemptId, Millis, RuleChange, RunLease, Setting, Silence, Timestamp, WorkerId,
+};
 use drigs::state::Command;
 
 use super::cluster::Origin;
@@ -18,6 +20,8 @@ pub struct Failover {
     pub voters: BTreeSet<u64>,
     /// The number of machines that also host the controller with their own number.
     hosts: usize,
+    /// The last record of each worker's countdown. Only a planted fault uses it.
+    recorded: BTreeMap<WorkerId, Silence>,
 }
 
 #[derive(Debug)]
@@ -32,6 +36,11 @@ pub enum FailoverEvent {
     FencingDue,
     Fence(Fence),
     Fenced(Fence, Millis),
+    /// A follower that was cut off from the other controllers reaches them again.
+    Rejoin(usize),
+    Cut(usize, Partition),
+    /// The leader hands over, and does so the given number of times more.
+    Transfer(u64),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +66,8 @@ impl World {
     pub fn with_failover(mut self) -> World {
         let timeout = Millis(self.rng.pick(&[30, 30, 60]) * SECOND);
         let (voters, hosts) = ((0..self.controllers.len() as u64).collect(), self.rng.below(4));
-        self.failover = Some(Failover { timeout, voters, hosts: hosts as usize });
+        self.failover =
+            Some(Failover { timeout, voters, hosts: hosts as usize, recorded: BTreeMap::new() });
         for number in 0..self.machines.len() {
             self.machines[number].is_old = self.rng.one_in(6);
             self.machines[number].claims_freeze =
@@ -78,6 +88,18 @@ impl World {
             }
             FailoverEvent::Fence(fence) => self.serve_fence(fence),
             FailoverEvent::Fenced(fence, age) => self.record_fence(fence, age),
+            FailoverEvent::Rejoin(controller) => self.controllers[controller].isolated = false,
+            FailoverEvent::Cut(machine, cut) if !self.faults_stopped => {
+                self.machines[machine].cut = cut
+            }
+            FailoverEvent::Transfer(more) if !self.faults_stopped => {
+                self.transfer_leadership();
+                if let Some(more) = more.checked_sub(1) {
+                    let term = self.rng.between(2 * SECOND, 20 * SECOND);
+                    self.after(term, SimEvent::Failover(FailoverEvent::Transfer(more)));
+                }
+            }
+            FailoverEvent::Cut(..) | FailoverEvent::Transfer(_) => {}
         }
     }
 
@@ -103,7 +125,9 @@ impl World {
             return;
         }
         let renewal = Renewal { machine, incarnation, lease, sent };
-        for controller in grant.controllers.keys().map(|id| *id as usize).filter(|it| cut.up(*it)) {
+        let asks_all = self.has(Plant::DroppedVoterStillAsked);
+        let is_asked = |id: &usize| asks_all || grant.controllers.contains_key(&(*id as u64));
+        for controller in (0..self.controllers.len()).filter(is_asked).filter(|it| cut.up(*it)) {
             self.transmit(FailoverEvent::Renew { controller, renewal });
         }
     }
@@ -141,15 +165,19 @@ impl World {
 
     /// Does the work of `controller::fencing`, and turns fast failover on if the cluster has not done so yet.
     fn request_fences(&mut self, leader: usize) {
-        let Some(Failover { timeout, voters, hosts }) = &self.failover else { return };
+        let Some(Failover { timeout, voters, hosts, .. }) = &self.failover else { return };
         let (timeout, voters, hosts) = (*timeout, voters.clone(), *hosts);
-        let answers = |id: &&u64| self.controllers[**id as usize].up;
+        let answers = |id: &&u64| self.is_linked(leader, **id as usize);
         let answering: Vec<u64> = voters.iter().filter(answers).copied().collect();
         let it = &mut self.controllers[leader];
         let now = it.time(self.now);
         let Some(lead) = it.lead.as_mut().filter(|lead| lead.ready) else { return };
         let (term, seen) = (lead.term, &mut lead.leases.failover);
         seen.set_voters(&voters);
+        voters
+            .iter()
+            .filter(|id| !answering.contains(id))
+            .for_each(|id| seen.record_failure(*id, now));
         for id in answering {
             let kind = if (id as usize) < hosts { "machine" } else { "server" };
             seen.record_machine(id, format!("{kind}-{id}"));
@@ -162,17 +190,73 @@ impl World {
         for (controller, leases) in pending {
             for (worker, lease) in leases {
                 let fence = Fence { leader, term, controller: controller as usize, worker, lease };
-                let is_up = self.controllers[fence.controller].up;
+                let is_up = self.is_linked(leader, fence.controller);
                 let is_assumed = match voters.contains(&controller) {
                     true => !is_up && self.has(Plant::SilentVoterTakenAsFenced),
                     false => self.has(Plant::RemovedVoterTakenAsFenced),
                 };
                 if is_assumed {
                     self.record_fence(fence, Millis(u64::MAX));
-                } else if voters.contains(&controller) {
+                } else if is_up && voters.contains(&controller) {
                     self.transmit(FailoverEvent::Fence(fence));
                 }
             }
+        }
+    }
+
+    /// Whether a request of `leader` reaches `controller`.
+    fn is_linked(&self, leader: usize, controller: usize) -> bool {
+        let (from, to) = (&self.controllers[leader], &self.controllers[controller]);
+        to.up && (leader == controller || !from.isolated && !to.isolated)
+    }
+
+    /// Applies the planted faults that change what a leader records about renewers and countdowns.
+    pub fn corrupt_countdowns(&mut self, leader: usize, commands: &mut Vec<Command>) {
+        let Some(Failover { recorded, voters, .. }) = &mut self.failover else { return };
+        let workers = &self.controllers[leader].state.workers;
+        let (mut added, mut is_dropped) = (Vec::new(), false);
+        for command in commands.iter_mut() {
+            match command {
+                Command::SetRenewers { worker, controllers, .. } => {
+                    let before = &workers.get(worker).expect("the worker exists").renewers;
+                    let mut dropped = before.controllers.difference(controllers);
+                    is_dropped |=
+                        dropped.any(|id| voters.contains(id) && !self.controllers[*id as usize].up);
+                }
+                Command::RecordSilence { worker, silence, .. } => {
+                    let renewers = &workers.get(worker).expect("the worker exists").renewers;
+                    let length = silence.length;
+                    match self.plant {
+                        Some(Plant::RenewalsNotRecorded) => {
+                            silence.fenced.iter_mut().for_each(|(_, age)| *age = length);
+                        }
+                        Some(Plant::UnfencedVoterRecorded) => {
+                            let known = BTreeMap::from_iter(silence.fenced.drain(..));
+                            let age = |id| (id, known.get(&id).copied().unwrap_or(length));
+                            silence.fenced = renewers.all().map(age).collect();
+                        }
+                        Some(Plant::SilenceSurvivesTheConnection) => {
+                            recorded.insert(*worker, silence.clone());
+                        }
+                        _ => {}
+                    }
+                }
+                _ => {}
+            }
+        }
+        for (id, row) in workers.iter().filter(|(_, row)| row.is_connected()) {
+            let (worker, connection, renewers) = (*id, row.connection.number, &row.renewers);
+            if self.plant == Some(Plant::DropTakenAsConfirmed) && !renewers.former.is_empty() {
+                let (controllers, confirmed) = (renewers.controllers.clone(), renewers.version);
+                added.push(Command::SetRenewers { worker, controllers, confirmed });
+            }
+            if let Some(silence) = recorded.get(id).filter(|it| row.connection.silence != **it) {
+                added.push(Command::RecordSilence { worker, connection, silence: silence.clone() });
+            }
+        }
+        commands.extend(added);
+        if is_dropped {
+            self.cover("stopped voter dropped");
         }
     }
 
@@ -209,21 +293,60 @@ impl World {
     /// Injects one of the faults that only runs with fast failover have.
     pub fn inject_failover_fault(&mut self, machine: usize) {
         let controller = self.rng.below(self.controllers.len() as u64) as usize;
-        match self.rng.below(10) {
+        match self.rng.below(14) {
             0..5 => {
                 self.cover("contact with one controller");
                 self.machines[machine].cut = Partition::AllBut(controller);
                 let length = self.rng.between(20 * SECOND, 5 * MINUTE);
                 self.after(length, SimEvent::Heal(machine));
-                match self.rng.below(3) {
+                match self.rng.below(4) {
                     0 => self.change_membership(controller as u64),
+                    1 => self.transfer_often(),
                     _ => self.restart_follower_soon(controller),
                 }
             }
             5 => self.change_membership(controller as u64),
             6 => self.stop_controllers(controller),
             7 => self.stop_controllers(usize::MAX),
+            8..11 => self.isolate_follower(controller, machine),
+            11 => self.transfer_often(),
             _ => self.fail_host(machine),
+        }
+    }
+
+    /// Cuts a follower off from the other controllers. At about the same time, or once it has been dropped from the renewers, a
+    /// machine reaches only that follower.
+    fn isolate_follower(&mut self, controller: usize, machine: usize) {
+        let it = &self.controllers[controller];
+        if !it.up || it.lead.is_some() || it.isolated || !self.may_lose_one() {
+            return;
+        }
+        self.cover("follower cut off");
+        self.controllers[controller].isolated = true;
+        let (delay, length) = (self.rng.below(12 * SECOND), self.rng.between(MINUTE, 4 * MINUTE));
+        let cut = FailoverEvent::Cut(machine, Partition::AllBut(controller));
+        self.after(delay, SimEvent::Failover(cut));
+        self.after(length, SimEvent::Heal(machine));
+        self.after(length, SimEvent::Failover(FailoverEvent::Rejoin(controller)));
+        if self.rng.one_in(2) {
+            self.transfer_often();
+        }
+    }
+
+    fn transfer_often(&mut self) {
+        self.cover("frequent leader changes");
+        let (delay, more) = (self.rng.below(30 * SECOND), self.rng.below(8));
+        self.after(delay, SimEvent::Failover(FailoverEvent::Transfer(more)));
+    }
+
+    /// Elects another leader. The old one steps down at once.
+    pub fn transfer_leadership(&mut self) {
+        let (Some(old), term) = (self.log.leader, self.log.term) else { return };
+        let able = self.controllers.iter().filter(|it| it.up && !it.isolated).count();
+        let it = &self.controllers[old];
+        if it.leads(term) && !it.isolated && able > self.controllers.len() / 2 {
+            self.elect();
+            self.step_down(old, term);
         }
     }
 

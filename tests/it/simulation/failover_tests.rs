@@ -4,19 +4,23 @@ use std::collections::BTreeMap;
 
 use super::planted::Plant;
 use super::sweep::{self, Coverage};
-use super::world::{HOUR, MINUTE, Partition, SECOND, SimEvent, World};
+use super::world::{HOUR, MINUTE, Partition, SECOND, SimEvent, Time, World};
 
 const REQUIRED_COVERAGE: &[&str] = &[
     "contact with one controller",
     "controller's machine down",
     "fence",
+    "fence recorded",
+    "follower cut off",
     "freeze",
+    "frequent leader changes",
     "frozen attempt given up",
     "frozen attempt killed",
     "membership change",
     "quorum lost",
     "renewal",
     "renewal refused",
+    "stopped voter dropped",
     "thaw",
     "total outage",
 ];
@@ -34,6 +38,11 @@ const PLANTS: &[(Plant, u64)] = &[
     (Plant::ThawedBeforeTheKill, 1),
     (Plant::OldWorkerClaimsToFreeze, 25),
     (Plant::ShimsNeedTheAgent, 14),
+    (Plant::DropTakenAsConfirmed, 1),
+    (Plant::DroppedVoterStillAsked, 1),
+    (Plant::SilenceSurvivesTheConnection, 1),
+    (Plant::RenewalsNotRecorded, 1),
+    (Plant::UnfencedVoterRecorded, 1),
 ];
 
 #[test]
@@ -73,29 +82,77 @@ fn planted_faults_are_found() {
 #[test]
 fn attempts_leave_a_dead_machine_within_the_timeout() {
     check_busy_clusters(|world| {
-        let timeout = world.failover.as_ref().expect("the run uses fast failover").timeout.0;
-        let truth = &world.oracle.truth;
-        let can_move = |(machine, attempt): &(usize, drigs::model::AttemptId)| {
-            let spec = &truth.jobs.get(&attempt.task.job).expect("the job runs").spec;
-            let slice = &world.machines[*machine].processes[attempt].slice;
-            let mut others = truth.workers.iter().filter(|(id, _)| **id != slice.worker);
-            others.any(|(_, it)| it.is_ready() && it.could_run(spec, slice))
-        };
-        let leased = world.machines.iter().flat_map(|machine| {
-            let leased = machine.processes.iter().filter(|(_, it)| it.run_lease.is_some());
-            leased.map(|(attempt, _)| (machine.number, *attempt))
-        });
-        // With a longer `--lease`, the leader would not even notice the loss in time.
-        let is_noticed =
-            world.log.leader.is_some_and(|it| world.lease_of(it).length.0 < 21 * SECOND);
-        let found = leased.into_iter().find(can_move).filter(|_| is_noticed);
-        let Some((machine, attempt)) = found else { return 0 };
-        world.crash_machine(machine);
-        world.run_until(world.now + timeout);
-        assert!(world.oracle.truth.live_attempt(attempt).is_none(), "{attempt} has not moved");
-        world.after(1, SimEvent::Boot(machine));
-        1
+        assert_attempt_moves(world, |world, timeout| world.run_until(world.now + timeout))
     });
+}
+
+#[test]
+fn attempts_leave_a_dead_machine_while_a_controller_is_down() {
+    check_busy_clusters(|world| {
+        let down = world.log.leader.expect("the cluster is healthy");
+        world.transfer_leadership();
+        world.run_until(world.now + 5 * SECOND);
+        world.crash_controller(down);
+        world.run_until(world.now + 20 * SECOND);
+        world.transfer_leadership();
+        world.run_until(world.now + 20 * SECOND);
+        let moved =
+            assert_attempt_moves(world, |world, timeout| world.run_until(world.now + timeout));
+        world.restart_controller(down);
+        world.run_until(world.now + 2 * MINUTE);
+        let renewers = world.oracle.truth.workers.values().map(|it| &it.renewers);
+        let without =
+            renewers.filter(|it| it.version > 0 && !it.controllers.contains(&(down as u64)));
+        assert!(without.count() <= 1, "only the worker on its machine does without the controller");
+        moved
+    });
+}
+
+/// Every 8 s, the leader hands over and restarts. Those restarts that precede the fence restart the run lease too.
+#[test]
+fn attempts_leave_a_dead_machine_during_rolling_restarts() {
+    check_busy_clusters(|world| {
+        if (0..world.controllers.len()).any(|it| world.lease_of(it) != world.lease) {
+            return 0;
+        }
+        assert_attempt_moves(world, |world, timeout| {
+            let end = world.now + timeout + world.lease.length.0 + 45 * SECOND;
+            while world.now < end {
+                let old = world.log.leader.expect("the cluster has a quorum");
+                world.transfer_leadership();
+                world.crash_controller(old);
+                world.after(SECOND, SimEvent::ControllerBack(old));
+                world.run_until(world.now + 8 * SECOND);
+            }
+        })
+    });
+}
+
+/// Cuts the power of a machine with an attempt that another worker could run, calls `wait` with the failover timeout, and asserts
+/// that the attempt has been given up. Returns the number of attempts checked.
+fn assert_attempt_moves(world: &mut World, wait: impl Fn(&mut World, Time)) -> usize {
+    let timeout = world.failover.as_ref().expect("the run uses fast failover").timeout.0;
+    let truth = &world.oracle.truth;
+    let can_move = |(machine, attempt): &(usize, drigs::model::AttemptId)| {
+        let spec = &truth.jobs.get(&attempt.task.job).expect("the job runs").spec;
+        let slice = &world.machines[*machine].processes[attempt].slice;
+        let others = truth.workers.iter().filter(|(id, _)| **id != slice.worker);
+        let mut others = others.filter(|(_, it)| it.is_ready() && it.could_run(spec, slice));
+        spec.nodes() == 1 && others.next().is_some()
+    };
+    let leased = world.machines.iter().flat_map(|machine| {
+        let leased = machine.processes.iter().filter(|(_, it)| it.run_lease.is_some());
+        leased.map(|(attempt, _)| (machine.number, *attempt))
+    });
+    // With a longer `--lease`, the leader would not even notice the loss in time.
+    let is_noticed = world.log.leader.is_some_and(|it| world.lease_of(it).length.0 < 21 * SECOND);
+    let found = leased.into_iter().find(can_move).filter(|_| is_noticed);
+    let Some((machine, attempt)) = found else { return 0 };
+    world.crash_machine(machine);
+    wait(world, timeout);
+    assert!(world.oracle.truth.live_attempt(attempt).is_none(), "{attempt} has not moved");
+    world.after(1, SimEvent::Boot(machine));
+    1
 }
 
 /// Two hours is longer than any default `lost_after`.

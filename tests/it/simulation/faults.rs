@@ -38,7 +38,7 @@ impl World {
     }
 
     /// Returns whether a majority remains if one more controller fails.
-    fn may_lose_one(&self) -> bool {
+    pub fn may_lose_one(&self) -> bool {
         let able = |it: &&Controller| it.up && !it.isolated;
         let alive = self.controllers.iter().filter(able).count();
         alive.saturating_sub(1) > self.controllers.len() / 2

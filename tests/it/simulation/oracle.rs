@@ -227,6 +227,9 @@ impl World {
                 account.dependency_failed = false;
             }
             Command::RetireJobs { .. } => self.cover("retire"),
+            Command::RecordSilence { silence, .. } if !silence.fenced.is_empty() => {
+                self.cover("fence recorded");
+            }
             _ => {}
         }
         for event in events {
@@ -236,7 +239,10 @@ impl World {
 
     fn check_event(&mut self, event: &Event) {
         match event {
-            Event::AttemptPlaced(attempt) => self.check_placement(*attempt),
+            Event::AttemptPlaced(attempt) => {
+                self.check_placement(*attempt);
+                self.cancel_if_endless(attempt.task);
+            }
             Event::AttemptPromoted(_) => self.cover("promotion"),
             Event::AttemptStopping(attempt) => {
                 let index = self.log.entries.len() as u64;

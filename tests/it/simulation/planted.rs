@@ -56,6 +56,15 @@ pub enum Plant {
     RenewalExtendsLostAfter,
     ThawedBeforeTheKill,
     OldWorkerClaimsToFreeze,
+    /// The leader stops fencing a dropped renewer before the worker has confirmed the new list.
+    DropTakenAsConfirmed,
+    /// A worker confirms the new list of renewers, but still asks those that were dropped.
+    DroppedVoterStillAsked,
+    /// A recorded countdown is still there after the worker has connected again.
+    SilenceSurvivesTheConnection,
+    /// A recorded countdown omits the renewals since the last report.
+    RenewalsNotRecorded,
+    UnfencedVoterRecorded,
 }
 
 impl Plant {
