@@ -36,3 +36,10 @@ pub mod telemetry;
 pub mod worker;
 
 deprecated_aliases! { blocking as hands }
+
+/// Returns what `--version` prints after the program's name, such as `0.4.0 (feature level 13)`.
+pub fn long_version() -> &'static str {
+    static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+    let version = env!("CARGO_PKG_VERSION");
+    TEXT.get_or_init(|| format!("{version} (feature level {})", state::FEATURE_LEVEL))
+}

@@ -127,7 +127,7 @@ class Original(unittest.TestCase):
 
     def test_the_version_is_that_of_the_program(self) -> None:
         said = subprocess.run([sys.executable, "-m", "drigs", "--version"], capture_output=True, text=True, check=True)
-        self.assertEqual(said.stdout.split()[-1], drigs.__version__)
+        self.assertEqual(said.stdout.split()[1], drigs.__version__)
 
     def test_import_paths(self) -> None:
         for path, name in {

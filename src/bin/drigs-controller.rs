@@ -8,7 +8,7 @@ static ALLOCATOR: Allocator = Allocator;
 
 /// Run a DRIGS controller, which replicates the cluster state and schedules jobs while it is the leader.
 #[derive(Parser)]
-#[command(version)]
+#[command(version, long_version = drigs::long_version())]
 struct Arguments {
     #[command(flatten)]
     controller: ControllerArgs,

@@ -5,7 +5,7 @@ use drigs::worker::WorkerArgs;
 
 /// Run a DRIGS worker, which joins a cluster and runs jobs on this machine.
 #[derive(Parser)]
-#[command(version)]
+#[command(version, long_version = drigs::long_version())]
 struct Arguments {
     #[command(flatten)]
     worker: WorkerArgs,

@@ -81,6 +81,7 @@ use crate::telemetry::sanitize::sanitize;
 #[command(
     name = "drigs",
     version,
+    long_version = crate::long_version(),
     propagate_version = true,
     disable_help_subcommand = true,
     max_term_width = 100,
