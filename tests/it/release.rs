@@ -1,14 +1,17 @@
 //! Compatibility with released versions. `tests/releases/README.md` describes the fixtures.
 
 #[allow(deprecated)]
-#[path = "../releases/3716d08/clients/rust_client.rs"]
-mod rust_client;
+#[path = "../releases/36a32717/clients/rust_client.rs"]
+mod rust_client_36a32717;
 #[allow(deprecated)]
-#[path = "../releases/3716d08/surface.rs"]
-mod rust_surface;
+#[path = "../releases/3716d08/clients/rust_client.rs"]
+mod rust_client_3716d08;
 #[allow(deprecated)]
 #[path = "../releases/36a32717/surface.rs"]
 mod rust_surface_36a32717;
+#[allow(deprecated)]
+#[path = "../releases/3716d08/surface.rs"]
+mod rust_surface_3716d08;
 
 use std::{
     collections::BTreeSet,
@@ -17,28 +20,105 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use drigs::api::{Api as _, Consistency};
+use drigs::api::{Api as _, ApiError, Consistency};
 use drigs::state::FEATURE_LEVEL;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::lab::{DRIGS, Lab, free_address, text, wait_until};
 
-/// The feature level of release 3716d08.
-const RELEASED_LEVEL: u32 = 7;
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const SMALL_LAB: &[&str] = &["--controllers", "1", "--workers", "1"];
 
-fn fixture(name: &str) -> PathBuf {
-    Path::new(ROOT).join("tests/releases/3716d08").join(name)
+struct Release {
+    /// The commit, which names the release's directory in `tests/releases`.
+    commit: &'static str,
+    level: u32,
+    /// The lowest feature level that has everything the frozen clients use.
+    lowest_client_level: u32,
+    run_rust_client: fn(&Lab) -> Result<(), ApiError>,
+    /// Checks what only this release stored in `controller.tar.gz` and `backup.drigs`.
+    check_controller_data: fn(&Installation),
+    /// Checks what only this release stored in `worker.tar.gz`.
+    check_worker_data: fn(&Installation),
+}
+
+const RELEASES: &[Release] = &[
+    Release {
+        commit: "3716d08",
+        level: 7,
+        lowest_client_level: 1,
+        run_rust_client: |lab| lab.wait(rust_client_3716d08::run(&lab.controllers, &lab.token)),
+        check_controller_data: |cluster| {
+            assert!(cluster.run("reservations").contains("demo"));
+            cluster.run("release 4 6 7");
+            (4..=7).for_each(|job| cluster.wait_for_status(job, "COMPLETED"));
+            assert_eq!(cluster.run("logs 4"), "7\n");
+            assert_eq!(cluster.run("logs 7"), "from-script\n");
+        },
+        check_worker_data: |_| (),
+    },
+    Release {
+        commit: "36a32717",
+        level: 12,
+        lowest_client_level: 12,
+        run_rust_client: |lab| lab.wait(rust_client_36a32717::run(&lab.controllers, &lab.token)),
+        check_controller_data: |cluster| {
+            let count_to =
+                |last: u32| (1..=last).map(|it| it.to_string() + "\n").collect::<String>();
+            assert_eq!(cluster.run("logs 1"), count_to(5000));
+            assert_eq!(cluster.run("cp 1:out/model -"), count_to(100_000));
+            assert_eq!(cluster.run("cp --checkpoint 2:step-7.bin -"), "weights\n");
+            assert!(cluster.run("policy").contains("fair-share"));
+            cluster.run("release 3 4 5 6");
+            (3..=6).for_each(|job| cluster.wait_for_status(job, "COMPLETED"));
+            // Job 3 needs its files, job 1's artifacts and a secret. Job 4 is a sweep, and job 5 runs `srun`.
+            for (task, last_line) in [("3", "14"), ("4.1", "0.2"), ("5", "from-step")] {
+                assert_eq!(cluster.run(&format!("logs {task}")).lines().last(), Some(last_line));
+            }
+        },
+        check_worker_data: |cluster| {
+            // Job 4 had not uploaded its artifact. Its files are in the worker's cache.
+            cluster.wait_for_status(4, "COMPLETED");
+            assert_eq!(cluster.run("cp 4:copy -"), "finished\n");
+        },
+    },
+];
+
+impl Release {
+    fn fixture(&self, name: &str) -> PathBuf {
+        Path::new(ROOT).join("tests/releases").join(self.commit).join(name)
+    }
+
+    fn clients_run_at(&self, level: u32) -> bool {
+        let is_selected = [self.lowest_client_level, self.level, FEATURE_LEVEL].contains(&level);
+        level >= self.lowest_client_level && (is_selected || test_support::is_extended())
+    }
+
+    fn run_clients(&self, lab: &Lab) {
+        for entry in fs::read_dir(self.fixture("clients")).unwrap() {
+            let program = entry.unwrap().path();
+            match program.extension().and_then(|it| it.to_str()) {
+                Some("sh") => drop(run_client(lab, "bash", &program)),
+                Some("py") => drop(run_client(lab, "python3", &program)),
+                Some("rs") => (self.run_rust_client)(lab).unwrap(),
+                _ => panic!("{} is not a shell, Python or Rust program", program.display()),
+            }
+        }
+    }
+}
+
+/// Iterates over the releases, and names each in the output of a failed test.
+fn releases() -> impl Iterator<Item = &'static Release> {
+    RELEASES.iter().inspect(|release| println!("release {}", release.commit))
 }
 
 /// Runs a client program against `lab` and returns its standard output.
-fn run_client(lab: &Lab, interpreter: &str, program: &str) -> String {
+fn run_client(lab: &Lab, interpreter: &str, program: &Path) -> String {
     let bin = Path::new(DRIGS).parent().unwrap().display();
     let output = Command::new("timeout")
         .args(["600", interpreter])
-        .arg(fixture(program))
+        .arg(program)
         .current_dir(lab.dir.path())
         .env("PATH", format!("{bin}:{}", std::env::var("PATH").unwrap()))
         .env("PYTHONPATH", Path::new(ROOT).join("python"))
@@ -47,34 +127,48 @@ fn run_client(lab: &Lab, interpreter: &str, program: &str) -> String {
         .env("DRIGS_TOKEN", &lab.token)
         .output()
         .unwrap();
-    assert!(output.status.success(), "{program} failed:\n{}", text(&output));
+    assert!(output.status.success(), "{} failed:\n{}", program.display(), text(&output));
     String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
 fn frozen_clients_work_across_feature_levels() {
-    let is_selected = |level: &_| {
-        test_support::is_extended() || [1, RELEASED_LEVEL, FEATURE_LEVEL].contains(level)
-    };
-    for level in (1..=FEATURE_LEVEL).filter(is_selected) {
-        println!("feature level {level}");
-        let lab = Lab::start_with(SMALL_LAB, &[("DRIGS_MAX_FEATURE_LEVEL", &level.to_string())]);
-        assert_eq!(lab.wait(lab.client.cluster()).unwrap().feature_level, level);
-        run_client(&lab, "bash", "clients/cli.sh");
-        run_client(&lab, "python3", "clients/python_client.py");
-        run_client(&lab, "python3", "clients/rest.py");
-        lab.wait(rust_client::run(&lab.controllers, &lab.token)).unwrap();
+    for release in releases() {
+        for level in (1..=FEATURE_LEVEL).filter(|level| release.clients_run_at(*level)) {
+            println!("feature level {level}");
+            let lab =
+                Lab::start_with(SMALL_LAB, &[("DRIGS_MAX_FEATURE_LEVEL", &level.to_string())]);
+            assert_eq!(lab.wait(lab.client.cluster()).unwrap().feature_level, level);
+            release.run_clients(&lab);
+        }
     }
 }
 
 #[test]
 fn released_flags_routes_json_fields_and_python_names_still_exist() {
     let lab = Lab::start(SMALL_LAB);
-    let current = run_client(&lab, "python3", "../surface.py");
+    let current = run_client(&lab, "python3", &Path::new(ROOT).join("tests/releases/surface.py"));
     let current: BTreeSet<&str> = current.lines().collect();
-    let released = fs::read_to_string(fixture("surface.txt")).unwrap();
-    let missing: Vec<&str> = released.lines().filter(|line| !current.contains(line)).collect();
-    assert!(missing.is_empty(), "removed since the release: {missing:#?}");
+    for release in releases() {
+        let released = fs::read_to_string(release.fixture("surface.txt")).unwrap();
+        let missing: Vec<&str> = released.lines().filter(|line| !current.contains(line)).collect();
+        assert!(missing.is_empty(), "removed since the release: {missing:#?}");
+    }
+}
+
+#[test]
+fn the_programs_print_their_version_and_feature_level() {
+    let version = env!("CARGO_PKG_VERSION");
+    for program in
+        [DRIGS, env!("CARGO_BIN_EXE_drigs-controller"), env!("CARGO_BIN_EXE_drigs-worker")]
+    {
+        let print = |flag| text(&Command::new(program).arg(flag).output().unwrap());
+        assert_eq!(
+            print("--version").trim(),
+            format!("drigs {version} (feature level {FEATURE_LEVEL})")
+        );
+        assert_eq!(print("-V").trim(), format!("drigs {version}"));
+    }
 }
 
 #[test]
@@ -100,10 +194,10 @@ impl Installation {
         Installation { dir, address: free_address(), processes: Vec::new() }
     }
 
-    fn unpack(archive: &str) -> Self {
+    fn unpack(archive: &Path) -> Self {
         let this = Installation::new();
         let mut tar = Command::new("tar");
-        tar.arg("xzf").arg(fixture(archive)).current_dir(this.dir.path());
+        tar.arg("xzf").arg(archive).current_dir(this.dir.path());
         assert!(tar.status().unwrap().success());
         this
     }
@@ -154,11 +248,11 @@ impl Installation {
     }
 
     /// Checks the contents of `controller.tar.gz` and `backup.drigs`, and runs their held jobs.
-    fn check_stored_jobs(mut self) {
+    fn check_stored_jobs(mut self, release: &Release) {
         self.start_controller();
         let jobs: Vec<Value> = serde_json::from_str(&self.run("jobs -a -o json")).unwrap();
         let released: Vec<Value> =
-            serde_json::from_slice(&fs::read(fixture("jobs.json")).unwrap()).unwrap();
+            serde_json::from_slice(&fs::read(release.fixture("jobs.json")).unwrap()).unwrap();
         assert_eq!(jobs.len(), released.len());
         for (job, released) in jobs.iter().zip(&released) {
             // The wait reason depends on which workers are connected.
@@ -166,15 +260,11 @@ impl Installation {
                 assert_eq!(job.get(key), Some(value), "{key} of job {}", job["job_id"]);
             }
         }
-        assert!(self.run("reservations").contains("demo"));
         wait_until("gpu1 is forgotten", || {
             self.try_run("worker forget gpu1 --yes").status.success()
         });
         self.start_worker("gpu2");
-        self.run("release 4 6 7");
-        (4..=7).for_each(|job| self.wait_for_status(job, "COMPLETED"));
-        assert_eq!(self.run("logs 4"), "7\n");
-        assert_eq!(self.run("logs 7"), "from-script\n");
+        (release.check_controller_data)(&self);
     }
 }
 
@@ -189,29 +279,44 @@ impl Drop for Installation {
 
 #[test]
 fn a_released_data_directory_opens() {
-    Installation::unpack("controller.tar.gz").check_stored_jobs();
+    for release in releases() {
+        Installation::unpack(&release.fixture("controller.tar.gz")).check_stored_jobs(release);
+    }
 }
 
 #[test]
 fn a_released_backup_restores() {
-    let restored = Installation::new();
-    fs::copy(fixture("backup.drigs"), restored.dir.path().join("backup.drigs")).unwrap();
-    let peers = format!("--id 1 --peers 1={}", restored.address);
-    restored.run(&format!("cluster restore backup.drigs --data-dir controller {peers}"));
-    restored.check_stored_jobs();
+    for release in releases() {
+        let restored = Installation::new();
+        fs::copy(release.fixture("backup.drigs"), restored.dir.path().join("backup.drigs"))
+            .unwrap();
+        let peers = format!("--id 1 --peers 1={}", restored.address);
+        restored.run(&format!("cluster restore backup.drigs --data-dir controller {peers}"));
+        // A backup lacks the key that encrypts secrets, so an administrator copies it.
+        let original = Installation::unpack(&release.fixture("controller.tar.gz"));
+        let keys =
+            |installation: &Installation| installation.dir.path().join("controller/secret-keys");
+        if keys(&original).exists() {
+            fs::rename(keys(&original), keys(&restored)).unwrap();
+        }
+        restored.check_stored_jobs(release);
+    }
 }
 
 #[test]
 fn a_released_worker_directory_keeps_output_and_unreported_results() {
-    let mut cluster = Installation::unpack("worker.tar.gz");
-    cluster.start_controller();
-    cluster.start_worker("gpu1");
-    cluster.wait_for_status(3, "EXIT 3");
-    cluster.run("submit --wait -- true");
-    assert_eq!(cluster.run("logs 1"), "finished\n");
-    assert_eq!(cluster.run("logs 3"), "unreported\n");
-    // Job 2 exceeded the output limit of 1 MiB.
-    let truncated = cluster.run("logs 2");
-    assert!(truncated.ends_with("last\n") && !truncated.contains('\0'));
-    assert!(truncated.len() > 500_000, "only {} bytes are left", truncated.len());
+    for release in releases() {
+        let mut cluster = Installation::unpack(&release.fixture("worker.tar.gz"));
+        cluster.start_controller();
+        cluster.start_worker("gpu1");
+        cluster.wait_for_status(3, "EXIT 3");
+        cluster.run("submit --wait -- true");
+        assert_eq!(cluster.run("logs 1"), "finished\n");
+        assert_eq!(cluster.run("logs 3"), "unreported\n");
+        // Job 2 exceeded the output limit of 1 MiB.
+        let truncated = cluster.run("logs 2");
+        assert!(truncated.ends_with("last\n") && !truncated.contains('\0'));
+        assert!(truncated.len() > 500_000, "only {} bytes are left", truncated.len());
+        (release.check_worker_data)(&cluster);
+    }
 }

@@ -1,13 +1,14 @@
 """Prints the public interface of DRIGS, one item per line.
 
 Every line that a release printed must still be printed by later versions. Needs `drigs` on PATH, the Python package on
-PYTHONPATH and the variables of a new lab.
+PYTHONPATH and the variables of a new lab. Writes to the current directory.
 """
 
 import importlib
 import inspect
 import json
 import os
+import pathlib
 import pkgutil
 import re
 import subprocess
@@ -15,9 +16,12 @@ import urllib.request
 
 import drigs
 
+# These depend on the machine's cgroups, or on when the job was measured.
+VARYING_FIELDS = (".confinement.", ".isolation.", ".metrics.")
 
-def cli(*words):
-    return subprocess.run(["drigs", *words], check=True, capture_output=True, text=True).stdout
+
+def cli(*words, stdin=""):
+    return subprocess.run(["drigs", *words], input=stdin, check=True, capture_output=True, text=True).stdout
 
 
 def commands(*path):
@@ -31,6 +35,12 @@ def commands(*path):
         for command in re.findall(r"^  ([a-z][a-z-]*)  ", section, re.MULTILINE):
             if command != "help" and len(path) < 2:
                 yield from commands(*path, command)
+
+
+def slurm_options():
+    for command in ("sbatch", "srun", "salloc", "squeue", "scancel", "sacct", "sinfo", "scontrol"):
+        yield f"slurm {command}"
+        yield from (f"slurm {command} {flag}" for flag in re.findall(r"(?<![\w-])--[a-z][\w-]+", cli("slurm", command, "--help")))
 
 
 def fields(prefix, value):
@@ -49,12 +59,16 @@ def fields(prefix, value):
 def json_output():
     cli("submit", "--wait", "-G", "1", "-t", "1h", "--", "true")
     cli("submit", "--hold", "--", "true")
+    pathlib.Path("note").write_text("text")
+    cli("submit", "--wait", "--files", "note", "--artifacts", "note", "--", "true")
+    cli("secret", "set", "KEY", stdin="value")
     cli("reserve", "demo", "--workers", "worker-1", "--users", "ann", "--for", "1h")
     cli("token", "create", "--user", "ann")
     listings = "jobs -a,inspect 1,explain 2,workers,gpus,queues,status,policy,reservations,usage,token list,cluster status"
+    listings += ",artifacts 3,secret list,settings,share"
     for command in listings.split(","):
         for line in fields(f"json {command} ", json.loads(cli(*command.split(), "-o", "json"))):
-            if ".confinement." not in line:  # The details depend on the machine's cgroups.
+            if not any(field in line for field in VARYING_FIELDS):
                 yield line
 
 
@@ -94,5 +108,5 @@ def http_api():
 
 if __name__ == "__main__":
     roles = (commands(*role.split()) for role in ("controller", "server", "lab", "worker --join=host:7070"))
-    parts = (commands(), *roles, json_output(), python_package(), http_api())
+    parts = (commands(), *roles, slurm_options(), json_output(), python_package(), http_api())
     print("\n".join(sorted({line for part in parts for line in part})))
