@@ -1,11 +1,23 @@
-"""The current client with older workers or controllers. `rolling-upgrade` runs this with the release as `DRIGS_OLD_BIN`."""
+"""The current client with older workers or controllers.
+
+`rolling-upgrade` runs this with a release's program as `DRIGS_OLD_BIN`, and its commit as `DRIGS_OLD_RELEASE`.
+"""
 
 import os
 import time
+import unittest
 
 from cluster import DRIGS, ClusterTest, wait_for
 from failover_helpers import PAST_THE_LEASE, FailoverTest
 from terminal import Terminal
+
+OLD_DRIGS = os.environ["DRIGS_OLD_BIN"]
+
+
+def upgrade(daemon):
+    daemon.kill()
+    daemon.program = DRIGS
+    daemon.start()
 
 
 class MixedCluster(ClusterTest):
@@ -17,12 +29,12 @@ class MixedCluster(ClusterTest):
         self.assertEqual(terminal.wait(), 5)
 
 
-class OldWorker(MixedCluster):
+class WorkerWithoutStreams(MixedCluster):
     options = {"controllers": 1, "workers": 0}
 
     def test_old_workers_and_their_jobs(self):
         cluster = self.cluster
-        old = cluster.add_worker(program=os.environ["DRIGS_OLD_BIN"])
+        old = cluster.add_worker(program=OLD_DRIGS)
         job = cluster.submit("--", "sleep", 3600)
         self.assertIn("upgrade", cluster.error("exec", job, "true"))
         self.check_shell("python3")
@@ -31,29 +43,24 @@ class OldWorker(MixedCluster):
         self.check_shell("drigs-exec")
         self.check_shell("python3", "--label", f"worker={old.name}")
 
-        old.kill()
-        old.program = DRIGS
-        old.start()
+        upgrade(old)
         wait_for("the new agent", lambda: "before its worker was upgraded" in cluster.error("exec", job, "true"))
         cluster.drigs("requeue", job)
         wait_for("the next attempt", lambda: cluster.drigs("exec", job, "true", check=False).returncode == 0)
 
 
 class OldController(MixedCluster):
-    options = {"controllers": 0, "workers": 0}
-
-    @classmethod
-    def setUpClass(cls):
-        super().setUpClass()
-        cls.cluster.add_controller(program=os.environ["DRIGS_OLD_BIN"])
-        cls.cluster.leader()
-        cls.cluster.add_worker()
+    options = {"controllers": 1, "workers": 1, "controller_program": OLD_DRIGS}
 
     def test_jobs_small_files_and_shell_work(self):
         (self.cluster.cwd / "note").write_text("hello")
         self.assertEqual(self.cluster.drigs("run", "--chdir", "/", "--", "pwd").stdout, "/\n")
         self.assertEqual(self.cluster.drigs("run", "--files", "note", "--", "cat", "note").stdout, "hello")
-        self.check_shell("python3")
+        self.check_shell(self.shell_parent)
+
+
+class ControllerWithoutStreams(OldController):
+    shell_parent = "python3"
 
     def test_new_features_ask_for_an_upgrade(self):
         job = self.cluster.submit("--", "sleep", 3600)
@@ -64,10 +71,10 @@ class OldController(MixedCluster):
                 self.assertIn("upgrade", self.cluster.error(*line.split(), input="value"))
 
 
-class OldWorkerFailover(FailoverTest):
+class WorkerWithoutRunLease(FailoverTest):
     def test_job_on_an_old_worker_neither_freezes_nor_moves_early(self):
         cluster = self.start(workers=1, controllers=1)
-        old = cluster.add_worker(program=os.environ["DRIGS_OLD_BIN"])
+        old = cluster.add_worker(program=OLD_DRIGS)
         cluster.drigs("worker", "drain", "worker-1")
         job, _ = self.submit_ticker()
         cluster.drigs("worker", "resume", "worker-1")
@@ -76,3 +83,74 @@ class OldWorkerFailover(FailoverTest):
         self.assertTrue(self.is_executing())
         old.start()
         self.finish(job, [1])
+
+
+class WorkerWithStreams(MixedCluster):
+    options = {"controllers": 1, "workers": 0}
+
+    def test_new_agent_serves_and_uploads_for_an_old_shim(self):
+        cluster = self.cluster
+        old = cluster.add_worker(program=OLD_DRIGS)
+        self.check_shell("drigs-exec")
+        job = cluster.submit("--artifacts", "out", "--", "sh", "-c", "echo ready; until [ -s out ]; do sleep 0.1; done")
+        cluster.wait_for_output(job, "ready")
+        upgrade(old)
+        wait_for("the new agent", lambda: cluster.drigs("exec", job, "true", check=False).returncode == 0)
+        cluster.drigs("exec", job, "sh", "-c", "printenv DRIGS_ATTEMPT >out", check=False)
+        cluster.wait_for_state(job, "COMPLETED")
+        self.assertEqual(cluster.drigs("cp", f"{job}:out", "-").stdout, "1\n")
+
+
+class ControllerWithStreams(OldController):
+    shell_parent = "drigs-exec"
+
+    def test_secrets_artifacts_and_steps_work(self):
+        cluster = self.cluster
+        cluster.drigs("secret", "set", "KEY", input="value")
+        job = cluster.submit("--secret", "KEY", "--artifacts", "out", "--", "sh", "-c", "printenv KEY >out")
+        cluster.wait_for_state(job, "COMPLETED")
+        self.assertEqual(cluster.drigs("cp", f"{job}:out", "-").stdout, "value\n")
+        self.assertEqual(cluster.drigs("slurm", "srun", "--chdir", "/", "echo", "step").stdout, "step\n")
+
+
+class WorkerWithRunLease(FailoverTest):
+    def start_job(self, controller_program=DRIGS, worker_program=DRIGS):
+        """Starts a job on a worker that runs `worker_program`. A second worker is ready to take the job over."""
+        cluster = self.start(workers=1, controllers=1, controller_program=controller_program)
+        cluster.add_worker(program=worker_program)
+        cluster.drigs("worker", "drain", "worker-1")
+        job, worker = self.submit_ticker()
+        cluster.drigs("worker", "resume", "worker-1")
+        return job, worker
+
+    def check_job_freezes_and_moves(self, job, worker):
+        """Checks that a job outlasts its first run lease, and that it moves without overlap once its agent is down."""
+        time.sleep(PAST_THE_LEASE)
+        self.assertTrue(self.is_executing())
+        self.assertEqual(self.ticks()[-1][0], 1)
+        worker.kill()
+        self.wait_for_attempt(2)
+        # The first attempt's processes still exist. If they were not frozen, they would tick during this check.
+        self.assertTrue(self.is_executing())
+        self.finish(job, [1, 2])
+
+    def test_old_worker_with_new_controller(self):
+        self.check_job_freezes_and_moves(*self.start_job(worker_program=OLD_DRIGS))
+
+    def test_old_shim_with_new_agent(self):
+        job, worker = self.start_job(worker_program=OLD_DRIGS)
+        upgrade(worker)
+        self.check_job_freezes_and_moves(job, worker)
+
+    def test_new_worker_with_old_controller(self):
+        self.check_job_freezes_and_moves(*self.start_job(controller_program=OLD_DRIGS))
+
+
+CASES = {
+    "3716d08": (WorkerWithoutStreams, ControllerWithoutStreams, WorkerWithoutRunLease),
+    "36a32717": (WorkerWithStreams, ControllerWithStreams, WorkerWithRunLease),
+}
+
+
+def load_tests(loader, _tests, _pattern):
+    return unittest.TestSuite(map(loader.loadTestsFromTestCase, CASES[os.environ["DRIGS_OLD_RELEASE"]]))

@@ -149,7 +149,17 @@ class Worker(Daemon):
 class Cluster(contextlib.ExitStack):
     """Use in a `with` statement. Client commands run in `cwd`, as an admin unless they are given a `token`."""
 
-    def __init__(self, controllers=3, workers=1, tls=False, controller_args=(), controller_env=None, worker_args=(), run_as="agent"):
+    def __init__(
+        self,
+        controllers=3,
+        workers=1,
+        tls=False,
+        controller_args=(),
+        controller_env=None,
+        worker_args=(),
+        run_as="agent",
+        controller_program=DRIGS,
+    ):
         super().__init__()
         if os.geteuid() != 0:
             raise unittest.SkipTest("needs root")
@@ -158,7 +168,7 @@ class Cluster(contextlib.ExitStack):
         try:
             self._prepare(tls)
             for _ in range(controllers):
-                self.add_controller()
+                self.add_controller(program=controller_program)
             if controllers:
                 self.leader()
             for _ in range(workers):
