@@ -319,8 +319,10 @@ async fn start(
         // The task fails only if the Raft core has stopped, so its result is ignored.
         tokio::spawn(async move { detector.campaign_at_start().await });
     }
+    let max_silence = UNREACHABLE_AFTER * config.election_max;
+    let peers = Peers { id, core: core.clone(), network: network.clone(), leadership, max_silence };
     let watched = Watched {
-        core: core.clone(),
+        peers: peers.clone(),
         log: log.clone(),
         shared: shared.clone(),
         core_timeout: config.stuck_after,
@@ -332,8 +334,6 @@ async fn start(
         tokio::spawn(run_deferred_check(check, config.clone(), alarm.clone()));
     }
     let proposer = Proposer::start(core.clone(), config.clock.clone(), config.patience);
-    let max_silence = UNREACHABLE_AFTER * config.election_max;
-    let peers = Peers { id, core: core.clone(), network: network.clone(), leadership, max_silence };
     let members =
         Arc::new(Members::new(peers.clone(), shared.clone(), proposer.clone(), config.patience));
     let mut tasks = JoinSet::new();

@@ -1,4 +1,4 @@
-//! Exits the process if the Raft core or the state machine stops making progress.
+//! Exits the process if the Raft core or the state machine stops making progress. A leader first hands over to another voter.
 
 use std::{
     sync::{
@@ -12,11 +12,13 @@ use std::{
 
 use openraft::errors::Fatal as CoreFatal;
 use tokio::runtime::Handle;
+use tracing::warn;
 
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Fatal,
     log_storage::LogStorage,
+    peers::Peers,
     state_machine::{Core, Shared},
     types::Types,
 };
@@ -29,6 +31,9 @@ pub struct Alarm {
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Number of checks without progress after which a leader transfers its leadership. A leader whose disk hangs still sends
+/// heartbeats, so no election would replace it.
+const TRANSFER_AFTER_CHECKS: u32 = 5;
 
 impl Alarm {
     pub fn new(on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>) -> Self {
@@ -53,7 +58,7 @@ impl Alarm {
 
 /// The components that the watchdog monitors, and their timeouts.
 pub struct Watched {
-    pub core: Core,
+    pub peers: Peers,
     pub log: LogStorage,
     pub shared: Arc<Shared>,
     /// Time allowed for the Raft core to answer a liveness check.
@@ -83,10 +88,11 @@ type Liveness = Result<u64, CoreFatal<Types>>;
 
 /// Runs the watchdog on a dedicated thread, which a busy runtime cannot block.
 fn watch(watched: &Watched, runtime: &Handle, alarm: &Alarm) {
+    let _runtime = runtime.enter();
     let mut detector = StallDetector::default();
     while !alarm.is_silent() {
         let (sender, answer) = mpsc::channel::<Liveness>();
-        let core = watched.core.clone();
+        let core = watched.peers.core.clone();
         runtime.spawn(async move {
             // Sending fails only if the watchdog has already timed out.
             let _ = sender.send(ping(&core).await);
@@ -124,7 +130,7 @@ fn recv_in_slices<T>(
 async fn watch_simulated(watched: Watched, alarm: Alarm) {
     let mut detector = StallDetector::default();
     while !alarm.is_silent() {
-        let liveness = tokio::time::timeout(watched.core_timeout, ping(&watched.core)).await;
+        let liveness = tokio::time::timeout(watched.core_timeout, ping(&watched.peers.core)).await;
         let fatal = match liveness {
             Ok(liveness) => evaluate(liveness, &watched, &mut detector),
             Err(_) => Some(stuck(watched.core_timeout)),
@@ -153,13 +159,28 @@ fn evaluate(liveness: Liveness, watched: &Watched, detector: &mut StallDetector)
         return Some(Fatal { exit_code: Fatal::STORAGE, message });
     }
     let applied = watched.shared.flusher.written_index().unwrap_or(0);
-    let stalled_for = detector.stalled_checks(committed, applied) * watched.interval();
+    let checks = detector.stalled_checks(committed, applied);
+    if checks > 0
+        && checks.is_multiple_of(TRANSFER_AFTER_CHECKS)
+        && watched.peers.leader_metrics().is_ok()
+    {
+        tokio::spawn(step_down(watched.peers.clone()));
+    }
+    let stalled_for = checks * watched.interval();
     (stalled_for > watched.apply_timeout).then(|| {
         dead(format!(
             "the state machine is stuck: nothing was applied after entry {applied} for {:?}, although entry {committed} is committed",
             watched.apply_timeout
         ))
     })
+}
+
+async fn step_down(peers: Peers) {
+    let error = peers.transfer_leadership(None).await.err().map(|error| error.to_string());
+    warn!(
+        error,
+        "the leader cannot store committed entries, so it tried to transfer leadership; check its disk"
+    );
 }
 
 impl Watched {

@@ -224,6 +224,28 @@ async fn missing_or_invalid_database_is_reported() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_leader_hands_over() {
+    let cluster = Cluster::started(3).await;
+    let old = cluster.leader().await;
+    let raft = cluster.raft(old).clone();
+    let ((hold, held), (release, released)) =
+        (oneshot::channel(), std::sync::mpsc::channel::<()>());
+    // Holding the state's read lock blocks the applier, as a hung disk does.
+    let reader = std::thread::spawn({
+        let raft = raft.clone();
+        move || raft.read(|_| (hold.send(()), released.recv()))
+    });
+    held.await.unwrap();
+    tokio::spawn(async move { raft.propose(vec![submission()]).await });
+    let leads = |id| id != old && cluster.raft(id).leadership().borrow().is_me;
+    eventually("another controller leads", || (1..=3).any(leads)).await;
+    drop(release);
+    assert!(reader.join().is_ok());
+    cluster.submit(1).await;
+    cluster.converge().await;
+}
+
 #[tokio::test]
 async fn stalled_state_machine_is_fatal() {
     let mut cluster = Cluster::new(1);

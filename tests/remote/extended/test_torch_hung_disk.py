@@ -4,7 +4,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from cluster import TIMEOUT, wait_for
+from cluster import wait_for
 from failover_helpers import FailoverTest, has_job_processes
 from loop_disk import hung, loop_disk
 
@@ -66,8 +66,7 @@ class TorchHungDisk(FailoverTest):
 
         with hung(disks[number]):
             (self.shared / "go").touch()
-            # A leader whose disk hangs commits nothing, and exits only after two minutes.
-            wait_for("attempt 2", lambda: self.ticks()[-1][0] == 2, timeout=2 * TIMEOUT)
+            self.wait_for_attempt(2)
             cluster.wait_for_state(job, "COMPLETED")
             self.assertEqual(cluster.drigs("cp", f"{job}:model.pt", "-", text=False).stdout, model)
             self.assertEqual(cluster.drigs("logs", job).stdout.splitlines(), steps[150:])
