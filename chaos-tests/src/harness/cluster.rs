@@ -120,6 +120,8 @@ impl Cluster {
                 (Some(_) | None, _) => Vec::new(),
             };
             env.extend(STORAGE_SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            let no_docker = format!("unix://{}/no-docker.sock", paths.dir.display());
+            env.push((String::from("DOCKER_HOST"), no_docker));
             (
                 host,
                 Member { id, data_dir, process: None, env, exit_expected: false, is_other: false },
@@ -146,7 +148,8 @@ impl Cluster {
             unexpected: Mutex::default(),
             stopped: AtomicBool::new(false),
         };
-        for host in cluster.config.members() {
+        // The lane of a machine starts its worker.
+        for host in cluster.config.members().filter(|host| cluster.machine(*host).is_none()) {
             cluster.ensure_running(host)?;
         }
         Ok(cluster)
@@ -162,6 +165,11 @@ impl Cluster {
 
     pub fn machine(&self, host: Host) -> Option<&Machine> {
         self.machines.get(&host)
+    }
+
+    /// Returns the last worker. See [`ClusterConfig::has_machines`].
+    pub fn spare(&self) -> Host {
+        Host::Worker(self.config.workers)
     }
 
     /// Starts the process of `host` if it does not run.
@@ -218,7 +226,7 @@ impl Cluster {
     }
 
     fn worker_args(&self, number: u8) -> Vec<String> {
-        let is_spare = self.config.has_machines && number == self.config.workers;
+        let is_spare = self.config.has_machines && Host::Worker(number) == self.spare();
         let flags = [
             ("--join", self.addresses()),
             ("--name", format!("w{number}")),

@@ -48,7 +48,8 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Returns a program that runs `program` on this machine, with the same pid.
+    /// Returns a program that runs `program` on this machine, with the same pid. Its priority is lowered, so that dozens of
+    /// workers cannot starve the controllers.
     pub fn wrap(&self, program: Program) -> Program {
         let cgroups = if self.has_cgroups { "mount -t cgroup2 none /sys/fs/cgroup;" } else { "" };
         let mounts = format!(
@@ -57,7 +58,7 @@ impl Machine {
         let text = |path: &Path| path.display().to_string();
         let (cgroup, boot_id, path) =
             (text(&self.cgroup), text(&self.boot_id), text(&program.path));
-        let join = ["-ec", r#"echo $$ >"$0/cgroup.procs"; exec "$@""#, &cgroup];
+        let join = ["-ec", r#"echo $$ >"$0/cgroup.procs"; exec nice -n 5 "$@""#, &cgroup];
         let isolate = ["unshare", "--mount", "--cgroup", "sh", "-ec", &mounts, &boot_id, &path];
         let words = join.into_iter().chain(isolate).map(str::to_owned);
         let arguments = words.chain(program.arguments).collect();

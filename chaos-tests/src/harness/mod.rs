@@ -54,6 +54,8 @@ const CONTROLLERS: u8 = 3;
 const WORKERS: u8 = 3;
 /// The shortest failover timeout that DRIGS accepts.
 const FAILOVER_TIMEOUT: &str = "30s";
+/// Time between the starts of two machines, which spreads their faults and their load.
+const START_INTERVAL: Duration = Duration::from_secs(1);
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 /// Time allowed for the clients to finish their pending calls.
 const CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -196,10 +198,19 @@ impl Harness {
         }
         // The machines of one kind share a schedule, so that each kind soon gets every nemesis.
         let by_kind = [self.args.seed, !self.args.seed].map(|seed| schedule(seed, Lane::Machines));
+        let mut started = 0;
         for host in world.cluster.workers() {
             let Some(machine) = world.cluster.machine(host) else { continue };
             let schedule = by_kind[usize::from(machine.has_cgroups)].clone();
-            lanes.spawn(run_lane(world.clone(), Lane::Machines, Some(host), schedule));
+            let (world, delay) = (world.clone(), START_INTERVAL * started);
+            started += 1;
+            lanes.spawn(async move {
+                tokio::time::sleep(delay).await;
+                match world.cluster.ensure_running(host) {
+                    Ok(()) => run_lane(world, Lane::Machines, Some(host), schedule).await,
+                    Err(error) => world.abort(format!("{error:#}")),
+                }
+            });
         }
         lanes
     }

@@ -83,6 +83,8 @@ pub async fn inject(injection: &mut Injection<'_>, fault: Fault) -> anyhow::Resu
 impl<'a, 'b> Victim<'a, 'b> {
     async fn prepare(injection: &'a mut Injection<'b>) -> anyhow::Result<Self> {
         let (host, machine) = injection.own_machine()?;
+        // An attempt gets a run lease only if another worker could take it.
+        wait_for_status(injection, injection.world.cluster.spare(), "READY").await?;
         let view = wait_for_status(injection, host, "READY").await?;
         let tracking = view.confinement.unwrap_or_default().how;
         let uses_cgroups = tracking.starts_with("control groups");
