@@ -21,12 +21,17 @@ pub(super) fn job_class(state: &State, id: JobId, job: &Job) -> JobClass {
     JobClass { avoided: avoided(state, id, job), ..JobClass::new(state, &job.spec) }
 }
 
-/// Returns the workers that a job avoids. A job that has no other worker left avoids none, so that its next attempt either finds a
-/// repaired worker or fails.
+/// Returns the workers that a job avoids. A job that [is exhausted](is_exhausted) avoids none, so that its next attempt either finds
+/// a repaired worker or fails.
 pub(super) fn avoided(state: &State, id: JobId, job: &Job) -> BTreeSet<WorkerName> {
     let refusers = refusers(job);
-    let applies = !refusers.is_empty() && has_alternative(state, id, job, &refusers);
+    let applies = !refusers.is_empty() && !is_exhausted(state, id, job, &refusers);
     if applies { refusers } else { BTreeSet::new() }
+}
+
+/// Whether [`avoided`] depends on the workers' free resources, besides their settings.
+pub(super) fn depends_on_room(job: &Job) -> bool {
+    job.refusals.as_ref().is_some_and(|it| it.0.len() >= MAX_REFUSALS) && !job.has_run()
 }
 
 /// Whether a task that `worker` has just refused should try another worker, instead of failing.
@@ -36,24 +41,32 @@ pub(crate) fn may_try_elsewhere(state: &State, task: TaskId, worker: WorkerId) -
     };
     let mut refusers = refusers(job);
     let is_new = refusers.insert(worker.name.clone());
-    if !has_alternative(state, task.job, job, &refusers) {
+    if is_exhausted(state, task.job, job, &refusers) {
         return false;
     }
-    if refusers.len() < MAX_REFUSALS || job.spec.tasks() == 1 {
+    if job.spec.tasks() == 1 {
         return refusers.len() < MAX_REFUSALS;
     }
-    // The tasks of an array share their refusals, so a few bad workers would fail all of them.
-    let is_hopeless = if job.tasks_start_alike() {
+    // A few bad workers can refuse any task of an array, so the count matters only if the task itself may be at fault.
+    let all = job.refusals.iter().flat_map(|it| it.0.values());
+    let own = all.filter(|it| it.task == task.index).count() + usize::from(is_new);
+    job.tasks_start_alike() || own < MAX_REFUSALS || has_room(state, job, &refusers)
+}
+
+/// Whether waiting for a worker other than `refusers` is pointless: none is suitable, or most have refused a job that has run
+/// nowhere and the others are busy.
+fn is_exhausted(state: &State, id: JobId, job: &Job, refusers: &BTreeSet<WorkerName>) -> bool {
+    let is_majority = || {
         let class = JobClass::new(state, &job.spec);
         let suitable = state.workers.values().filter(|it| it.is_ready() && class.could_run_on(it));
-        let is_majority = 2 * refusers.len() > suitable.count();
-        is_majority && !may_be_viable(state, task.job, job, &refusers)
-    } else {
-        let all = job.refusals.iter().flat_map(|it| it.0.values());
-        all.filter(|it| it.task == task.index).count() + usize::from(is_new) >= MAX_REFUSALS
+        2 * refusers.len() > suitable.count()
     };
-    !is_hopeless
-        || has_room(state, &JobClass { avoided: refusers, ..JobClass::new(state, &job.spec) })
+    !has_alternative(state, id, job, refusers)
+        || (refusers.len() >= MAX_REFUSALS
+            && job.tasks_start_alike()
+            && !may_be_viable(state, id, job, refusers)
+            && is_majority()
+            && !has_room(state, job, refusers))
 }
 
 fn refusers(job: &Job) -> BTreeSet<WorkerName> {
@@ -80,8 +93,9 @@ fn may_be_viable(state: &State, id: JobId, job: &Job, refusers: &BTreeSet<Worker
     job.has_run() || attempts.any(|attempt| attempt.parts.iter().all(is_elsewhere))
 }
 
-/// Whether enough ready workers have the free resources for a task of `class`.
-fn has_room(state: &State, class: &JobClass) -> bool {
+/// Whether enough ready workers other than `refusers` have the free resources for a task of the job.
+fn has_room(state: &State, job: &Job, refusers: &BTreeSet<WorkerName>) -> bool {
+    let class = &JobClass { avoided: refusers.clone(), ..JobClass::new(state, &job.spec) };
     let view = View::default();
     let free = state.workers.iter().filter(|(id, worker)| {
         let host = Capacity::new(state, &view, **id).zip(eligible_gpus(class, worker));

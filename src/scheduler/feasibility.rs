@@ -10,7 +10,7 @@ use crate::{
         capacity::{Capacity, Resources, eligible_gpus},
         class::JobClass,
         gang::{Parts, select_gang, spread_gpus},
-        ledger::gpu_quotas,
+        quota::gpu_quotas,
         time_window::TimeWindow,
     },
     state::State,

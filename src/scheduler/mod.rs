@@ -26,6 +26,7 @@ mod plan;
 mod planner;
 mod preemption;
 mod prefetch;
+mod quota;
 mod reason;
 mod rings;
 mod round;

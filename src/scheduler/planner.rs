@@ -136,17 +136,18 @@ impl Planner {
         touched.sort_unstable();
         touched.dedup();
         self.fleet.refresh(state, view);
-        let mut depend_on_workers = Vec::new();
+        let has_new_settings = touched.iter().any(|it| matches!(it, Touched::Worker(_)));
         for touched in touched {
             match touched {
-                Touched::Worker(id) => {
-                    self.fleet.reload(state, view, id, Change::Config);
-                    depend_on_workers = self.subqueues.unreconciled();
-                    depend_on_workers.extend(&self.subqueues.refused);
-                }
+                Touched::Worker(id) => self.fleet.reload(state, view, id, Change::Config),
                 Touched::Room(id) => self.fleet.reload(state, view, id, Change::Capacity),
                 Touched::Job(id) => self.reload_job(state, view, id),
             }
+        }
+        let mut depend_on_workers = Vec::from_iter(self.subqueues.refused_widely.iter().copied());
+        if has_new_settings {
+            depend_on_workers.extend(self.subqueues.unreconciled());
+            depend_on_workers.extend(&self.subqueues.refused);
         }
         for id in depend_on_workers.into_iter().chain(self.subqueues.due(view.now)) {
             self.reload_job(state, view, id);

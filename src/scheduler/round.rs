@@ -12,10 +12,10 @@ use super::{
     fleet::Slot,
     gang::{Parts, select_gang},
     group::Blocker,
-    ledger::gpu_quotas,
     placement::gpu_sets,
     preemption::{Preemptions, is_preemptible},
     prefetch,
+    quota::gpu_quotas,
     subqueue::{Owner, Subqueue, WaitState, max_running},
     traversal::{Progress, Traversal, Waits},
 };

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     model::{Job, JobId, Millis, QueueName, TaskStatus, Timestamp, UserName, WaitReason},
     scheduler::{
+        avoidance::depends_on_room,
         class::ClassId,
         group::{Group, Privileges},
         hosts::ClassCache,
@@ -52,6 +53,8 @@ pub(super) struct Subqueues {
     timers: BTreeSet<(Timestamp, JobId)>,
     /// The waiting jobs that a worker has refused. Their class depends on the other workers.
     pub refused: BTreeSet<JobId>,
+    /// Those among them whose class also depends on the workers' free resources.
+    pub refused_widely: BTreeSet<JobId>,
 }
 
 impl Subqueue {
@@ -142,10 +145,12 @@ impl Subqueues {
                 Some(WaitState::Queued(subqueue, rank(state, estimator, id, job)))
             })
         });
-        match wait_state.is_some() && job.is_some_and(|job| job.refusals.is_some()) {
-            true => self.refused.insert(id),
-            false => self.refused.remove(&id),
-        };
+        self.refused.remove(&id);
+        self.refused_widely.remove(&id);
+        if let Some(job) = job.filter(|job| wait_state.is_some() && job.refusals.is_some()) {
+            self.refused.insert(id);
+            self.refused_widely.extend(depends_on_room(job).then_some(id));
+        }
         let old = match wait_state {
             Some(wait_state) => self.jobs.insert(id, wait_state),
             None => self.jobs.remove(id),

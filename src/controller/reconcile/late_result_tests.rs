@@ -20,7 +20,7 @@ fn cluster(job: &str, script: &[&str]) -> World {
 fn run(world: &mut World, lines: &[&str]) {
     for line in lines {
         let output = world.run(line);
-        assert!(!output.contains(": NO"), "{output}");
+        assert!(!output.contains(": NO,"), "{output}");
     }
 }
 

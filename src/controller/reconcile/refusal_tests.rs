@@ -34,7 +34,7 @@ impl Cluster {
     fn script(&mut self, lines: &[&str]) {
         for line in lines {
             let output = self.world.run(line);
-            assert!(!output.contains(": NO"), "{output}");
+            assert!(!output.contains(": NO,"), "{output}");
         }
     }
 

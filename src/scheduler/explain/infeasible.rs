@@ -9,7 +9,7 @@ use crate::{
         capacity::{Capacity, eligible_gpus},
         class::JobClass,
         gang::{network, spread_gpus},
-        ledger::gpu_quotas,
+        quota::gpu_quotas,
     },
     state::State,
 };

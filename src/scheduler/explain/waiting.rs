@@ -18,7 +18,7 @@ use crate::{
         capacity::{Allocation, Capacity, allocations, eligible_gpus},
         class::JobClass,
         gang::scale_request,
-        ledger::gpu_quotas,
+        quota::gpu_quotas,
         subqueue::retry_times,
         time_window::TimeWindow,
     },

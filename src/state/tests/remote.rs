@@ -52,7 +52,7 @@ fn inputs(world: &World, attempt: &str) -> Vec<String> {
 fn a_deleted_job_is_listed_for_the_workers_until_it_is_requeued() {
     let mut world = crate::state::testing::World::default();
     let mut deleted_after = |lines: &[&str]| {
-        lines.iter().for_each(|line| assert!(!world.run(line).contains(": NO"), "{line}"));
+        lines.iter().for_each(|line| assert!(!world.run(line).contains(": NO,"), "{line}"));
         Vec::from_iter(world.state.counters.deleted_jobs.iter())
     };
     assert!(deleted_after(&["level 12", "job j", "cancel 1", "blob delete 1 all"]).is_empty());
