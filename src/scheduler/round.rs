@@ -150,7 +150,10 @@ impl<'a> Round<'a> {
     fn place_tasks(&mut self, candidate: &Candidate<'a>) -> Result<Progress, WaitReason> {
         let skipped = self.place_requeued(candidate)?;
         let Candidate { id, job, .. } = *candidate;
-        let next = self.cx.placed.get(&id).and_then(BTreeSet::last).map_or(0, |last| last + 1);
+        let last = self.cx.placed.get(&id).and_then(BTreeSet::last);
+        let Some(next) = last.map_or(Some(0), |last| last.checked_add(1)) else {
+            return Ok(Progress::Done(skipped));
+        };
         let ready = job.ready_tasks();
         let mut tasks = ready.iter_from(next).map(|index| TaskId { job: id, index }).peekable();
         while let Some(task) = tasks.peek() {

@@ -12,11 +12,10 @@ fn a_job_cannot_exceed_the_size_limit_by_any_field_or_by_an_update() {
     let distribution = Some(Box::new(Distribution { master_addr, ..Distribution::default() }));
     let spec = JobSpec { backend: Backend::Distributed, distribution, ..shell("a", "true") };
     assert!(lab.try_submit(spec).unwrap_err().message.starts_with("master_addr: "));
-    for arguments in [400_000, 4_000_000] {
-        let mut spec = shell("a", "true");
-        spec.command.resize(arguments, String::new());
-        let error = lab.try_submit(spec).unwrap_err();
-        assert!(error.kind == ErrorKind::Invalid && error.message.contains("limit"), "{error}");
+    for (length, limit) in [(1 << 20, "the limit of 1M"), (2 << 20, "the limit is 1179648 bytes")] {
+        let labels = [(String::from("a"), "a".repeat(length))].into();
+        let error = lab.try_submit(JobSpec { labels, ..shell("a", "true") }).unwrap_err();
+        assert!(error.kind == ErrorKind::Invalid && error.message.contains(limit), "{error}");
     }
 
     let labels = [(String::from("a"), "a".repeat(900_000))].into();

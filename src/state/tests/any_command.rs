@@ -396,8 +396,26 @@ fn every_extreme_value_is_applied_planned_assigned_and_retried() {
             apply_plan(&mut world);
             report(&mut world, 1, ending);
             explain_and_assign(&world);
+            // Past the delay before a retry.
+            world.advance(world.now + Millis::from_secs(600));
         }
     }
+}
+
+#[test]
+fn a_task_with_the_highest_index_is_placed_again() {
+    let mut world = capable_world();
+    let indices = IndexSet::from_range(u32::MAX, u32::MAX);
+    let array = Some(Box::new(Array { indices, max_running: None }));
+    world.apply(submit(JobSpec { array, ..JobSpec::default() }, 0)).unwrap();
+    apply_plan(&mut world);
+    report(&mut world, 0, Some(EndReason::NodeLost));
+    world.advance(world.now + Millis::from_secs(600));
+    apply_plan(&mut world);
+    assert_eq!(
+        world.state.tasks.get(&TaskId { job: JobId(1), index: u32::MAX }).unwrap().attempts,
+        2
+    );
 }
 
 fn run_step(world: &mut World, step: Step) {
