@@ -48,7 +48,7 @@ JOB_FILES = {
     "long-key": f"? {LONG}\n: 1",
     "long-worker-names": f"exclude: {LONG}[1-1000]{JOB}",
     "worker-ranges": "exclude: [" + f"'{LONG[:190]}[1-1000]'," * 5000 + "]" + JOB,
-    "dependencies": "depends_on: " + "1:" * 400_000 + "1" + JOB,
+    "dependencies": "depends_on: " + ":".join(map(str, range(1, 150_000))) + JOB,
     "inputs": "inputs: [" + ",".join(map(str, range(1, 49_000))) + "]" + JOB,
     "sweep-combinations": "sweep: {" + ",".join(f"a{n}: [1,2]" for n in range(5000)) + "}" + JOB,
     "sweep-values": f"sweep: {{a: [{LONG}]}}{JOB}",
@@ -98,7 +98,9 @@ def requests() -> Iterator[tuple[str, str, bytes]]:
     yield "grpc-arguments", submit, field(1, field(7, b"") * 8_000_000) + sender
     # Of all lists, this one grows most when it is decoded. The request is just small enough for that to happen.
     inputs = field(24, field(3, b"\x08\x01") * 290_000)
-    yield "grpc-inputs", submit, field(7, field(1, b"a") + field(2, b"q") + field(7, b"x") + inputs) + sender
+    request, layout, stop = field(4, b"\x08\x01"), field(5, field(1, b"")), field(15, b"\x08\x0f")
+    spec = field(1, b"a") + field(2, b"q") + request + layout + b"\x30\x01" + field(7, b"x") + field(14, b"") + stop
+    yield "grpc-inputs", submit, field(7, spec + inputs) + sender
     yield "grpc-wait", "POST /drigs.v1.Controller/Wait", field(1, b"\x01" * 15_000_000)
 
 
@@ -144,7 +146,8 @@ def send(drigs: str, endpoint: str, body: bytes) -> tuple[float, int, str]:
     with controller(drigs) as server:
         if path.startswith("/drigs"):
             curl += ["--http2-prior-knowledge", "-H", "Content-Type: application/grpc", f"http://{server.grpc}{path}"]
-            body = b"\0" + len(body).to_bytes(4, "big") + body
+            # The length alone refuses a message above 16 MiB, and curl drops a response that arrives during its upload.
+            body = b"\0" + len(body).to_bytes(4, "big") + (body if len(body) <= 16 * MIB else b"")
         else:
             curl += ["-H", "Content-Type: application/json", f"http://{server.http}{path}"]
         cap = server.kib("VmData") * 1024 + CAP

@@ -9,7 +9,8 @@ use crate::cli::slurm::pattern::{self, BatchNames};
 use crate::cli::slurm::resources::{Demand, Memory, Shape};
 use crate::cli::slurm::{constraint, container, export, hostlist, timing, variables, wrapper};
 use crate::model::{
-    Batch, JobSpec, MilliCpus, StdioFiles, Steps, UserName, WorkerName, is_default,
+    Batch, JobSpec, MAX_LISTED_WORKERS, MilliCpus, StdioFiles, Steps, UserName, WorkerName,
+    is_default,
 };
 use crate::spec::{self, Begin, Draft, Nodes, Span};
 
@@ -366,7 +367,12 @@ fn host_list(options: &Options, option: Opt) -> Result<Vec<String>, Failure> {
         let is_file = option == Opt::NodeFile || text.contains('/');
         let list = if is_file { read_file(text)? } else { text.to_owned() };
         let lines: Vec<&str> = list.lines().filter_map(|line| line.split('#').next()).collect();
-        hostlist::expand(&lines.join(",")).map_err(|error| error.to_string())
+        let names = hostlist::expand(&lines.join(",")).map_err(|error| error.to_string())?;
+        let count = std::collections::BTreeSet::from_iter(&names).len();
+        if count > MAX_LISTED_WORKERS {
+            return Err(format!("{count} listed workers exceed the limit of {MAX_LISTED_WORKERS}"));
+        }
+        Ok(names)
     };
     let names =
         options.parse(option, expand).map_err(|failure| Failure::failed(failure.message))?;
