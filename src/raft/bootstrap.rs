@@ -17,9 +17,9 @@ use uuid::Uuid;
 
 use crate::raft::{
     Fatal, NodeId,
+    alarm::Alarm,
     network::{Network, PeerError},
     state_machine::Core,
-    watchdog::Alarm,
 };
 use crate::rpc::proto::ProbeResponse;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tonic::{Status, metadata::MetadataMap};
 
 use crate::model::lineage::{self, Relation};
-use crate::raft::{Fatal, NodeId, watchdog::Alarm};
+use crate::raft::{Fatal, NodeId, alarm::Alarm};
 use crate::store::DataDir;
 
 /// The reason why a controller must stop participating in the cluster.

@@ -2,6 +2,7 @@
 //! any minority. openraft's types do not leave this module.
 
 mod address_check;
+mod alarm;
 mod backups;
 mod bootstrap;
 mod clock;

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Config, Leadership, Member, NodeId, OpenError, Status,
+    alarm::Alarm,
     backups::Backups,
     bootstrap::Bootstrap,
     compaction,
@@ -39,7 +40,7 @@ use crate::raft::{
     removal_notifier,
     state_machine::{Core, Shared, StateMachine},
     status::{hex_hash, matched, voters},
-    watchdog::{self, Alarm, Watched},
+    watchdog::{self, Watched},
 };
 use crate::store::{self, DataDir, History};
 

@@ -1,11 +1,7 @@
 //! Exits the process if the Raft core or the state machine stops making progress. A leader first hands over to another voter.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-        mpsc,
-    },
+    sync::{Arc, mpsc},
     thread,
     time::Duration,
 };
@@ -17,44 +13,17 @@ use tracing::warn;
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Fatal,
+    alarm::Alarm,
     log_storage::LogStorage,
     peers::Peers,
     state_machine::{Core, Shared},
     types::Types,
 };
 
-/// Reports the first fatal error. Later errors, and errors during shutdown, are ignored.
-#[derive(Clone)]
-pub struct Alarm {
-    silent: Arc<AtomicBool>,
-    on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
-}
-
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Number of checks without progress after which a leader transfers its leadership. A leader whose disk hangs still sends
 /// heartbeats, so no election would replace it.
 const TRANSFER_AFTER_CHECKS: u32 = 5;
-
-impl Alarm {
-    pub fn new(on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>) -> Self {
-        Alarm { silent: Arc::default(), on_fatal }
-    }
-
-    pub fn raise(&self, fatal: Fatal) {
-        if !self.silence() {
-            (self.on_fatal)(fatal);
-        }
-    }
-
-    /// Turns off the reporting of fatal errors, after the first such error or at shutdown. Returns whether it was already off.
-    pub fn silence(&self) -> bool {
-        self.silent.swap(true, Ordering::SeqCst)
-    }
-
-    fn is_silent(&self) -> bool {
-        self.silent.load(Ordering::SeqCst)
-    }
-}
 
 /// The components that the watchdog monitors, and their timeouts.
 pub struct Watched {

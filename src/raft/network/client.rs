@@ -495,7 +495,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::raft::watchdog::Alarm;
+    use crate::raft::alarm::Alarm;
 
     #[tokio::test]
     async fn unreachable_peer_is_retried_with_backoff() {
