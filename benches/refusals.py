@@ -154,6 +154,8 @@ def send(drigs: str, endpoint: str, body: bytes) -> tuple[float, int, str]:
         resource.prlimit(server.pid, resource.RLIMIT_DATA, (cap, cap))
         seconds, kib = server.cpu_seconds(), server.kib("VmRSS")
         reply = subprocess.run(curl, input=body, capture_output=True, check=False).stdout.decode(errors="replace")
+        if "VmHWM" not in Path(f"/proc/{server.pid}/status").read_text():
+            return server.cpu_seconds() - seconds, CAP // 1024, "the controller died"
         return server.cpu_seconds() - seconds, server.kib("VmHWM") - kib, reply.replace("%20", " ")
 
 
