@@ -23,7 +23,7 @@ impl Cluster {
         let world = World::default();
         let leases = Leases::new(LEASE, world.now);
         let mut cluster = Cluster { world, leases, is_dead: false, answering: vec![1, 2, 3] };
-        cluster.run(&format!("failover 1m; {script}; renewers a 1,2,3"));
+        cluster.run(&format!("level 13; failover 1m; {script}; renewers a 1,2,3"));
         cluster.change_leader();
         (0..30).for_each(|_| cluster.tick());
         assert!(cluster.is_on_a(), "{script}");
@@ -90,9 +90,9 @@ impl Cluster {
         self.world.state.attempts_on(A).next().is_some()
     }
 
-    /// Returns the seconds until the attempt is given up, with a new leader every `term` seconds, or `None` after five minutes.
+    /// Returns the seconds until the attempt is given up, with a new leader every `term` seconds, or `None` after three minutes.
     fn time_to_move(&mut self, term: u64) -> Option<u64> {
-        (1..300).find(|second| {
+        (1..180).find(|second| {
             self.tick();
             if second % term == 0 {
                 self.change_leader();
@@ -118,7 +118,7 @@ fn an_attempt_gets_a_run_lease_and_moves_only_if_the_scheduler_could_place_it_el
         ("worker b capable cpus 1", "exclusive", true),
         ("worker b capable mem 1G", "all-memory", true),
         ("worker b cpus 1", "cpus 2", false),
-        ("worker b gpus 1x16G", "gpus 2", false),
+        ("worker b gpus 1xA100:16G", "gpus 2", false),
         ("worker b capable", "require a", false),
         ("worker b", "exclude b", false),
         ("worker b", "label worker=a", false),
@@ -128,9 +128,9 @@ fn an_attempt_gets_a_run_lease_and_moves_only_if_the_scheduler_could_place_it_el
         ("worker b; queue q on a", "queue q", false),
         ("worker b", "artifacts", false),
         ("worker b", "docker", false),
-        ("worker b gpus 1x16G; worker c gpus 1x16G", "gpus 2 anywhere", true),
+        ("worker b gpus 1xA100:16G; worker c gpus 1xA100:16G", "gpus 2 anywhere", true),
     ] {
-        let workers = "worker a capable docker gpus 2x16G label kind=fast";
+        let workers = "worker a capable docker gpus 2xA100:16G label kind=fast";
         // The other workers are drained while the job starts.
         let names = others.split("; ").filter_map(|it| it.strip_prefix("worker ")?.get(..1));
         let all = |verb: &str| String::from_iter(names.clone().map(|it| format!("{verb} {it}; ")));
@@ -189,7 +189,7 @@ fn the_first_worker_back_from_an_outage_takes_no_task_for_a_lease() {
 #[test]
 fn changes_of_leader_do_not_restart_the_countdown() {
     // The run lease and its margins take 52 s. The first change can lose one lease, and adds the old leader's 5 s.
-    for (term, seconds) in [(u64::MAX, 52), (40, 57), (15, 72), (7, 64), (2, 59)] {
+    for (term, seconds) in [(u64::MAX, 52), (40, 57), (15, 72), (8, 65), (2, 59)] {
         assert_eq!(Cluster::new(TWO_WORKERS).time_to_move(term), Some(seconds), "every {term} s");
     }
     let mut cluster = Cluster::new("worker a capable; job j lost 2m");

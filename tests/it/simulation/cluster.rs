@@ -198,7 +198,7 @@ impl World {
         self.after(delay, SimEvent::Decide(by, term, false));
     }
 
-    fn append(&mut self, batch: Batch) {
+    pub fn append(&mut self, batch: Batch) {
         self.note(|| format!("entry {}: {:?}", self.log.entries.len() + 1, batch.commands));
         self.log.entries.push(batch.clone());
         let outcomes = self.observe(batch);

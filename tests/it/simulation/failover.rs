@@ -7,7 +7,7 @@ use drigs::controller::reconcile;
 use drigs::model::{
     AttemptId, Millis, RuleChange, RunLease, Setting, Silence, Timestamp, WorkerId,
 };
-use drigs::state::Command;
+use drigs::state::{Batch, Command, FEATURE_LEVEL, WORKER_FAULTS_LEVEL};
 
 use super::cluster::Origin;
 use super::planted::Plant;
@@ -62,12 +62,17 @@ pub struct Fence {
 }
 
 impl World {
-    /// Turns fast failover on. Call it before the run starts.
+    /// Turns fast failover on. Call it before the run starts. Some clusters start at the last feature level without recorded
+    /// countdowns, and are upgraded after two minutes.
     pub fn with_failover(mut self) -> World {
         let timeout = Millis(self.rng.pick(&[30, 30, 60]) * SECOND);
         let (voters, hosts) = ((0..self.controllers.len() as u64).collect(), self.rng.below(4));
         self.failover =
             Some(Failover { timeout, voters, hosts: hosts as usize, recorded: BTreeMap::new() });
+        let level = if self.rng.one_in(6) { WORKER_FAULTS_LEVEL - 1 } else { FEATURE_LEVEL };
+        let change = RuleChange::Set(Setting::Failover { timeout: Some(timeout) });
+        let commands = vec![Command::RaiseFeatureLevel { level }, Command::ChangeRules(change)];
+        self.append(Batch { at: Timestamp(0), commands });
         for number in 0..self.machines.len() {
             self.machines[number].is_old = self.rng.one_in(6);
             self.machines[number].claims_freeze =
@@ -163,10 +168,10 @@ impl World {
         self.schedule_process_check(machine);
     }
 
-    /// Does the work of `controller::fencing`, and turns fast failover on if the cluster has not done so yet.
+    /// Does the work of `controller::fencing`, and raises the feature level when that is due.
     fn request_fences(&mut self, leader: usize) {
-        let Some(Failover { timeout, voters, hosts, .. }) = &self.failover else { return };
-        let (timeout, voters, hosts) = (*timeout, voters.clone(), *hosts);
+        let Some(Failover { voters, hosts, .. }) = &self.failover else { return };
+        let (voters, hosts) = (voters.clone(), *hosts);
         let answers = |id: &&u64| self.is_linked(leader, **id as usize);
         let answering: Vec<u64> = voters.iter().filter(answers).copied().collect();
         let it = &mut self.controllers[leader];
@@ -183,9 +188,9 @@ impl World {
             seen.record_machine(id, format!("{kind}-{id}"));
         }
         let pending = reconcile::pending_fences(&it.state, &lead.leases, now);
-        if it.state.settings().failover.is_none() {
-            let change = RuleChange::Set(Setting::Failover { timeout: Some(timeout) });
-            self.propose(leader, vec![Command::ChangeRules(change)], Origin::Decision);
+        if it.state.counters.feature_level < FEATURE_LEVEL && self.now > 2 * MINUTE {
+            let raise = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
+            self.propose(leader, vec![raise], Origin::Decision);
         }
         for (controller, leases) in pending {
             for (worker, lease) in leases {

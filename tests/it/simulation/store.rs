@@ -2,7 +2,10 @@
 
 use std::{borrow::Borrow, collections::BTreeMap};
 
-use drigs::model::{IdempotencyKey, Job, JobId, Queue, QueueName, Task, TaskId, Worker, WorkerId};
+use drigs::model::{
+    IdempotencyKey, Job, JobId, PastUsage, Queue, QueueName, ShareKey, Task, TaskId, Worker,
+    WorkerId,
+};
 use drigs::state::{Change, Counters, KeyUse, State, Table};
 
 #[derive(Clone, Debug, Default)]
@@ -12,6 +15,7 @@ pub struct Store {
     pub workers: BTreeMap<WorkerId, Worker>,
     pub queues: BTreeMap<QueueName, Queue>,
     pub keys: BTreeMap<IdempotencyKey, KeyUse>,
+    pub shares: BTreeMap<ShareKey, PastUsage>,
     pub counters: Counters,
 }
 
@@ -32,6 +36,7 @@ impl Store {
         write_table(&mut self.workers, changes.workers, &state.workers);
         write_table(&mut self.queues, changes.queues, &state.queues);
         write_table(&mut self.keys, changes.keys, &state.keys);
+        write_table(&mut self.shares, changes.shares, &state.shares);
         self.counters = state.counters.clone();
     }
 
@@ -42,6 +47,7 @@ impl Store {
         state.workers.load(rows(&self.workers));
         state.queues.load(rows(&self.queues));
         state.keys.load(rows(&self.keys));
+        state.shares.load(rows(&self.shares));
         state.counters = self.counters.clone();
         state.rebuild();
         state
