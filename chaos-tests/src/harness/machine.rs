@@ -23,6 +23,9 @@ pub struct Machine {
     boot_id: PathBuf,
 }
 
+/// A worker without a Docker daemon runs the client every 5 s, which is much CPU time for dozens of workers.
+const HIDE_DOCKER: &str =
+    r#"if docker=$(command -v docker); then mount --bind /bin/false "$docker"; fi"#;
 const KILL_TIMEOUT: Duration = Duration::from_secs(45);
 
 impl Machine {
@@ -53,7 +56,7 @@ impl Machine {
     pub fn wrap(&self, program: Program) -> Program {
         let cgroups = if self.has_cgroups { "mount -t cgroup2 none /sys/fs/cgroup;" } else { "" };
         let mounts = format!(
-            r#"mount --bind "$0" /proc/sys/kernel/random/boot_id; umount -R /sys/fs/cgroup; {cgroups} exec "$@""#
+            r#"mount --bind "$0" /proc/sys/kernel/random/boot_id; umount -R /sys/fs/cgroup; {cgroups} {HIDE_DOCKER}; exec "$@""#
         );
         let text = |path: &Path| path.display().to_string();
         let (cgroup, boot_id, path) =
