@@ -345,10 +345,9 @@ fn spec_level(spec: &JobSpec) -> u32 {
 /// - 10: fast failover, fair share, job updates, queue limits, more kinds of dependency, resource usage and notifications.
 /// - 11: job steps, output files, exclusive and required nodes, node features, numbered array tasks and annotations.
 /// - 12: only the newest idempotency keys stay in memory.
-/// - 13: rules for failing workers.
-///   A job avoids the workers that could not start it. Workers delete the directories of jobs whose data was deleted. An
-///   attempt that was given up can be reinstated to receive its result.
-///   The scheduler decides which attempts get a run lease, and the countdown for a lost worker survives a change of leader.
+/// - 13: a job avoids the workers that could not start it, and an attempt that was given up can be reinstated to receive its result.
+///   The scheduler decides which attempts get a run lease, and a worker that cannot pause one has it removed. The countdown for a
+///   lost worker survives a change of leader. Workers delete the directories of jobs whose data was deleted.
 pub const FEATURE_LEVEL: u32 = 13;
 
 /// First feature level with scheduling policies, quotas, reservations and preemption.

@@ -41,8 +41,12 @@ class BrokenWorkers(ClusterTest):
 
         cluster.drigs("cancel", cancelled)
         cluster.wait_for_state(cancelled, "CANCELLED")
-        # A new limit must be longer than the time for which the job has run.
-        wait_for("the update", lambda: not cluster.drigs("update", shortened, "-t", f"{int(time.monotonic() - began) + 2}s", check=False).returncode)
+
+        def shorten():
+            # A new limit must be longer than the time for which the job has run.
+            return cluster.drigs("update", shortened, "-t", f"{int(time.monotonic() - began) + 2}s", check=False).returncode == 0
+
+        wait_for("the update", shorten)
         cluster.wait_for_state(shortened, "FAILED")
         self.assertIn("TIMEOUT", cluster.drigs("inspect", shortened).stdout)
         stop.touch()
