@@ -342,15 +342,16 @@ fn update_step() -> impl Strategy<Value = Step> {
     prop_oneof![8 => line.prop_map(Step::Line), 3 => Just(Step::Plan), 4 => report, 1 => step().boxed()]
 }
 
-/// Generates extreme jobs under every policy, and runs them.
+/// Generates extreme jobs under every policy, and runs them. Has no invalid jobs, which a worker could not decode.
 fn extreme_step() -> impl Strategy<Value = Step> {
     let line = "(cancel|requeue|retire) [1-5]|update [1-5] (limit (0|1s)|cpus 1|gpus [0-2]|nodes [12]|prio 5)";
     let report = (any::<usize>(), prop::option::of(end_reason()))
         .prop_map(|(index, ending)| Step::Report { index, ending });
     let submission = extreme_submission().prop_map(|command| Step::Command(Box::new(command)));
+    let wait = (0u64..90_000_000).prop_map(|length| Step::Wait(Millis(length)));
     let policy = "policy (fifo|priority|fair-share|srsf|drf|best-fit|topology-aware|ageing 1s)"
         .prop_map(Step::Line);
-    prop_oneof![5 => submission, 4 => Just(Step::Plan), 5 => report, 2 => line.prop_map(Step::Line), 1 => policy, 2 => step().boxed()]
+    prop_oneof![5 => submission, 4 => Just(Step::Plan), 5 => report, 2 => line.prop_map(Step::Line), 1 => policy, 2 => wait]
 }
 
 /// Returns a cluster that can run most jobs.
