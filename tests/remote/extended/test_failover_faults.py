@@ -106,10 +106,11 @@ class FailoverFaults(FailoverTest):
         self.finish(job, [1])
 
     def test_container_is_paused_and_resumed_or_removed(self):
-        cluster = self.start(workers=1)
-        worker = add_docker_worker(cluster)
-        cluster.wait_for_worker(worker)
-        job, _ = self.submit_ticker("--container", "small", "--volume", f"{self.shared}:{self.shared}")
+        cluster = self.start(workers=0)
+        # A job pauses only if another worker could run it.
+        for _ in range(2):
+            cluster.wait_for_worker(add_docker_worker(cluster))
+        job, worker = self.submit_ticker("--container", "small", "--volume", f"{self.shared}:{self.shared}")
         for controller in cluster.controllers:
             controller.kill()
         wait_for("the container to pause", lambda: not self.is_executing())
@@ -117,6 +118,7 @@ class FailoverFaults(FailoverTest):
             controller.start()
         wait_for("the container to resume", self.is_executing)
 
+        cluster.drigs("worker", "drain", next(it.name for it in cluster.workers if it is not worker))
         rule = f"INPUT -i {worker.link} -j DROP"
         shell(f"iptables -w -A {rule}")
         wait_for("the container to pause again", lambda: not self.is_executing())
