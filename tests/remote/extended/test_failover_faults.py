@@ -118,13 +118,9 @@ class FailoverFaults(FailoverTest):
             controller.start()
         wait_for("the container to resume", self.is_executing)
 
-        cluster.drigs("worker", "drain", next(it.name for it in cluster.workers if it is not worker))
         rule = f"INPUT -i {worker.link} -j DROP"
         shell(f"iptables -w -A {rule}")
-        wait_for("the container to pause again", lambda: not self.is_executing())
-        ticks = self.ticks()
-        cluster.drigs("worker", "forget", worker.name, "--yes")
-        cluster.drigs("cancel", job)
+        self.wait_for_attempt(2)
         shell(f"iptables -w -D {rule}")
         wait_for("the paused container to be removed", lambda: not has_job_processes(worker))
-        self.assertEqual(self.ticks(), ticks)
+        self.finish(job, [1, 2])
