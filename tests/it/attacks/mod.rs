@@ -110,7 +110,17 @@ impl Fixture {
 
     /// Builds an HTTP request with a valid user token.
     fn request(&self, method: &str, path: &str, headers: &str, body: impl AsRef<[u8]>) -> Vec<u8> {
-        let (body, token) = (body.as_ref(), &self.user);
+        self.request_by(&self.user, method, path, headers, body.as_ref())
+    }
+
+    fn request_by(
+        &self,
+        token: &str,
+        method: &str,
+        path: &str,
+        headers: &str,
+        body: &[u8],
+    ) -> Vec<u8> {
         let head = format!(
             "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nX-API-Key: {token}\r\n{headers}Content-Type: application/json\r\nContent-Length: {}\r\n\r\n",
             body.len()

@@ -182,7 +182,9 @@ fn oversized(fixture: &Fixture) -> Vec<Attack> {
     let bomb = zstd::encode_all(&zeros[..], 1).expect("zeros are small");
     let deep = |open: &str| open.repeat(200_000);
     let put = |what: &str, body: String| {
-        let request = fixture.request("PUT", "/v1/queues/default", "", &body);
+        // The body of anyone else's request is not parsed.
+        let admin = fixture.caller("an admin").token.as_deref().expect("an admin has a token");
+        let request = fixture.request_by(admin, "PUT", "/v1/queues/default", "", body.as_bytes());
         send(fixture, what, request, |it| matches!(it.statuses[..], [400 | 413 | 422]))
     };
     vec![

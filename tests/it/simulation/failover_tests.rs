@@ -58,6 +58,8 @@ fn no_two_attempts_of_a_task_execute_at_once() {
             Ok(once) => sweep::add(&mut coverage, once),
             Err(why) => failed.push(format!("DRIGS_SEED={seed}: {why}")),
         }
+        let targeted = targeted_outcome(seed, None).err();
+        failed.extend(targeted.map(|why| format!("targeted seed {seed}: {why}")));
     }
     assert!(failed.is_empty(), "{}", failed.join("\n"));
     println!("{coverage:#?}");
@@ -70,8 +72,11 @@ fn no_two_attempts_of_a_task_execute_at_once() {
 fn planted_faults_are_found() {
     let mut missed = Vec::new();
     for (plant, known) in PLANTS {
-        let fails = |seed| outcome(seed, Some(*plant)).err().map(|why| (seed, why));
-        match [*known].into_iter().chain(sweep::seeds().unwrap_or(1..1001)).find_map(fails) {
+        let targeted = |seed| targeted_outcome(seed, Some(*plant)).err().map(|why| (seed, why));
+        let random = |seed| outcome(seed, Some(*plant)).err().map(|why| (seed, why));
+        let seeds = || sweep::seeds().unwrap_or(1..1001);
+        let found = targeted(*known).or_else(|| random(*known));
+        match found.or_else(|| seeds().find_map(targeted)).or_else(|| seeds().find_map(random)) {
             Some((seed, why)) => println!("{plant:?}: found at seed {seed}: {why}"),
             None => missed.push(plant),
         }
@@ -203,12 +208,7 @@ fn check_busy_clusters(check: impl Fn(&mut World) -> usize) {
     let wanted = if test_support::is_extended() { 50 } else { 5 };
     let mut checked = 0;
     for seed in 1..2000 {
-        let mut world = World::new(seed, None, false).with_failover();
-        world.keeps_submitting = true;
-        world.stop_faults();
-        world.run_until(3 * MINUTE);
-        world.keeps_submitting = false;
-        world.run_until(world.now + SECOND);
+        let mut world = busy_cluster(seed, None);
         println!("seed {seed}");
         checked += check(&mut world);
         sweep::run_to_completion(world);
@@ -217,6 +217,35 @@ fn check_busy_clusters(check: impl Fn(&mut World) -> usize) {
         }
     }
     panic!("only {checked} attempts had a run lease");
+}
+
+/// Returns a healthy cluster with running jobs.
+fn busy_cluster(seed: u64, plant: Option<Plant>) -> World {
+    let mut world = World::new(seed, plant, false).with_failover();
+    world.keeps_submitting = true;
+    world.stop_faults();
+    world.run_until(3 * MINUTE);
+    world.keeps_submitting = false;
+    world.run_until(world.now + SECOND);
+    world
+}
+
+/// Aims failover faults at machines whose attempts have run leases and outlast the faults. Random runs rarely do that.
+fn targeted_outcome(seed: u64, plant: Option<Plant>) -> Result<(), String> {
+    sweep::catch(|| {
+        let mut world = busy_cluster(seed, plant);
+        world.faults_stopped = false;
+        for _ in 0..20 {
+            let leased = world.prolong_leased_attempts(HOUR);
+            if leased.is_empty() {
+                return;
+            }
+            let (machine, _) = world.rng.pick(&leased);
+            world.inject_failover_fault(machine);
+            let pause = world.rng.between(MINUTE, 4 * MINUTE);
+            world.run_until(world.now + pause);
+        }
+    })
 }
 
 fn outcome(seed: u64, plant: Option<Plant>) -> Result<Coverage, String> {

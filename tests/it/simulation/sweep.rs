@@ -18,7 +18,12 @@ pub fn add(total: &mut Coverage, once: Coverage) {
 
 /// Runs one seed. Returns its coverage counts, or the first line of its panic.
 pub fn outcome(world: impl FnOnce() -> World + UnwindSafe) -> Result<Coverage, String> {
-    catch_unwind(|| run(world())).map_err(|panic| {
+    catch(|| run(world()))
+}
+
+/// Returns the result of `work`, or the first line of its panic.
+pub fn catch<T>(work: impl FnOnce() -> T + UnwindSafe) -> Result<T, String> {
+    catch_unwind(work).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         text.unwrap_or_default().lines().next().unwrap_or_default().to_owned()
