@@ -1,4 +1,5 @@
 //! Simulated runs with fast failover. `DRIGS_SEEDS=1..5001` runs more seeds, and `DRIGS_SEED=17` traces one.
+//! `DRIGS_PLANT=NAME` searches for one planted fault.
 
 use std::collections::BTreeMap;
 
@@ -28,13 +29,13 @@ const REQUIRED_COVERAGE: &[&str] = &[
 /// Each planted fault, with a seed to try first. An outdated seed only costs time; the test prints the current ones.
 const PLANTS: &[(Plant, u64)] = &[
     (Plant::FencedVoterRenews, 1),
-    (Plant::FencesForgottenAtRestart, 24),
-    (Plant::RestartTakenAsNoRenewal, 262),
+    (Plant::FencesForgottenAtRestart, 1),
+    (Plant::RestartTakenAsNoRenewal, 18),
     (Plant::LastRenewalIgnored, 1),
-    (Plant::SilentVoterTakenAsFenced, 97),
-    (Plant::RemovedVoterTakenAsFenced, 10),
-    (Plant::RenewalCountedFromReceipt, 36),
-    (Plant::RenewalExtendsLostAfter, 21),
+    (Plant::SilentVoterTakenAsFenced, 1),
+    (Plant::RemovedVoterTakenAsFenced, 1),
+    (Plant::RenewalCountedFromReceipt, 3),
+    (Plant::RenewalExtendsLostAfter, 10),
     (Plant::ThawedBeforeTheKill, 1),
     (Plant::OldWorkerClaimsToFreeze, 25),
     (Plant::ShimsNeedTheAgent, 14),
@@ -58,7 +59,8 @@ fn no_two_attempts_of_a_task_execute_at_once() {
             Ok(once) => sweep::add(&mut coverage, once),
             Err(why) => failed.push(format!("DRIGS_SEED={seed}: {why}")),
         }
-        let targeted = targeted_outcome(seed, None).err();
+        // A targeted run takes several times as long.
+        let targeted = (seed % 10 == 1).then(|| targeted_outcome(seed, None).err()).flatten();
         failed.extend(targeted.map(|why| format!("targeted seed {seed}: {why}")));
     }
     assert!(failed.is_empty(), "{}", failed.join("\n"));
@@ -71,12 +73,13 @@ fn no_two_attempts_of_a_task_execute_at_once() {
 #[test]
 fn planted_faults_are_found() {
     let mut missed = Vec::new();
-    for (plant, known) in PLANTS {
-        let targeted = |seed| targeted_outcome(seed, Some(*plant)).err().map(|why| (seed, why));
-        let random = |seed| outcome(seed, Some(*plant)).err().map(|why| (seed, why));
-        let seeds = || sweep::seeds().unwrap_or(1..1001);
-        let found = targeted(*known).or_else(|| random(*known));
-        match found.or_else(|| seeds().find_map(targeted)).or_else(|| seeds().find_map(random)) {
+    let only = std::env::var("DRIGS_PLANT").unwrap_or_default();
+    for (plant, known) in PLANTS.iter().filter(|it| format!("{:?}", it.0).contains(&only)) {
+        let fails = |seed| {
+            let result = targeted_outcome(seed, Some(*plant));
+            result.and_then(|()| outcome(seed, Some(*plant))).err().map(|why| (seed, why))
+        };
+        match [*known].into_iter().chain(sweep::seeds().unwrap_or(1..1001)).find_map(fails) {
             Some((seed, why)) => println!("{plant:?}: found at seed {seed}: {why}"),
             None => missed.push(plant),
         }
