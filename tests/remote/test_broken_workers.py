@@ -52,7 +52,7 @@ class BrokenWorkers(ClusterTest):
         stop.touch()
         cluster.wait_for_state(failing, "FAILED")
         self.assertIn("FAILED (EXIT 3)", cluster.drigs("inspect", failing).stdout)
-        self.assertIn("loss is NaN", cluster.drigs("inspect", failing).stdout)
+        self.assertIn("loss is NaN", cluster.drigs("explain", failing).stdout)
 
     def test_hung_disk_is_named_and_the_worker_recovers(self):
         """kubernetes/kubernetes#73224: a node stayed ready after its disk had stopped working."""

@@ -179,7 +179,7 @@ class Sbatch(ScriptTest):
             (["-m", "plane=2"], "--distribution: `plane=2` is not supported: use block or cyclic"),
             (["-d", "afterok:1?afterok:2"], "use `,` to wait for all"),
             (["-w", "n[1-99999999999]"], "more than 65536 names"),
-            (["-x", "n[1-5000]"], "--exclude: 5000 node names exceed the limit of 1000"),
+            (["-x", "n[1-5000]"], "--exclude: 5000 listed workers exceed the limit of 1000"),
             (["-w", "worker-9"], "no node `worker-9`"),
             (["-C", "quantum"], "no worker has the features quantum"),
             (["-c5"], "5 CPUs requested, but the largest worker has 4"),

@@ -38,12 +38,12 @@ const PLANTS: &[(Plant, u64)] = &[
     (Plant::RenewalExtendsLostAfter, 10),
     (Plant::ThawedBeforeTheKill, 1),
     (Plant::OldWorkerClaimsToFreeze, 25),
-    (Plant::ShimsNeedTheAgent, 14),
+    (Plant::ShimsNeedTheAgent, 2),
     (Plant::DropTakenAsConfirmed, 1),
     (Plant::DroppedVoterStillAsked, 1),
-    (Plant::SilenceSurvivesTheConnection, 1),
-    (Plant::RenewalsNotRecorded, 1),
-    (Plant::UnfencedVoterRecorded, 1),
+    (Plant::SilenceSurvivesTheConnection, 2),
+    (Plant::RenewalsNotRecorded, 14),
+    (Plant::UnfencedVoterRecorded, 2),
 ];
 
 #[test]
