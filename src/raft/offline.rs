@@ -51,7 +51,7 @@ pub fn backup(data_dir: &Path, target: &Path) -> anyhow::Result<BackupView> {
     backup_before(data_dir, target, None)
 }
 
-/// Like [`backup`]. With `entry`, the backup has the state just before that log entry, which is not applied.
+/// Like [`backup()`]. With `entry`, the backup has the state just before that log entry, which is not applied.
 pub(crate) fn backup_before(
     data_dir: &Path,
     target: &Path,
