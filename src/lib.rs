@@ -37,7 +37,7 @@ pub mod worker;
 
 deprecated_aliases! { blocking as hands }
 
-/// Returns what `--version` prints after the program's name, such as `0.4.0 (feature level 13)`.
+/// Returns what `--version` prints after the program's name, such as `0.4.0 (feature level 14)`.
 pub fn long_version() -> &'static str {
     static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
     let version = env!("CARGO_PKG_VERSION");

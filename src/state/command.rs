@@ -348,7 +348,8 @@ fn spec_level(spec: &JobSpec) -> u32 {
 /// - 13: a job avoids the workers that could not start it, and an attempt that was given up can be reinstated to receive its result.
 ///   The scheduler decides which attempts get a run lease, and a worker that cannot pause one has it removed. The countdown for a
 ///   lost worker survives a change of leader. Workers delete the directories of jobs whose data was deleted.
-pub const FEATURE_LEVEL: u32 = 13;
+/// - 14: see [`EXACT_RESULTS_LEVEL`].
+pub const FEATURE_LEVEL: u32 = 14;
 
 /// First feature level with scheduling policies, quotas, reservations and preemption.
 pub(super) const RULES: u32 = 3;
@@ -396,6 +397,8 @@ pub const SHARED_CLUSTER_LEVEL: u32 = 10;
 pub const BATCH_LEVEL: u32 = 11;
 /// First feature level with the rules for failing workers that [`FEATURE_LEVEL`] lists.
 pub const WORKER_FAULTS_LEVEL: u32 = 13;
+/// First feature level with the rules for results and settings that [`FEATURE_LEVEL`] lists.
+pub const EXACT_RESULTS_LEVEL: u32 = 14;
 /// First feature level at which a finished job keeps the uploaded files in its record, so that it can be requeued.
 pub(super) const REQUEUE_FILES: u32 = 9;
 /// First feature level at which a rejected request to delete a reservation changes nothing. At earlier levels, it still removes

@@ -22,8 +22,8 @@ mod usage;
 
 pub use self::apply::{MAX_KEYS_IN_MEMORY, MAX_PREFETCHED};
 pub use self::command::{
-    BATCH_LEVEL, Batch, Command, FEATURE_LEVEL, REMOTE_LEVEL, RegisterWorker, SHARED_CLUSTER_LEVEL,
-    SubmitJob, Target, WORKER_FAULTS_LEVEL,
+    BATCH_LEVEL, Batch, Command, EXACT_RESULTS_LEVEL, FEATURE_LEVEL, REMOTE_LEVEL, RegisterWorker,
+    SHARED_CLUSTER_LEVEL, SubmitJob, Target, WORKER_FAULTS_LEVEL,
 };
 pub use self::digest::{Digest, KeyUse};
 pub use self::event::{Event, Outcome, Rejection};
