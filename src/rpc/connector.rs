@@ -152,7 +152,9 @@ impl Connector {
             dns::connect(address).await?
         };
         Ok(TokioIo::new(match self.tls() {
-            Some(tls) => Either::Right(Box::new(tls.handshake(stream).await?)),
+            Some(tls) => Either::Right(Box::new(
+                tls.handshake(stream, uri.host().unwrap_or_default()).await?,
+            )),
             None => Either::Left(stream),
         }))
     }

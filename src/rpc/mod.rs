@@ -21,6 +21,7 @@ pub(crate) mod dialer;
 pub(crate) mod discovery;
 pub(crate) mod dns;
 pub(crate) mod failover;
+mod fixed_name;
 pub(crate) mod join;
 pub(crate) mod pinned_ca;
 pub(crate) mod secret_service;

@@ -13,8 +13,10 @@ use anyhow::{Context as _, anyhow, bail};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use rustls::{
-    ClientConfig, RootCertStore, ServerConfig,
-    client::{WebPkiServerVerifier, danger::ServerCertVerifier as _, verify_server_name},
+    CertificateError, ClientConfig, ConfigBuilder, RootCertStore, ServerConfig,
+    client::{
+        WantsClientCert, WebPkiServerVerifier, danger::ServerCertVerifier, verify_server_name,
+    },
     crypto::{CryptoProvider, ring},
     pki_types::{
         CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime,
@@ -26,10 +28,10 @@ use tokio::{net::TcpStream, time::sleep};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 use tracing::{info, warn};
 
-use crate::rpc::pinned_ca::PinnedCa;
+use crate::rpc::{fixed_name::FixedName, pinned_ca::PinnedCa};
 
 /// The fixed DNS name in every controller certificate. Clients verify this name instead of the address that they dialled, so any
-/// address, tunnel or port works. That is safe because only the cluster's CA issues the name.
+/// address, port or tunnel that passes TLS through works. That is safe because only the cluster's CA issues the name.
 pub const CONTROLLER: &str = "controller.drigs.internal";
 
 static CONTROLLER_NAME: LazyLock<ServerName<'static>> =
@@ -142,11 +144,7 @@ impl Tls {
     /// Returns the configuration for a client that trusts only the CAs with the given fingerprints.
     pub(crate) fn pinned(fingerprints: Vec<String>) -> anyhow::Result<Tls> {
         let verifier = Arc::new(PinnedCa::new(fingerprints, PROVIDER.clone()));
-        let client = ClientConfig::builder_with_provider(PROVIDER.clone())
-            .with_safe_default_protocol_versions()?
-            .dangerous()
-            .with_custom_certificate_verifier(verifier.clone())
-            .with_no_client_auth();
+        let client = client_builder(verifier.clone())?.with_no_client_auth();
         let client = Arc::new(client_with_alpn(client, b"h2"));
         Ok(Tls(Source::Pinned(verifier, Configs { client, server: None })))
     }
@@ -263,11 +261,26 @@ impl Tls {
     }
 
     /// Starts TLS on an open connection, and verifies that the server is a controller of this cluster.
-    pub(super) async fn handshake(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    ///
+    /// The greeting names the dialled `host` (SNI), by which tunnels that share a port choose the destination. It cannot hold an
+    /// IP address, so it then names [`CONTROLLER`].
+    pub(super) async fn handshake(
+        &self,
+        stream: TcpStream,
+        host: &str,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        let name = match ServerName::try_from(host) {
+            Ok(name @ ServerName::DnsName(_)) => name.to_owned(),
+            _ => CONTROLLER_NAME.clone(),
+        };
         let connector = TlsConnector::from(self.configs().client);
-        connector.connect(CONTROLLER_NAME.clone(), stream).await.map_err(|error| {
-            // Remove the prefix "other error" that rustls puts before a fingerprint mismatch.
+        connector.connect(name, stream).await.map_err(|error| {
             match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+                Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                    let remedy = "check --tls-ca, and that any tunnel passes TLS through unchanged";
+                    io::Error::new(error.kind(), format!("{error}; {remedy}"))
+                }
+                // Remove the prefix "other error" that rustls puts before a fingerprint mismatch.
                 Some(rustls::Error::Other(cause)) => io::Error::other(cause.to_string()),
                 _ => error,
             }
@@ -309,9 +322,8 @@ pub(super) fn is_controller_chain(chain: Option<&[CertificateDer<'_>]>) -> bool 
 impl Configs {
     fn read(ca: &Path, identity: Option<&(PathBuf, PathBuf)>) -> anyhow::Result<Configs> {
         let roots = Arc::new(authorities(ca)?);
-        let client = ClientConfig::builder_with_provider(PROVIDER.clone())
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots.clone());
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), PROVIDER.clone());
+        let client = client_builder(verifier.build()?)?;
         let Some((cert, key)) = identity else {
             let client = client_with_alpn(client.with_no_client_auth(), b"h2");
             return Ok(Configs { client: Arc::new(client), server: None });
@@ -351,6 +363,17 @@ fn chain_with_ca(
     const MAX_CAS: usize = 4;
     let added = certificates(ca)?.into_iter().filter(|ca| !chain.contains(ca)).take(MAX_CAS);
     Ok(chain.iter().cloned().chain(added).collect())
+}
+
+/// Starts the configuration of a client that checks the server's certificate with `verifier`, for the name [`CONTROLLER`].
+fn client_builder(
+    verifier: Arc<dyn ServerCertVerifier>,
+) -> anyhow::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
+    let verifier = Arc::new(FixedName { name: CONTROLLER_NAME.clone(), verifier });
+    Ok(ClientConfig::builder_with_provider(PROVIDER.clone())
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier))
 }
 
 fn client_with_alpn(mut config: ClientConfig, protocol: &[u8]) -> ClientConfig {

@@ -3,11 +3,13 @@
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     task::JoinHandle,
 };
+use tokio_rustls::TlsAcceptor;
 
 use super::{
     fake::{Fake, TOKEN, any_port, services},
@@ -17,6 +19,7 @@ use crate::api::{Api, ApiError, ErrorKind};
 use crate::rpc::{
     client::{Client, ClientConfig},
     connector::Connector,
+    pinned_ca::fingerprint,
     server::{Services, maybe_tls::MaybeTlsStream, serve},
     tls::{CONTROLLER, Tls},
 };
@@ -89,6 +92,31 @@ async fn peer_routes_require_a_controller_certificate() {
     let error = call(&impostor, Some(client())).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
     serving.abort();
+}
+
+#[tokio::test]
+async fn the_dialled_name_is_sent_and_the_fixed_name_verified() {
+    let dir = tempfile::tempdir().unwrap();
+    write_certs(dir.path());
+    let ca = CertificateDer::from_pem_file(dir.path().join("ca.pem")).unwrap();
+    let with_file = || Tls::for_client(dir.path().join("ca.pem")).unwrap();
+    let pinned = || Tls::pinned(vec![fingerprint(&ca)]).unwrap();
+    for (certificate, host, sent) in [
+        ("own", "a.example", Some("a.example")),
+        ("own", "10.0.0.1", Some(CONTROLLER)),
+        ("own", "[::1]", Some(CONTROLLER)),
+        ("other", "somebody.else", None),
+    ] {
+        for client in [with_file(), pinned()] {
+            let acceptor = TlsAcceptor::from(load(dir.path(), certificate).grpc().unwrap());
+            let listener = any_port().await;
+            let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let accepting = acceptor.accept(listener.accept().await.unwrap().0);
+            let (client, server) = tokio::join!(client.handshake(stream, host), accepting);
+            assert_eq!(client.is_ok(), sent.is_some(), "{host}");
+            assert_eq!(server.as_ref().ok().and_then(|it| it.get_ref().1.server_name()), sent);
+        }
+    }
 }
 
 #[tokio::test]
