@@ -54,6 +54,20 @@ class ThreeControllers(ClusterTest):
             assert_stored(self.cluster, job, data, via=controller)
             wait_for("the repair", lambda controller=controller: chunks(controller) >= set(stored))
 
+    def test_idle_maintenance_reads_nothing(self) -> None:
+        cluster = self.cluster
+        store(cluster, os.urandom(6 * MIB))
+
+        def bytes_read() -> int:
+            return sum(metric(controller, "read_bytes_total") for controller in cluster.controllers)
+
+        def reads_nothing() -> bool:
+            before = bytes_read()
+            collect(cluster)
+            return bytes_read() == before
+
+        wait_for("a round without reads", reads_nothing)
+
     def test_a_corrupt_chunk_is_read_from_a_peer_and_rewritten(self):
         job, data, stored = self.store_chunks()
         first = self.cluster.controllers[0]

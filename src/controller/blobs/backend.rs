@@ -106,7 +106,10 @@ impl Backend {
         let results: Vec<_> = self.store.delete_stream(stream::iter(paths).boxed()).collect().await;
         results.into_iter().try_for_each(|result| match result {
             Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(failed(error)),
+            Err(error) if self.directory.is_some() => Err(failed(error)),
+            Err(error) => Err(failed(format_args!(
+                "{error}; if the store cannot delete several objects in one request, set AWS_DISABLE_BULK_DELETE=true"
+            ))),
         })
     }
 

@@ -16,6 +16,7 @@ use tracing::{debug, warn};
 use super::{
     backend::Key,
     index::{Expiry, Marks},
+    listings::Listings,
     node::Node,
     quorum,
     repository::{Purpose, Repository},
@@ -48,9 +49,7 @@ struct CollectRequest {
 struct Collector {
     shared: Arc<Maintenance>,
     node: Arc<Node>,
-    /// Cached chunk hashes of small stored trees, such as job logs. Without the cache, every maintenance round would read these
-    /// trees again.
-    small_trees: BTreeMap<Root, Vec<BlobHash>>,
+    listings: Listings,
 }
 
 /// The hashes of the chunks of one stored directory tree, as far as they could be listed.
@@ -60,7 +59,6 @@ struct Listing {
     error: Option<ApiError>,
 }
 
-const MAX_CACHED_TREE_CHUNKS: usize = 16;
 const MAX_QUEUED_REQUESTS: usize = 16;
 const MAX_REPORTED_JOBS: usize = 20;
 /// Delay before an unscheduled repair, so that the upload or election that triggered it can finish first.
@@ -80,7 +78,7 @@ impl Maintenance {
             report: Mutex::default(),
         });
         let collector =
-            Collector { shared: shared.clone(), node: node.clone(), small_trees: BTreeMap::new() };
+            Collector { shared: shared.clone(), node: node.clone(), listings: Listings::default() };
         (shared, futures::future::join(collector.run(queue).boxed(), scrub(node).boxed()).map(drop))
     }
 
@@ -328,31 +326,39 @@ impl Collector {
 
     fn roots(&mut self) -> BTreeSet<Root> {
         let roots = BTreeSet::from_iter(self.node.peers.replica.raft.read(walk::roots));
-        self.small_trees.retain(|root, _| roots.contains(root));
+        self.listings.retain(&roots);
         roots
     }
 
     async fn list(&mut self, root: &Root) -> Listing {
         tokio::task::consume_budget().await;
-        if let Some(hashes) = self.small_trees.get(root) {
-            return Listing { hashes: hashes.clone(), error: None };
+        if let Some(hashes) = self.listings.get(root) {
+            return Listing::new(hashes, None);
         }
         let (node, owner) = (self.node.clone(), root.0.clone());
         let store = walk::reader(move |hash| {
             quorum::read(node.clone(), owner.clone(), hash).map_err(|it| it.error).boxed()
         });
-        let (mut batches, mut hashes, mut error) =
-            (walk::chunks_at(store, root.1), BTreeSet::new(), None);
-        while let Some(batch) = batches.next().await {
+        let (mut reading, mut batches, mut error) =
+            (walk::chunks_at(store, root.1), Vec::new(), None);
+        while let Some(batch) = reading.next().await {
             match batch {
-                Ok(batch) => hashes.extend(batch),
+                Ok(batch) => batches.push(batch),
                 Err(cause) => error = Some(cause),
             }
         }
-        let hashes = Vec::from_iter(hashes);
-        if error.is_none() && hashes.len() <= MAX_CACHED_TREE_CHUNKS {
-            self.small_trees.insert(root.clone(), hashes.clone());
+        let hashes = batches.concat();
+        if error.is_none() {
+            self.listings.insert(root.clone(), batches);
         }
+        Listing::new(hashes, error)
+    }
+}
+
+impl Listing {
+    fn new(mut hashes: Vec<BlobHash>, error: Option<ApiError>) -> Listing {
+        hashes.sort_unstable();
+        hashes.dedup();
         Listing { hashes, error }
     }
 }

@@ -16,6 +16,7 @@ mod backend;
 mod config;
 mod directory;
 mod index;
+mod listings;
 mod maintenance;
 mod membership;
 mod metrics;
