@@ -83,6 +83,12 @@ impl Gpu {
         Bytes(total.0 / 20)
     }
 
+    /// Whether GPUs of this model have no VRAM of their own, and use the machine's memory (unified memory).
+    pub(crate) fn is_unified_model(model: &str) -> bool {
+        const UNIFIED: [&str; 6] = ["GB10", "Jetson", "Orin", "Thor", "Xavier", "Tegra"];
+        model.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| UNIFIED.contains(&word))
+    }
+
     pub fn is_healthy(&self) -> bool {
         self.health == GpuHealth::Healthy
     }

@@ -111,6 +111,11 @@ impl Worker {
         if self.connection.number == 0 { self.registered_at } else { self.connection.since }
     }
 
+    /// Whether the worker's only GPU takes its VRAM from [`Self::memory`].
+    pub(crate) fn has_unified_memory(&self) -> bool {
+        matches!(&self.gpus[..], [gpu] if Gpu::is_unified_model(&gpu.model))
+    }
+
     pub fn gpu(&self, uuid: &GpuUuid) -> Option<&Gpu> {
         self.gpus.iter().find(|gpu| gpu.uuid == *uuid)
     }

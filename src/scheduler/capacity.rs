@@ -7,7 +7,7 @@ use crate::{
     },
     scheduler::{
         MeasuredVram, View,
-        class::{JobClass, NodeRequest},
+        class::{JobClass, NodeRequest, unified_memory},
     },
     state::State,
 };
@@ -24,6 +24,8 @@ pub(super) struct Capacity {
     pub gpus: Vec<GpuCapacity>,
     pub total_cpus: MilliCpus,
     pub total_memory: Bytes,
+    /// See [`unified_memory`].
+    pub unified_memory: Bytes,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,6 +51,8 @@ pub(super) struct Resources {
     pub gpus: GpuSet,
     /// The task's VRAM share on each of its GPUs, or `None` if it uses whole GPUs.
     pub share: Option<Bytes>,
+    /// See [`Request::declared_vram`].
+    pub declared_vram: Bytes,
 }
 
 /// The resources that an attempt holds on a worker, and the time by which it will free them.
@@ -87,14 +91,21 @@ impl Capacity {
             let MeasuredVram { others, desktop, reserved, .. } = measured;
             GpuCapacity { free: left, total: gpu.memory, allocated, others, desktop, reserved }
         });
+        let (mut memory, unified_memory) = (free.memory, unified_memory(worker));
+        if unified_memory > Bytes(0) {
+            // The state counts only the memory of slices.
+            let vram = allocations(state, id).into_iter().map(|it| it.resources.declared_vram);
+            memory = vram.fold(memory, |left, vram| left - vram);
+        }
         Some(Capacity {
             id,
             epoch: worker.epoch,
             cpus: free.cpus,
-            memory: free.memory,
+            memory,
             gpus: gpus.collect(),
             total_cpus: worker.cpus,
             total_memory: worker.memory,
+            unified_memory,
         })
     }
 
@@ -103,7 +114,16 @@ impl Capacity {
         let gpu = |gpu: &Gpu| GpuCapacity::idle(gpu.memory);
         let (cpus, memory) = (worker.cpus, worker.memory);
         let (epoch, gpus) = (worker.epoch, worker.gpus.iter().map(gpu).collect());
-        Capacity { id, epoch, cpus, memory, gpus, total_cpus: cpus, total_memory: memory }
+        Capacity {
+            id,
+            epoch,
+            cpus,
+            memory,
+            gpus,
+            total_cpus: cpus,
+            total_memory: memory,
+            unified_memory: unified_memory(worker),
+        }
     }
 
     /// Returns the capacity that the worker would have if nothing at all ran on it. Quarantined GPUs stay excluded.
@@ -127,6 +147,15 @@ impl Capacity {
         eligible.iter().filter(|index| self.gpus[*index].can_allocate(request)).collect()
     }
 
+    /// Returns [`Request::memory_on`] for this worker.
+    pub fn memory_for(&self, request: &Request) -> Bytes {
+        request.memory + request.declared_vram().min(self.unified_memory)
+    }
+
+    fn memory_of(&self, resources: &Resources) -> Bytes {
+        resources.memory + resources.declared_vram.min(self.unified_memory)
+    }
+
     /// Whether a job's per-node resource request fits on this worker now.
     pub fn fits(&self, request: &NodeRequest, eligible: GpuSet) -> bool {
         self.first_fit(request, eligible).is_some()
@@ -135,7 +164,7 @@ impl Capacity {
     /// Returns the first usable GPUs, as many as the request needs, or `None` if the request does not fit on this worker now.
     pub fn first_fit(&self, request: &NodeRequest, eligible: GpuSet) -> Option<GpuSet> {
         let fits_host = request.cpus <= self.cpus
-            && request.memory <= self.memory
+            && self.memory_for(request) <= self.memory
             && (!request.exclusive || self.cpus == self.total_cpus)
             && (!request.all_memory || self.memory == self.total_memory);
         if !fits_host {
@@ -149,7 +178,7 @@ impl Capacity {
     pub fn fits_idle(&self, request: &Request, eligible: GpuSet) -> bool {
         let healthy = eligible.iter().filter(|index| self.gpus[*index].total > Bytes(0)).count();
         request.cpus <= self.total_cpus
-            && request.memory <= self.total_memory
+            && self.memory_for(request) <= self.total_memory
             && healthy >= request.gpus.count as usize
     }
 
@@ -161,7 +190,7 @@ impl Capacity {
 
     pub fn allocate(&mut self, resources: &Resources) {
         self.cpus = self.cpus - resources.cpus;
-        self.memory = self.memory - resources.memory;
+        self.memory = self.memory - self.memory_of(resources);
         for index in resources.gpus.iter() {
             let gpu = &mut self.gpus[index];
             gpu.free = resources.share.map_or(Bytes(0), |share| gpu.free - share);
@@ -172,7 +201,7 @@ impl Capacity {
     /// Adds `resources` back to the free capacity.
     pub fn release(&mut self, resources: &Resources) {
         self.cpus = (self.cpus + resources.cpus).min(self.total_cpus);
-        self.memory = (self.memory + resources.memory).min(self.total_memory);
+        self.memory = (self.memory + self.memory_of(resources)).min(self.total_memory);
         for index in resources.gpus.iter() {
             let gpu = &mut self.gpus[index];
             let share = resources.share.unwrap_or(gpu.total);
@@ -235,7 +264,13 @@ impl GpuCapacity {
 
 impl Resources {
     pub fn new(request: &Request, gpus: GpuSet) -> Resources {
-        Resources { cpus: request.cpus, memory: request.memory, gpus, share: request.gpu_share() }
+        Resources {
+            cpus: request.cpus,
+            memory: request.memory,
+            gpus,
+            share: request.gpu_share(),
+            declared_vram: request.declared_vram(),
+        }
     }
 
     /// Returns the resources that a job takes on one worker: the given GPUs, and the requested CPUs and memory. A job that asks for
@@ -249,7 +284,11 @@ impl Resources {
     }
 
     pub fn without_gpus(request: &Request) -> Resources {
-        Resources { share: None, ..Resources::new(request, GpuSet::default()) }
+        Resources {
+            share: None,
+            declared_vram: Bytes(0),
+            ..Resources::new(request, GpuSet::default())
+        }
     }
 
     /// Converts these resources to a [`Slice`], the form in which the Raft log stores an attempt's allocation on one worker.
@@ -267,13 +306,15 @@ impl Resources {
         }
     }
 
-    fn from_slice(slice: &Slice, worker: &Worker) -> Resources {
+    fn from_slice(slice: &Slice, worker: &Worker, request: &Request) -> Resources {
+        let share = slice.gpus.first().and_then(|grant| grant.share);
         let index = |grant: &GpuGrant| worker.gpus.iter().position(|gpu| gpu.uuid == grant.gpu);
         Resources {
             cpus: slice.cpus,
             memory: slice.memory,
             gpus: slice.gpus.iter().filter_map(index).collect(),
-            share: slice.gpus.first().and_then(|grant| grant.share),
+            share,
+            declared_vram: share.unwrap_or(request.declared_vram()),
         }
     }
 }
@@ -310,7 +351,7 @@ pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
             nodes: attempt.parts.len(),
             queue: job.spec.queue.clone(),
             user: job.user.clone(),
-            resources: Resources::from_slice(&part.slice, worker),
+            resources: Resources::from_slice(&part.slice, worker, &job.spec.request),
             deadline: Deadline::new(&job.spec, attempt.started_at, attempt.stop),
             grace: job.spec.max_stop_time(),
         })

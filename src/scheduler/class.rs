@@ -209,7 +209,7 @@ impl JobClass {
     pub fn could_run_on(&self, worker: &Worker) -> bool {
         self.admits(worker)
             && self.request.cpus <= worker.cpus
-            && self.request.memory <= worker.memory
+            && self.request.memory_on(worker) <= worker.memory
             && self.matching_gpus(worker).count() >= self.request.gpus.count as usize
     }
 
@@ -218,11 +218,27 @@ impl JobClass {
     }
 }
 
+/// Returns how much of a worker's memory also serves as VRAM: all of it with unified memory, and otherwise none. A request's VRAM
+/// counts as memory up to this amount, because it may name a GPU's advertised size, which is larger.
+pub(super) fn unified_memory(worker: &Worker) -> Bytes {
+    if worker.has_unified_memory() { worker.memory } else { Bytes(0) }
+}
+
 fn containerized(spec: &JobSpec) -> bool {
     spec.backend == Backend::Distributed && spec.container.is_some()
 }
 
 impl Request {
+    /// Returns the VRAM that the request declares for each GPU, shared or whole. Zero if it declares none.
+    pub(super) fn declared_vram(&self) -> Bytes {
+        self.gpus.memory.filter(|_| self.gpus.count > 0).unwrap_or_default()
+    }
+
+    /// Returns how much of a worker's memory the request takes.
+    pub(super) fn memory_on(&self, worker: &Worker) -> Bytes {
+        self.memory + self.declared_vram().min(unified_memory(worker))
+    }
+
     /// Returns the VRAM requested on each shared GPU, or `None` for exclusive use. A request that allows sharing but declares no
     /// VRAM gets whole GPUs.
     pub(super) fn gpu_share(&self) -> Option<Bytes> {

@@ -88,7 +88,9 @@ pub(super) fn spread_gpus(
         let mut found = Vec::new();
         for (slot, capacity, usable) in capacities {
             let mut parts = (1..=usable.len().min(missing)).map(|it| scale_request(request, it));
-            let fits = |it: &NodeRequest| it.cpus <= capacity.cpus && it.memory <= capacity.memory;
+            let fits = |it: &NodeRequest| {
+                it.cpus <= capacity.cpus && capacity.memory_for(it) <= capacity.memory
+            };
             let Some(part) = parts.rfind(fits) else { continue };
             let gpus = part.gpus.count as usize;
             found.push((slot, Resources::new(&part, usable.iter().take(gpus).collect())));

@@ -61,7 +61,9 @@ pub(super) fn prefetch(
         }
         let wanted = fresh_slots(cx, id, worker, queued / depth as usize) * depth as usize;
         let more = wanted.min(MAX_PREFETCHED).saturating_sub(queued);
-        let Some(row) = cx.state.workers.get(&worker) else { continue };
+        // The state would start the task in memory that serves as VRAM.
+        let row = cx.state.workers.get(&worker).filter(|it| !it.has_unified_memory());
+        let Some(row) = row else { continue };
         for _ in 0..more {
             let Some(task) = waiting.next().filter(|_| !cx.is_budget_spent()) else { return };
             // The resources that the task will hold once it starts.

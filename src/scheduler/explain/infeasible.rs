@@ -126,6 +126,10 @@ fn shortage(state: &State, class: &JobClass) -> String {
             "{} of memory requested, but the largest worker has {max_memory}",
             request.memory
         ));
+    } else if admitted.iter().all(|it| request.memory_on(it) > it.memory) {
+        problems.push(String::from(
+            "the requested memory and VRAM together exceed the workers' unified memory",
+        ));
     }
     if let Some(largest) = vram_shortage(&admitted, request) {
         problems.push(largest);

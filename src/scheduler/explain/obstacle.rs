@@ -85,6 +85,13 @@ pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String>
     if *memory > worker.memory {
         return Some(format!("only {} of memory installed, {memory} requested", worker.memory));
     }
+    let total = request.memory_on(worker);
+    if total > worker.memory {
+        return Some(format!(
+            "only {} of unified memory installed, {total} requested as memory and VRAM",
+            worker.memory
+        ));
+    }
     match class.matching_gpus(worker).count() {
         count if count >= gpus.count as usize => None,
         0 => Some(describe_gpus(0, request)),
@@ -95,7 +102,7 @@ pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String>
 /// Describes each resource (GPUs, CPUs, memory) for which the job requests more than the worker has free.
 fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String> {
     let mut missing = Vec::new();
-    let request @ Request { cpus, memory, .. } = &class.request.minimum;
+    let request @ Request { cpus, .. } = &class.request.minimum;
     let wanted = request.gpus.count as usize;
     let free = eligible_gpus(class, worker).map_or(0, |gpus| capacity.usable(request, gpus).len());
     let quarantined = worker.gpus.iter().filter(|gpu| !gpu.is_healthy()).count();
@@ -109,8 +116,10 @@ fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String
     if *cpus > capacity.cpus {
         missing.push(format!("insufficient CPUs ({cpus} requested, {} free)", capacity.cpus));
     }
-    if *memory > capacity.memory {
-        missing.push(format!("insufficient memory ({memory} requested, {} free)", capacity.memory));
+    let memory = capacity.memory_for(request);
+    if memory > capacity.memory {
+        let kind = if worker.has_unified_memory() { "unified memory" } else { "memory" };
+        missing.push(format!("insufficient {kind} ({memory} requested, {} free)", capacity.memory));
     }
     if class.request.exclusive && capacity.cpus < capacity.total_cpus {
         missing

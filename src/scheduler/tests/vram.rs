@@ -219,3 +219,26 @@ fn a_card_fits_its_advertised_size_and_a_desktop_does_not_block_it() {
         assert_eq!(outcome.contains("1.0 -> a"), is_placed, "{request} on {total}: {outcome}");
     }
 }
+
+#[test]
+fn unified_memory_is_counted_once() {
+    check(
+        "worker a cpus 32 mem 120G gpus 1xGB10:120G
+         job host mem 80G
+         job share gpus 1 vram 80G shared
+         job whole gpus 1 vram 80G
+         plan
+         follow
+         plan",
+        expect![[""]],
+    );
+    check(
+        "worker a cpus 32 mem 120G gpus 1xGB10:120G
+         job both mem 80G gpus 1 vram 80G
+         job whole gpus 1 vram 80G
+         follow
+         job large mem 41G
+         plan",
+        expect![[""]],
+    );
+}

@@ -24,7 +24,7 @@ use super::{
     xid,
 };
 use crate::{
-    model::{ComputeCapability, topology::Link},
+    model::{ComputeCapability, Gpu, topology::Link},
     worker::{cgroup::NVIDIA_MAJOR, machine},
 };
 
@@ -63,7 +63,7 @@ pub enum Unavailable {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Card {
     pub uuid: String,
-    /// PCI address, such as `0000:07:00.0`.
+    /// PCI address, such as `0000:07:00.0`. Empty if the GPU has none, as on a Jetson.
     pub bus: String,
     /// The minor device number: the N of `/dev/nvidiaN`, if that device node exists.
     pub minor: Option<u8>,
@@ -120,8 +120,6 @@ struct Memory {
     has_reserved: bool,
 }
 
-/// GPU models with unified memory, which report no VRAM of their own.
-const UNIFIED: [&str; 6] = ["GB10", "Jetson", "Orin", "Thor", "Xavier", "Tegra"];
 /// Old drivers report their own reserved VRAM as used. Up to this many bytes that belong to no process are assumed to be that
 /// reservation.
 const MAX_RESERVED: u64 = 1 << 30;
@@ -190,7 +188,10 @@ impl Reader {
         let action = recovery_action(device);
         Ok(Card {
             uuid: device.uuid()?,
-            bus: bus(device)?,
+            bus: match bus(device) {
+                Err(NvmlError::NotSupported) => String::new(),
+                bus => bus?,
+            },
             minor: self.minor(device),
             capability,
             parts: self.parts(device)?,
@@ -226,9 +227,8 @@ impl Reader {
 
     fn part(&self, device: &Device<'_>) -> Result<Part, NvmlError> {
         let (uuid, model) = (device.uuid()?, device.name()?);
-        let is_unified = UNIFIED.iter().any(|name| model.contains(name));
         let memory = match self.memory(device) {
-            Err(NvmlError::NotSupported) if is_unified => None,
+            Err(NvmlError::NotSupported) if Gpu::is_unified_model(&model) => None,
             memory => Some(memory?),
         };
         let total = match &memory {

@@ -325,6 +325,16 @@ fn report_37_unified_memory_gpus_report_host_memory() {
 }
 
 #[test]
+fn a_gpu_without_a_pci_address_is_offered() {
+    let gpu = json!({ "uuid": "a", "name": "Orin (nvgpu)", "memory": null });
+    let fault = json!({ "nvmlDeviceGetPciInfo_v3": { "code": 3 } });
+    let mut machine = Machine::new(json!({ "gpus": [gpu], "faults": fault }));
+    machine.poll();
+    let gpus = machine.tracker.gpus();
+    assert!(matches!(&gpus[..], [gpu] if gpu.is_healthy()), "{gpus:?}");
+}
+
+#[test]
 fn report_38_unavailable_process_vram_is_unknown() {
     Machine::new(processes(24, json!([ghost(100, Value::Null)]))).check(expect![[r#"
         0 a 40G: healthy; used 0B 100:?
