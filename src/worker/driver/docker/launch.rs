@@ -23,8 +23,12 @@ pub struct Docker {
     gpus: GpuAccess,
     /// The name of the Unix user that the worker runs as.
     agent_user: String,
+    /// The uid and gid of that user.
+    agent_ids: (u32, u32),
     /// Whether the Docker daemon is rootless, and so cannot give a container higher ulimits than it has itself.
     is_rootless: bool,
+    /// Whether Podman runs the containers: as the program `docker`, or behind Docker's client.
+    is_podman: bool,
 }
 
 /// The mechanism that passes GPUs to containers.
@@ -84,12 +88,17 @@ impl Docker {
         // The client runs with the job's environment, so pass the agent's daemon address as a flag.
         client.extend(env::var("DOCKER_HOST").map(|host| format!("--host={host}")));
         Some(daemon_version(&client, PROBE_TIMEOUT).map(|version| {
-            let gpus = if has_gpus { GpuAccess::find(&client) } else { GpuAccess::None };
-            let security = run(&client, &["info", "--format={{.SecurityOptions}}"], PROBE_TIMEOUT);
-            let is_rootless = security.is_ok_and(|options| options.contains("rootless"));
+            let (is_podman, is_rootless) = identify(&client);
+            let gpus = match (has_gpus, is_podman) {
+                (false, _) => GpuAccess::None,
+                // Podman ignores `--gpus`, or takes its value for a CDI name.
+                (true, true) => GpuAccess::Cdi,
+                (true, false) => GpuAccess::find(&client),
+            };
+            let agent_ids = (geteuid().as_raw(), getegid().as_raw());
             let user = User::from_uid(Uid::effective()).ok().flatten();
             let agent_user = user.map_or_else(|| String::from("drigs"), |user| user.name);
-            (Docker { client, gpus, agent_user, is_rootless }, version)
+            (Docker { client, gpus, agent_user, agent_ids, is_rootless, is_podman }, version)
         }))
     }
 
@@ -128,14 +137,14 @@ impl Docker {
         for (name, limit) in &container.ulimits {
             flag("ulimit", format!("{name}={limit}"));
         }
-        let own = (geteuid().as_raw(), getegid().as_raw());
-        let (user, group) = work.account.as_ref().map_or(own, |it| (it.uid, it.gid));
-        if user != 0 {
+        let ids = self.ids_inside(work);
+        if let Some((user, group)) = ids {
             flag("user", format!("{user}:{group}"));
             // An image may contain a passwordless `su`, and a volume may expose host files.
             flag("security-opt", String::from("no-new-privileges"));
         }
-        for group in work.account.iter().flat_map(|account| &account.groups) {
+        // A rootless daemon would map the host's groups to unrelated ones.
+        for group in work.account.iter().filter(|_| !self.is_rootless).flat_map(|it| &it.groups) {
             flag("group-add", group.to_string());
         }
         if let Some(dir) = &work.working_dir {
@@ -182,7 +191,7 @@ impl Docker {
         if checkpoints.is_some() {
             RESTORE.iter().for_each(|name| flag("env", (*name).to_owned()));
         }
-        args.extend(self.login_flags(work, container, (user, group)));
+        args.extend(self.login_flags(work, container, ids));
         args.extend(self.infiniband_flags(Path::new(INFINIBAND_DEVICES), container));
         args.push(container.image.clone());
         args.extend(launch.argv);
@@ -201,24 +210,40 @@ impl Docker {
         }
     }
 
+    /// Returns the uid and gid of a job inside its container, or `None` for root's jobs, which run as the image's own user.
+    fn ids_inside(&self, work: &Work) -> Option<(u32, u32)> {
+        match work.account.as_ref().map_or(self.agent_ids, |it| (it.uid, it.gid)) {
+            (0, _) => None,
+            // A rootless daemon maps 0 to its own user, and all other ids to subordinate ones that own no files
+            // (https://docs.docker.com/engine/security/rootless/uid-gid-mapping).
+            (uid, _) if self.is_rootless && uid == self.agent_ids.0 => Some((0, 0)),
+            ids => Some(ids),
+        }
+    }
+
     /// Returns the `docker run` flags that give a job a user name and a writable home directory. The job's own environment
     /// variables take precedence.
     fn login_flags(
         &self,
         work: &Work,
         container: &Container,
-        (uid, gid): (u32, u32),
+        ids: Option<(u32, u32)>,
     ) -> Vec<String> {
         let name = work.account.as_ref().map_or(&self.agent_user, |account| &account.name);
         let mut variables = vec![("USER", name.as_str()), ("LOGNAME", name.as_str())];
         let mut flags = Vec::new();
         // Root's containers run as the image's own user, who has a home directory.
-        if uid != 0 && !work.env.contains_key("HOME") {
+        if let Some((uid, gid)) = ids.filter(|_| !work.env.contains_key("HOME")) {
             variables.push(("HOME", HOME));
             let mut targets = container.volumes.values().filter_map(|it| it.split(':').next());
             if !targets.any(|target| Path::new(target) == Path::new(HOME)) {
+                let access = match self.is_podman {
+                    // Podman rejects the options `uid` and `gid`.
+                    true => String::from("mode=1777"),
+                    false => format!("uid={uid},gid={gid}"),
+                };
                 // `exec`, because Triton and `pip install --user` put libraries there.
-                flags.push(format!("--tmpfs={HOME}:exec,uid={uid},gid={gid}"));
+                flags.push(format!("--tmpfs={HOME}:exec,{access}"));
                 variables.push(("XDG_CACHE_HOME", CACHE));
             }
         }
@@ -241,6 +266,21 @@ impl Docker {
         }
         flags
     }
+}
+
+/// Returns whether Podman runs the containers of `client`, and whether they are rootless.
+fn identify(client: &[String]) -> (bool, bool) {
+    let ask = |command: &str, template: &str| {
+        run(client, &[command, &format!("--format={template}")], PROBE_TIMEOUT)
+    };
+    // Each client rejects the other's template for `info`.
+    if let Ok(options) = ask("info", "{{.SecurityOptions}}") {
+        let components = ask("version", "{{range .Server.Components}}{{.Name}},{{end}}");
+        return (components.is_ok_and(|it| it.contains("Podman")), options.contains("rootless"));
+    }
+    let is_rootless = ask("info", "{{.Host.Security.Rootless}}").ok();
+    let is_rootless: Option<bool> = is_rootless.and_then(|text| text.trim().parse().ok());
+    (is_rootless.is_some(), is_rootless == Some(true))
 }
 
 impl GpuAccess {
@@ -278,7 +318,47 @@ mod tests {
 
     fn docker() -> Docker {
         let (client, agent_user) = (vec!["docker".to_owned()], "drigs".to_owned());
-        Docker { client, gpus: GpuAccess::None, agent_user, is_rootless: false }
+        Docker {
+            client,
+            gpus: GpuAccess::None,
+            agent_user,
+            agent_ids: (0, 0),
+            is_rootless: false,
+            is_podman: false,
+        }
+    }
+
+    #[test]
+    fn podman_and_rootless_daemons_are_recognized() {
+        let found = |cases: &str| {
+            let script = format!("case $1 in {cases};; *) exit 125;; esac");
+            identify(&["/bin/sh".to_owned(), "-c".to_owned(), script])
+        };
+        assert_eq!(found("*Options*) echo name=seccomp;; *Comp*) echo Engine"), (false, false));
+        assert_eq!(found("*Options*) echo name=rootless;; *Comp*) echo Engine"), (false, true));
+        assert_eq!(
+            found("*Options*) echo name=rootless;; *Comp*) echo Podman Engine"),
+            (true, true)
+        );
+        assert_eq!(found("*Host*) echo false"), (true, false));
+        assert_eq!(found("*Host*) echo true"), (true, true));
+        assert_eq!(found("nothing) true"), (false, false));
+    }
+
+    #[test]
+    fn a_rootless_container_runs_as_the_owner_of_its_files() {
+        let flags = |docker: &Docker, account| {
+            let work = Work { account, ..work() };
+            let mut args = docker.wrap(native::launch(&work), &work, &Container::default()).argv;
+            let names = ["--user", "--group-add", "--tmpfs"];
+            args.retain(|arg| names.iter().any(|name| arg.starts_with(name)));
+            args.join(" ")
+        };
+        let rootless = Docker { agent_ids: (999, 999), is_rootless: true, ..docker() };
+        assert_eq!(flags(&rootless, None), "--user=0:0 --tmpfs=/home/drigs-job:exec,uid=0,gid=0");
+        assert!(flags(&rootless, Some(account())).starts_with("--user=1001:1001 "));
+        let podman = Docker { is_podman: true, ..rootless };
+        assert_eq!(flags(&podman, None), "--user=0:0 --tmpfs=/home/drigs-job:exec,mode=1777");
     }
 
     #[test]
@@ -409,7 +489,7 @@ mod tests {
             let work = Work { account: Some(account()), env, ..work() };
             let volumes = [("/data".to_owned(), target.to_owned())].into();
             let container = Container { volumes, ..Container::default() };
-            docker().login_flags(&work, &container, (1001, 44)).join(" ")
+            docker().login_flags(&work, &container, Some((1001, 44))).join(" ")
         };
         expect!["--tmpfs=/home/drigs-job:exec,uid=1001,gid=44 --env=USER=ann --env=LOGNAME=ann --env=HOME=/home/drigs-job --env=XDG_CACHE_HOME=/tmp/.cache"]
             .assert_eq(&flags(&[], "/data"));
