@@ -22,12 +22,12 @@ pub struct ServiceView {
     pub jobs: Vec<JobId>,
     /// Whether all users may call the service, and not only its owner and admins.
     pub shared: bool,
-    /// Number of running tasks that pass the readiness check.
+    /// Number of running tasks that get requests: they pass the readiness check, or passed it before they became busy.
     pub ready: u32,
     /// Number of running tasks, not counting those that are being stopped.
     pub running: u32,
-    /// The reason why one of the service's tasks is not ready; `None` if at least one task is running and all running tasks are
-    /// ready.
+    /// The reason why one of the service's tasks is busy or not ready; `None` if at least one task is running and all running tasks
+    /// pass the readiness check.
     pub problem: Option<String>,
 }
 

@@ -145,7 +145,8 @@ fn remote_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
     let service = remote.service.iter().map(|service| {
         let callers = if service.shared { "all users" } else { "its owner" };
         let check = service.ready_path.as_deref().unwrap_or("TCP");
-        format!("{}, for {callers}, readiness check {check}", service.name)
+        let prefix = if service.keep_prefix { ", keeps its path prefix" } else { "" };
+        format!("{}, for {callers}, readiness check {check}{prefix}", service.name)
     });
     [
         ("Files", joined(remote.files.iter().map(|tree| tree.size))),

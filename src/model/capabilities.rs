@@ -29,6 +29,8 @@ impl Capabilities {
     pub const BATCH: Self = Self(32);
     /// The worker deletes the directories of jobs whose stored data was deleted.
     pub(crate) const DELETION: Self = Self(128);
+    /// The worker supports the job settings of feature level 14.
+    pub(crate) const EXACT_RESULTS: Self = Self(256);
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0
@@ -36,7 +38,8 @@ impl Capabilities {
             | Self::FREEZE.0
             | Self::JOB_UPDATES.0
             | Self::BATCH.0
-            | Self::DELETION.0,
+            | Self::DELETION.0
+            | Self::EXACT_RESULTS.0,
     );
 
     pub fn contains(self, other: Self) -> bool {
@@ -66,6 +69,7 @@ impl fmt::Display for Capabilities {
             (Self::JOB_UPDATES, "sweeps and time limit changes"),
             (Self::BATCH, "job steps and output files"),
             (Self::DELETION, "deletion of job directories"),
+            (Self::EXACT_RESULTS, "the job settings of feature level 14"),
         ];
         let names = names.into_iter().filter_map(|(bit, name)| self.contains(bit).then_some(name));
         f.pad(&names.collect::<Vec<_>>().join(", "))

@@ -53,6 +53,9 @@ pub struct Service {
     pub ready_path: Option<String>,
     /// Whether all users of the cluster may call the service, instead of only its owner and admins.
     pub shared: bool,
+    /// Whether requests reach the job with the path prefix `/USER/NAME`, which the gateway otherwise removes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keep_prefix: bool,
 }
 
 /// The empty default, for jobs that use no file transfers, secrets, ports or service.
@@ -80,6 +83,10 @@ impl Remote {
         Some(self.ports.first().copied().unwrap_or(FIRST + (offset % COUNT) as u16))
     }
 
+    pub(crate) fn keeps_prefix(&self) -> bool {
+        self.service.as_ref().is_some_and(|service| service.keep_prefix)
+    }
+
     pub(super) fn required_capabilities(&self) -> Capabilities {
         let downloads = self.files.is_some() || !self.inputs.is_empty();
         let uploads = self.checkpoint_sync || !self.artifacts.is_empty();
@@ -88,6 +95,8 @@ impl Remote {
         when(downloads || uploads, Capabilities::BLOBS)
             | when(listens || self.interactive, Capabilities::STREAMS)
             | when(!self.secrets.is_empty(), Capabilities::SECRETS)
+            // Older workers do not tell the job its prefix.
+            | when(self.keeps_prefix(), Capabilities::EXACT_RESULTS)
     }
 }
 

@@ -304,7 +304,7 @@ impl Command {
 
 /// Returns the minimum cluster feature level that supports all of a job's settings. Every new job field must be listed here, or
 /// older replicas would drop it and diverge.
-fn spec_level(spec: &JobSpec) -> u32 {
+pub(crate) fn spec_level(spec: &JobSpec) -> u32 {
     let oom_causes =
         [RetryCause::OutOfMemoryHost, RetryCause::OutOfMemoryGpu, RetryCause::VramLimit];
     let features = [
@@ -317,6 +317,7 @@ fn spec_level(spec: &JobSpec) -> u32 {
         (OOM_CAUSES, oom_causes.iter().any(|cause| spec.retry.on.contains(cause))),
         (CONTAINER_OPTIONS, spec.container.as_ref().is_some_and(|it| it.is_tuned())),
         (REMOTE_LEVEL, spec.remote.is_some()),
+        (EXACT_RESULTS_LEVEL, spec.remote().keeps_prefix()),
         (SHARED_CLUSTER_LEVEL, spec.constraints.is_some() || spec.sweep.is_some()),
         (SHARED_CLUSTER_LEVEL, spec.notify.is_some()),
         (BATCH_LEVEL, spec.batch.is_some()),

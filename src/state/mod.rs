@@ -21,6 +21,7 @@ mod table;
 mod usage;
 
 pub use self::apply::{MAX_KEYS_IN_MEMORY, MAX_PREFETCHED};
+pub(crate) use self::command::spec_level;
 pub use self::command::{
     BATCH_LEVEL, Batch, Command, EXACT_RESULTS_LEVEL, FEATURE_LEVEL, REMOTE_LEVEL, RegisterWorker,
     SHARED_CLUSTER_LEVEL, SubmitJob, Target, WORKER_FAULTS_LEVEL,

@@ -11,10 +11,12 @@ events = []
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     health = 200
+    is_reused = False
 
     def do_GET(self):
         _, action, self.argument, *_ = f"{self.path}/".split("/")
         getattr(self, f"on_{action}", self.describe)()
+        self.is_reused = True
 
     def do_POST(self):
         self.do_GET()
@@ -31,12 +33,20 @@ class Handler(BaseHTTPRequestHandler):
     def describe(self, **extra):
         headers = {name.lower(): value for name, value in self.headers.items()}
         seen = {"path": self.path, "headers": headers, "pid": os.getpid(), "peer": self.client_address[1], "events": events}
+        seen["prefix"] = os.environ.get("DRIGS_SERVICE_PREFIX")
         body = json.dumps(seen).encode()
         self.head(200, content_length=len(body), content_type="text/plain", **extra)
         self.wfile.write(body)
 
     def on_last(self):
         self.describe(connection="close")
+
+    def on_stale(self) -> None:
+        """Behaves like a server whose keep-alive time ends just as a request arrives."""
+        if self.is_reused:
+            self.on_close()
+        else:
+            self.describe()
 
     def on_health(self):
         Handler.health = int(self.argument or Handler.health)

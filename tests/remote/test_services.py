@@ -178,6 +178,19 @@ class Proxying(GatewayTest):
         self.assertEqual(self.get(self.url)["events"].count("closed /close"), 1)
         self.assertRaises(http.client.HTTPException, lambda: self.request(f"{self.url}truncate").read())
 
+    def test_a_get_is_repeated_if_a_reused_connection_closes(self) -> None:
+        wait_for("a reused connection", lambda: "closed /stale" in self.get(f"{self.url}stale")["events"])
+
+    def test_a_service_knows_its_prefix_and_can_keep_it(self) -> None:
+        self.assertEqual(self.get(self.url)["prefix"], "/ann/app")
+        # Without the prefix, this readiness check would fail.
+        flags = ["--service-keep-prefix", "--ready-path", "/health/500"]
+        url = serve(self.cluster, "kept", *flags, token=self.token)["urls"][0]
+        self.wait_until_served(url)
+        seen = self.get(f"{url}a%2Fb?c=d")
+        self.assertEqual((seen["prefix"], seen["path"]), ("/ann/kept", "/ann/kept/a%2Fb?c=d"))
+        self.assertNotIn("x-forwarded-prefix", seen["headers"])
+
     def test_too_many_headers_are_refused(self):
         self.assertEqual(self.request(self.url, headers={f"x-{n}": "1" for n in range(101)}).status, 431)
 

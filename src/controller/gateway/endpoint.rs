@@ -1,7 +1,7 @@
 //! One running task of a service: its readiness check, and the pool of HTTP connections to it.
 
 use std::{
-    pin::Pin,
+    pin::{Pin, pin},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
     time::Duration,
@@ -33,10 +33,13 @@ use crate::model::AttemptId;
 /// Maximum number of concurrent requests and WebSockets from one gateway to one task.
 pub const MAX_REQUESTS: usize = 256;
 const MAX_IDLE_CONNECTIONS: usize = 32;
-/// How long an idle connection is reused. Uvicorn and Node.js close theirs after 5 s, and a request sent just then would fail.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long an idle connection is reused. Gunicorn closes its own after 2 s, and a request that arrives just then would fail.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a check of a [busy](Readiness::Busy) task stays open. An abandoned check keeps its place in the server's listen queue,
+/// which has only five places in Python's `http.server`.
+const BUSY_PROBE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const PROBE_INTERVAL_READY: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL_NOT_READY: Duration = Duration::from_secs(1);
 const MAX_PROBE_BODY_BYTES: usize = 64 * 1024;
@@ -48,14 +51,24 @@ pub struct Target {
     pub port: u16,
     /// The path for an HTTP readiness check. Without one, the task is ready if it accepts a connection.
     pub ready_path: Option<String>,
+    /// The service's path prefix, if the task expects it in its requests.
+    pub kept_prefix: Option<String>,
+}
+
+#[derive(Debug)]
+enum Readiness {
+    Ready,
+    /// The task was ready, and its latest check is overdue. It gets requests if no other task is ready.
+    Busy,
+    /// The task gets no requests, for this reason.
+    NotReady(String),
 }
 
 #[derive(Debug)]
 pub struct Endpoint {
     pub target: Target,
     relay: Relay,
-    /// The reason why the task is not ready, or `None` if it is.
-    problem: watch::Sender<Option<String>>,
+    readiness: watch::Sender<Readiness>,
     permits: Arc<Semaphore>,
     /// The pool of idle connections to the task, each with the time at which its last response ended.
     idle: Mutex<Vec<(Connection, Instant)>>,
@@ -63,7 +76,7 @@ pub struct Endpoint {
 
 #[derive(Debug)]
 pub enum SendError {
-    /// No part of the request reached the task, so it is safe to send it to another task.
+    /// No part of the request reached the task, or it is [repeatable](repeatable_copy), so it is safe to send it to another task.
     Unsent(Box<Request>, ApiError),
     /// The task may have acted on the request, which must not be repeated.
     Failed(hyper::Error),
@@ -93,15 +106,31 @@ impl Endpoint {
         Endpoint {
             target,
             relay,
-            problem: watch::Sender::new(Some(problem)),
+            readiness: watch::Sender::new(Readiness::NotReady(problem)),
             permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
             idle: Mutex::default(),
         }
     }
 
-    /// Returns the reason why the task is not ready, or `None` if it is.
+    /// Returns the reason why the task is busy or not ready.
     pub fn problem(&self) -> Option<String> {
-        self.problem.borrow().clone()
+        match &*self.readiness.borrow() {
+            Readiness::Ready => None,
+            Readiness::Busy => Some(format!(
+                "task {} is busy or hangs: its readiness check has had no answer for over {} s",
+                self.target.attempt.task,
+                PROBE_TIMEOUT.as_secs()
+            )),
+            Readiness::NotReady(problem) => Some(problem.clone()),
+        }
+    }
+
+    pub fn takes_requests(&self) -> bool {
+        self.readiness.borrow().takes_requests()
+    }
+
+    pub fn is_busy(&self) -> bool {
+        matches!(*self.readiness.borrow(), Readiness::Busy)
     }
 
     pub fn active_requests(&self) -> usize {
@@ -132,6 +161,8 @@ impl Endpoint {
                     Err(error) => return Err(SendError::Unsent(Box::new(request), error)),
                 },
             };
+            // The task may close an idle connection just as the request arrives.
+            let copy = if is_reused { repeatable_copy(&request) } else { None };
             match connection.sender.try_send_request(request).await {
                 Ok(response) => {
                     return Ok(response.map(|body| ResponseBody {
@@ -150,7 +181,10 @@ impl Endpoint {
                             unavailable(error.into_error()),
                         ));
                     }
-                    None => return Err(SendError::Failed(error.into_error())),
+                    None => match (copy, error.into_error()) {
+                        (Some(copy), error) if !error.is_parse() => request = copy,
+                        (_, error) => return Err(SendError::Failed(error)),
+                    },
                 },
             }
         }
@@ -158,20 +192,23 @@ impl Endpoint {
 
     /// Checks the task's readiness periodically, and closes expired idle connections. Never returns.
     pub async fn monitor(self: Arc<Self>) {
-        loop {
-            let result = timeout(PROBE_TIMEOUT, self.probe()).await;
-            self.record(
-                result.unwrap_or_else(|_| Err(unavailable("the readiness check timed out"))),
-            );
-            drop(self.unexpired_idle());
-            // A request that cannot connect also marks the task as not ready. Check again before the waiting requests give up.
-            let mut problem = self.problem.subscribe();
-            let has_problem =
-                timeout(PROBE_INTERVAL_READY, problem.wait_for(Option::is_some)).await.is_ok();
-            if has_problem {
-                sleep(PROBE_INTERVAL_NOT_READY).await;
+        let checking = async {
+            loop {
+                self.check().await;
+                // A request that cannot connect also marks the task as not ready. Check again before the waiting requests give up.
+                if timeout(PROBE_INTERVAL_READY, self.until_not_ready()).await.is_ok() {
+                    sleep(PROBE_INTERVAL_NOT_READY).await;
+                }
             }
-        }
+        };
+        // A server with one thread accepts no connection while another is open.
+        let closing = async {
+            loop {
+                sleep(IDLE_TIMEOUT).await;
+                drop(self.unexpired_idle());
+            }
+        };
+        tokio::join!(checking, closing);
     }
 
     /// Updates the task's readiness from the result of a readiness check or a failed connection. An `Overloaded` error, which means
@@ -183,20 +220,53 @@ impl Endpoint {
             Err(error) if error.kind == ErrorKind::Overloaded => return,
             Err(error) => Some(format!("task {}, port {port}: {error}", attempt.task)),
         };
-        if self.problem.send_replace(problem.clone()).is_none() != problem.is_none() {
+        let readiness = problem.clone().map_or(Readiness::Ready, Readiness::NotReady);
+        if self.readiness.send_replace(readiness).takes_requests() != problem.is_none() {
             info!(%attempt, ready = problem.is_none(), problem = problem.as_deref(), "service readiness changed");
         }
     }
 
+    /// Runs one readiness check, and records its result.
+    async fn check(self: &Arc<Self>) {
+        let mut probe = pin!(self.probe());
+        if let Ok(result) = timeout(PROBE_TIMEOUT, &mut probe).await {
+            return self.record(result);
+        }
+        if !self.takes_requests() {
+            return self.record(Err(unavailable("the readiness check timed out")));
+        }
+        self.readiness.send_replace(Readiness::Busy);
+        tokio::select! {
+            result = probe => self.record(result),
+            () = self.until_not_ready() => {}
+            () = sleep(BUSY_PROBE_TIMEOUT) => {}
+        }
+    }
+
+    async fn until_not_ready(&self) {
+        // This fails only if the sender is dropped.
+        let _ = self.readiness.subscribe().wait_for(|it| !it.takes_requests()).await;
+    }
+
     async fn probe(self: &Arc<Self>) -> Result<(), ApiError> {
         let Some(path) = &self.target.ready_path else {
+            let stream = self.open().await?;
+            self.record(Ok(()));
             // A graceful close, unlike a TCP reset, keeps errors out of the server's log.
-            self.open().await?.finish();
-            return Ok(());
+            stream.finish();
+            // The server's reaction, even a reset, shows that the connection has left its listen queue.
+            let _ = stream.recv().await;
+            // A lost worker ends the stream too, and a request may have found that out meanwhile.
+            return match self.takes_requests() {
+                true => Ok(()),
+                false => Err(unavailable("the connection was lost")),
+            };
         };
+        let path = format!("{}{path}", self.target.kept_prefix.as_deref().unwrap_or_default());
         let host = format!("localhost:{}", self.target.port);
-        let request =
-            Request::get(path).header(header::HOST, host).header(header::USER_AGENT, "drigs-probe");
+        let request = Request::get(&path)
+            .header(header::HOST, host)
+            .header(header::USER_AGENT, "drigs-probe");
         let request = request
             .body(Body::empty())
             .map_err(|error| unavailable(format!("--ready-path: {error}")))?;
@@ -243,6 +313,23 @@ impl Endpoint {
         idle.retain(|(it, since)| !it.sender.is_closed() && since.elapsed() < IDLE_TIMEOUT);
         idle
     }
+}
+
+impl Readiness {
+    fn takes_requests(&self) -> bool {
+        matches!(self, Readiness::Ready | Readiness::Busy)
+    }
+}
+
+/// Copies a request that has no body and a safe method, such as GET. A proxy may repeat those (RFC 9110, 9.2.2).
+fn repeatable_copy(request: &Request) -> Option<Request> {
+    (request.method().is_safe() && request.body().is_end_stream()).then(|| {
+        let mut copy = Request::new(Body::empty());
+        *copy.method_mut() = request.method().clone();
+        *copy.uri_mut() = request.uri().clone();
+        *copy.headers_mut() = request.headers().clone();
+        copy
+    })
 }
 
 impl Drop for Connection {

@@ -58,7 +58,7 @@ pub fn is_websocket(headers: &HeaderMap) -> bool {
     text(headers, "upgrade").eq_ignore_ascii_case("websocket")
 }
 
-/// Removes the caller's credentials from a request, and adds the `X-Forwarded-*` headers.
+/// Removes the caller's credentials from a request, and adds `X-Forwarded-For`, `-Host` and `-Proto`.
 pub fn rewrite_request(headers: &mut HeaderMap, url: &PublicUrl, client: Option<IpAddr>) {
     let is_chunked = headers.contains_key(header::TRANSFER_ENCODING);
     remove_hop_by_hop(headers);
@@ -80,7 +80,6 @@ pub fn rewrite_request(headers: &mut HeaderMap, url: &PublicUrl, client: Option<
     set(headers, "x-forwarded-for", client.map(|it| it.to_string()).unwrap_or_default());
     set(headers, "x-forwarded-host", &url.host);
     set(headers, "x-forwarded-proto", url.scheme);
-    set(headers, "x-forwarded-prefix", &url.prefix);
 }
 
 /// Rewrites a job's response headers so that its redirects and cookies stay under the service's path prefix. `port` is the port on
@@ -104,7 +103,7 @@ pub fn rewrite_response(headers: &mut HeaderMap, url: &PublicUrl, port: u16) {
 }
 
 /// Sets a header, or removes it if `value` is empty or invalid.
-fn set(headers: &mut HeaderMap, name: &'static str, value: impl AsRef<[u8]>) {
+pub fn set(headers: &mut HeaderMap, name: &'static str, value: impl AsRef<[u8]>) {
     match HeaderValue::from_bytes(value.as_ref()) {
         Ok(value) if !value.is_empty() => headers.insert(name, value),
         Ok(_) | Err(_) => headers.remove(name),

@@ -94,7 +94,6 @@ impl Proxy {
             self.auth.registry.find(prefix).await?;
             return Ok(Redirect::temporary(&format!("{prefix}/{rest}")).into_response());
         }
-        parts.uri = rest.parse().map_err(|_| Problem::new(ErrorKind::Invalid, "invalid path"))?;
         parts.version = Version::HTTP_11;
         let upgrade = parts
             .extensions
@@ -118,7 +117,7 @@ impl Proxy {
         Ok(Response::from_parts(parts, Body::empty()))
     }
 
-    /// Sends the request to a ready task of the service. Retries only if no part of the request reached a task.
+    /// Sends the request to a ready task of the service. Retries only after [`SendError::Unsent`].
     async fn send(
         &self,
         mut request: Request,
@@ -126,6 +125,7 @@ impl Proxy {
         url: &PublicUrl,
     ) -> Result<Response<ResponseBody>, Problem> {
         let deadline = Instant::now() + READY_TIMEOUT;
+        let rest = split_path(request.uri()).1.to_owned();
         let (mut tries, mut overloaded) = (0, Vec::new());
         let mut overload: Option<ApiError> = None;
         loop {
@@ -145,6 +145,13 @@ impl Proxy {
                 continue;
             };
             let attempt = endpoint.target.attempt;
+            // The jobs of one service can differ in this, during an update.
+            let kept_prefix = endpoint.target.kept_prefix.as_deref();
+            let path = format!("{}{rest}", kept_prefix.unwrap_or_default()).parse();
+            *request.uri_mut() =
+                path.map_err(|_| Problem::new(ErrorKind::Invalid, "invalid path"))?;
+            let removed_prefix = if kept_prefix.is_some() { "" } else { url.prefix.as_str() };
+            headers::set(request.headers_mut(), "x-forwarded-prefix", removed_prefix);
             match endpoint.send(request).await {
                 Ok(mut response) => {
                     headers::rewrite_response(response.headers_mut(), url, endpoint.target.port);

@@ -117,16 +117,16 @@ impl Registry {
 }
 
 impl Service {
-    /// Chooses the ready task with the fewest requests in progress, other than those in `tried`.
+    /// Chooses the ready task with the fewest requests in progress, other than those in `tried`. Busy tasks come last.
     pub fn pick(&self, tried: &[AttemptId]) -> Option<Arc<Endpoint>> {
         let mut ready: Vec<_> =
             self.ready().filter(|it| !tried.contains(&it.target.attempt)).collect();
         let first = self.next.fetch_add(1, Ordering::Relaxed).checked_rem(ready.len())?;
         ready.rotate_left(first);
-        ready.into_iter().min_by_key(|endpoint| endpoint.active_requests()).cloned()
+        ready.into_iter().min_by_key(|it| (it.is_busy(), it.active_requests())).cloned()
     }
 
-    /// Returns why the service is not fully ready: no task is running, or one of them is not ready. Returns `None` otherwise.
+    /// Returns why the service is not fully ready: no task is running, or one of them is busy or not ready.
     pub fn problem(&self) -> Option<String> {
         if self.endpoints.is_empty() {
             return Some(not_running(self.job));
@@ -135,7 +135,7 @@ impl Service {
     }
 
     fn ready(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
-        self.endpoints.iter().filter(|endpoint| endpoint.problem().is_none())
+        self.endpoints.iter().filter(|endpoint| endpoint.takes_requests())
     }
 }
 
@@ -178,8 +178,13 @@ fn running_tasks(state: &State, id: JobId, job: &Job) -> impl Iterator<Item = Ta
         let active = row.attempt().filter(|attempt| attempt.stop.is_none())?;
         active.parts.first().filter(|part| part.status == PartStatus::Running)?;
         let attempt = AttemptId { task: *task, number: active.number };
-        let ready_path = remote.service.as_ref()?.ready_path.clone();
-        Some(Target { attempt, port: remote.service_port(attempt)?, ready_path })
+        let service = remote.service.as_ref()?;
+        Some(Target {
+            attempt,
+            port: remote.service_port(attempt)?,
+            ready_path: service.ready_path.clone(),
+            kept_prefix: service.keep_prefix.then(|| path_prefix(&job.user, &service.name)),
+        })
     })
 }
 

@@ -23,7 +23,7 @@ use crate::model::{
     UsageBy, UserName, WaitReason,
 };
 use crate::rpc::proto;
-use crate::state::Target;
+use crate::state::{EXACT_RESULTS_LEVEL, Target, spec_level};
 
 /// The body of a gRPC response, as a stream of encoded protobuf messages. A unary call has exactly one message.
 type Frames = BoxStream<'static, Result<Bytes, ApiError>>;
@@ -144,19 +144,27 @@ convert!(TargetRef, proto::Target, |target| Target::from(*target).to_proto(), |t
 convert!(
     SubmitRequest,
     proto::SubmitRequest,
-    |SubmitRequest { spec, user, key, strict, dry_run, user_is_meant }| proto::SubmitRequest {
-        spec: (!has_new_fields(spec)).then(|| spec.to_proto()),
-        remote_spec: (has_new_fields(spec) && spec.batch.is_none()).then(|| spec.to_proto()),
-        batch_spec: spec.batch.is_some().then(|| spec.to_proto()),
-        user: user.to_proto(),
-        key: key.to_proto(),
-        strict: *strict,
-        dry_run: *dry_run,
-        user_is_meant: *user_is_meant,
+    |SubmitRequest { spec, user, key, strict, dry_run, user_is_meant }| {
+        let mut request = proto::SubmitRequest {
+            user: user.to_proto(),
+            key: key.to_proto(),
+            strict: *strict,
+            dry_run: *dry_run,
+            user_is_meant: *user_is_meant,
+            ..Default::default()
+        };
+        let field = match () {
+            () if spec_level(spec) >= EXACT_RESULTS_LEVEL => &mut request.exact_spec,
+            () if spec.batch.is_some() => &mut request.batch_spec,
+            () if has_new_fields(spec) => &mut request.remote_spec,
+            () => &mut request.spec,
+        };
+        *field = Some(spec.to_proto());
+        request
     },
     |request, _| Ok(SubmitRequest {
         spec: Wire::from_proto(
-            request.batch_spec.or(request.remote_spec).or(request.spec),
+            request.exact_spec.or(request.batch_spec).or(request.remote_spec).or(request.spec),
             "spec"
         )?,
         user: UserName::new(valid_name(request.user, "user")?),

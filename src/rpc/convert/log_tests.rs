@@ -412,7 +412,12 @@ fn notify_samples() -> Vec<(&'static str, Command)> {
 fn remote_spec(files: TreeRef) -> JobSpec {
     let input =
         Input { job: JobId(1), task: Some(2), path: Some("out".into()), dest: Some("data".into()) };
-    let service = Service { name: "chat".into(), ready_path: Some("/health".into()), shared: true };
+    let service = Service {
+        name: "chat".into(),
+        ready_path: Some("/health".into()),
+        shared: true,
+        keep_prefix: false,
+    };
     let remote = Remote {
         files: Some(files),
         artifacts: vec!["out".into()],

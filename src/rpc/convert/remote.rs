@@ -12,7 +12,7 @@ message!(Remote <=> Remote in "remote." {
     files, artifacts, inputs, checkpoint_sync, secrets, ports, service, interactive,
 });
 message!(Input <=> Input { job, task, path, dest });
-message!(Service <=> JobService { name, ready_path, shared });
+message!(Service <=> JobService { name, ready_path, shared, keep_prefix });
 convert!(Capabilities, u32, |set| set.0, |bits, _| Ok(Capabilities(bits)));
 
 convert!(BlobHash, bytes::Bytes, |hash| bytes::Bytes::copy_from_slice(&hash.0), |bytes, field| {

@@ -143,6 +143,15 @@ where
 }
 
 #[test]
+fn older_controllers_see_no_spec_if_a_service_keeps_its_prefix() {
+    let mut request = samples::submit();
+    request.spec.remote_mut().service.get_or_insert_default().keep_prefix = true;
+    let sent = encode::<proto::SubmitRequest>(&request);
+    assert_eq!((&sent.spec, &sent.remote_spec, &sent.batch_spec), (&None, &None, &None));
+    assert_eq!(SubmitRequest::from_proto(sent, "message").unwrap().spec, request.spec);
+}
+
+#[test]
 fn decode_errors_name_the_field() {
     let submit = || encode::<proto::SubmitRequest>(&samples::submit());
     let cases = [

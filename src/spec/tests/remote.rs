@@ -70,6 +70,13 @@ fn services_and_ports() {
         remote = {"ports":[80],"service":{"name":"chat","ready_path":"/health","shared":true}}
     "#]],
     );
+    flags(
+        "--service lab --service-keep-prefix",
+        expect![[r#"
+        name = "true"
+        remote = {"service":{"keep_prefix":true,"name":"lab","ready_path":null,"shared":false}}
+    "#]],
+    );
 }
 
 #[test]

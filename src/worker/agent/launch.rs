@@ -7,6 +7,7 @@ use super::{
     health::Health,
     startup::find_cgroups,
 };
+use crate::api::services::path_prefix;
 use crate::model::{Assignment, Backend, EndReason, Ending, Files, LostAfter, Millis};
 use crate::worker::{
     account::{Account, Accounts, Refusal},
@@ -17,7 +18,7 @@ use crate::worker::{
         Limits, Work,
         checkpoints::Checkpoints,
         docker,
-        env::{INTERACTIVE, SERVICE_PORT},
+        env::{INTERACTIVE, SERVICE_PORT, SERVICE_PREFIX},
         gang,
         gpu_env::Visibility,
         native,
@@ -179,6 +180,9 @@ impl LaunchBuilder {
         env.extend(sweep.into_iter().flat_map(|sweep| sweep.values(index)));
         let port = spec.remote().service_port(assignment.attempt);
         env.extend(port.map(|port| (SERVICE_PORT.to_owned(), port.to_string())));
+        if let (Some(service), Some(user)) = (&spec.remote().service, &assignment.user) {
+            env.insert(SERVICE_PREFIX.to_owned(), path_prefix(user, &service.name));
+        }
         Work {
             attempt: assignment.attempt,
             epoch: slice.epoch,

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, env};
 
 use self::container::is_host_only_proxy;
 pub use super::env::is_inherited;
-use super::env::{LIBRARY_PATH, SERVICE_PORT, env_var, is_proxy};
+use super::env::{LIBRARY_PATH, SERVICE_PORT, SERVICE_PREFIX, env_var, is_proxy};
 use super::{Work, checkpoints::Checkpoints, gang::Gang, gpu_env};
 use crate::{
     model::{
@@ -114,7 +114,7 @@ fn environment(
         env.insert(name, value);
     }
     env.extend(submit_context::explicit(&work.env));
-    for name in RESOLVED_AT_START.into_iter().chain([SERVICE_PORT]) {
+    for name in RESOLVED_AT_START.into_iter().chain([SERVICE_PORT, SERVICE_PREFIX]) {
         env.extend(work.env.get(name).map(|value| env_var((name, value.clone()))));
     }
     env.extend(identity(work, nonce));

@@ -49,7 +49,8 @@ struct Container {
     address: Option<IpAddr>,
 }
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Shorter than the gateway's timeout, so that it can tell a busy job from an unreachable worker. TCP retries after 1, 3 and 7 s.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// How long to look for the process that accepted a connection. One scan can miss a socket that passes between processes.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);
 const VERIFY_INTERVAL: Duration = Duration::from_millis(20);
@@ -58,7 +59,7 @@ const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6A
 /// Connects to `port` of the attempt that `shim` supervises. Blocks the thread.
 ///
 /// # Errors
-/// `NotFound` if the attempt does not listen on the port, or the connection fails.
+/// `Overloaded` if the port's listen queue is full. `NotFound` if the attempt does not listen on the port, or the connection fails.
 pub fn connect(launch: &Launch, shim: Process, port: u16) -> Result<TcpStream, ApiError> {
     let connected = match &launch.container {
         Some(container) => Container::find(container, shim).and_then(|it| it.connect(port)),
@@ -67,7 +68,8 @@ pub fn connect(launch: &Launch, shim: Process, port: u16) -> Result<TcpStream, A
     connected.map_err(|error| {
         let job = launch.attempt.task.job;
         let message = format!("cannot connect to port {port} of job {job}: {error}");
-        ApiError::new(ErrorKind::NotFound, message)
+        let is_busy = error.kind() == io::ErrorKind::ResourceBusy;
+        ApiError::new(if is_busy { ErrorKind::Overloaded } else { ErrorKind::NotFound }, message)
     })
 }
 
@@ -158,6 +160,10 @@ impl Owner {
             match TcpStream::connect_timeout(&server, CONNECT_TIMEOUT) {
                 Ok(stream) => {
                     return self.verify(&stream, server, &listeners, processes).map(|()| stream);
+                }
+                Err(error) if error.kind() == io::ErrorKind::TimedOut && only.is_none() => {
+                    let cause = "the job is busy, and its listen queue is full; retry later";
+                    return Err(io::Error::new(io::ErrorKind::ResourceBusy, cause));
                 }
                 Err(error) => failure = error,
             }

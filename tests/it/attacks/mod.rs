@@ -75,8 +75,7 @@ impl Fixture {
         let gpus = GpuRequest { count: 1, ..GpuRequest::default() };
         let request = Request { gpus, ..Request::default() };
         let mut spec = JobSpec { request, ..shell("runs", "sleep 600") };
-        spec.remote_mut().service =
-            Some(Service { name: "default".into(), ready_path: None, shared: false });
+        spec.remote_mut().service = Some(Service { name: "default".into(), ..Service::default() });
         let job = lab.submit_as("bob", spec);
         lab.wait_for_state(job, TaskState::Running);
 

@@ -1,7 +1,9 @@
 //! Adapts the script and environment captured at submission to a job that runs in a container, where host paths are not valid.
 
 use crate::model::submit_context::{self, SCRIPT, SUBMIT_DIR, Variables, script::ScriptCommand};
-use crate::worker::driver::env::{SERVICE_PORT, affects_client, is_inherited, is_proxy};
+use crate::worker::driver::env::{
+    SERVICE_PORT, SERVICE_PREFIX, affects_client, is_inherited, is_proxy,
+};
 use crate::worker::{driver::Work, shim::script::original_path};
 
 /// Shell code that starts a submitted script inside a container. It runs the original file if the container has it with the same
@@ -30,7 +32,9 @@ pub fn adapt(work: &Work) -> Work {
     };
     let captured = submit_context::captured(&work.env).filter(|(name, _)| is_portable(name));
     let mut env: Variables = captured.chain(submit_context::explicit(&work.env)).collect();
-    env.extend(work.env.get(SERVICE_PORT).map(|port| (SERVICE_PORT.to_owned(), port.clone())));
+    for name in [SERVICE_PORT, SERVICE_PREFIX] {
+        env.extend(work.env.get(name).map(|value| (name.to_owned(), value.clone())));
+    }
     let argv = script_command(work).unwrap_or_else(|| work.argv.clone());
     Work { env, argv, ..work.clone() }
 }
@@ -78,8 +82,12 @@ mod tests {
 
     #[test]
     fn a_service_gets_its_port() {
-        let work = Work { env: variables(&[(SERVICE_PORT, "8080")]), ..work() };
+        let work = Work {
+            env: variables(&[(SERVICE_PORT, "8080"), (SERVICE_PREFIX, "/ann/app")]),
+            ..work()
+        };
         assert_eq!(launch_in_container(&work).env[SERVICE_PORT], "8080");
+        assert_eq!(launch_in_container(&work).env[SERVICE_PREFIX], "/ann/app");
     }
 
     #[test]
