@@ -8,7 +8,7 @@ use drigs::{
         Array, AttemptId, Backend, Bytes, EndReason, Ending, Epoch, Gpu, GpuHealth, GpuUuid,
         IndexSet, JobId, JobSpec, MilliCpus, Millis, Placement, Timestamp, WorkerId,
     },
-    scheduler::{Planner, View, explain},
+    scheduler::{Planner, View, explain_with},
     state::{Command, RegisterWorker, State, SubmitJob},
 };
 use uuid::Uuid;
@@ -192,7 +192,7 @@ fn one_job_ends_and_another_of_10000_takes_its_place(bencher: Bencher, workers: 
     });
 }
 
-/// Measures `explain` as a leader runs it, with the planner that the leader's loop keeps up to date.
+/// Measures `explain` as a leader runs it under the state's lock, with the planner that the leader's loop keeps up to date.
 #[divan::bench]
 fn explain_the_last_of_10000_jobs(bencher: Bencher) {
     let state = full(10_000, 30);
@@ -200,7 +200,7 @@ fn explain_the_last_of_10000_jobs(bencher: Bencher) {
     let last = JobId(state.counters.jobs_submitted);
     let mut planner = Planner::default();
     planner.plan(&state, &view, 1000);
-    bencher.bench_local(|| explain(&mut planner, black_box(&state), &view, last, None));
+    bencher.bench_local(|| explain_with(&mut planner, black_box(&state), &view, last, None, None));
 }
 
 /// Includes indexing all waiting jobs, which a new leader does once.
@@ -209,7 +209,9 @@ fn explain_the_last_of_10000_jobs_with_a_new_planner(bencher: Bencher) {
     let state = full(10_000, 30);
     let view = view(&state);
     let last = JobId(state.counters.jobs_submitted);
-    bencher.bench_local(|| explain(&mut Planner::default(), black_box(&state), &view, last, None));
+    bencher.bench_local(|| {
+        explain_with(&mut Planner::default(), black_box(&state), &view, last, None, None)
+    });
 }
 
 #[divan::bench]

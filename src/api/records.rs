@@ -1,8 +1,8 @@
 //! The request and response of the call that lists many jobs at once, each with its settings and its tasks.
 
 use crate::model::{
-    Bytes, EndReason, IndexSet, JobId, JobSpec, MilliCpus, TaskId, TaskState, Timestamp, UserName,
-    WaitReason, WorkerId,
+    Bytes, EndReason, IndexSet, JobId, JobSpec, MilliCpus, StartBasis, TaskId, TaskState,
+    Timestamp, UserName, WaitReason, WorkerId,
 };
 
 /// Selects jobs and their tasks. An unset field matches every job.
@@ -24,6 +24,8 @@ pub struct RecordFilter {
     pub from: Option<TaskId>,
     /// Page size, from 1 to 10,000. It limits the number of jobs, and separately the number of finished tasks that had started.
     pub limit: u32,
+    /// Whether to fill in [`JobRecord::starts`]. This can delay the response by two seconds.
+    pub estimates: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,6 +52,16 @@ pub struct JobRecord {
     pub waits_for: Vec<JobId>,
     /// The tasks, sorted by their first index.
     pub tasks: Vec<TaskRecord>,
+    /// The start estimates of the waiting tasks that have one, sorted by index.
+    pub starts: Vec<TaskStart>,
+}
+
+/// The estimated start of a waiting task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TaskStart {
+    pub index: u32,
+    pub at: Timestamp,
+    pub basis: StartBasis,
 }
 
 /// An entry in a job's list of tasks. A task that has been placed on workers has its own entry. Tasks that were never placed share

@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::api::TargetRef;
 use crate::cli::{Failure, Screen, Session, Watch};
-use crate::model::Explanation;
+use crate::model::{Explanation, StartBasis};
 
 #[derive(Args, Clone, Debug)]
 pub struct ExplainArgs {
@@ -48,11 +48,14 @@ pub fn text(explanation: &Explanation, screen: &Screen<'_>) -> String {
         None => {}
     }
     if let Some(start) = explanation.earliest_start {
-        let _ = writeln!(
-            text,
-            "  Estimated start, based on time limits: {}.",
-            screen.time_and_age(start)
-        );
+        let label = match explanation.start_basis {
+            Some(StartBasis::TimeLimits) => "Estimated start, based on time limits",
+            Some(StartBasis::EarlierRunTimes) => {
+                "Estimated start, based on time limits and earlier run times"
+            }
+            Some(StartBasis::NotBefore) | None => "Expected to start not before",
+        };
+        let _ = writeln!(text, "  {label}: {}.", screen.time_and_age(start));
     }
     text
 }

@@ -3,6 +3,7 @@
 
 mod blobs;
 mod changes;
+mod estimates;
 mod jobs;
 mod records;
 mod tasks;
@@ -77,7 +78,12 @@ impl LocalApi {
                 sessions: sessions.clone(),
                 storage: storage.clone(),
             },
-            jobs: JobQueries { replica: replica.clone(), planner, events: events.clone() },
+            jobs: JobQueries {
+                replica: replica.clone(),
+                planner,
+                estimates: Default::default(),
+                events: events.clone(),
+            },
             output: OutputReader {
                 storage: storage.clone(),
                 raft: replica.raft.clone(),
@@ -102,7 +108,7 @@ impl LocalApi {
             Call::GetJob { id, .. } => Reply::GetJob(jobs.describe(id).await?),
             Call::ListTasks { filter, .. } => Reply::ListTasks(jobs.list_tasks(filter).await?),
             Call::ListRecords { filter, .. } => {
-                Reply::ListRecords(Box::pin(records::list(replica, &jobs.planner, filter)).await?)
+                Reply::ListRecords(Box::pin(records::list(jobs, filter)).await?)
             }
             Call::Explain { target, .. } => Reply::Explain(jobs.explain(target).await?),
             Call::ActOnJob { request } => Reply::ActOnJob(changes.act_on_job(request).await?),

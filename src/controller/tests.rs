@@ -171,6 +171,27 @@ impl TestNode {
 }
 
 #[tokio::test]
+async fn records_have_start_estimates_on_request() {
+    let node = TestNode::start().await;
+    node.register_worker().await;
+    let hour = Millis::from_secs(3600);
+    for key in ["one", "two", "three"] {
+        let mut spec = JobSpec { time_limit: Some(hour), ..JobSpec::default() };
+        spec.request.cpus = MilliCpus::from_cores(8);
+        let (user, key) = (UserName::from("ada"), IdempotencyKey::new(key));
+        node.run(Command::SubmitJob(Box::new(SubmitJob { spec, user, key }))).await;
+    }
+    let starts = async |estimates| -> Vec<Timestamp> {
+        let filter = RecordFilter { estimates, limit: 10, ..RecordFilter::default() };
+        let page = node.local.records(filter, Consistency::Stale).await.unwrap();
+        page.jobs.iter().flat_map(|job| &job.starts).map(|start| start.at).collect()
+    };
+    assert_eq!(starts(false).await, []);
+    let starts = starts(true).await;
+    assert_eq!((starts.len(), starts[0].since(starts[1])), (3, hour));
+}
+
+#[tokio::test]
 async fn extreme_jobs_are_stored_and_shown() {
     let node = TestNode::start().await;
     node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;

@@ -19,8 +19,23 @@ pub struct Explanation {
     pub lines: Vec<String>,
     /// Number of waiting jobs ahead of this job.
     pub ahead: Option<u64>,
-    /// The earliest start time, estimated from the time limits of other jobs.
+    /// The estimated start of the task, or of the job's next task, if no further job is submitted.
     pub earliest_start: Option<Timestamp>,
+    /// What `earliest_start` is based on. Older controllers leave it out, and their time is a lower bound.
+    #[serde(default)]
+    pub start_basis: Option<StartBasis>,
+}
+
+named_enum! {
+    /// The run times that a start estimate assumes.
+    pub enum StartBasis {
+        /// Tasks run for their whole time limits.
+        TimeLimits = "TIME_LIMITS",
+        /// In addition, tasks without a time limit run as long as their user's earlier jobs of the same name.
+        EarlierRunTimes = "EARLIER_RUN_TIMES",
+        /// The start is unknown, and the time is a lower bound.
+        NotBefore = "NOT_BEFORE",
+    }
 }
 
 named_enum! {

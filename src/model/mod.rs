@@ -71,7 +71,7 @@ pub use self::check_remote::check_secret_name;
 pub use self::cluster_event::{ClusterEvent, EventKind, Note};
 pub use self::condition::{Blocker, Blockers, Condition, Constraints, DependencyKind};
 pub(crate) use self::encoding::is_default;
-pub use self::explanation::{Explanation, WaitReason};
+pub use self::explanation::{Explanation, StartBasis, WaitReason};
 pub use self::failover::{
     Connection, DEFAULT_FAILOVER, FenceReply, MAX_FAILOVER, MIN_FAILOVER, Recipient, RenewalGrant,
     RenewalReport, Renewers, RunLease, Silence, run_lease,

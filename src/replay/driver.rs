@@ -84,8 +84,8 @@ pub(super) struct Driver<'a> {
     /// Whether the cluster has GPUs. Otherwise its load is measured in CPUs.
     has_gpus: bool,
     pub(super) state: State,
-    planner: Planner,
-    view: View,
+    pub(super) planner: Planner,
+    pub(super) view: View,
     events: BinaryHeap<Reverse<(Timestamp, SimEvent)>>,
     /// Maps each simulated job's id to its index in the trace.
     jobs: BTreeMap<JobId, usize>,

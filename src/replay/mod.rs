@@ -18,6 +18,8 @@ pub use self::report::{Point, Report, Spread, UserReport, WaitBySize, report, re
 pub use self::trace::{Job, Machine, Model, ParseClusterError, Trace};
 
 #[cfg(test)]
+mod estimate_tests;
+#[cfg(test)]
 mod fair_share_tests;
 #[cfg(test)]
 mod tests;

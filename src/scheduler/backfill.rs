@@ -29,9 +29,9 @@ pub(super) struct Reservation {
 
 /// An estimate of when a worker will have enough free resources for a waiting job, and of its free capacity at that time.
 #[derive(Clone, Debug)]
-pub(super) struct StartEstimate {
+struct StartEstimate {
     slot: Slot,
-    pub at: Option<Timestamp>,
+    at: Option<Timestamp>,
     ends_awaited: usize,
     future: Capacity,
     request: NodeRequest,
@@ -147,7 +147,7 @@ impl Reservation {
 const NEVER: Timestamp = Timestamp(u64::MAX);
 
 /// Sorts workers by when the waiting job is expected to fit on them, earliest first. Unknown times come last.
-pub(super) fn sort(estimates: &mut [StartEstimate]) {
+fn sort(estimates: &mut [StartEstimate]) {
     estimates.sort_unstable_by_key(|it| (it.at.unwrap_or(NEVER), it.ends_awaited, it.slot));
 }
 
@@ -166,7 +166,7 @@ fn estimate_parts(
 }
 
 /// Estimates when enough of a worker's running attempts will have ended for a request to fit. Returns `None` if it never fits.
-pub(super) fn estimate_start(
+fn estimate_start(
     request: NodeRequest,
     eligible: GpuSet,
     slot: Slot,

@@ -117,6 +117,12 @@ impl Forecast {
         Forecast { types, rollouts, built_at, cache: Mutex::default() }
     }
 
+    /// Returns the same prediction with an empty cache.
+    pub fn fork(&self) -> Forecast {
+        let (types, rollouts) = (self.types.clone(), self.rollouts.clone());
+        Forecast { types, rollouts, built_at: self.built_at, cache: Mutex::default() }
+    }
+
     /// Whether so many jobs have been submitted that the prediction of future jobs should be recomputed. That invalidates all
     /// placement scores, so it is done less often as the total number of jobs grows.
     pub fn is_stale(&self, state: &State) -> bool {

@@ -4,7 +4,7 @@
 //! Waiting jobs with identical needs are grouped (`subqueue`, `group`). The scheduling policy selects the next job (`order`,
 //! `traversal`) and its worker (`placement`). A [`Planner`] caches the waiting jobs and the workers' scores between rounds, so the
 //! cost of a round depends on what changed. Resources are reserved for the first job that does not fit, so that it does not starve
-//! (`backfill`).
+//! (`backfill`). `start_estimates` runs the planner forward to predict when the waiting tasks start.
 
 mod avoidance;
 mod backfill;
@@ -31,17 +31,20 @@ mod reason;
 mod rings;
 mod round;
 mod runtime_estimator;
+mod simulation;
+mod start_estimates;
 mod subqueue;
 mod time_window;
 mod traversal;
 
 pub(crate) use self::avoidance::may_try_elsewhere;
-pub use self::explain::{beyond_quota, explain, infeasible};
+pub use self::explain::{beyond_quota, explain, explain_with, infeasible};
 pub use self::fair_share::standings;
 pub(crate) use self::feasibility::Destinations;
 pub use self::plan::{Countdown, MeasuredVram, Plan, Reserved, View};
 pub use self::planner::Planner;
 pub use self::reason::Reasons;
+pub(crate) use self::start_estimates::{Scenario, StartEstimates};
 
 #[cfg(test)]
 mod tests;

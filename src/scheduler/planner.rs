@@ -71,6 +71,33 @@ impl Planner {
         Reasons { state, view, subqueues: &self.subqueues, reserved: plan.reserved, waits }
     }
 
+    /// Returns a planner with only what cannot be rebuilt from the state: the predictions made from earlier states, and the jobs
+    /// that have preempted others. After [`Self::load`], it decides as this one does.
+    pub(super) fn fork(&self) -> Planner {
+        let forecast = self.scorer.forecast.as_ref().map(Forecast::fork);
+        Planner {
+            policy: self.policy,
+            estimator: self.estimator.clone(),
+            scorer: Scorer { placement: self.scorer.placement, forecast },
+            preemptors: self.preemptors.clone(),
+            ..Planner::default()
+        }
+    }
+
+    /// Fills the empty caches of workers and waiting jobs.
+    pub(super) fn load(&mut self, state: &State, view: &View) {
+        self.bookmark = Some(state.bookmark());
+        self.fleet.save_view(view);
+        for id in state.workers.keys() {
+            self.fleet.reload(state, view, *id, Change::Config);
+        }
+        if let Some(forecast) = &self.scorer.forecast {
+            self.fleet.set_worker_types(|id| forecast.worker_type(state.workers.get(&id)?));
+        }
+        state.pending().for_each(|id| self.reload_job(state, view, id));
+        self.classes_in_use = self.classes.len();
+    }
+
     fn round(
         &mut self,
         state: &State,
@@ -156,7 +183,6 @@ impl Planner {
 
     fn rebuild(&mut self, state: &State, view: &View) {
         *self = Planner {
-            bookmark: self.bookmark.take(),
             preemptors: std::mem::take(&mut self.preemptors),
             policy: state.policy(),
             scorer: Scorer { placement: state.policy().placement, forecast: None },
@@ -164,12 +190,7 @@ impl Planner {
         };
         let by_service = matches!(self.policy.order, QueueOrder::Srsf | QueueOrder::Las);
         self.estimator = by_service.then(|| RuntimeEstimator::new(state));
-        self.fleet.save_view(view);
-        for id in state.workers.keys() {
-            self.fleet.reload(state, view, *id, Change::Config);
-        }
-        state.pending().for_each(|id| self.reload_job(state, view, id));
-        self.classes_in_use = self.classes.len();
+        self.load(state, view);
     }
 
     fn reload_job(&mut self, state: &State, view: &View, id: JobId) {

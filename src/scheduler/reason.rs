@@ -82,6 +82,25 @@ pub(super) fn active_reason(status: TaskState) -> Option<WaitReason> {
 }
 
 impl WaitReason {
+    /// Whether the wait can end just because time passes and other jobs run, so that a start estimate applies.
+    pub(super) fn ends_with_time(self) -> bool {
+        match self {
+            WaitReason::Resources
+            | WaitReason::Priority
+            | WaitReason::Reserved
+            | WaitReason::Dependency
+            | WaitReason::BeginTime
+            | WaitReason::Quota
+            | WaitReason::MaxRunning
+            | WaitReason::Backoff => true,
+            WaitReason::Held
+            | WaitReason::Infeasible
+            | WaitReason::NoWorkers
+            | WaitReason::Recovering
+            | WaitReason::Starting => false,
+        }
+    }
+
     /// Whether the job waits only for free capacity.
     pub(super) fn needs_capacity(self) -> bool {
         match self {

@@ -1,9 +1,10 @@
 //! Scripted scheduler tests. Scripts use the commands of `state::testing`, plus `plan [BUDGET]` (print the plan), `follow` (print
-//! and apply it), `explain 1`, `reasons`, `infeasible 1`, `disconnect a`, `reconnect a`, `unhealthy a REASON`, and `foreign-use a
+//! and apply it), `explain 1`, `starts`, `reasons`, `infeasible 1`, `disconnect a`, `reconnect a`, `unhealthy a REASON`, and `foreign-use a
 //! 0 20G` or `jobs-use a 0 20G` (set the measured VRAM usage of worker a's GPU 0).
 
 mod backfill;
 mod caching;
+mod estimates;
 mod explaining;
 mod fair_share;
 mod fairness;
@@ -22,7 +23,7 @@ use std::{cell::RefCell, collections::BTreeMap, fmt::Write as _};
 use expect_test::Expect;
 
 use crate::{
-    model::{AttemptId, Bytes, GpuUuid, Millis, Placement, WorkerId},
+    model::{AttemptId, Bytes, Explanation, GpuUuid, Millis, Placement, StartBasis, WorkerId},
     scheduler::{MeasuredVram, Plan, Planner, View, explain, infeasible},
     state::{
         Command,
@@ -42,6 +43,15 @@ fn decisions(plan: &Plan) -> (&[Placement], &[AttemptId], &[AttemptId]) {
     (&plan.placements, &plan.preemptions, &plan.recalls)
 }
 
+fn show_start(explanation: &Explanation) -> Option<String> {
+    let at = clock(explanation.earliest_start?);
+    Some(match explanation.start_basis? {
+        StartBasis::TimeLimits => format!("starts at {at}"),
+        StartBasis::EarlierRunTimes => format!("starts at {at} by earlier run times"),
+        StartBasis::NotBefore => format!("not before {at}"),
+    })
+}
+
 #[derive(Default)]
 struct Fixture {
     world: World,
@@ -59,6 +69,7 @@ impl Fixture {
             ["plan", budget] => self.show(&self.plan(budget.parse().unwrap())),
             ["follow"] => self.apply_plan(),
             ["explain", target] => self.explain(target),
+            ["starts"] => self.starts(),
             ["reasons"] => self.reasons(),
             ["infeasible", job] => {
                 let job = self.world.state.jobs.get(&job.parse().unwrap()).unwrap();
@@ -165,9 +176,25 @@ impl Fixture {
         text.extend(result.reason.map(|reason| format!(" {reason}")));
         text.extend(result.ended.map(|ended| format!(" {ended}")));
         text.extend(result.ahead.filter(|ahead| *ahead > 0).map(|it| format!(", {it} ahead")));
-        text.extend(result.earliest_start.map(|at| format!(", not before {}", clock(at))));
+        text.extend(show_start(&result).map(|start| format!(", {start}")));
         text.extend(result.lines.iter().map(|line| format!("\n  {line}")));
         text + "\n"
+    }
+
+    /// Prints what `explain` says about the start of each waiting job.
+    fn starts(&self) -> String {
+        let (state, view) = (&self.world.state, self.view());
+        let line = |id| {
+            let result = explain(&mut Planner::default(), state, &view, id, None).unwrap();
+            let unknown = result.lines.iter().find(|line| line.starts_with("the start time"));
+            let parts: Vec<String> =
+                show_start(&result).into_iter().chain(unknown.cloned()).collect();
+            format!(
+                "{id}: {}\n",
+                if parts.is_empty() { String::from("-") } else { parts.join("; ") }
+            )
+        };
+        state.pending().map(line).collect()
     }
 
     fn reasons(&self) -> String {

@@ -185,6 +185,19 @@ impl State {
         self.feed = Feed::default();
     }
 
+    /// Returns a copy of the tables that scheduling depends on. Call [`Self::rebuild`] before using it.
+    pub(crate) fn copy_for_scheduling(&self) -> State {
+        State {
+            jobs: self.jobs.clone(),
+            tasks: self.tasks.clone(),
+            workers: self.workers.clone(),
+            queues: self.queues.clone(),
+            shares: self.shares.clone(),
+            counters: self.counters.clone(),
+            ..State::empty()
+        }
+    }
+
     /// Returns a completely empty state, without even the default queue, into which stored records can be loaded.
     pub fn empty() -> Self {
         State {

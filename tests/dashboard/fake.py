@@ -201,7 +201,7 @@ class Handler(BaseHTTPRequestHandler):
         if part == "explain":
             lines = ["It needs 2 GPUs with 16G each. hopper-1 and hopper-2 have one free, ampere has none."] if job["status"] == "QUEUED" else []
             ahead = 3 if lines else None
-            return self.json({"target": id, "state": job["status"], "reason": job["reason"], "ended": None, "lines": lines, "ahead": ahead, "earliest_start": lines and int(time.time() * 1000) + 5_400_000 or None})
+            return self.json({"target": id, "state": job["status"], "reason": job["reason"], "ended": None, "lines": lines, "ahead": ahead, "start_basis": "EARLIER_RUN_TIMES" if lines else None, "earliest_start": lines and int(time.time() * 1000) + 5_400_000 or None})
         if part == "tasks":
             state = query.get("status", [None])[0]
             tasks = [task for task in self.cluster.tasks(job) if state in (None, task["status"]) and index in (None, str(task["index"]))]

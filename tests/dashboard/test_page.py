@@ -158,6 +158,7 @@ class Page(unittest.TestCase):
         self.open("jobs/10000")
         self.page.sees("hopper-1 and hopper-2 have one free")
         self.page.sees("3 jobs are ahead in the queue.")
+        self.page.sees("Estimated start, based on time limits and earlier run times: ")
 
     def test_a_token_is_asked_for_and_kept_for_the_tab(self):
         self.cluster.change(token="secret")

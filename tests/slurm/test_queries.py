@@ -1,6 +1,7 @@
 """Tests of squeue, sacct, sinfo, scontrol and scancel that the comparison with Slurm's recorded answers does not cover."""
 
 import unittest
+from datetime import datetime, timedelta
 
 from harness import SlurmCluster, SlurmTest, wait_for
 
@@ -31,6 +32,18 @@ class Listing(QueryTest):
         held, queued = self.held(), self.cluster.sbatch(script="true")
         self.assertEqual(self.lines("squeue", "-h", "-t", "PD", "-o", "%i %r"), [f"{queued} Resources", f"{held} JobHeldUser"])
         self.assertEqual(self.lines("squeue", "-h", "-t", "R", "-o", "%i %C %N %B"), [f"{blocker} 8 worker-[1-2] worker-1"])
+
+    def test_estimated_starts_count_the_jobs_ahead(self):
+        whole = ("-N2", "--exclusive", "--time=5:00:00")
+        first = self.running(*whole)
+        array = self.cluster.sbatch(*whole, "--array=0-1", script="true")
+        last, held = self.cluster.sbatch(*whole, script="true"), self.held()
+        began = datetime.fromisoformat(self.lines("squeue", "-h", "-j", first, "-o", "%S")[0])
+        starts = [(began + timedelta(hours=hours)).isoformat() for hours in (5, 10, 15)]
+        expected = [f"{held} N/A", f"{array}_0 {starts[0]}", f"{array}_1 {starts[1]}", f"{last} {starts[2]}"]
+        self.assertCountEqual(self.lines("squeue", "--start", "-hr", "-o", "%i %S"), expected)
+        self.assertIn(f"StartTime={starts[2]} ", self.cluster.out("scontrol", "show", "job", last))
+        self.assertIn("Estimated start, based on time limits", self.cluster.drigs("explain", last).stdout)
 
     def test_array_tasks_are_found_by_index_and_by_number(self):
         job = self.running("--array=10-14%1")

@@ -304,6 +304,7 @@ impl Api for Fake {
                 lines: vec![String::from("2.0.1 may still run on gpu-box-1.")],
                 ahead: None,
                 earliest_start: None,
+                start_basis: None,
             };
             return self.answer(format!("explain {target:?}"), recovering);
         }
@@ -322,6 +323,7 @@ impl Api for Fake {
                 ],
                 ahead: Some(2),
                 earliest_start: Some(Timestamp(NOW.0 + 600_000)),
+                start_basis: Some(crate::model::StartBasis::TimeLimits),
             },
         )
     }

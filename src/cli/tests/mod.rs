@@ -398,6 +398,7 @@ fn inspect_and_explain() {
                 "3 of 3 workers have too few free GPUs: job 14 holds 4 of gpu-box-1."
               ],
               "reason": "RESOURCES",
+              "start_basis": "TIME_LIMITS",
               "state": "QUEUED",
               "target": "15"
             }

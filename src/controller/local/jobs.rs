@@ -1,13 +1,13 @@
 //! Queries about jobs. Unfinished and recently finished jobs are in memory; older jobs are archived in the database.
 
 use std::{
-    sync::{MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use tokio::time::Instant;
 
-use super::tasks;
+use super::{estimates::EstimateCache, tasks};
 use crate::api::{
     ApiError, JobDetail, JobFilter, JobPage, JobView, MAX_LONG_POLL, MAX_PAGE_SIZE, Position,
     TargetRef, TaskFilter, TaskPage, WaitAnswer,
@@ -21,13 +21,14 @@ use crate::controller::{
     views,
 };
 use crate::model::{Explanation, Job, JobId, TaskId, TaskState};
-use crate::scheduler::{self, Planner};
+use crate::scheduler::{self, Planner, StartEstimates};
 use crate::state::{Rejection, State};
 
 #[derive(Debug)]
 pub struct JobQueries {
     pub replica: Replica,
     pub planner: SharedPlanner,
+    pub(super) estimates: EstimateCache,
     pub events: EventFeed,
 }
 
@@ -45,6 +46,28 @@ impl JobQueries {
     /// Locks the scheduler's planner. To avoid deadlock, call this only while holding the read lock of the cluster state.
     fn planner(&self) -> MutexGuard<'_, Planner> {
         self.planner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the start estimates, if one of `jobs` has tasks that wait and are not held. An empty list stands for all jobs.
+    pub(super) async fn estimates_for(
+        &self,
+        jobs: &[JobId],
+    ) -> Result<Option<Arc<StartEstimates>>, ApiError> {
+        let is_needed = self.replica.raft.read(|state| {
+            // The number of an array task follows the id of its job.
+            let waits = |number: &JobId| {
+                state.jobs.range(..=*number).next_back().is_some_and(|(id, job)| {
+                    let has_tasks =
+                        !job.queued.is_empty() || state.requeued_of(*id).next().is_some();
+                    has_tasks && job.hold.is_none()
+                })
+            };
+            jobs.iter().any(waits) || (jobs.is_empty() && state.pending().next().is_some())
+        });
+        match is_needed {
+            true => self.estimates.get(&self.replica, &self.planner).await.map(Some),
+            false => Ok(None),
+        }
     }
 
     pub async fn list(&self, filter: JobFilter) -> Result<JobPage, ApiError> {
@@ -179,6 +202,7 @@ impl JobQueries {
     }
 
     pub async fn explain(&self, target: TargetRef) -> Result<Explanation, ApiError> {
+        let estimates = self.estimates_for(&[target.job()]).await?;
         let now = self.replica.clock.now();
         let term = self.replica.term();
         let (job, index) = match target {
@@ -188,7 +212,14 @@ impl JobQueries {
         let lookup = |state: &State| {
             let view = views::scheduler_view(state, term.as_deref(), now);
             let failed = failed_task(job, state.jobs.get(&job)?, index);
-            let explanation = scheduler::explain(&mut self.planner(), state, &view, job, index);
+            let explanation = scheduler::explain_with(
+                &mut self.planner(),
+                state,
+                &view,
+                job,
+                index,
+                estimates.as_deref(),
+            );
             Some((explanation, failed))
         };
         let (mut explanation, failed) = match self.find_job(job, lookup).await?.0 {
@@ -202,6 +233,7 @@ impl JobQueries {
                     lines: vec![describe_outcome(job, &stored)],
                     ahead: None,
                     earliest_start: None,
+                    start_basis: None,
                 };
                 (explanation, failed_task(job, &stored, None))
             }

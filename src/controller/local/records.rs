@@ -2,22 +2,18 @@
 
 use std::{collections::BTreeMap, path::Path, sync::PoisonError};
 
+use super::jobs::JobQueries;
 use crate::api::{
     ApiError,
-    records::{JobRecord, RecordFilter, RecordPage, TaskRecord},
+    records::{JobRecord, RecordFilter, RecordPage, TaskRecord, TaskStart},
 };
-use crate::controller::{
-    leader::SharedPlanner,
-    output::last_attempt,
-    replica::{Replica, store_error},
-    views,
-};
+use crate::controller::{output::last_attempt, replica::store_error, views};
 use crate::model::{
     Bytes, EndReason, IndexSet, Job, JobId, JobSpec, MilliCpus, Task, TaskId, TaskState,
     TaskStatus, Timestamp,
     submit_context::{self, SCRIPT, STDIN_SCRIPT, SUBMIT_DIR},
 };
-use crate::scheduler::Reasons;
+use crate::scheduler::{Reasons, StartEstimates};
 use crate::state::State;
 use crate::store::{self, JobQuery, TaskQuery};
 
@@ -32,16 +28,14 @@ struct Entry {
     finished: Vec<TaskRecord>,
 }
 
-pub(super) async fn list(
-    replica: &Replica,
-    planner: &SharedPlanner,
-    filter: RecordFilter,
-) -> Result<RecordPage, ApiError> {
+pub(super) async fn list(jobs: &JobQueries, filter: RecordFilter) -> Result<RecordPage, ApiError> {
+    let JobQueries { replica, planner, .. } = jobs;
+    let estimates = if filter.estimates { jobs.estimates_for(&filter.ids).await? } else { None };
     let (now, term, store) = (replica.clock.now(), replica.term(), replica.raft.store());
     let (mut entries, unknown_ids) = replica.raft.read(|state| {
         let view = views::scheduler_view(state, term.as_deref(), now);
         let mut planner = planner.lock().unwrap_or_else(PoisonError::into_inner);
-        in_memory(state, &planner.reasons(state, &view), &filter)
+        in_memory(state, &planner.reasons(state, &view), estimates.as_deref(), &filter)
     });
     if filter.archived && filter.finished_since.is_some() {
         for (id, job) in archived(store, &filter, unknown_ids).await.map_err(store_error)? {
@@ -65,12 +59,16 @@ pub(super) async fn list(
 fn in_memory(
     state: &State,
     reasons: &Reasons,
+    estimates: Option<&StartEstimates>,
     filter: &RecordFilter,
 ) -> (BTreeMap<JobId, Entry>, Vec<JobId>) {
     let entry = |(id, job): (&JobId, &Job)| {
         let mut entry = Entry::new(*id, job, filter);
         entry.record.reason = reasons.of(*id);
         entry.record.tasks = unfinished_tasks(state, *id, job, reasons.now());
+        let starts = estimates.into_iter().flat_map(|it| it.of_job(state, *id));
+        let start = |(index, at, basis)| TaskStart { index, at: reasons.now().max(at), basis };
+        entry.record.starts = starts.map(start).collect();
         (*id, entry)
     };
     let is_selected = |(id, job): &(&JobId, &Job)| matches(filter, **id, job);
@@ -189,6 +187,7 @@ impl Entry {
             reason: None,
             waits_for: job.blocking_jobs().into_iter().collect(),
             tasks: Vec::new(),
+            starts: Vec::new(),
         };
         Entry { record, finished: finished.collect() }
     }
@@ -322,7 +321,7 @@ fn abridged(spec: &JobSpec) -> JobSpec {
 }
 
 /// Returns an upper estimate of a job record's encoded size in bytes, used to keep a response page under the message size limit.
-fn estimated_bytes(JobRecord { spec, tasks, waits_for, .. }: &JobRecord) -> usize {
+fn estimated_bytes(JobRecord { spec, tasks, waits_for, starts, .. }: &JobRecord) -> usize {
     let (batch, constraints) = (spec.batch(), spec.constraints());
     let files = [&spec.working_dir, &batch.stdio.stdin, &batch.stdio.stdout, &batch.stdio.stderr];
     let texts = (files.into_iter().flatten())
@@ -337,7 +336,7 @@ fn estimated_bytes(JobRecord { spec, tasks, waits_for, .. }: &JobRecord) -> usiz
     let ranges = spec.array.as_ref().map_or(0, |array| array.indices.ranges().count());
     let task = |task: &TaskRecord| 64 + 10 * task.indices.ranges().count() + 4 * task.workers.len();
     256 + texts.map(|text| text.len() + 4).sum::<usize>()
-        + 32 * numbers
+        + 32 * (numbers + starts.len())
         + 10 * ranges
         + tasks.iter().map(task).sum::<usize>()
 }

@@ -59,7 +59,13 @@ export function draw({ job, explanation, tasks, next, chosen, artifacts, service
   ];
 }
 
-function explanationOf(job, { lines = [], ahead, earliest_start: start }) {
+const START_LABELS = {
+  TIME_LIMITS: "Estimated start, based on time limits",
+  EARLIER_RUN_TIMES: "Estimated start, based on time limits and earlier run times",
+  NOT_BEFORE: "Expected to start not before",
+};
+
+function explanationOf(job, { lines = [], ahead, earliest_start: start, start_basis: basis }) {
   const { ended, reason, status, tasks } = job;
   const text = [];
   if (hasFailed(job)) text.push(h("p.lead", {}, howItEnded(ended)), ended.message && h("p", {}, capital(ended.message)));
@@ -68,7 +74,7 @@ function explanationOf(job, { lines = [], ahead, earliest_start: start }) {
     text.push(h("p.lead", {}, others || "", others ? whyItWaits(reason) : capital(whyItWaits(reason))));
     text.push(h("ul", {}, lines.map((line) => h("li", {}, capital(line)))));
     if (ahead !== null) text.push(h("p", {}, ahead ? `${many(ahead, "job")} ${ahead === 1 ? "is" : "are"} ahead in the queue.` : "This job is first in the queue."));
-    if (start) text.push(h("p", {}, "Estimated start, based on time limits: ", clockAndAge(start), "."));
+    if (start) text.push(h("p", {}, `${START_LABELS[basis ?? "NOT_BEFORE"]}: `, clockAndAge(start), "."));
   }
   return text.length > 0 && h(`div.explanation.${status.toLowerCase()}`, {}, text);
 }

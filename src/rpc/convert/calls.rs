@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::checks::{Checked, is_set, valid_name, valid_weight, within};
 use super::wire::{Malformed, Wire, invalid};
-use crate::api::records::{JobRecord, RecordFilter, RecordPage, TaskRecord};
+use crate::api::records::{JobRecord, RecordFilter, RecordPage, TaskRecord, TaskStart};
 use crate::api::services::{ServiceList, ServiceView};
 use crate::api::{
     ActRequest, Acted, ApiError, BlobFilter, BlobPage, BlobView, Call, ClusterView, Consistency,
@@ -19,8 +19,8 @@ use crate::api::{
     TaskView, TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerAction, WorkerView,
 };
 use crate::model::{
-    BlobKind, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, TaskId, Usage,
-    UsageBy, UserName, WaitReason,
+    BlobKind, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, StartBasis, TaskId,
+    Usage, UsageBy, UserName, WaitReason,
 };
 use crate::rpc::proto;
 use crate::state::{EXACT_RESULTS_LEVEL, Target, spec_level};
@@ -227,15 +227,17 @@ message!(TaskView <=> TaskView {
 });
 message!(RecordFilter + Consistency <=> ListRecordsRequest {
     ids where job_ids,
-    user, own, name, archived, from,
+    user, own, name, archived, from, estimates,
     finished_since: finished_since_ms,
     limit where page_size,
 } + stale);
 message!(RecordPage <=> RecordPage { jobs, next, now: now_ms });
 message!(JobRecord <=> JobRecord {
-    job_id, user, spec, reason, waits_for, tasks,
+    job_id, user, spec, reason, waits_for, tasks, starts,
     submitted_at: submitted_at_ms,
 });
+message!(TaskStart <=> TaskStart { index, basis, at: at_ms });
+enumeration!(StartBasis { TimeLimits, EarlierRunTimes, NotBefore });
 message!(TaskRecord <=> TaskRecord {
     indices, status, attempt, workers, gpus, stopping, end_reason, exit_code, signal,
     cpus: milli_cpus,
@@ -246,7 +248,7 @@ message!(TaskRecord <=> TaskRecord {
 });
 message!((TargetRef, Consistency) <=> ExplainRequest { target, stale });
 message!(Explanation <=> Explanation {
-    target, state, reason, ended, lines, ahead,
+    target, state, reason, ended, lines, ahead, start_basis,
     earliest_start: earliest_start_ms,
 });
 message!((Vec<JobId>, Duration) <=> WaitRequest {

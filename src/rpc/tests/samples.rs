@@ -268,6 +268,7 @@ pub fn explanation() -> Explanation {
         lines: vec!["It waits.".into()],
         ahead: Some(4),
         earliest_start: Some(Timestamp(5)),
+        start_basis: Some(crate::model::StartBasis::EarlierRunTimes),
     }
 }
 

@@ -5,6 +5,7 @@ mod format;
 mod infeasible;
 mod obstacle;
 mod standing;
+mod start;
 mod unavailable_gpus;
 mod waiting;
 
@@ -14,11 +15,16 @@ pub use self::infeasible::{beyond_quota, infeasible};
 use self::waiting::Waiting;
 use crate::{
     model::{EndReason, Explanation, Job, JobId, TaskId, TaskState, TaskStatus, WaitReason},
-    scheduler::{Planner, View, reason::active_reason},
+    scheduler::{
+        Planner, View,
+        reason::active_reason,
+        start_estimates::{Scenario, StartEstimates},
+        subqueue::retry_times,
+    },
     state::{Rejection, State, TaskCounts},
 };
 
-/// Explains the state of job `id`, or of its task `index`.
+/// Explains the state of job `id`, or of its task `index`. This simulates the whole queue to estimate the start.
 ///
 /// # Errors
 /// The job is not in memory, or has no such task.
@@ -28,6 +34,22 @@ pub fn explain(
     view: &View,
     id: JobId,
     index: Option<u32>,
+) -> Result<Explanation, Rejection> {
+    let estimates = Scenario::new(planner, state, view).estimate(&|| false);
+    explain_with(planner, state, view, id, index, Some(&estimates))
+}
+
+/// Like [`explain`], with start estimates that were computed earlier, or without any.
+///
+/// # Errors
+/// The job is not in memory, or has no such task.
+pub fn explain_with(
+    planner: &mut Planner,
+    state: &State,
+    view: &View,
+    id: JobId,
+    index: Option<u32>,
+    estimates: Option<&StartEstimates>,
 ) -> Result<Explanation, Rejection> {
     let job = state.jobs.get(&id).ok_or(Rejection::UnknownJob(id))?;
     let row = index.and_then(|index| state.tasks.get(&TaskId { job: id, index }));
@@ -52,6 +74,7 @@ pub fn explain(
         lines: Vec::new(),
         ahead: None,
         earliest_start: None,
+        start_basis: None,
     };
     let is_finished = if index.is_some() { status.is_final() } else { job.is_finished() };
     if is_finished {
@@ -87,7 +110,14 @@ pub fn explain(
         }
         // An infeasible job would not start after the jobs ahead of it either.
         result.ahead = reasons.ahead(id).filter(|_| reason != WaitReason::Infeasible);
-        result.earliest_start = waiting.earliest_start(reason);
+        let eligible_at = match reason {
+            WaitReason::Backoff => retry_times(state, id).min(),
+            _ => job.spec.begin,
+        };
+        if reason.ends_with_time() {
+            let estimate = estimates.and_then(|it| it.next(state, id, index));
+            start::add(&mut result, estimate, eligible_at, view.now);
+        }
     }
     if index.is_none() {
         result.lines.extend(active.describe_recovering());

@@ -14,12 +14,10 @@ use crate::{
     scheduler::{
         Reasons,
         avoidance::job_class,
-        backfill::{estimate_start, sort},
-        capacity::{Allocation, Capacity, allocations, eligible_gpus},
+        capacity::{Allocation, allocations},
         class::JobClass,
         gang::scale_request,
         quota::gpu_quotas,
-        subqueue::retry_times,
         time_window::TimeWindow,
     },
     state::State,
@@ -73,41 +71,6 @@ impl Waiting<'_> {
                 vec![String::from("the job will be placed in the next scheduling round")]
             }
         }
-    }
-
-    /// Estimates the job's earliest start time. Other queued jobs may delay the start further.
-    pub fn earliest_start(&self, reason: WaitReason) -> Option<Timestamp> {
-        match reason {
-            WaitReason::BeginTime => self.job.spec.begin,
-            WaitReason::Backoff => retry_times(self.state, self.id).min(),
-            _ => reason.needs_capacity().then(|| self.first_fit())?.filter(|at| *at > self.now),
-        }
-    }
-
-    /// Returns when the job would fit if running jobs used their full time limits and no other job started.
-    fn first_fit(&self) -> Option<Timestamp> {
-        let (state, view) = (self.state, self.reasons.view);
-        let class = job_class(self.state, self.id, self.job);
-        let (window, now) = (self.window(), view.now);
-        let estimates = (0..).zip(&view.in_touch).filter_map(|(slot, id)| {
-            let worker = state.workers.get(id).filter(|row| view.accepts_tasks(*id, row))?;
-            let eligible = eligible_gpus(&class, worker)?;
-            let held = allocations(state, *id).into_iter();
-            let held = held.map(|it| (it.deadline.until(now), it.resources)).collect();
-            let capacity = Capacity::new(state, view, *id)?;
-            let mut found =
-                estimate_start(class.request.clone(), eligible, slot, &capacity, held, now)?;
-            // A worker that is reserved for other users becomes available when the reservation ends.
-            let ends =
-                self.reservations().filter(|it| it.1.workers.contains(id)).map(|it| it.1.until);
-            let is_reserved = |at: &Timestamp| !window.may_start(*id, *at);
-            let open = ends.max().filter(|_| found.at.is_none_or(|at| is_reserved(&at)));
-            found.at = found.at.map(|at| open.map_or(at, |open| open.max(at)));
-            window.may_start(*id, found.at.unwrap_or(now)).then_some(found)
-        });
-        let mut estimates: Vec<_> = estimates.collect();
-        sort(&mut estimates);
-        estimates.get(class.nodes() - 1)?.at
     }
 
     fn unreconciled(&self) -> String {

@@ -81,6 +81,11 @@ impl<R> Field<R> {
 }
 
 impl<R> Format<R> {
+    /// Whether a column has the field with this letter.
+    pub fn uses(&self, letter: char) -> bool {
+        self.columns.iter().any(|column| column.field.letter == letter)
+    }
+
     /// Parses the syntax of `--format` in `squeue` and `sinfo`: `%[[.]width]letter`, with any text in between. `kind` names the rows
     /// in errors.
     pub fn with_letters(
@@ -236,6 +241,11 @@ impl<R> Format<R> {
 }
 
 impl<R> Order<R> {
+    /// Whether the rows are sorted by the field with this letter.
+    pub fn uses(&self, letter: char) -> bool {
+        self.0.iter().any(|(field, _)| field.letter == letter)
+    }
+
     /// Parses a sort order such as `P,-t`. An item can also be a field's name.
     pub fn parse(text: &str, fields: &'static [Field<R>]) -> Result<Order<R>, Failure> {
         let mut keys = Vec::new();

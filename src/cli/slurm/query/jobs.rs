@@ -10,7 +10,7 @@ use nix::unistd::{Group, Uid, User};
 
 use super::state::{JobState, reason_code};
 use super::units::Unit;
-use crate::api::records::{JobRecord, RecordFilter, TaskRecord};
+use crate::api::records::{JobRecord, RecordFilter, TaskRecord, TaskStart};
 use crate::api::{Api as _, ApiError, Consistency, MAX_PAGE_SIZE};
 use crate::cli::Failure;
 use crate::cli::slurm::{
@@ -43,6 +43,8 @@ pub struct Query {
     pub finished_since: Option<Timestamp>,
     /// Whether to search the archive of old jobs too.
     pub archived: bool,
+    /// Whether to estimate when the waiting tasks start.
+    pub estimates: bool,
     pub unit: Unit,
 }
 
@@ -90,6 +92,7 @@ impl Query {
             name: only(&self.names),
             finished_since: self.finished_since,
             archived: self.archived,
+            estimates: self.estimates,
             limit: MAX_PAGE_SIZE,
             ..RecordFilter::default()
         };
@@ -396,10 +399,19 @@ impl Row {
         self.task.started_at.or(self.task.placed_at)
     }
 
-    /// Returns when the task started, or the earliest start that a waiting task asks for.
+    /// Returns the first estimated start among the row's tasks.
+    pub fn start_estimate(&self) -> Option<&TaskStart> {
+        let (starts, indices) = (&self.job.starts, &self.task.indices);
+        let from = starts.partition_point(|it| it.index < self.index());
+        let within = starts[from..].iter().take_while(|it| Some(it.index) <= indices.last());
+        within.filter(|it| indices.contains(it.index)).min_by_key(|it| it.at)
+    }
+
+    /// Returns when the task started. For a waiting task, returns the estimated start, or else the begin time that it asks for.
     pub fn expected_start(&self) -> Option<Timestamp> {
         let begin = self.spec().begin.filter(|begin| *begin > self.shared.now);
-        self.started_at().or(self.task.ended_at).or(begin)
+        let estimate = self.start_estimate().map(|it| it.at);
+        self.started_at().or(self.task.ended_at).or(estimate).or(begin)
     }
 
     /// Returns when the task ended, or when its time limit will end it.

@@ -199,6 +199,7 @@ impl SacctArgs {
             workers: nodes.iter().map(|node| node.worker).collect(),
             finished_since: Some(start),
             archived: true,
+            estimates: false,
             unit: self.units.or(self.noconvert.then_some(Unit::Unconverted)).unwrap_or_default(),
         })
     }

@@ -157,6 +157,7 @@ async fn show_jobs(ids: Option<&str>) -> Result<Vec<Row>, Failure> {
         ids: jobs::parse_ids(ids.map(str::to_owned).as_slice())?,
         finished_since: Some(Timestamp(since)),
         archived: ids.is_some(),
+        estimates: true,
         ..Query::default()
     };
     match query.rows(&Context::connect()?).await {

@@ -10,7 +10,7 @@ use super::state::JobState;
 use super::units::{Unit, date_line};
 use crate::cli::Failure;
 use crate::cli::slurm::context::{Context, now, variable};
-use crate::model::Timestamp;
+use crate::model::{StartBasis, Timestamp};
 
 const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
@@ -61,7 +61,7 @@ struct SqueueArgs {
     /// Add the time limit, and write states in full
     #[arg(short, long)]
     long: bool,
-    /// List waiting jobs with their begin times
+    /// List waiting jobs with their estimated start times
     #[arg(long)]
     start: bool,
     /// Print one line for each task of an array
@@ -97,11 +97,20 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let order =
         Order::parse(sort.as_deref().unwrap_or(if args.start { "S" } else { "P,t,-p" }), QUEUE)?;
     let context = Context::connect()?;
+    let estimates = ['S', 'e'].into_iter().any(|time| format.uses(time) || order.uses(time));
     let report = async || {
-        let mut rows = args.rows(&context, states.iter().any(|state| state.is_final())).await?;
+        let with_finished = states.iter().any(|state| state.is_final());
+        let mut rows = args.rows(&context, with_finished, estimates).await?;
         rows.retain(|row| states.contains(&row.state()));
         if args.array {
             rows = rows.iter().flat_map(Row::split).collect();
+        }
+        let mut starts = rows.iter().filter_map(Row::start_estimate);
+        if args.start && !args.noheader && starts.any(|it| it.basis == StartBasis::EarlierRunTimes)
+        {
+            eprintln!(
+                "squeue: some start times are based on earlier run times, because jobs have no time limit; `drigs explain JOB` says which"
+            );
         }
         let has_date = (args.long || args.iterate.is_some()) && !args.noheader;
         let date = if has_date { date_line(now()) } else { String::new() };
@@ -131,12 +140,18 @@ impl SqueueArgs {
         }
     }
 
-    async fn rows(&self, context: &Context, with_finished: bool) -> Result<Vec<Row>, Failure> {
+    async fn rows(
+        &self,
+        context: &Context,
+        with_finished: bool,
+        estimates: bool,
+    ) -> Result<Vec<Row>, Failure> {
         let nodes = jobs::named_nodes(context, self.nodelist.as_deref()).await?;
         let recently = Some(Timestamp(now().0.saturating_sub(MIN_JOB_AGE.0)));
         let ids = jobs::parse_ids(&self.jobs)?;
         let query = Query {
             archived: !ids.is_empty(),
+            estimates,
             ids,
             users: if self.me { vec![context.user.to_string()] } else { self.users.clone() },
             names: self.name.clone(),
