@@ -22,6 +22,7 @@ from drigs.services import Service
 from drigs.spec import Work, command_words, job_file
 from drigs.transport import EVENTS, QUIET, Transport, events
 from drigs.upload import Archive, Files, Paths, StrPath, path_list
+from drigs.upload_checks import job_warnings
 
 DEFAULT_URL = "http://127.0.0.1:8000"
 #: Seconds that one call waits for a job's end. The server allows 60.
@@ -136,7 +137,7 @@ class Client:
         job = job_file(work, {name: it for name, it in said.items() if it is not None})
         job["execution"]["env"] = with_context(job["execution"]["env"], export, self._access_token)
         if files := job.pop("files", None):
-            job["files_handle"] = (files if isinstance(files, Files) else self.upload(files)).handle
+            job["files_handle"] = (files if isinstance(files, Files) else self._upload(files, job)).handle
         answer = self._json("POST", "/v1/jobs", body=job, headers=headers, query={"strict": strict or None, "default_user": present_user()})
         for warning in answer.get("warnings", ()):
             warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=2)
@@ -368,8 +369,14 @@ class Client:
 
     def upload(self, paths: Paths) -> Files:
         """Uploads files and directories for `submit(files=…)`, except those that Git ignores. Sends all of their bytes each time."""
+        return self._upload(paths, {"execution": {"env": with_context({}, None, None)}})
+
+    def _upload(self, paths: Paths, job: Mapping[str, Any]) -> Files:
+        archive = Archive(paths)
+        for message in job_warnings(job, archive.selection):
+            warnings.warn(message, stacklevel=3)
         query, headers = {"user": present_user()}, {"Content-Type": TAR}
-        return read(Files, self._json("POST", "/v1/files", content=Archive(paths), query=query, headers=headers, silence=QUIET))
+        return read(Files, self._json("POST", "/v1/files", content=archive, query=query, headers=headers, silence=QUIET))
 
     def artifacts(
         self, job: str | Job, path: StrPath = "", *, checkpoint: bool = False, attempt: int | None = None, node: int | None = None

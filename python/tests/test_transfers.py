@@ -52,8 +52,6 @@ class Transfers(unittest.TestCase):
                 Path(root, name).parent.mkdir(parents=True, exist_ok=True)
                 Path(root, name).touch()
             Path(root, ".gitignore").write_text(".*\r\n*.py[cod]\n/data\nlogs/\n*.pt\n!best.pt\n")
-            self.assertWarnsRegex(UserWarning, "gitignore is not applied", Archive, root)
-            Path(root, ".gitignore").rename(Path(root, ".drigsignore"))
             with self.assertWarnsRegex(UserWarning, "virtual environment"):
                 data = b"".join(Archive(root))
             with tarfile.open(fileobj=io.BytesIO(data)) as archive:

@@ -15,7 +15,7 @@ use crate::cli::slurm::{
     script::{self, SlurmScript},
     translation::Submitter,
 };
-use crate::cli::{Failure, Screen, Session, services, wait};
+use crate::cli::{Failure, Format, Screen, Session, services, wait};
 use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
 use crate::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext};
 
@@ -42,7 +42,7 @@ pub struct SubmitArgs {
     /// Print only the job ID
     #[arg(long)]
     parsable: bool,
-    /// Print the resolved command, resources, directory and variable names without submitting
+    /// Print the resolved command, resources, directory, variable names and files without submitting
     #[arg(long, alias = "test-only")]
     dry_run: bool,
     /// Reject the job if no current worker could ever run it
@@ -87,7 +87,7 @@ fn user(text: &str) -> Result<String, String> {
 }
 
 /// A validated job whose `--files` are not uploaded yet.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Prepared {
     pub spec: JobSpec,
     upload: Option<Upload>,
@@ -97,7 +97,8 @@ impl Prepared {
     fn new(draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
         let mut draft = context::capture(draft);
         let upload = Upload::select(&mut draft, env.directory.as_deref().unwrap_or("/"))?;
-        Ok(Prepared { spec: draft.finish(env)?, upload })
+        let spec = draft.finish(env)?;
+        Ok(Prepared { upload: upload.map(|it| it.checked_against(&spec)), spec })
     }
 
     pub fn has_files(&self) -> bool {
@@ -113,23 +114,22 @@ impl Prepared {
         session: &mut Session<'_>,
         build: impl FnOnce(JobSpec) -> SubmitRequest,
     ) -> Result<Submitted, Failure> {
-        Ok(self.send(&mut build(self.spec.clone()), session).await??)
+        Ok(self.clone().send(&mut build(self.spec.clone()), session).await??)
     }
 
     /// Uploads the job's files and submits the job. The outer error means that the upload failed, so no job was created. The inner
     /// error comes from the submission.
     async fn send(
-        &self,
+        &mut self,
         request: &mut SubmitRequest,
         session: &mut Session<'_>,
     ) -> Result<Result<Submitted, ApiError>, Failure> {
         let api = session.api;
-        let Some(upload) = &self.upload else { return Ok(api.submit(request.clone()).await) };
-        let mut upload = upload.clone();
+        let Some(upload) = &mut self.upload else { return Ok(api.submit(request.clone()).await) };
         match Box::pin(upload.attach(request, session)).await {
             // A local refusal is about the size of the files or their links, and a virtual environment often causes both.
             Err(refusal) if refusal.kind.is_none() => {
-                upload = upload.without_venvs().ok_or(refusal)?;
+                *upload = upload.without_venvs().ok_or(refusal)?;
                 Box::pin(upload.attach(request, session)).await?;
             }
             attached => attached?,
@@ -166,7 +166,7 @@ pub async fn submit(
     let token = session.remote.and_then(|(_, it)| it.client_config().token.as_deref());
     let directory = env.directory.as_deref().unwrap_or("/");
     let submitter = Submitter { api: session.api, user: &user, token, directory };
-    let (prepared, warnings) = Box::pin(read(args, &env, submitter)).await?;
+    let (mut prepared, warnings) = Box::pin(read(args, &env, submitter)).await?;
     for warning in warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
@@ -186,6 +186,9 @@ pub async fn submit(
     }
     let Some(id) = submitted.job_id else {
         let dry_run = dry_run::DryRun::new(&request.spec, &submitted);
+        // More columns would shift those that scripts read from CSV.
+        let upload = prepared.upload.filter(|_| session.screen.format != Format::Csv);
+        let dry_run = dry_run.with_files(upload.as_ref().map(|it| &*it.selection));
         return session.screen.show(&dry_run, |_| dry_run.text()).map(|()| None);
     };
     if request.spec.remote().service.is_some() {

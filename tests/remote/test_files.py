@@ -80,15 +80,16 @@ class Files(ClusterTest):
             return self.drigs("submit", "--dry-run", *(f"--files={path}" for path in paths), "--", "true", cwd=self.dir / "here").stderr
 
         self.assertIn("both get the same name", warnings("../a/x", "../b/x"))
-        self.assertIn("link to `model`, which is not uploaded", warnings("latest"))
-        self.assertEqual(warnings("latest", "."), "")
+        self.assertEqual(warnings("latest") + warnings("latest", "."), "")
+        (self.dir / "here/.drigsignore").write_text("model")
+        self.assertIn("link to `model`, which is not uploaded", warnings("."))
 
     def test_a_project_without_git_leaves_out_its_venv_and_ignored_files(self):
         script = "mkdir .venv logs; touch .venv/pyvenv.cfg .env logs/a main.py; truncate -s 300M .venv/lib; ln -s /bin/sh .venv/python"
         subprocess.run(["sh", "-ec", script], cwd=self.dir, check=True)
         (self.dir / ".gitignore").write_text(".env\nlogs/\n")
         warnings = self.drigs("submit", "--dry-run", "--files", ".", "--", "true").stderr
-        self.assertRegex(warnings, "(?s)gitignore` is not applied.*left out the virtual environment `.venv`")
+        self.assertRegex(warnings, "left out the virtual environment `.venv`")
         self.assertIn("points outside the directory", self.error("submit", "--files", ".venv", "--", "true"))
         (self.dir / ".gitignore").rename(self.dir / ".drigsignore")
         self.assertEqual(self.drigs("run", "--files", ".", "--", "ls", "-A").stdout.split(), [".drigsignore", "main.py"])

@@ -1,16 +1,19 @@
 //! Output of `drigs submit --dry-run`.
 
+mod files;
+
 use std::{borrow::Cow, collections::BTreeMap, fmt::Write as _};
 
 use serde::Serialize;
 
+use self::files::Listing;
 use crate::cli::inspect::resources;
 use crate::model::{
     JobSpec, counted,
     submit_context::{self, CONDA_PREFIX, SUBMIT_DIR, VIRTUAL_ENV},
 };
 use crate::rpc::api::Submitted;
-use crate::spec::{changed_keys, shell_entrypoint};
+use crate::spec::{changed_keys, files::Selection, shell_entrypoint};
 
 /// The job settings that `drigs submit --dry-run` leaves out of its generic list of non-default settings, because its summary
 /// already covers them. Keep `execution.env` here: otherwise the values of environment variables, which may be secret, would be
@@ -33,6 +36,8 @@ pub struct DryRun<'a> {
     variables: Vec<&'a str>,
     /// The job's non-default settings that the dry-run summary does not already show, keyed by their names in a job file.
     options: BTreeMap<&'static str, serde_json::Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    files: Option<Listing>,
     #[serde(skip)]
     spec: &'a JobSpec,
 }
@@ -51,8 +56,13 @@ impl<'a> DryRun<'a> {
             python_environment: on_host(VIRTUAL_ENV).or(on_host(CONDA_PREFIX)),
             variables: submit_context::variable_names(spec),
             options,
+            files: None,
             spec,
         }
+    }
+
+    pub fn with_files(self, selection: Option<&Selection>) -> Self {
+        DryRun { files: selection.map(Listing::new), ..self }
     }
 
     pub fn text(&self) -> String {
@@ -97,6 +107,8 @@ impl<'a> DryRun<'a> {
             ("Python env", self.python_environment.cloned()),
             ("Variables", Some(variables)),
             ("Options", (!options.is_empty()).then(|| options.join("\n"))),
+            ("Files", self.files.as_ref().map(Listing::sent)),
+            ("Left out", self.files.as_ref().and_then(Listing::left_out)),
         ];
         let tasks = counted(self.submitted.tasks, "task");
         let mut text = format!("dry run: would submit {tasks} to queue {}\n", spec.queue);

@@ -3,9 +3,11 @@
 //! The files normally go to the blob store. If that is not possible, a small upload is sent *inline* instead: as an archive inside
 //! the job spec, which every version of the controller and worker accepts.
 
+mod editable;
+
 use std::{
     cmp::Reverse,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     sync::Arc,
@@ -20,27 +22,27 @@ use crate::blob::{
 };
 use crate::cli::{Failure, Session, progress};
 use crate::model::{BlobHash, Bytes, Capabilities, Files, JobSpec, Remote, TreeRef};
-use crate::spec::{self, Draft, InputError, Span, files::Selected};
+use crate::spec::{
+    self, Draft, InputError, Span,
+    files::{LeftOut, Reason, Selected, Selection},
+};
 
 /// A dummy reference to uploaded files, so that a job spec can be validated before its files are uploaded.
 const PLACEHOLDER: TreeRef = TreeRef { root: BlobHash([0; 32]), size: Bytes(0) };
 /// The feature level (the version that all controllers support) from which a cluster has a blob store for uploaded files.
 const BLOB_STORE_LEVEL: u32 = 9;
+/// Maximum number of warnings of one kind.
 const MAX_WARNINGS: usize = 5;
 
 /// The files that `--files` selects.
 #[derive(Clone, Debug)]
 pub struct Upload {
-    paths: Vec<PathBuf>,
+    pub selection: Arc<Selection>,
     directory: PathBuf,
-    /// The Python virtual environments that are left out of the upload.
-    omitted: Vec<PathBuf>,
-    /// The files to upload, keyed by their paths in the job's working directory.
-    files: Arc<BTreeMap<PathBuf, Selected>>,
     size: Bytes,
     /// The flag or job file line that selected the files, for error messages.
     span: Span,
-    /// Messages about selected files that the job will not get.
+    /// Messages about files that the job will not get, or not use.
     warnings: Vec<String>,
 }
 
@@ -61,42 +63,49 @@ impl Upload {
         let paths = draft.files.drain(..).map(|path| spec::absolute(&path, Some(directory)));
         let paths: Result<Vec<PathBuf>, String> = paths.map(|path| Ok(path?.into())).collect();
         let (paths, directory) = (paths.map_err(|it| span.error(it))?, PathBuf::from(directory));
-        let (mut files, mut warnings) = (BTreeMap::<PathBuf, Selected>::new(), Vec::new());
-        let selected =
-            spec::files::select(&paths, &directory, &mut warnings).map_err(|it| span.error(it))?;
-        for (name, file) in selected {
-            if let Some(earlier) = files.get(&name).filter(|earlier| earlier.path != file.path) {
-                let (later, earlier) = (file.path.display(), earlier.path.display());
-                warnings.push(format!(
-                    "`{later}` replaces `{earlier}`, because both get the same name in the job's working directory"
-                ));
-            }
-            files.insert(name, file);
-        }
-        warnings.extend(files.iter().filter_map(|(name, file)| broken_link(name, file, &files)));
+        let mut selection = Selection::new(&paths, &directory).map_err(|it| span.error(it))?;
+        let mut warnings = std::mem::take(&mut selection.warnings);
         warnings.truncate(MAX_WARNINGS);
-        let (size, omitted) = (total_size(&files), Vec::new());
-        Ok(Some(Upload { paths, directory, omitted, files: Arc::new(files), size, span, warnings }))
+        let links = selection.files.iter().filter(|(_, file)| file.is_link);
+        let broken = links.filter_map(|(name, file)| broken_link(name, file, &selection));
+        warnings.extend(broken.take(MAX_WARNINGS));
+        let size = selection.size();
+        Ok(Some(Upload { selection: Arc::new(selection), directory, size, span, warnings }))
+    }
+
+    /// Adds warnings about the files that the job's command names but will not get, and about originals that it may import.
+    pub fn checked_against(mut self, spec: &JobSpec) -> Upload {
+        let words: BTreeSet<&str> = spec.command.iter().flat_map(|it| possible_paths(it)).collect();
+        let missing = words.into_iter().filter_map(|word| self.left_out_warning(word, spec));
+        let missing: Vec<String> = missing.take(MAX_WARNINGS).collect();
+        self.warnings.extend(missing);
+        self.warnings.extend(editable::warnings(spec, &self.selection));
+        self
     }
 
     /// Returns a copy of this upload that omits the Python virtual environments inside its directories, or `None` if it has none.
     pub fn without_venvs(&self) -> Option<Upload> {
-        let venvs = self.files.iter().filter_map(|(name, file)| {
-            let venv = file.path.parent().filter(|_| name.ends_with("pyvenv.cfg"))?;
-            let is_requested = self.paths.iter().any(|path| path.starts_with(venv));
-            name.parent().filter(|_| !is_requested).map(Path::to_owned)
+        let venvs = self.selection.files.iter().filter_map(|(name, file)| {
+            let venv = name.parent().filter(|_| name.ends_with("pyvenv.cfg"))?;
+            let is_requested = self.selection.roots.iter().any(|root| root.starts_with(venv));
+            let path = file.path.parent().filter(|_| !is_requested)?.to_owned();
+            Some((venv.to_owned(), LeftOut { path, reason: Reason::VirtualEnvironment }))
         });
-        let omitted: Vec<PathBuf> = venvs.collect();
-        if omitted.is_empty() {
+        let venvs: BTreeMap<PathBuf, LeftOut> = venvs.collect();
+        if venvs.is_empty() {
             return None;
         }
-        let mut files = BTreeMap::clone(&self.files);
-        files.retain(|name, _| !omitted.iter().any(|venv| name.starts_with(venv)));
-        let warnings = omitted.iter().map(|venv| {
+        let warnings = venvs.keys().map(|venv| {
             format!("left out the virtual environment `{}`; install its packages on the worker, and list the directory in .drigsignore", venv.display())
         });
-        let (warnings, size) = (warnings.collect(), total_size(&files));
-        Some(Upload { omitted, files: Arc::new(files), size, warnings, ..self.clone() })
+        let warnings = warnings.collect();
+        let mut selection = Selection::clone(&self.selection);
+        let is_kept = |name: &Path| !venvs.keys().any(|venv| name.starts_with(venv));
+        selection.files.retain(|name, _| is_kept(name));
+        selection.left_out.retain(|name, _| is_kept(name));
+        selection.left_out.extend(venvs);
+        let size = selection.size();
+        Some(Upload { selection: Arc::new(selection), size, warnings, ..self.clone() })
     }
 
     /// Uploads the files, unless this is a dry run, and makes the request refer to them.
@@ -132,16 +141,8 @@ impl Upload {
                 Files::MAX_SIZE
             )));
         }
-        if let Err(error) = self.validate() {
-            return self.fall_back(
-                self.span
-                    .error(format!(
-                        "{error}. To leave a path out of the upload, list it in .drigsignore"
-                    ))
-                    .into(),
-                request,
-                session,
-            );
+        if let Err(problem) = self.validate() {
+            return self.fall_back(self.span.error(problem).into(), request, session);
         }
         request.spec.remote_mut().files = Some(TreeRef { size: self.size, ..PLACEHOLDER });
         if request.dry_run {
@@ -197,8 +198,9 @@ impl Upload {
         session: &mut Session<'_>,
     ) -> blob::Result<TreeRef> {
         let store = session.api.blobs().chunks(Scope::User(Some(request.user.clone())));
-        let (files, counts) = (self.files.clone(), Progress::default());
-        let uploading = blob::upload(&store, &counts, move |sink| read(&files, limit, sink));
+        let (selection, counts) = (self.selection.clone(), Progress::default());
+        let uploading =
+            blob::upload(&store, &counts, move |sink| read(&selection.files, limit, sink));
         let screen = &mut session.screen;
         let (summary, walked) =
             progress::show(screen, "uploading", Some(self.size.0), &|| counts.done(), uploading)
@@ -213,9 +215,45 @@ impl Upload {
     }
 
     /// Checks that the paths and symbolic links to upload are allowed, without reading any file's contents.
-    fn validate(&self) -> blob::Result<()> {
+    fn validate(&self) -> Result<(), String> {
         let mut validator = Validator::default();
-        self.files.iter().try_for_each(|(name, file)| validator.check(&to_entry(name, file)))
+        self.selection.files.iter().try_for_each(|(name, file)| {
+            validator.check(&to_entry(name, file)).map_err(|error| {
+                let hint = match file.is_link && file.path.exists() {
+                    true => format!(
+                        " To upload the link's target, add --files {}.",
+                        self.typed(name, &file.path)
+                    ),
+                    false => String::new(),
+                };
+                format!("{error}.{hint} To leave a path out of the upload, list it in .drigsignore")
+            })
+        })
+    }
+
+    /// Returns a warning if `word` is the name of something that exists here and is left out. The job's own results do not count.
+    fn left_out_warning(&self, word: &str, spec: &JobSpec) -> Option<String> {
+        let name = Path::new(word.trim_start_matches("./"));
+        let (above, entry) =
+            name.ancestors().find_map(|it| self.selection.left_out.get_key_value(it))?;
+        let path: PathBuf = entry.path.join(name.strip_prefix(above).ok()?).components().collect();
+        let checkpoints = spec.checkpoint.as_ref().and_then(|it| it.dir.as_ref());
+        let mut results = spec.remote().artifacts.iter().chain(checkpoints);
+        let is_result = results.any(|it| name.starts_with(it.trim_start_matches("./")));
+        (path.exists() && !is_result && !self.selection.contains(name)).then(|| {
+            format!(
+                "the command names `{word}`, which is not uploaded because it is {}; if the job reads it, add --files {}",
+                entry.reason,
+                self.typed(name, &path)
+            )
+        })
+    }
+
+    /// Returns the argument of `--files` for the file at `path`, quoted for a shell.
+    fn typed(&self, name: &Path, path: &Path) -> String {
+        let is_here = self.directory.join(name).symlink_metadata().is_ok();
+        let text = if is_here { name } else { path }.to_string_lossy();
+        shlex::try_quote(&text).map_or_else(|_| text.to_string(), String::from)
     }
 
     /// Falls back to embedding the files in the job spec when they cannot be uploaded to the blob store. Prints the upload error as
@@ -239,7 +277,7 @@ impl Upload {
 
     /// Embeds the files in the job spec as an archive if they are small enough, and returns whether they were.
     fn inline(&self, spec: &mut JobSpec) -> Result<bool, InputError> {
-        let packed = spec::files::pack_if_small(&self.paths, &self.directory, &self.omitted);
+        let packed = spec::files::pack_if_small(&self.selection);
         let Some(files) = packed.map_err(|error| self.span.error(error))? else { return Ok(false) };
         spec.files = Some(Box::new(files));
         spec.remote_mut().files = None;
@@ -248,7 +286,7 @@ impl Upload {
     }
 
     fn too_large(&self, limit: &str) -> Failure {
-        let mut files: Vec<_> = self.files.iter().collect();
+        let mut files: Vec<_> = self.selection.files.iter().collect();
         files.sort_by_key(|(_, file)| Reverse(file.size));
         let largest =
             files.iter().take(5).map(|(name, it)| format!("{} ({})", name.display(), it.size));
@@ -261,8 +299,11 @@ impl Upload {
     }
 }
 
-fn total_size(files: &BTreeMap<PathBuf, Selected>) -> Bytes {
-    Bytes(files.values().fold(0, |sum, file| file.size.0.saturating_add(sum)))
+/// Returns the parts of a command's argument that could be paths: all of it, an option's value, quoted text and words.
+fn possible_paths(argument: &str) -> impl Iterator<Item = &str> {
+    let words = argument.split(|c: char| c.is_whitespace() || "'\"`=,:;&|<>()[]".contains(c));
+    let value = argument.split_once('=').map(|(_, value)| value);
+    [argument].into_iter().chain(value).chain(argument.split(['\'', '"'])).chain(words)
 }
 
 fn to_entry(name: &Path, file: &Selected) -> Entry {
@@ -274,14 +315,10 @@ fn to_entry(name: &Path, file: &Selected) -> Entry {
 }
 
 /// Returns a warning if `file` is a symbolic link whose target exists on this machine but is not part of the upload.
-fn broken_link(
-    name: &Path,
-    file: &Selected,
-    files: &BTreeMap<PathBuf, Selected>,
-) -> Option<String> {
+fn broken_link(name: &Path, file: &Selected, selection: &Selection) -> Option<String> {
     let target = to_entry(name, file).link_destination().ok()??;
-    let is_uploaded = target.ancestors().any(|path| files.contains_key(path))
-        || files.range(target.clone()..).next().is_some_and(|(path, _)| path.starts_with(&target));
+    let is_uploaded = target.ancestors().any(|path| selection.files.contains_key(path))
+        || selection.contains(&target);
     (!is_uploaded && file.path.exists()).then(|| {
         let (name, target) = (name.display(), target.display());
         format!(

@@ -1,0 +1,87 @@
+"""Decides which files Git ignores, as `src/spec/files/git.rs` does. All paths are canonical."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+from drigs import ignore
+
+#: Variables that Git sets for hooks. They would make it use one repository for every directory.
+REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR")
+
+#: The names in each directory that Git tracks or would add; or the `.gitignore` files; or None, if nothing is ignored.
+Rules = dict[Path, set[str]] | ignore.Patterns | None
+
+
+def rules_for(directory: Path, top: Path, warnings: list[str]) -> Rules:
+    """Outside a repository, the `.gitignore` files from the ancestor `top` down apply."""
+    repository = _repository(directory)
+    if repository is None:
+        return read((), top, directory, warnings)
+    command = ["git", "-C", str(directory), "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    env = {name: value for name, value in os.environ.items() if name not in REPOSITORY_VARIABLES}
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, env=env, check=False)
+    except OSError as error:
+        cause = f"Install `git`: {error.strerror}"
+    else:
+        cause = "Git says: " + " ".join(done.stderr.decode(errors="replace").split())
+        if done.returncode == 0:
+            warnings.extend([cause] if done.stderr else [])
+            listed: dict[Path, set[str]] = {}
+            for name in done.stdout.split(b"\0"):
+                parent = directory
+                for part in Path(os.fsdecode(name)).parts:
+                    listed.setdefault(parent, set()).add(part)
+                    parent /= part
+            return listed
+    effect = "its ignore files alone decide, and also leave out tracked files that match them"
+    warnings.append(f"Git cannot list the files of {repository}, so {effect}. {cause}")
+    return read(_excludes(repository, warnings), repository, directory, warnings)
+
+
+def read(patterns: ignore.Patterns, top: Path, directory: Path, warnings: list[str]) -> Rules:
+    """Returns the rules of the `.gitignore` files from `top` down to `directory`, which take precedence over `patterns`."""
+    for level in reversed([it for it in (directory, *directory.parents) if it.is_relative_to(top)]):
+        if level != top and ignore.excludes(patterns, level, True):
+            return {}
+        patterns += ignore.read(level / ".gitignore", level, warnings)
+    return patterns
+
+
+def enter(rules: Rules, directory: Path, warnings: list[str]) -> Rules:
+    """Returns the rules for a subdirectory that `rules` do not ignore."""
+    if isinstance(rules, dict) and directory in rules:
+        return rules
+    if os.path.exists(directory / ".git"):
+        return rules_for(directory, directory, warnings)
+    if isinstance(rules, dict):
+        # A submodule that is not checked out, or a directory in place of a tracked file.
+        top = _repository(directory) or directory
+        return read(_excludes(top, warnings), top, directory, warnings)
+    return None if rules is None else read(rules, directory, directory, warnings)
+
+
+def ignores(rules: Rules, path: Path, is_directory: bool) -> bool:
+    if isinstance(rules, dict):
+        return path.name not in rules.get(path.parent, ())
+    return rules is not None and ignore.excludes(rules, path, is_directory)
+
+
+def _repository(directory: Path) -> Path | None:
+    return next((it for it in (directory, *directory.parents) if os.path.exists(it / ".git")), None)
+
+
+def _excludes(repository: Path, warnings: list[str]) -> ignore.Patterns:
+    """Reads the user's global ignore file and the repository's `info/exclude`. See gitrepository-layout(5)."""
+    git_dir = repository / (ignore.read_text(repository / ".git").removeprefix("gitdir:").strip() or ".git")
+    git_dir /= ignore.read_text(git_dir / "commondir").strip()
+    config = Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "git")
+    configs = [os.environ.get("GIT_CONFIG_GLOBAL", ""), os.path.expanduser("~/.gitconfig"), str(config / "config")]
+    text = "\n".join(ignore.read_text(Path(it)) for it in [*configs, os.environ.get("GIT_CONFIG_SYSTEM") or "/etc/gitconfig"])
+    found = re.search(r'(?im)^\s*excludesfile\s*=\s*"?(.+?)"?\s*$', text)
+    files = [Path(os.path.expanduser(found[1])) if found else config / "ignore", git_dir / "info/exclude"]
+    return tuple(rule for file in files for rule in ignore.read(file, repository, warnings))

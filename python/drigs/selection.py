@@ -1,0 +1,94 @@
+"""Selects the files of an upload, as `src/spec/files/selection.rs` does, but always leaves out virtual environments."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+from drigs import git, ignore
+
+BY_GIT = "ignored by Git's rules"
+BY_DRIGSIGNORE = "ignored by .drigsignore"
+
+
+class Selection:
+    """What an upload contains and omits. Both maps are keyed by name: the path in the job's working directory."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        self.files: dict[Path, Path] = {}
+        #: The path and the reason. An entry for a directory stands for all of its files that are not in `files`.
+        self.left_out: dict[Path, tuple[Path, str]] = {}
+        self.warnings: list[str] = []
+        here = Path.cwd()
+        named = [(it, it.relative_to(here if it.is_relative_to(here) else it.parent)) for it in map(Path, map(os.path.abspath, paths))]
+        for path, root in named:
+            for name, file in self._list(path, root, here).items():
+                earlier = self.files.get(name, file)
+                if earlier != file and os.path.realpath(earlier) != os.path.realpath(file):
+                    self.warnings.append(f"{file} replaces {earlier}, because both get the same name")
+                self.files[name] = file
+        for path, root in named:
+            # A link that the user named, or that leads to a named path, is replaced by its target.
+            for name in root, *root.parents:
+                if name in self.files and self.files[name].is_symlink():
+                    del self.files[name]
+                    if all(name != it for _, it in named):
+                        self.warnings.append(f"the symbolic link {name} becomes a directory with only the paths that you named in it")
+            if path.is_file():
+                self.files.setdefault(root, path.resolve())
+        self.warnings = list(dict.fromkeys(self.warnings))
+
+    def _list(self, path: Path, name: Path, here: Path) -> dict[Path, Path]:
+        real = path.resolve(strict=True)
+        if not real.is_dir():
+            return {name: real} if real.is_file() else {}
+        above = reversed(name.parents) if path.is_relative_to(here) else ()
+        own = tuple(rule for it in above for rule in ignore.read(here / it / ignore.DRIGSIGNORE, it, self.warnings))
+        files, left_out = self._walk(real, name, git.rules_for(real, here if real.is_relative_to(here) else real, self.warnings), own)
+
+        def is_all_ignored() -> bool:
+            return not files and {reason for _, reason in left_out.values()} == {BY_GIT}
+
+        # Naming a directory overrides the rules that ignore all of it: first those from above, and then its own.
+        if is_all_ignored():
+            if here.is_relative_to(real):
+                remedy = "list those to leave out in .drigsignore"
+                self.warnings.append(f"Git ignores everything in {path}, so ignored files are uploaded; {remedy}")
+            files, left_out = self._walk(real, name, git.read((), real, real, self.warnings), own)
+        if is_all_ignored():
+            files, left_out = self._walk(real, name, None, own)
+        if left_out and not files:
+            self.warnings.append(f"all files in {path} are left out; see its .drigsignore files")
+        self.left_out.update(left_out)
+        return files
+
+    def _walk(
+        self, root: Path, name: Path, rules: git.Rules, own: ignore.Patterns
+    ) -> tuple[dict[Path, Path], dict[Path, tuple[Path, str]]]:
+        """`own` has the `.drigsignore` files above `root`, which match names."""
+        files, left_out = {}, {}
+        pending = [(root, name, rules, own)]
+        while pending:
+            directory, parent, rules, own = pending.pop()
+            own += ignore.read(directory / ignore.DRIGSIGNORE, parent, self.warnings)
+            # A file system that ignores case may spell a name differently than Git.
+            listed = rules.get(directory, ()) if isinstance(rules, dict) else ()
+            for entry in {*os.listdir(directory), *listed} - {".git"}:
+                path, name = directory / entry, parent / entry
+                is_file = path.is_symlink() or path.is_file()
+                if not is_file and not path.is_dir():
+                    continue
+                if git.ignores(rules, path, not is_file):
+                    # Git does not list an empty directory either.
+                    if is_file or any(names for _, _, names in os.walk(path)):
+                        left_out[name] = path, BY_GIT
+                elif ignore.excludes(own, name, not is_file):
+                    left_out[name] = path, BY_DRIGSIGNORE
+                elif is_file:
+                    files[name] = path
+                elif (path / "pyvenv.cfg").is_file():
+                    self.warnings.append(f"left out the virtual environment {path}; install its packages on the worker")
+                else:
+                    pending.append((path, name, git.enter(rules, path, self.warnings), own))
+        return files, left_out
