@@ -8,8 +8,8 @@ use crate::{
     model::{
         Array, AttemptId, Backend, Bytes, Capabilities, Dependency, DependencyKind, EndReason,
         Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUuid, Grant, IndexSet, JobId,
-        JobSpec, Layout, MilliCpus, Millis, Placement, Queue, QueueName, Request, Retry, Slice,
-        TaskId, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
+        JobSpec, Layout, MilliCpus, Millis, Placement, Queue, QueueName, Request, Retry, Silence,
+        Slice, TaskId, Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     },
     scheduler::{self, Planner, View},
     spec::testing::{all_specs, any_spec},
@@ -205,9 +205,10 @@ fn placement() -> impl Strategy<Value = Command> {
             ranks: 1,
         },
     );
-    (task_id(), prop::collection::vec(slice, 0..3), any::<bool>()).prop_map(
-        |(task, slices, prefetch)| {
-            Command::PlaceTask(Placement { task, slices, prefetch, revision: 0, pinned: [].into() })
+    let pinned = prop::collection::btree_set(worker_id(), 0..2);
+    (task_id(), prop::collection::vec(slice, 0..3), any::<bool>(), pinned).prop_map(
+        |(task, slices, prefetch, pinned)| {
+            Command::PlaceTask(Placement { task, slices, prefetch, revision: 0, pinned })
         },
     )
 }
@@ -293,6 +294,11 @@ fn leader() -> impl Strategy<Value = Command> {
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::GiveUpAttempt { attempt, worker }),
         1 => (attempt_id(), worker_id(), epoch())
             .prop_map(|(attempt, worker, epoch)| Command::ReinstateAttempt { attempt, worker, epoch }),
+        1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::DropRunLease { attempt, worker }),
+        1 => (worker_id(), amount(), amount(), prop::collection::vec((amount(), amount().prop_map(Millis)), 0..3))
+            .prop_map(|(worker, connection, length, fenced)| Command::RecordSilence {
+                worker, connection, silence: Silence { length: Millis(length), version: connection, fenced }
+            }),
         1 => attempt_id().prop_map(|attempt| Command::RecallAttempt { attempt }),
         1 => (worker_id(), epoch())
             .prop_map(|(worker, epoch)| Command::VacateWorker { worker, epoch }),
