@@ -22,7 +22,7 @@ if [ -n "${SERVER:-}" ]; then
     sh -c "$SERVER" &
 else
     # Two T4s have no bfloat16.
-    python3 -m vllm.entrypoints.openai.api_server --model "$1" --port "$port" ${DRIGS_SERVICE_PORT:+--host=127.0.0.1} \
+    vllm serve "$1" --port "$port" ${DRIGS_SERVICE_PORT:+--host=127.0.0.1} \
         --tensor-parallel-size 2 --dtype half --gpu-memory-utilization 0.9 &
 fi
 server=$!

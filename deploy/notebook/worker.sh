@@ -28,7 +28,7 @@ chmod 700 "$home"
 
 # What a notebook mounts may not be marked as a program, so a copy is started.
 find_program() {
-    for found in "$(command -v drigs-worker || true)" "$(dirname "$0")/drigs-worker" /kaggle/input/*/drigs-worker; do
+    for found in "$(command -v drigs-worker || true)" "$(dirname "$0")/drigs-worker" /kaggle/input/*/drigs-worker /kaggle/input/datasets/*/*/drigs-worker; do
         [ -f "$found" ] && cp "$found" "$home/drigs-worker.new" && return
     done
     [ -n "${DRIGS_URL:-}" ] || fail "there is no drigs-worker here: say where to get it in DRIGS_URL"
