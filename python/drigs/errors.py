@@ -19,14 +19,17 @@ class Unreachable(DrigsError, ConnectionError):
 class ApiError(DrigsError):
     """The server said no. `status` is that of HTTP; where it may say yes later, it names the seconds until then."""
 
+    reason: str | None = None
+    """A stable code such as `STORAGE_FULL`, if the error has one."""
+
     def __init__(self, status: int, detail: str, retry_after: float = 0) -> None:
         super().__init__(detail)
         self.status = status
         self.detail = detail
         self.retry_after = retry_after
 
-    def __reduce__(self) -> tuple[type[ApiError], tuple[int, str, float]]:
-        return type(self), (self.status, self.detail, self.retry_after)
+    def __reduce__(self) -> tuple[type[ApiError], tuple[int, str, float], dict[str, str | None]]:
+        return type(self), (self.status, self.detail, self.retry_after), {"reason": self.reason}
 
 
 class Invalid(ApiError, ValueError):

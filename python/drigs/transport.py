@@ -146,14 +146,16 @@ class Transport:
             answer = connection.getresponse()
             if answer.status < 400:
                 return take(answer)
-            detail = _detail(answer)
+            detail, reason = _problem(answer)
         except (OSError, http.client.HTTPException) as error:
             connection.close()
             raise Unreachable(f"lost the connection to {url}: {error}") from error
         except DrigsError:
             connection.close()
             raise
-        raise of_status(answer.status, detail, float(answer.headers.get("Retry-After") or 0))
+        refusal = of_status(answer.status, detail, float(answer.headers.get("Retry-After") or 0))
+        refusal.reason = reason
+        raise refusal
 
     def _connection(self, url: str) -> http.client.HTTPConnection:
         parts = urlsplit(url)
@@ -191,13 +193,13 @@ def _whole(answer: http.client.HTTPResponse) -> Answer:
         raise http.client.HTTPException(f"the response is not valid JSON: {error}") from error
 
 
-def _detail(answer: http.client.HTTPResponse) -> str:
+def _problem(answer: http.client.HTTPResponse) -> tuple[str, str | None]:
     text = answer.read().decode(errors="replace")
     try:
         problem: Any = json.loads(text)
-        return str(problem["detail"])
+        return str(problem["detail"]), problem.get("reason")
     except (ValueError, KeyError, TypeError):
-        return text.strip() or f"{answer.status} {answer.reason}"
+        return text.strip() or f"{answer.status} {answer.reason}", None
 
 
 def events(answer: http.client.HTTPResponse) -> Iterator[tuple[str, str]]:

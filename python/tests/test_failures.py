@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 import shutil
 import subprocess
 import tempfile
@@ -56,6 +57,12 @@ class Failures(unittest.TestCase):
             with Fake(problem(status, "job 7 is over")) as fake, self.assertRaises(kind) as raised:
                 drigs.Client(fake.url).hold("7")
             self.assertEqual((raised.exception.status, str(raised.exception)), (status, "job 7 is over"))
+
+    def test_a_refusal_has_its_reason_code(self) -> None:
+        status, body = problem(409, "no room")
+        with Fake((status, {**body, "reason": "STORAGE_FULL"})) as fake, self.assertRaises(drigs.Conflict) as raised:
+            drigs.Client(fake.url).hold("7")
+        self.assertEqual(pickle.loads(pickle.dumps(raised.exception)).reason, "STORAGE_FULL")
 
     def test_half_an_answer_is_none(self) -> None:
         half = (200, '{"job_id": "7", "na', {"Content-Length": "100"})

@@ -13,6 +13,51 @@ pub struct ApiError {
     pub message: String,
     /// The Raft log position at which the state machine rejected the request. `None` for other errors.
     pub at: Option<Position>,
+    pub reason: Option<ErrorReason>,
+}
+
+/// A stable code for an error that a program can act on. The wording of [`ApiError::message`] may change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorReason {
+    /// No worker or quota could ever admit the job.
+    Infeasible,
+    /// The idempotency key was used for a different request.
+    KeyReused,
+    OverQuota,
+    /// The store has reached a size limit, or a controller has too little free disk space.
+    StorageFull,
+    /// Stored job data is still being copied to new voters.
+    StillCopying,
+    /// The request needs a higher feature level.
+    UpgradeNeeded,
+    /// Chunks are missing. Uploading the files again fixes that.
+    UploadIncomplete,
+}
+
+impl ErrorReason {
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Infeasible,
+        Self::KeyReused,
+        Self::OverQuota,
+        Self::StorageFull,
+        Self::StillCopying,
+        Self::UpgradeNeeded,
+        Self::UploadIncomplete,
+    ];
+
+    /// Returns the code as gRPC and HTTP send it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Infeasible => "INFEASIBLE",
+            Self::KeyReused => "KEY_REUSED",
+            Self::OverQuota => "OVER_QUOTA",
+            Self::StorageFull => "STORAGE_FULL",
+            Self::StillCopying => "STILL_COPYING",
+            Self::UpgradeNeeded => "UPGRADE_NEEDED",
+            Self::UploadIncomplete => "UPLOAD_INCOMPLETE",
+        }
+    }
 }
 
 /// The Raft log position and controller that a response was read from. Positions let a client order several responses.
@@ -98,13 +143,25 @@ impl From<Rejection> for ApiError {
             | Rejection::SecretsFull { .. } => ErrorKind::Conflict,
             Rejection::StaleGcEpoch | Rejection::StaleSecretKey => ErrorKind::Unavailable,
         };
-        ApiError::new(kind, rejection.to_string())
+        let reason = match &rejection {
+            Rejection::KeyReused { .. } => Some(ErrorReason::KeyReused),
+            Rejection::OverQuota { .. } => Some(ErrorReason::OverQuota),
+            Rejection::NoRoomForFiles { .. } | Rejection::TooManyBlobs(_) => {
+                Some(ErrorReason::StorageFull)
+            }
+            _ => None,
+        };
+        ApiError { reason, ..ApiError::new(kind, rejection.to_string()) }
     }
 }
 
 impl ApiError {
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        ApiError { kind, message: message.into(), at: None }
+        ApiError { kind, message: message.into(), at: None, reason: None }
+    }
+
+    pub(crate) fn with_reason(self, reason: ErrorReason) -> Self {
+        ApiError { reason: Some(reason), ..self }
     }
 
     pub fn at(self, at: Position) -> Self {

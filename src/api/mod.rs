@@ -33,7 +33,7 @@ pub mod stream;
 
 pub use self::calls::*;
 pub use self::declare::{Answer, CallInfo, CallKind, Consistency, Routing};
-pub use self::error::{ApiError, ErrorKind, Position};
+pub use self::error::{ApiError, ErrorKind, ErrorReason, Position};
 pub use self::secret::{SecretOwner, SecretValue, SecretView};
 pub use self::update::{UpdateRequest, Updated};
 pub use self::utilization::{UtilizationFilter, UtilizationReport};

@@ -10,7 +10,7 @@ use std::{fs, io::Read as _};
 use clap::Args;
 use uuid::Uuid;
 
-use crate::api::{ApiError, ErrorKind, SubmitRequest, Submitted, blob::is_incomplete};
+use crate::api::{ApiError, ErrorKind, ErrorReason, SubmitRequest, Submitted, blob::is_incomplete};
 use crate::cli::slurm::{
     script::{self, SlurmScript},
     translation::Submitter,
@@ -141,10 +141,7 @@ impl Prepared {
                 Box::pin(upload.attach(request, session)).await?;
                 true
             }
-            Err(error)
-                if error.kind == ErrorKind::Conflict
-                    && error.message.contains("idempotency key") =>
-            {
+            Err(error) if error.reason == Some(ErrorReason::KeyReused) => {
                 Box::pin(upload.switch_form(request, session)).await
             }
             Ok(_) | Err(_) => false,

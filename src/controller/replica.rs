@@ -4,7 +4,7 @@ use std::{fmt::Display, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
-use crate::api::{ApiError, ErrorKind, Position};
+use crate::api::{ApiError, ErrorKind, ErrorReason, Position};
 use crate::controller::term::Term;
 use crate::raft::{Clock, Raft};
 use crate::state::{Command, Event, State};
@@ -77,7 +77,9 @@ impl Replica {
             let message = format!(
                 "this request needs feature level {needed}, and the cluster is at {current}: upgrade all controllers"
             );
-            return Err(ApiError::new(ErrorKind::Conflict, message));
+            return Err(
+                ApiError::new(ErrorKind::Conflict, message).with_reason(ErrorReason::UpgradeNeeded)
+            );
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use utoipa::{
     openapi::{ContentBuilder, RefOr, Response as Described, ResponseBuilder},
 };
 
-use crate::api::{ApiError, ErrorKind};
+use crate::api::{ApiError, ErrorKind, ErrorReason};
 
 /// An error response. `detail` gives the cause and the remedy in one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
@@ -26,6 +26,10 @@ pub struct Problem {
     title: &'static str,
     status: u16,
     detail: String,
+    /// A stable code, such as `STORAGE_FULL`, for errors that a program can act on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    reason: Option<&'static str>,
 }
 
 /// Value of the `Retry-After` header, in seconds.
@@ -50,7 +54,13 @@ impl Problem {
 
     pub(crate) fn with(status: StatusCode, detail: impl Into<String>) -> Problem {
         let title = status.canonical_reason().unwrap_or_default();
-        Problem { kind: "about:blank", title, status: status.as_u16(), detail: detail.into() }
+        Problem {
+            kind: "about:blank",
+            title,
+            status: status.as_u16(),
+            detail: detail.into(),
+            reason: None,
+        }
     }
 }
 
@@ -68,7 +78,8 @@ fn status_of(kind: ErrorKind) -> StatusCode {
 
 impl From<ApiError> for Problem {
     fn from(error: ApiError) -> Problem {
-        Problem::new(error.kind, error.message)
+        let reason = error.reason.map(ErrorReason::as_str);
+        Problem { reason, ..Problem::new(error.kind, error.message) }
     }
 }
 

@@ -5,7 +5,7 @@ use std::{fmt::Display, time::Duration};
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::api::error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind, ErrorReason};
 use crate::model::{AttemptId, BlobHash, BlobKind, Bytes, Downloads, JobId, UserName};
 
 /// Maximum size of a chunk, in bytes.
@@ -17,10 +17,10 @@ pub const MAX_BATCH_CHUNKS: usize = 4096;
 /// Time after which a pause of garbage collection ends unless it is renewed.
 pub const MAX_PAUSE: Duration = Duration::from_secs(600);
 
-// Released clients reject unknown error kinds, so these phrases identify the errors on which callers branch.
-const FULL: &str = "storage is full";
-const INCOMPLETE: &str = "the upload is incomplete";
-const COPYING: &str = "stored job data is still being copied";
+// Release 0.3.0 has no reason codes, and recognizes these errors by their phrases.
+pub(crate) const FULL: &str = "storage is full";
+pub(crate) const INCOMPLETE: &str = "the upload is incomplete";
+pub(crate) const COPYING: &str = "stored job data is still being copied";
 
 /// Selects the user whose stored data a request accesses. Each user's chunks are stored separately, so knowing the hash of another
 /// user's chunk gives no access to it.
@@ -149,38 +149,39 @@ pub enum Response {
     LogIndex(u64),
 }
 
-/// Whether `error` means that an upload was refused because of a quota, the size limit or too little free disk space.
+/// Whether `error` means that an upload was refused because of a size limit or too little free disk space.
 pub fn is_full(error: &ApiError) -> bool {
-    error.kind == ErrorKind::Conflict && error.message.contains(FULL)
+    error.reason == Some(ErrorReason::StorageFull)
 }
 
 /// Whether `error` means that an upload could not be recorded, or a job submitted, because chunks are missing. Uploading the files
 /// again fixes that.
 pub fn is_incomplete(error: &ApiError) -> bool {
-    error.kind == ErrorKind::Conflict && error.message.contains(INCOMPLETE)
+    error.reason == Some(ErrorReason::UploadIncomplete)
 }
 
 /// Whether `error` means that a Raft membership change must be retried, because stored job data is still being copied to the new
 /// voters.
 pub fn is_copying(error: &ApiError) -> bool {
-    error.message.contains(COPYING)
+    error.reason == Some(ErrorReason::StillCopying)
 }
 
 pub fn full(cause: impl Display) -> ApiError {
     let remedy = "To free space, run `drigs storage delete JOB`";
     ApiError::new(ErrorKind::Conflict, format!("{FULL}: {cause}. {remedy}"))
+        .with_reason(ErrorReason::StorageFull)
 }
 
 pub fn incomplete(owner: &UserName, hash: BlobHash) -> ApiError {
     let message =
         format!("{INCOMPLETE}: {owner} has no stored chunk {hash}; upload the files again");
-    ApiError::new(ErrorKind::Conflict, message)
+    ApiError::new(ErrorKind::Conflict, message).with_reason(ErrorReason::UploadIncomplete)
 }
 
 pub fn still_copying() -> ApiError {
     let message =
         format!("{COPYING} between the controllers; `drigs storage status` shows the progress");
-    ApiError::new(ErrorKind::Unavailable, message)
+    ApiError::new(ErrorKind::Unavailable, message).with_reason(ErrorReason::StillCopying)
 }
 
 pub fn no_such_chunk(hash: BlobHash) -> ApiError {
@@ -192,7 +193,7 @@ pub fn no_such_chunk(hash: BlobHash) -> ApiError {
 
 pub fn unsupported() -> ApiError {
     let message = "storing job data needs feature level 9: upgrade all controllers";
-    ApiError::new(ErrorKind::Conflict, message)
+    ApiError::new(ErrorKind::Conflict, message).with_reason(ErrorReason::UpgradeNeeded)
 }
 
 pub fn unexpected_response() -> ApiError {

@@ -8,6 +8,7 @@ mod messages;
 pub use self::handle::{Blobs, ChunkStore};
 #[cfg(any(test, fuzzing))]
 pub(crate) use self::memory::MemoryStore;
+pub(crate) use self::messages::{COPYING, FULL, INCOMPLETE};
 pub(crate) use self::messages::{
     ChunkHold, MAX_PAUSE, Operation, PeerRequest, Request, Response, full, incomplete, is_copying,
     no_such_chunk, still_copying, unexpected_response, unsupported,

@@ -1,6 +1,6 @@
 //! Submits the job that the options of `sbatch`, `srun` or `salloc` describe.
 
-use crate::api::{Api as _, ErrorKind, SubmitRequest, new_key};
+use crate::api::{Api as _, ApiError, ErrorKind, ErrorReason, SubmitRequest, new_key};
 use crate::cli::Failure;
 use crate::cli::slurm::context::{Context, now, warn};
 use crate::cli::slurm::options::{Opt, Options, Program};
@@ -45,7 +45,7 @@ pub async fn submit(
             ErrorKind::Unavailable => {
                 format!("Unable to contact slurm controller: {}", error.message)
             }
-            _ => refusal(options.program, &error.message),
+            _ => refusal(options.program, &error),
         };
         error
     })?;
@@ -61,14 +61,16 @@ pub async fn submit(
 }
 
 /// Returns the error for a job that the controller refused. Slurm's words replace the controller's own introduction.
-fn refusal(program: Program, message: &str) -> String {
+fn refusal(program: Program, error: &ApiError) -> String {
     let introduction = match program {
         Program::Sbatch => "Batch job submission failed",
         Program::Srun => "Unable to allocate resources",
         Program::Salloc => "Job submit/allocate failed",
     };
-    let reason = message.strip_prefix("job not submitted, because it could never start: ");
-    format!("{introduction}: {}", reason.unwrap_or(message))
+    match (error.reason, error.message.split_once(": ")) {
+        (Some(ErrorReason::Infeasible), Some((_, cause))) => format!("{introduction}: {cause}"),
+        _ => format!("{introduction}: {error}"),
+    }
 }
 
 async fn build(

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::SystemTime};
 
 use super::updates;
 use crate::api::{
-    ActRequest, Acted, ApiError, ErrorKind, JobAction, MemberAction, Position, SubmitRequest,
-    Submitted, TargetRef, WorkerAction,
+    ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MemberAction, Position,
+    SubmitRequest, Submitted, TargetRef, WorkerAction,
 };
 use crate::controller::{
     blobs::Storage,
@@ -56,7 +56,8 @@ impl Changes {
             scheduler::infeasible(state, &spec).or_else(beyond_quota)
         });
         if let (true, Some(why)) = (strict, &infeasible) {
-            return Err(invalid(format!("job not submitted, because it could never start: {why}")));
+            return Err(invalid(format!("job not submitted, because it could never start: {why}"))
+                .with_reason(ErrorReason::Infeasible));
         }
         let warnings = infeasible
             .into_iter()

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::api::{ApiError, ErrorKind};
+use crate::api::{ApiError, ErrorKind, ErrorReason};
 
 /// The failure of one try to call a controller, classified by whether a retry can help.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(super) enum TryError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Contact {
     /// The controller returned an error.
-    Answered,
+    Answered(Option<ErrorReason>),
     /// The controller may have received the request, but did not respond in time.
     TimedOut,
     Unreachable,
@@ -62,14 +62,27 @@ impl TryError {
             TryError::Final(error) | TryError::Overloaded(error) => error,
             TryError::Unavailable(FailedTry { address, reason, contact }) => {
                 let message = match contact {
-                    Contact::Answered => reason,
+                    Contact::Answered(_) => reason,
                     Contact::TimedOut | Contact::Unreachable => {
                         format!("the leader at {address}: {reason}")
                     }
                 };
-                ApiError::new(ErrorKind::Unavailable, message)
+                ApiError {
+                    reason: contact.reason(),
+                    ..ApiError::new(ErrorKind::Unavailable, message)
+                }
             }
         }
+    }
+}
+
+impl Contact {
+    fn is_answer(self) -> bool {
+        matches!(self, Contact::Answered(_))
+    }
+
+    fn reason(self) -> Option<ErrorReason> {
+        if let Contact::Answered(reason) = self { reason } else { None }
     }
 }
 
@@ -108,7 +121,10 @@ impl Retries {
         let backoff = self.backoff.mul_f64(rand::rng().random_range(0.5..1.0));
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         if backoff + MIN_TRY_TIME >= self.end.left() {
-            return Err(overloaded.unwrap_or_else(|| self.final_error()));
+            return Err(overloaded.unwrap_or_else(|| ApiError {
+                reason: self.tried.iter().find_map(|it| it.contact.reason()),
+                ..self.final_error()
+            }));
         }
         tokio::time::sleep(backoff).await;
         Ok(())
@@ -117,8 +133,7 @@ impl Retries {
     pub(super) fn record(&mut self, latest: FailedTry) {
         match self.tried.iter_mut().find(|known| known.address == latest.address) {
             // The controller's earlier error is more informative than a timeout.
-            Some(last)
-                if latest.contact == Contact::TimedOut && last.contact == Contact::Answered => {}
+            Some(last) if latest.contact == Contact::TimedOut && last.contact.is_answer() => {}
             Some(last) => *last = latest,
             None => self.tried.push(latest),
         }
@@ -126,18 +141,17 @@ impl Retries {
 
     fn final_error(&self) -> ApiError {
         let reason = self.tried.first().map_or("", |it| &it.reason);
-        let agrees = |it: &FailedTry| it.contact == Contact::Answered && it.reason == reason;
+        let agrees = |it: &FailedTry| it.contact.is_answer() && it.reason == reason;
         if self.tried.len() > 1 && self.tried.iter().all(agrees) {
             let message = format!("no controller could answer: {reason}");
             return ApiError::new(ErrorKind::Unavailable, message);
         }
-        let any = |contact| self.tried.iter().any(|it| it.contact == contact);
         let tried: Vec<String> =
             self.tried.iter().map(|it| format!("{} ({})", it.address, it.reason)).collect();
         let tried = tried.join(", ");
-        let message = if any(Contact::Answered) {
+        let message = if self.tried.iter().any(|it| it.contact.is_answer()) {
             format!("no controller could answer: tried {tried}")
-        } else if any(Contact::TimedOut) {
+        } else if self.tried.iter().any(|it| it.contact == Contact::TimedOut) {
             format!("no controller answered in time: tried {tried}")
         } else {
             format!(

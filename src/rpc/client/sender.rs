@@ -240,7 +240,9 @@ impl Sender {
         };
         connection.mark_response();
         match error.kind {
-            ErrorKind::Unavailable => self.fail_over(connection, error.message, Contact::Answered),
+            ErrorKind::Unavailable => {
+                self.fail_over(connection, error.message, Contact::Answered(error.reason))
+            }
             ErrorKind::Overloaded => TryError::Overloaded(error),
             ErrorKind::Invalid
             | ErrorKind::NotFound

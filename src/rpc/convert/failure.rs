@@ -4,7 +4,7 @@ use std::{fmt, io};
 
 use tonic::{Code, Status, metadata::MetadataValue};
 
-use crate::api::{ApiError, ErrorKind, Position};
+use crate::api::{ApiError, ErrorKind, ErrorReason, Position, blob};
 use crate::rpc::{
     convert::wire::{Malformed, Wire},
     proto,
@@ -13,6 +13,8 @@ use crate::rpc::{
 /// Header that marks an error as coming from a controller. The status code alone cannot show that, because gRPC libraries use the
 /// same codes for broken connections.
 const KIND_HEADER: &str = "drigs-error";
+/// Header with the error's [`ErrorReason`], or `NONE`. Controllers before release 0.4.0 do not send it.
+const REASON_HEADER: &str = "drigs-reason";
 /// Name of the gRPC header that gives the Raft log position of a failed request. It is set only if the request was committed to the
 /// log and the state machine then rejected it. The value holds the log entry's index, its term and the leader's ID.
 const POSITION_HEADER: &str = "drigs-at";
@@ -35,6 +37,8 @@ pub(crate) fn to_status(error: &ApiError) -> Status {
     let mut status = Status::new(code(error.kind), truncate(&error.message));
     let kind = proto::ErrorKind::try_from(error.kind.to_proto()).unwrap_or_default().as_str_name();
     status.metadata_mut().insert(KIND_HEADER, MetadataValue::from_static(kind));
+    let reason = error.reason.map_or("NONE", ErrorReason::as_str);
+    status.metadata_mut().insert(REASON_HEADER, MetadataValue::from_static(reason));
     if error.kind == ErrorKind::Overloaded {
         status.metadata_mut().insert(PUSHBACK_HEADER, MetadataValue::from_static(RETRY_DELAY_MS));
     }
@@ -48,8 +52,17 @@ pub(crate) fn to_status(error: &ApiError) -> Status {
 pub(crate) fn from_status(status: &Status) -> Failure {
     let error = |kind, message: &str| Failure::Answered(ApiError::new(kind, message));
     if let Some(kind) = marked_kind(status) {
-        let error = ApiError::new(kind, reword_missing_field(status.message()));
-        return Failure::Answered(ApiError { at: position(status), ..error });
+        let (message, reason) = match status.metadata().get(REASON_HEADER) {
+            Some(code) => {
+                (status.message(), ErrorReason::ALL.into_iter().find(|it| code == it.as_str()))
+            }
+            None => {
+                let message = reword_missing_field(status.message());
+                (message, reason_in_old_message(kind, message))
+            }
+        };
+        let error = ApiError::new(kind, message);
+        return Failure::Answered(ApiError { at: position(status), reason, ..error });
     }
     match status.code() {
         // tonic reports an oversized message with this code, at either end.
@@ -75,6 +88,18 @@ pub(crate) fn from_status(status: &Status) -> Failure {
         | Code::Unavailable
         | Code::DataLoss => Failure::Broken(root_cause(status)),
     }
+}
+
+/// Returns the reason of an error from a controller that sends no reason codes.
+fn reason_in_old_message(kind: ErrorKind, message: &str) -> Option<ErrorReason> {
+    let phrases = [
+        (ErrorKind::Conflict, blob::FULL, ErrorReason::StorageFull),
+        (ErrorKind::Conflict, blob::INCOMPLETE, ErrorReason::UploadIncomplete),
+        (ErrorKind::Conflict, "idempotency key", ErrorReason::KeyReused),
+        (ErrorKind::Unavailable, blob::COPYING, ErrorReason::StillCopying),
+        (ErrorKind::Invalid, "it could never start", ErrorReason::Infeasible),
+    ];
+    phrases.into_iter().find(|it| it.0 == kind && message.contains(it.1)).map(|it| it.2)
 }
 
 /// Replaces an older controller's "field is missing" error with advice to upgrade.
@@ -170,4 +195,41 @@ impl From<Malformed> for ApiError {
 }
 
 enumeration!(ErrorKind { Invalid, NotFound, Conflict, Denied, Unavailable, Overloaded, Internal });
-message!(ApiError <=> Failure in "failure." { kind, message } with at = None);
+convert!(
+    ApiError,
+    proto::Failure,
+    |error| proto::Failure { kind: error.kind.to_proto(), message: error.message.clone() },
+    |failure, _| Ok(ApiError::new(
+        Wire::from_proto(failure.kind, "failure.kind")?,
+        failure.message
+    ))
+);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn received(status: &Status) -> ApiError {
+        let Failure::Answered(error) = from_status(status) else { panic!("{status}") };
+        error
+    }
+
+    #[test]
+    fn a_reason_does_not_depend_on_the_message() {
+        for reason in ErrorReason::ALL.map(Some).into_iter().chain([None]) {
+            let message = "the job `storage is full` has finished";
+            let error = ApiError { reason, ..ApiError::new(ErrorKind::Conflict, message) };
+            assert_eq!(received(&to_status(&error)), error);
+        }
+    }
+
+    #[test]
+    fn an_old_controllers_reason_is_read_from_its_message() {
+        let incomplete = blob::incomplete(&"ann".into(), crate::model::BlobHash([0; 32]));
+        for error in [blob::full("no room"), blob::still_copying(), incomplete] {
+            let mut status = to_status(&error);
+            status.metadata_mut().remove(REASON_HEADER);
+            assert_eq!(received(&status), error);
+        }
+    }
+}
