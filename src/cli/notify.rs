@@ -1,6 +1,9 @@
 //! `drigs notify`: manages the webhooks and mail servers that receive notifications.
 
-use clap::{Args, Subcommand};
+use clap::{
+    Args, Subcommand,
+    builder::{PossibleValuesParser, TypedValueParser as _},
+};
 use serde_json::json;
 
 use crate::api::{
@@ -8,7 +11,7 @@ use crate::api::{
     notify::{MAX_URL_LEN, printable_name},
 };
 use crate::cli::{Cell, Failure, Session, Table, secret_input};
-use crate::model::{DestinationSettings, UserName};
+use crate::model::{DestinationSettings, UserName, WebhookFormat};
 
 #[derive(Args, Clone, Debug)]
 pub struct NotifyArgs {
@@ -47,6 +50,7 @@ URLs:
 
 Examples:
   drigs notify set ops --alerts < slack-url
+  drigs notify set chat --all-users --format discord < discord-url
   drigs notify set mail --all-users --from drigs@example.org --domains example.org < smtp-url";
 
 #[derive(Args, Clone, Debug)]
@@ -65,6 +69,10 @@ struct SetArgs {
     /// Send alerts about lost workers and quarantined GPUs to this destination
     #[arg(long)]
     alerts: bool,
+    /// Message format of a chat other than Slack
+    #[arg(long, value_parser = PossibleValuesParser::new(WebhookFormat::ALL.map(WebhookFormat::as_str))
+        .try_map(|name| WebhookFormat::from_name(&name).ok_or("unknown format")))]
+    format: Option<WebhookFormat>,
     /// Sender's address
     #[arg(long, value_name = "ADDRESS", help_heading = "Mail")]
     from: Option<String>,
@@ -102,7 +110,7 @@ pub async fn run(args: NotifyArgs, session: &mut Session<'_>) -> Result<(), Fail
 
 /// Creates or replaces a notification destination (a webhook or mail server), and returns its name.
 async fn set(args: SetArgs, session: &mut Session<'_>) -> Result<String, Failure> {
-    let SetArgs { name, url, all_users, users, alerts, from, domains, admins } = args;
+    let SetArgs { name, url, all_users, users, alerts, from, domains, admins, format } = args;
     if !url.is_empty() {
         return Err(Failure::usage(
             "send the URL on standard input, because other users can see command lines: drigs notify set NAME < FILE",
@@ -110,8 +118,15 @@ async fn set(args: SetArgs, session: &mut Session<'_>) -> Result<String, Failure
     }
     let users = users.into_iter().map(UserName::new).collect();
     let admins = admins.into_iter().collect();
-    let settings = DestinationSettings { all_users, users, alerts, from, domains, admins };
+    let settings = DestinationSettings { all_users, users, alerts, from, domains, admins, format };
     settings.check(&name).map_err(|error| Failure::usage(error.to_string()))?;
+    // An older controller would ignore the format.
+    if format.is_some() && session.api.cluster().await?.feature_level < WebhookFormat::FIRST_LEVEL {
+        return Err(Failure::failed(format!(
+            "--format needs feature level {}: upgrade all controllers",
+            WebhookFormat::FIRST_LEVEL
+        )));
+    }
     let input = secret_input::read("URL", 2 * MAX_URL_LEN as u64)?;
     let url = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&input).trim_ascii();
     session.api.set_destination(name.clone(), settings, SecretValue(url.to_vec())).await?;

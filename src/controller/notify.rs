@@ -3,7 +3,9 @@
 
 mod delivery;
 mod message;
+mod smtp;
 mod transport;
+mod webhook;
 
 use std::time::Duration;
 

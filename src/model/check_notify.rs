@@ -48,6 +48,9 @@ impl DestinationSettings {
             return invalid("users", message);
         }
         match &self.from {
+            Some(_) if self.format.is_some() => {
+                invalid("format", "--format is only for webhooks; leave it out for a mail server")
+            }
             Some(from) => self.check_mail(from, takes_jobs),
             None if self.domains.is_empty() && self.admins.is_empty() => Ok(()),
             None => invalid(

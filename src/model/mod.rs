@@ -92,7 +92,7 @@ pub use self::metrics::{
 };
 pub use self::notify::{
     DeliveryStatus, Destination, DestinationSettings, EncryptedUrl, Notified, Notify, NotifyEvent,
-    mail_domain,
+    WebhookFormat, mail_domain,
 };
 pub use self::outbox::{
     DeliveryResults, FailureSummary, JobSummary, Notification, NotificationEvent, NotifyChange,

@@ -20,6 +20,15 @@ named_enum! {
     }
 }
 
+named_enum! {
+    /// A chat's own message format, for a webhook that does not accept the default JSON.
+    pub enum WebhookFormat {
+        Discord = "discord",
+        GoogleChat = "google-chat",
+        Teams = "teams",
+    }
+}
+
 /// The notifications that a job asks for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notify {
@@ -58,6 +67,8 @@ pub struct DestinationSettings {
     pub domains: Vec<String>,
     /// The mail addresses that receive alerts about lost workers and quarantined GPUs.
     pub admins: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub format: Option<WebhookFormat>,
 }
 
 /// A webhook or mail server, with the status of its deliveries.
@@ -91,6 +102,11 @@ pub struct DeliveryStatus {
     /// The most recent delivery error. Later successes do not clear it; only reconfiguring the webhook or mail server does.
     pub last_error: Option<String>,
     pub last_error_at: Option<Timestamp>,
+}
+
+impl WebhookFormat {
+    /// The first feature level at which a destination can have a format.
+    pub(crate) const FIRST_LEVEL: u32 = 14;
 }
 
 impl Notify {

@@ -18,7 +18,7 @@ use super::{
     extract::{Caller, Params, Payload},
 };
 use crate::api::{Consistency, Method, SecretValue, json};
-use crate::model::{DestinationSettings, UserName};
+use crate::model::{DestinationSettings, UserName, WebhookFormat};
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -43,6 +43,9 @@ struct NewDestination {
     /// The mail addresses that receive the alerts.
     #[serde(default)]
     admins: Vec<String>,
+    /// The message format of a chat that does not accept the default JSON: `discord`, `google-chat` or `teams`.
+    #[schema(value_type = Option<String>, pattern = "^(discord|google-chat|teams)$")]
+    format: Option<WebhookFormat>,
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -86,10 +89,10 @@ async fn set_destination(
         ),
         other => other.into(),
     })?;
-    let NewDestination { url, all_users, users, alerts, from, domains, admins } = body;
+    let NewDestination { url, all_users, users, alerts, from, domains, admins, format } = body;
     let users = users.into_iter().map(UserName::new).collect();
     let admins = admins.into_iter().collect();
-    let settings = DestinationSettings { all_users, users, alerts, from, domains, admins };
+    let settings = DestinationSettings { all_users, users, alerts, from, domains, admins, format };
     api.set_destination(name?.0, settings, SecretValue(url.into_bytes())).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -264,6 +264,11 @@ impl Command {
         match self {
             Command::Once { command, .. } => command.level(),
             Command::SubmitJob(submission) => spec_level(&submission.spec),
+            Command::ChangeNotifications(NotifyChange::Put { settings, .. })
+                if settings.format.is_some() =>
+            {
+                crate::model::WebhookFormat::FIRST_LEVEL
+            }
             Command::SetRenewers { .. }
             | Command::ChangeNotifications(_)
             | Command::ChangeRules(RuleChange::Set(Setting::Failover { .. })) => {

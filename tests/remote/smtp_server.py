@@ -1,11 +1,13 @@
 """A mail server that appends each accepted mail to a file, as a line of JSON. Run it with the test tools' Python, which has aiosmtpd.
 
 Usage: smtp_server.py PORT FILE [starttls|smtps CERTIFICATE KEY]. With TLS, it requires the user `drigs` and the password `pa/ss-s3cret`.
-It refuses the mailbox `unknown` for good, and the mailbox `busy` temporarily.
+It refuses the mailbox `unknown` for good, and the mailbox `busy` temporarily. It refuses every sender while FILE.limit exists, and takes
+17 s to confirm a mail to `slow`.
 """
 
 import asyncio
 import json
+import os
 import ssl
 import sys
 
@@ -15,6 +17,12 @@ port, path, *tls = sys.argv[1:]
 
 
 class Handler:
+    async def handle_MAIL(self, _server, _session, envelope, address, _options):
+        if os.path.exists(f"{path}.limit"):
+            return "550 5.4.5 sending limit reached"
+        envelope.mail_from = address
+        return "250 OK"
+
     async def handle_RCPT(self, _server, _session, envelope, address, _options):
         if refusal := {"unknown": "550 no such user", "busy": "450 mailbox busy"}.get(address.partition("@")[0]):
             return refusal
@@ -23,7 +31,10 @@ class Handler:
 
     async def handle_DATA(self, _server, session, envelope):
         with open(path, "a") as file:
-            print(json.dumps({"to": envelope.rcpt_tos, "data": envelope.content.decode(), "login": session.authenticated}), file=file)
+            record = {"to": envelope.rcpt_tos, "data": envelope.content.decode(), "login": session.authenticated}
+            print(json.dumps({**record, "hello": session.host_name}), file=file)
+        if envelope.rcpt_tos == ["slow@example.org"]:
+            await asyncio.sleep(17)
         return "250 OK"
 
 

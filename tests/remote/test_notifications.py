@@ -36,8 +36,10 @@ class Webhook(http.server.ThreadingHTTPServer):
             self.server.answering.wait(TIMEOUT)
             self.send_response(self.server.status)
             self.send_header("Location", "/redirected")
-            self.send_header("Content-Length", "0")
+            self.send_header("Retry-After", self.server.retry_after)
+            self.send_header("Content-Length", str(len(self.server.body)))
             self.end_headers()
+            self.wfile.write(self.server.body)
 
         def log_message(self, *_):
             pass
@@ -46,6 +48,7 @@ class Webhook(http.server.ThreadingHTTPServer):
         super().__init__((HOST, 0), self.Handler)
         self.url = f"http://{HOST}:{self.server_port}/hook-s3cret"
         self.received, self.status, self.answering = [], 200, threading.Event()
+        self.retry_after, self.body = "0", b""
         self.answering.set()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -189,6 +192,22 @@ class Notifications(ClusterTest):
         self.submit("--notify", "end", *targets, "--", "true")
         self.assertEqual(self.mails(1)[0][1]["to"], ["zoe@example.org"])
         self.wait_for_status("mail", backlog=1, delivered=1, dropped=1)
+
+    def test_slow_and_rate_limited_receivers_get_each_message_once(self):
+        limit = Path(f"{self.inbox}.limit")
+        limit.touch()
+        self.start_mail_server(2510)
+        self.destination("mail", f"smtp://{HOST}:2510", *MAIL)
+        chat = self.webhook("chat", "--all-users", "--format", "discord")
+        chat.status, chat.retry_after, chat.body = 429, "3600", b"too many\nrequests for /hook-s3cret"
+        job = self.submit("-J", "train", "--notify", "end", "--notify-to", "slow@example.org", "--notify-to", "chat", "--", "true")
+        self.wait_for_status("chat", backlog=1, last_error="the webhook answered 429 Too Many Requests: too many requests for /…")
+        wait_for("the refused sender", lambda: "5.4.5" in (self.status("mail")["last_error"] or ""))
+        limit.unlink()
+        self.wait_for_status("mail", backlog=0, delivered=1, dropped=0)
+        self.assertEqual(len(self.inbox.read_text().splitlines()), 1)
+        self.assertNotIn("127.0.0.1", self.mails(1)[0][1]["hello"])
+        self.assertEqual([it["content"] for it in chat.received], [f"Job {job} (`train`) of `ann` completed"])
 
     def test_arrays_and_time_limits_from_python(self):
         chat = self.webhook("chat", "--users", "ann")

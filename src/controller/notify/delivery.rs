@@ -166,7 +166,11 @@ impl Sender {
             if let Err(failure) = self.send(destination, number, &notification).await {
                 warn!(destination = %self.name, error = %failure.message, "cannot deliver a notification");
                 match failure.retry {
-                    Retry::Destination => self.backoff = Some(Backoff::after(self.backoff)),
+                    Retry::Destination => {
+                        let Backoff { delay, until } = Backoff::after(self.backoff);
+                        let until = until.max(Instant::now() + failure.retry_after);
+                        self.backoff = Some(Backoff { delay, until });
+                    }
                     Retry::Recipient => {
                         let backoff = Backoff::after(self.deferred.remove(&notification.recipient));
                         self.deferred.insert(notification.recipient, backoff);

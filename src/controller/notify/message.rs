@@ -7,12 +7,12 @@ use lettre::message::{
     Message,
     header::{ContentType, HeaderName, HeaderValue, MIME_VERSION_1_0},
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::api::json;
 use crate::model::{
-    Ending, FailureSummary, JobSummary, Notification, NotificationEvent, TaskState, counted,
-    mail_domain,
+    Ending, FailureSummary, JobSummary, Notification, NotificationEvent, TaskState, WebhookFormat,
+    counted, mail_domain,
 };
 
 /// Returns the body of a webhook request: `text` for Slack and compatible chats, and the event's fields for programs.
@@ -23,6 +23,30 @@ pub fn webhook(id: &str, notification: &Notification) -> Value {
     body["at"] = json::rfc3339(notification.at.0).into();
     body["text"] = [vec![headline], details].concat().join("\n").into();
     body
+}
+
+/// Returns the body of a webhook request in a chat's own format.
+pub fn chat(format: WebhookFormat, notification: &Notification) -> Value {
+    /// Discord refuses a message with more UTF-16 code units than twice this.
+    const MAX_CHARS: usize = 1000;
+    let lines = |literal: fn(&str) -> String| {
+        let (headline, details) = describe(notification, literal);
+        [vec![headline], details].concat()
+    };
+    let text = || lines(code_literal).join("\n").chars().take(MAX_CHARS).collect::<String>();
+    match format {
+        WebhookFormat::Discord => json!({ "content": text(), "allowed_mentions": { "parse": [] } }),
+        WebhookFormat::GoogleChat => json!({ "text": text() }),
+        WebhookFormat::Teams => {
+            // A text run is not Markdown, but `{{` starts a date function in it.
+            let blocks = lines(|text| one_line(text).replace('{', "{\u{200b}")).into_iter().map(|line| {
+                json!({ "type": "RichTextBlock", "inlines": [{ "type": "TextRun", "text": line }] })
+            });
+            let card = json!({ "type": "AdaptiveCard", "version": "1.4", "body": blocks.collect::<Value>() });
+            let kind = "application/vnd.microsoft.card.adaptive";
+            json!({ "type": "message", "attachments": [{ "contentType": kind, "content": card }] })
+        }
+    }
 }
 
 /// Returns a plain text mail whose `Message-ID` contains `id`.
@@ -117,21 +141,28 @@ fn describe(notification: &Notification, literal: fn(&str) -> String) -> (String
     }
 }
 
-/// Returns `text` as inline code that a chat cannot read as formatting, a mention or a link. Slack requires `&`, `<` and `>` to be
-/// escaped. A zero-width space after `@`, `:` and `.` stops chats from detecting mentions and addresses in plain text.
-fn chat_literal(text: &str) -> String {
+/// Returns `text` as inline code that a chat cannot read as formatting, a mention or a link. A zero-width space after `@`, `:` and
+/// `.` stops chats from detecting mentions and addresses in plain text.
+fn inline_code(text: &str) -> String {
     let mut code = String::from("`");
     for c in one_line(text).chars() {
         match c {
-            '&' => code.push_str("&amp;"),
-            '<' => code.push_str("&lt;"),
-            '>' => code.push_str("&gt;"),
             '`' => code.push('\''),
             '@' | ':' | '.' => code.extend([c, '\u{200b}']),
             _ => code.push(c),
         }
     }
     code + "`"
+}
+
+/// Returns [`inline_code`] for Slack, which requires `&`, `<` and `>` to be escaped.
+fn chat_literal(text: &str) -> String {
+    inline_code(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+/// Returns [`inline_code`] for a chat that has no escape for the `<` that starts a mention.
+fn code_literal(text: &str) -> String {
+    inline_code(text).replace('<', "<\u{200b}")
 }
 
 /// Returns `text` on one line. Breaks up `=?`, which starts an encoded word (RFC 2047) that could hide a line break in a subject.
@@ -210,6 +241,17 @@ mod tests {
             let text = body["text"].as_str().unwrap().replace('\u{200b}', "_");
             assert_eq!(text, format!("Job 12 ({escaped}) of `ann` started"));
         }
+    }
+
+    #[test]
+    fn each_chat_gets_only_the_fields_that_it_accepts() {
+        let started = notification(NotificationEvent::JobStarted { job: job("<users/all> {{x") });
+        let bodies = WebhookFormat::ALL.map(|format| chat(format, &started).to_string());
+        expect![[r#"
+            {"allowed_mentions":{"parse":[]},"content":"Job 12 (`<_users/all> {{x`) of `ann` started"}
+            {"text":"Job 12 (`<_users/all> {{x`) of `ann` started"}
+            {"attachments":[{"content":{"body":[{"inlines":[{"text":"Job 12 (<users/all> {_{_x) of ann started","type":"TextRun"}],"type":"RichTextBlock"}],"type":"AdaptiveCard","version":"1.4"},"contentType":"application/vnd.microsoft.card.adaptive"}],"type":"message"}"#]]
+        .assert_eq(&bodies.join("\n").replace('\u{200b}', "_"));
     }
 
     #[test]

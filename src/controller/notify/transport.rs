@@ -1,33 +1,33 @@
 //! Sends one notification to a webhook or a mail server. No error quotes the URL, because it is a credential.
 
-use std::{error::Error, fmt::Display, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
-use lettre::{SmtpTransport, Transport as _};
-use reqwest::{Client, Url, header::CONTENT_TYPE, redirect::Policy};
+use reqwest::Url;
 
-use super::message;
+use super::{message, smtp::MailServer, webhook::Webhook};
 use crate::api::{SecretValue, notify::MAX_URL_LEN};
 use crate::controller::secrets::Secrets;
 use crate::model::{Destination, DestinationSettings, Notification, SecretId};
 
-/// Timeout for a webhook's response, and for each step of an SMTP session.
-const TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum length of a delivery error message, in characters. The message can quote the mail server, and is stored in the
+/// Maximum length of a delivery error message, in characters. The message can quote the receiver, and is stored in the
 /// replicated state.
 const MAX_ERROR_LEN: usize = 300;
 
 pub enum Transport {
-    Webhook { client: Client, url: Url },
-    Mail { server: SmtpTransport, from: String },
+    Webhook(Webhook),
+    Mail { server: Arc<MailServer>, from: String },
 }
 
 /// A failed delivery.
 pub struct Failure {
     pub message: String,
     pub retry: Retry,
+    /// The time that the receiver asked to wait before the next request.
+    pub retry_after: Duration,
 }
 
 /// What the sender does after a delivery fails: whether it retries, and which other notifications must wait for that retry.
+#[derive(Debug, PartialEq, Eq)]
 pub enum Retry {
     /// All notifications for this webhook or mail server wait for the retry.
     Destination,
@@ -90,14 +90,10 @@ impl Transport {
         let url = secrets.decrypt(&secret_id(name), &url.key_id, &url.ciphertext).await;
         let url = parse(&url.map_err(Failure::of_destination)?).map_err(Failure::of_destination)?;
         // Both clients read the system's certificates from disk.
-        blocking(move || match from {
-            Some(from) => {
-                let builder = SmtpTransport::from_url(url.as_str()).map_err(mail_failure)?;
-                Ok(Transport::Mail { server: builder.timeout(Some(TIMEOUT)).build(), from })
-            }
-            None => {
-                Ok(Transport::Webhook { client: http_client(&url).map_err(http_failure)?, url })
-            }
+        let format = destination.settings.format;
+        in_thread(move || match from {
+            Some(from) => Ok(Transport::Mail { server: Arc::new(MailServer::new(&url)?), from }),
+            None => Webhook::new(url, format).map(Transport::Webhook),
         })
         .await
     }
@@ -106,38 +102,24 @@ impl Transport {
     pub async fn send(&self, number: u64, notification: &Notification) -> Result<(), Failure> {
         let id = notification.id(number);
         match self {
-            Transport::Webhook { client, url } => {
-                let request = client
-                    .post(url.clone())
-                    .header(CONTENT_TYPE, "application/json")
-                    .header("Idempotency-Key", &id)
-                    .body(message::webhook(&id, notification).to_string());
-                let status = request.send().await.map_err(http_failure)?.status();
-                let retry = match status.as_u16() {
-                    200..=299 => return Ok(()),
-                    // The receiver objects to this message, and may accept others.
-                    400 | 413 | 422 => Retry::Never,
-                    _ => Retry::Destination,
-                };
-                Err(Failure::new(format!("the webhook answered {status}"), retry))
-            }
+            Transport::Webhook(webhook) => webhook.send(&id, notification).await,
             Transport::Mail { server, from } => {
                 let mail = message::mail(&id, from, notification)
                     .map_err(|error| Failure::new(error, Retry::Never))?;
                 let server = server.clone();
-                blocking(move || server.send(&mail).map(drop).map_err(mail_failure)).await
+                in_thread(move || server.send(&mail)).await
             }
         }
     }
 }
 
 impl Failure {
-    fn new(message: impl Display, retry: Retry) -> Failure {
+    pub fn new(message: impl Display, retry: Retry) -> Failure {
         let message = message::one_line(&message.to_string()).chars().take(MAX_ERROR_LEN).collect();
-        Failure { message, retry }
+        Failure { message, retry, retry_after: Duration::ZERO }
     }
 
-    fn of_destination(message: impl Display) -> Failure {
+    pub fn of_destination(message: impl Display) -> Failure {
         Failure::new(message, Retry::Destination)
     }
 }
@@ -155,44 +137,13 @@ fn parse(url: &SecretValue) -> Result<Url, String> {
     })
 }
 
-fn http_client(url: &Url) -> reqwest::Result<Client> {
-    // This fails only if a provider is already installed.
-    #[expect(deprecated, reason = "the post-quantum provider needs cmake to build")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    // A redirect would let the receiver choose an address that no admin has approved.
-    let builder = Client::builder()
-        .redirect(Policy::none())
-        .timeout(TIMEOUT)
-        .user_agent(concat!("drigs/", env!("CARGO_PKG_VERSION")));
-    match url.scheme() {
-        // Plain HTTP must also work on a machine without CA certificates.
-        "http" => builder.tls_certs_only([]).build(),
-        _ => builder.build(),
-    }
-}
-
-fn http_failure(error: reqwest::Error) -> Failure {
-    let error = error.without_url();
-    let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
-    Failure::of_destination(causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
-}
-
-/// Converts an SMTP error to a delivery failure, and chooses how to retry from the reply code (RFC 5321, section 4.2.1). Codes with
-/// 5 as the middle digit concern a single mailbox or message.
-fn mail_failure(error: lettre::transport::smtp::Error) -> Failure {
-    if error.is_timeout() {
-        return Failure::of_destination("the mail server did not answer in time");
-    }
-    let retry = match error.status().map(u16::from) {
-        Some(450..=452) => Retry::Recipient,
-        Some(550..=554) => Retry::Never,
-        _ => Retry::Destination,
-    };
-    Failure::new(error, retry)
-}
-
-async fn blocking<T: Send + 'static>(
+/// Runs `work` in a thread of its own. The runtime would wait for a blocking task when the controller stops, and a mail server may
+/// take minutes.
+async fn in_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work).await.map_err(Failure::of_destination)?
+    let (sender, result) = tokio::sync::oneshot::channel();
+    let thread = std::thread::Builder::new().name(String::from("notify"));
+    thread.spawn(move || drop(sender.send(work()))).map_err(Failure::of_destination)?;
+    result.await.map_err(Failure::of_destination)?
 }

@@ -382,6 +382,7 @@ fn notify_samples() -> Vec<(&'static str, Command)> {
         from: Some("drigs@example.org".into()),
         domains: vec!["example.org".into()],
         admins: ["root@example.org".into()].into(),
+        format: None,
     };
     let url = EncryptedUrl {
         server: "smtp://mail".into(),

@@ -5,15 +5,16 @@ use super::wire::{Malformed, Wire};
 use crate::api::{SecretValue, notify::DestinationView};
 use crate::model::{
     DeliveryResults, DeliveryStatus, DestinationSettings, EncryptedUrl, Notify, NotifyChange,
-    NotifyEvent,
+    NotifyEvent, WebhookFormat,
 };
 use crate::rpc::proto;
 
 enumeration!(NotifyEvent { Start, End, Fail, TimeLimit });
 message!(Notify <=> Notify in "notify." { on, to, optional });
 
+enumeration!(WebhookFormat { Discord, GoogleChat, Teams });
 message!(DestinationSettings <=> DestinationSettings {
-    all_users, users, alerts, from, domains, admins,
+    all_users, users, alerts, from, domains, admins, format,
 });
 message!(DeliveryStatus <=> DeliveryStatus {
     backlog, delivered, dropped, last_error,
