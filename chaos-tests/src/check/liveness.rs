@@ -8,6 +8,11 @@ const NAME: &str = "liveness";
 const DEADLINE: Micros = 150_000_000;
 const FINAL_STATES: [&str; 3] = ["COMPLETED", "FAILED", "CANCELLED"];
 
+/// Returns the longest delay that DRIGS puts before the attempt with this number, if all earlier ones were lost.
+fn backoff(attempt: u64) -> Micros {
+    attempt.checked_sub(3).map_or(0, |doublings| (10_000_000 << doublings.min(6)).min(600_000_000))
+}
+
 pub fn check(facts: &Facts, _: &Minimums) -> Vec<Violation> {
     let mut violations = Vec::new();
     for job in &facts.run.end.jobs {
@@ -27,8 +32,9 @@ pub fn check(facts: &Facts, _: &Minimums) -> Vec<Violation> {
         violations.push(Violation::new(NAME, "the run was never healed"));
         return violations;
     };
-    let last = facts.run.witnesses.iter().max_by_key(|record| record.at);
-    if let Some(last) = last.filter(|last| last.at > healed + DEADLINE) {
+    let late =
+        facts.run.witnesses.iter().filter(|it| it.at > healed + DEADLINE + backoff(it.attempt));
+    if let Some(last) = late.max_by_key(|record| record.at) {
         violations.push(
             Violation::new(NAME, "a job was still running long after healing")
                 .with(format!("{last:?}")),

@@ -296,7 +296,12 @@ async fn wait_for_status(
         let all = injection.world.api.workers(Consistency::Linearizable).await;
         let is_it = |view: &WorkerView| format!("worker {}", view.name) == name;
         match all.map(|all| all.into_iter().find(is_it)) {
-            Ok(Some(view)) if view.status == status => return Ok(view),
+            // A worker reports its confinement with the first heartbeat after it registers.
+            Ok(Some(view))
+                if view.status == status && (status != "READY" || view.confinement.is_some()) =>
+            {
+                return Ok(view);
+            }
             last if Instant::now() > deadline => {
                 bail!("{name} was not {status} within {:?}: {last:?}", probe::TIMEOUT)
             }
