@@ -34,6 +34,11 @@ pub struct JobUpdate {
     pub dependencies: Option<Dependencies>,
     #[serde(skip_serializing_if = "is_default")]
     pub resources: ResourceUpdate,
+    #[serde(skip_serializing_if = "is_default")]
+    pub name: Option<String>,
+    /// The job's `comment` annotation. An empty text removes it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub comment: Option<String>,
 }
 
 /// New values for parts of a job's resource request. `None` keeps a value.
@@ -112,9 +117,32 @@ impl JobUpdate {
         if !is_default(&self.resources) {
             self.resources.apply_to(&mut spec)?;
         }
+        self.describe(&mut spec);
         update_world_size(old, &mut spec);
         update_slurm_variables(old, &mut spec);
         Ok(spec)
+    }
+
+    /// Whether this update changes the job's name or comment.
+    pub(crate) fn changes_description(&self) -> bool {
+        self.name.is_some() || self.comment.is_some()
+    }
+
+    fn describe(&self, spec: &mut JobSpec) {
+        if let Some(name) = &self.name {
+            if let Some(variable) =
+                spec.env.get_mut("SLURM_JOB_NAME").filter(|it| **it == spec.name)
+            {
+                variable.clone_from(name);
+            }
+            spec.name.clone_from(name);
+        }
+        if let Some(comment) = &self.comment {
+            let annotations = &mut spec.batch_mut().annotations;
+            annotations.remove("comment");
+            annotations.extend((!comment.is_empty()).then(|| ("comment".into(), comment.clone())));
+            spec.batch.take_if(|batch| is_default(&**batch));
+        }
     }
 }
 
@@ -250,6 +278,8 @@ impl fmt::Display for JobUpdate {
             when(self.begin.is_some(), "begin time"),
             when(self.max_running.is_some(), "concurrency limit"),
             when(self.exclude.is_some(), "excluded workers"),
+            self.name.as_ref().map(|name| format!("name {name}")),
+            when(self.comment.is_some(), "comment"),
         ];
         f.write_str(&changes.into_iter().flatten().collect::<Vec<_>>().join(", "))
     }

@@ -109,6 +109,7 @@ impl UpdateDraft {
                 dependencies,
             )?,
             resources: self.resources(syntax)?,
+            ..JobUpdate::default()
         })
     }
 

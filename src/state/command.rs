@@ -289,6 +289,9 @@ impl Command {
             | Command::ReinstateAttempt { .. }
             | Command::RecordSilence { .. } => WORKER_FAULTS_LEVEL,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
+            Command::UpdateJob { update, .. } if update.changes_description() => {
+                EXACT_RESULTS_LEVEL
+            }
             Command::RequeueInStates { .. }
             | Command::UpdateJob { .. }
             | Command::DeleteQueue { .. } => SHARED_CLUSTER_LEVEL,

@@ -310,6 +310,7 @@ fn update_samples(task: TaskId) -> Vec<(&'static str, Command)> {
             conditions: conditions(),
         }),
         resources,
+        ..JobUpdate::default()
     });
     let limits = Some(QueueLimits {
         default_time: Some(Millis(1)),

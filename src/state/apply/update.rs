@@ -23,6 +23,12 @@ impl State {
         if update.dependencies.is_some() {
             self.replace_dependencies(id, &mut job)?;
         }
+        if update.name.is_some() {
+            // The name decides which jobs a `singleton` dependency waits for.
+            self.check_no_cycle(id, &job)?;
+            self.mark_waiters(id, std::iter::empty());
+            self.indexes.marked.insert(id);
+        }
         self.put_job(id, job);
         self.clear_refusals(id);
         if has_new_limit {

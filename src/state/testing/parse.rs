@@ -414,6 +414,7 @@ fn update(words: &mut Words) -> Command {
     while words.rest.peek().is_some() {
         match words.next() {
             "limit" => update.time_limit = Some(words.millis()),
+            "name" => update.name = Some(words.next().to_owned()),
             "prio" => update.priority = Some(words.parse()),
             "queue" => update.queue = Some(QueueName::from(words.next())),
             "max-running" => update.max_running = Some(words.parse()),

@@ -343,3 +343,33 @@ fn ranks_and_slurm_variables_follow_new_resources() {
     let error = update(3).apply_to(&spec).unwrap_err();
     assert_eq!(error.message, "3 GPUs cannot be split evenly over 2 nodes; set the GPUs per node");
 }
+
+#[test]
+fn singleton_dependencies_follow_a_new_name() {
+    for renamed in [1, 2] {
+        let mut world = world("level 14; job j; job j; update 2 when singleton");
+        let is_blocked =
+            |world: &World| world.state.jobs.get(&JobId(2)).unwrap().blockers.is_some();
+        assert!(is_blocked(&world));
+        world.run(&format!("update {renamed} name other"));
+        assert!(!is_blocked(&world), "{renamed}");
+    }
+}
+
+#[test]
+fn a_name_and_a_comment_can_be_changed_from_level_14() {
+    let mut spec = JobSpec { name: "old".into(), ..JobSpec::default() };
+    spec.env.insert("SLURM_JOB_NAME".into(), "old".into());
+    let update = |name: &str, comment: &str| JobUpdate {
+        name: Some(name.into()),
+        comment: Some(comment.into()),
+        ..JobUpdate::default()
+    };
+    let new = update("new", "text").apply_to(&spec).unwrap();
+    let comment = &new.batch().annotations["comment"];
+    assert_eq!([&new.name, &new.env["SLURM_JOB_NAME"], comment], ["new", "new", "text"]);
+    assert_eq!(update("old", "").apply_to(&new).unwrap(), spec);
+    let update = Box::new(update("new", ""));
+    let command = crate::state::Command::UpdateJob { job: JobId(1), update, by: "ann".into() };
+    assert_eq!(command.level(), 14);
+}
