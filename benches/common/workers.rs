@@ -315,6 +315,7 @@ impl Worker {
             leaving: false,
             usage: self.hello.registration.gpus.iter().map(|gpu| self.read(gpu)).collect(),
             gpu_trouble: None,
+            host: None,
             unpausable: Vec::new(),
             confinement: Some(Isolation { memory: true, cpus: true, how: "control groups".into() }),
             renewal: Some(RenewalReport { machine, version: self.renewal_version }),

@@ -141,6 +141,9 @@ pub struct WorkerView {
     /// The optional features that the worker's version supports.
     #[serde(default, skip_serializing_if = "is_default")]
     pub capabilities: Capabilities,
+    /// `None` if the worker is not connected to the answering controller, or either is too old to report it.
+    #[serde(skip)]
+    pub host: Option<crate::model::HostStatus>,
 }
 
 impl WorkerView {

@@ -21,8 +21,8 @@ use crate::controller::{
     reconcile, term::Term,
 };
 use crate::model::{
-    AssignmentStamp, Assignments, AttemptId, Capabilities, GpuUsage, IndexSet, Timestamp,
-    TokenChange, TokenHash, TokenName, WorkerId,
+    AssignmentStamp, Assignments, AttemptId, Capabilities, GpuUsage, HostStatus, IndexSet,
+    Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     lineage::{Relation, relation},
 };
 use crate::raft::Raft;
@@ -52,6 +52,7 @@ pub struct ConnectedWorker {
     pub last_report: Instant,
     /// The worker's wall clock minus this controller's, in milliseconds.
     pub clock_ahead: i64,
+    pub(crate) host: Option<HostStatus>,
     outbound: mpsc::Sender<ControllerMessage>,
 }
 
@@ -141,6 +142,7 @@ impl Sessions {
             peer: peer.clone(),
             last_report: Instant::now(),
             clock_ahead: clock_ahead(&hello),
+            host: None,
             outbound: outbound.clone(),
         };
         if live.clock_ahead.unsigned_abs() > CLOCK_TOLERANCE_MS {
@@ -397,7 +399,7 @@ impl Session {
             // Without a quorum this leader's state may be stale, so it must not reply.
             return true;
         }
-        self.touch();
+        self.touch(report);
         // Record health before committing results, so that retries are not placed on a worker that has just become unhealthy.
         self.term.record_health(self.worker, report);
         sent.report_number = report.number;
@@ -490,11 +492,12 @@ impl Session {
             || self.outbound.send(ControllerMessage::DeletedJobs(jobs)).await.is_ok()
     }
 
-    fn touch(&self) {
+    fn touch(&self, report: &Report) {
         if let Some(live) = self.hub.connections().get_mut(&self.worker)
             && live.incarnation == self.incarnation
         {
             live.last_report = Instant::now();
+            live.host.clone_from(&report.host);
         }
     }
 }

@@ -232,6 +232,7 @@ pub fn worker(
         ephemeral: row.ephemeral,
         capabilities: row.capabilities,
         registered_at: row.registered_at,
+        host: live.as_ref().and_then(|live| live.host.clone()),
         heard_ms_ago: live
             .map(|live| u64::try_from(live.last_report.elapsed().as_millis()).unwrap_or(u64::MAX))
             .or(silence.map(|silence| silence.0)),

@@ -118,7 +118,7 @@ pub use self::unit::{Bytes, MilliCpus, Millis, ParseUnitError, Timestamp, counte
 pub use self::update::{Dependencies, JobUpdate, ResourceUpdate};
 pub use self::usage::{Account, Usage, UsageBy, quarter_from, quarter_of, quarters};
 pub use self::utilization::UtilizationPoint;
-pub use self::worker::{Isolation, Link, Mode, Worker};
+pub use self::worker::{HostStatus, Isolation, Link, Mode, Worker};
 
 #[cfg(test)]
 mod tests;

@@ -67,6 +67,22 @@ pub struct Isolation {
     pub how: String,
 }
 
+/// A worker's description of its machine. It is not replicated, and its times are on the machine's clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HostStatus {
+    /// The output of `uname -m`.
+    pub arch: String,
+    /// The output of `uname -srv`.
+    pub os: String,
+    pub booted_at: Timestamp,
+    /// When the worker's agent started.
+    pub started_at: Timestamp,
+    /// When the agent last had an attempt, or else when it started.
+    pub busy_at: Timestamp,
+    /// The load average over five minutes, times 100.
+    pub load_percent: u32,
+}
+
 /// A worker's scheduling mode, as set by an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use crate::api::LogRequest;
 use crate::model::{
-    Assignments, AttemptId, AttemptReport, Epoch, Gpu, GpuUsage, IndexSet, Isolation, LostAfter,
-    Metrics, Millis, RenewalReport, WorkerId,
+    Assignments, AttemptId, AttemptReport, Epoch, Gpu, GpuUsage, HostStatus, IndexSet, Isolation,
+    LostAfter, Metrics, Millis, RenewalReport, WorkerId,
 };
 /// A worker's registration, as stored in the Raft log.
 pub use crate::state::RegisterWorker;
@@ -70,6 +70,8 @@ pub struct Report {
     pub unpausable: Vec<AttemptId>,
     /// Resource usage metrics of running attempts. An attempt is included only when its next update is due.
     pub metrics: BTreeMap<AttemptId, Metrics>,
+    /// `None` if the worker is too old to report it.
+    pub host: Option<HostStatus>,
 }
 
 /// A message from a controller to a worker.

@@ -11,11 +11,37 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use tokio::net::UdpSocket;
 
-use crate::model::Bytes;
+use crate::model::{Bytes, HostStatus, Timestamp};
 use crate::rpc::dns;
+use crate::worker::clock::{BootTime, wall_clock};
 
 pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Describes this machine for an agent that starts now.
+pub(crate) fn host_status() -> HostStatus {
+    let (name, now) = (rustix::system::uname(), wall_clock());
+    HostStatus {
+        arch: name.machine().to_string_lossy().into_owned(),
+        os: [name.sysname(), name.release(), name.version()]
+            .map(|it| it.to_string_lossy())
+            .join(" "),
+        booted_at: Timestamp(now.0.saturating_sub(BootTime::now().0)),
+        started_at: now,
+        busy_at: now,
+        load_percent: 0,
+    }
+}
+
+/// Updates the values in `status` that change, and returns a copy.
+pub(crate) fn refresh_status(status: &mut HostStatus, is_busy: bool) -> HostStatus {
+    // sysinfo(2) gives loads as fixed-point numbers with 16 fractional bits.
+    status.load_percent = ((rustix::system::sysinfo().loads[1] * 100) >> 16) as u32;
+    if is_busy {
+        status.busy_at = wall_clock();
+    }
+    status.clone()
 }
 
 /// Timeout of the DNS lookup of a controller.

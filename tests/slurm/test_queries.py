@@ -171,6 +171,7 @@ class Control(QueryTest):
         # A controller reads the setting from its own state, which can lag behind the leader's.
         for controller in self.cluster.controllers:
             wait_for("the setting", lambda at=controller.address: self.cluster.json("-H", at, "--stale", "settings")["private_jobs"])
+        self.assertIn("Access/permission denied", self.cluster.refused("scontrol", "write", "batch_script", job, "-", token=bob))
         for command in (["scontrol", "show", "job", job], ["squeue", "-j", job, "-o", "%all"], ["sacct", "-Pj", job, "-o", "all"]):
             for text in ("secret", str(self.cluster.cwd)):
                 self.assertIn(text, self.cluster.out(*command, token=ann))

@@ -378,6 +378,7 @@ impl Api for Fake {
             ephemeral: false,
             registered_at: before(100_000),
             heard_ms_ago: Some(1200),
+            host: None,
             capabilities: Capabilities::NONE,
             confinement: Some(Isolation {
                 memory: id == "w1",

@@ -302,7 +302,7 @@ message!(Printed <=> Printed { from, at: at_ms });
 wrapper!(Vec<WorkerView> => WorkerList.workers);
 message!(WorkerView <=> WorkerView {
     worker_id, name, address, status, reason, version, gpus, gpus_used, running, labels, ephemeral,
-    heard_ms_ago, confinement, capabilities, node_address,
+    heard_ms_ago, confinement, capabilities, node_address, host,
     cpus: milli_cpus,
     cpus_used: milli_cpus_used,
     memory: memory_bytes,

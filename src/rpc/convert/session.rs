@@ -6,7 +6,8 @@ use super::checks::{Checked, is_set, printable, valid_name, within};
 use super::wire::{Malformed, Wire};
 use crate::api::{ApiError, LogChunk, LogRequest};
 use crate::model::{
-    AttemptReport, Bytes, Ending, Gpu, GpuHealth, GpuUsage, MilliCpus, Phase, TokenHash, VramGuard,
+    AttemptReport, Bytes, Ending, Gpu, GpuHealth, GpuUsage, HostStatus, MilliCpus, Phase,
+    TokenHash, VramGuard,
 };
 use crate::rpc::{
     proto::{self, log_upload},
@@ -31,10 +32,17 @@ message!(Hello <=> Hello in "hello." {
 });
 message!(Report <=> Report {
     number, attempts, settled, leaving, confinement, renewal, metrics, unpausable,
+    host where printable_host,
     gpus where plausible_update,
     usage where one_per_gpu,
     unwell where truncated,
     gpu_trouble where truncated,
+});
+message!(HostStatus <=> HostStatus {
+    arch, os, load_percent,
+    booted_at: booted_at_ms,
+    started_at: started_at_ms,
+    busy_at: busy_at_ms,
 });
 wrapper!(Vec<Gpu> => GpuSet.gpus);
 message!(GpuUsage <=> GpuUsage {
@@ -128,6 +136,11 @@ fn check_gpus(gpus: &[Gpu]) -> Checked<()> {
         }
     }
     Ok(())
+}
+
+/// Drops a description that cannot be shown. It is no reason to reject a heartbeat.
+fn printable_host(host: Option<HostStatus>, field: &'static str) -> Checked<Option<HostStatus>> {
+    Ok(host.filter(|it| printable(&it.arch, field).and(printable(&it.os, field)).is_ok()))
 }
 
 fn truncated(mut reason: Option<String>, _: &'static str) -> Checked<Option<String>> {

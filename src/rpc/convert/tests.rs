@@ -78,6 +78,7 @@ fn wire_bytes_are_stable() {
     golden(
         &encode::<proto::WorkerView>(&crate::api::WorkerView {
             node_address: Default::default(),
+            host: None,
             ..samples::worker()
         }),
         &expect![
@@ -105,6 +106,7 @@ fn wire_bytes_are_stable() {
         gpu_trouble: None,
         unpausable: Vec::new(),
         confinement: None,
+        host: None,
         renewal: None,
         metrics: Default::default(),
     };

@@ -319,6 +319,14 @@ pub fn worker() -> WorkerView {
         heard_ms_ago: Some(8),
         capabilities: Capabilities::NONE,
         confinement: Some(confinement()),
+        host: Some(crate::model::HostStatus {
+            arch: "x86_64".into(),
+            os: "Linux 6.1".into(),
+            booted_at: Timestamp(1),
+            started_at: Timestamp(2),
+            busy_at: Timestamp(3),
+            load_percent: 150,
+        }),
     }
 }
 

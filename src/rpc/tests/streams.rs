@@ -174,6 +174,7 @@ async fn session_messages_round_trip() {
             gpu_trouble: None,
             unpausable: Vec::new(),
             confinement: None,
+            host: None,
             renewal: None,
             metrics: Default::default(),
         }),
@@ -193,6 +194,7 @@ async fn session_messages_round_trip() {
             gpu_trouble: Some(String::from("the driver does not answer")),
             unpausable: vec![samples::attempt()],
             confinement: Some(samples::confinement()),
+            host: samples::worker().host,
             metrics: [(samples::attempt(), Default::default())].into(),
         }),
     ];

@@ -19,7 +19,8 @@ use super::{
     time_limits,
 };
 use crate::model::{
-    Assignment, AttemptId, EndReason, Ending, Epoch, IndexSet, LostAfter, Millis, StopReason,
+    Assignment, AttemptId, EndReason, Ending, Epoch, HostStatus, IndexSet, LostAfter, Millis,
+    StopReason,
 };
 use crate::rpc::session::Report;
 use crate::worker::{
@@ -35,7 +36,7 @@ use crate::worker::{
         idle::{IdleGuard, Observation},
     },
     identity::Identity,
-    logind,
+    logind, machine,
     metrics::Recorder,
     reconcile::{Action, Capacity, StopCause},
     staging::{self, Failure, Staged, Transfers, needs_staging},
@@ -60,6 +61,7 @@ pub struct Runner {
     cleaner: Cleaner,
     metrics: Recorder,
     idle_guard: IdleGuard,
+    host: HostStatus,
 }
 
 /// Maximum time between the stop signal and SIGKILL for a job that uses more VRAM than it was allocated. It is short because other
@@ -92,6 +94,7 @@ impl Runner {
             transfers: Transfers::new(config, dir.clone()),
             metrics: Recorder::start(dir, found),
             idle_guard: IdleGuard::default(),
+            host: machine::host_status(),
             staged: BTreeMap::new(),
             boot_id: boot_id.clone(),
             attempts: Attempts::adopt(found, *epoch),
@@ -177,9 +180,11 @@ impl Runner {
     pub fn take_report(&mut self, number: u64, reported: &mut ReportedGpus) -> Report {
         self.attempts.mark_reported();
         let snapshot = self.offered_gpus();
+        let attempts: Vec<_> = self.attempts.reports().collect();
         Report {
             number,
-            attempts: self.attempts.reports().collect(),
+            host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),
+            attempts,
             gpus: reported.update(&snapshot.gpus),
             settled: self.attempts.is_reconciled(),
             unwell: self.start_blocker(),
@@ -497,6 +502,9 @@ impl Runner {
         let (reason, by) = match cause {
             StopCause::Ordered(_) if is_preempted && self.termination.is_announced() => {
                 (EndReason::Preempted, "the worker, because its machine is about to terminate")
+            }
+            StopCause::Ordered(reason @ StopReason::Requeue) => {
+                (end_reason(reason), Intent::BY_REQUEUE)
             }
             StopCause::Ordered(reason) => (end_reason(reason), "the controllers"),
             StopCause::NotOurs => {

@@ -275,6 +275,9 @@ pub(crate) fn outcome_now(reason: EndReason, message: &str) -> Ending {
 }
 
 impl Intent {
+    /// The value of `by` that distinguishes a user's requeue from a preemption, which has the same reason.
+    pub(crate) const BY_REQUEUE: &str = "a request to requeue";
+
     /// Returns the time from the stop request to SIGKILL: the time allowed for a checkpoint plus the grace period.
     pub fn timeout(&self) -> Millis {
         self.notice + self.grace

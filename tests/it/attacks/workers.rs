@@ -271,6 +271,7 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
         gpu_trouble: None,
         unpausable: Vec::new(),
         confinement: None,
+        host: None,
         renewal: None,
         metrics: Default::default(),
     }

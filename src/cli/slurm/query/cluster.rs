@@ -165,7 +165,7 @@ pub fn is_default(partition: &QueueView) -> bool {
 }
 
 /// Shortens a GPU's model name to the part with its number: `NVIDIA A100-SXM4-80GB` becomes `a100`.
-fn gpu_type(model: &str) -> String {
+pub fn gpu_type(model: &str) -> String {
     let mut words = model.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
     let numbered = words.clone().find(|word| word.contains(|c: char| c.is_ascii_digit()));
     numbered.or(words.next_back()).unwrap_or("gpu").to_ascii_lowercase()

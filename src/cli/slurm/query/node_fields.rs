@@ -52,7 +52,7 @@ pub const FIELDS: &[NodeField] = &[
     NodeField::new('n', "NodeHost", "HOSTNAMES", |it| first(it, |node| node.name.clone())),
     NodeField::new('N', "NodeList", "NODELIST", |it| hostlist::compress(it.nodes.iter().map(|node| &node.name))),
     NodeField::new('o', "NodeAddr", "NODE_ADDR", |it| first(it, |node| node.node.host_address())),
-    NodeField::new('O', "CPUsLoad", "CPU_LOAD", |_| "N/A".into()),
+    NodeField::new('O', "CPUsLoad", "CPU_LOAD", |it| first(it, cpu_load)),
     NodeField::new('p', "PriorityTier Priority", "PRIO_TIER", |it| it.partition.queue.priority.to_string()),
     NodeField::new('P', "Partition", "PARTITION", |it| it.partition.name.clone() + if is_default(&it.partition) { "*" } else { "" }),
     NodeField::new('r', "Root", "ROOT", |_| "no".into()),
@@ -87,6 +87,12 @@ pub fn complete_state(node: &NodeInfo) -> &'static str {
         NodeState::Draining => "MIXED+DRAIN",
         NodeState::Down => "DOWN+NOT_RESPONDING",
     }
+}
+
+/// Returns the load average over five minutes, or `N/A` if the worker has not reported one.
+pub fn cpu_load(node: &NodeInfo) -> String {
+    let load = node.worker.host.as_ref().map(|host| host.load_percent);
+    load.map_or_else(|| String::from("N/A"), |load| format!("{}.{:02}", load / 100, load % 100))
 }
 
 /// Returns the memory that is not allocated, in mebibytes.

@@ -1,4 +1,4 @@
-//! `scontrol`: shows jobs, nodes and partitions, expands host lists, and holds, requeues and updates jobs.
+//! `scontrol`: shows jobs, nodes and partitions, expands host lists, holds, requeues and updates jobs, and writes their scripts.
 
 use clap::Parser;
 
@@ -9,13 +9,14 @@ use super::show;
 use super::state::JobState;
 use super::units::ZONE;
 use crate::api::{
-    Api as _, ApiError, Consistency, ErrorKind, JobAction, TargetRef, UpdateRequest, WorkerAction,
-    new_key,
+    Api as _, ApiError, Consistency, ErrorKind, GpuView, JobAction, TargetRef, UpdateRequest,
+    WorkerAction, new_key,
 };
 use crate::cli::slurm::context::{Context, now, print, variable, warn};
 use crate::cli::slurm::{hostlist, ids::JobRef};
 use crate::cli::{Failure, code};
-use crate::model::{IndexSet, JobId, JobSpec, Millis, TaskId, Timestamp};
+use crate::model::submit_context::{REDACTED, SCRIPT, script::ScriptCommand};
+use crate::model::{IndexSet, JobId, JobSpec, JobUpdate, Millis, TaskId, Timestamp};
 use crate::spec::{self, SubmitContext, Syntax, UpdateDraft};
 
 const COMMANDS: &str = "\
@@ -29,9 +30,14 @@ Commands:
   hold IDS
   release IDS
   requeue IDS                 Run started or finished jobs again; requeuehold also holds them
-  update JobId=ID KEY=VALUE   TimeLimit, Partition, Priority, Dependency, StartTime, ArrayTaskThrottle, ExcNodeList, MinMemoryNode
+  update JobId=ID KEY=VALUE   TimeLimit, Partition, Priority, Dependency, StartTime, ArrayTaskThrottle, ExcNodeList, MinMemoryNode,
+                              JobName, Comment
   update NodeName=HOSTS State=DRAIN|RESUME [Reason=TEXT]
+  write batch_script ID [FILE]
+                              Save a job's script; `-` prints it [default: slurm-ID.sh]
   ping";
+/// The first feature level at which a job's name and comment can be changed.
+const RENAME_LEVEL: u32 = 14;
 
 /// Show and change jobs, nodes and partitions
 #[derive(Debug, Parser)]
@@ -42,8 +48,11 @@ struct ScontrolArgs {
     /// Print each record on one line
     #[arg(short, long)]
     oneliner: bool,
-    // No partition is hidden, and the records have all details.
-    #[arg(short, long, hide = true, short_aliases = ['d', 'Q'], aliases = ["details", "quiet"])]
+    /// Also show the GPUs that jobs hold on each node
+    #[arg(short, long)]
+    details: bool,
+    // No partition is hidden.
+    #[arg(short, long, hide = true, short_alias = 'Q', alias = "quiet")]
     all: bool,
     #[arg(short = 'h', hide = true, action = clap::ArgAction::Help)]
     short_help: (),
@@ -52,13 +61,14 @@ struct ScontrolArgs {
 }
 
 pub async fn run(args: Vec<String>) -> Result<(), Failure> {
-    let ScontrolArgs { words, oneliner, .. } = args::parse("scontrol", args)?;
+    let ScontrolArgs { words, oneliner, details, .. } = args::parse("scontrol", args)?;
     let Some((command, rest)) = words.split_first() else {
         return Err(Failure::failed(
             "no scontrol command was given; `scontrol --help` lists the commands",
         ));
     };
-    let commands = ["show", "hold", "uhold", "release", "requeue", "requeuehold", "update", "ping"];
+    let commands =
+        ["show", "hold", "uhold", "release", "requeue", "requeuehold", "update", "write", "ping"];
     let action = keyword(command, &commands);
     if matches!(action, Some("requeue" | "requeuehold")) {
         // A job that requeues itself can get its stop signal before the controller's reply arrives. submitit and Lightning need
@@ -66,12 +76,13 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
         let _ = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate());
     }
     match action {
-        Some("show") => print(&show(rest, oneliner).await?),
+        Some("show") => print(&show(rest, oneliner, details).await?),
         Some("hold" | "uhold") => act(rest, &[JobAction::Hold]).await,
         Some("release") => act(rest, &[JobAction::Release]).await,
         Some("requeue") => act(rest, &[JobAction::Requeue]).await,
         Some("requeuehold") => requeue_and_hold(rest).await,
         Some("update") => update(rest).await,
+        Some("write") => write_script(rest).await,
         Some(_) => ping().await,
         None => Err(plain_error(&format!(
             "invalid keyword: {command}\n`scontrol --help` lists the supported commands"
@@ -85,7 +96,7 @@ fn keyword(text: &str, keywords: &[&'static str]) -> Option<&'static str> {
     keywords.iter().copied().find(|keyword| text.len() >= 3 && keyword.starts_with(&text))
 }
 
-async fn show(words: &[String], oneliner: bool) -> Result<String, Failure> {
+async fn show(words: &[String], oneliner: bool, details: bool) -> Result<String, Failure> {
     let words = words.join(" ");
     let (entity, name) = words.split_once([' ', '=']).unwrap_or((&words, ""));
     let name = Some(name).filter(|name| !name.is_empty());
@@ -104,9 +115,12 @@ async fn show(words: &[String], oneliner: bool) -> Result<String, Failure> {
     let records = match keyword(entity, &entities) {
         Some("jobs" | "jobid") => match show_jobs(name).await? {
             rows if rows.is_empty() => return Ok(String::from("No jobs in the system\n")),
-            rows => rows.iter().map(show::job).collect(),
+            rows => {
+                let gpus = gpus_if(details).await?;
+                rows.iter().map(|row| show::job(row, gpus.as_deref())).collect()
+            }
         },
-        Some("nodes" | "nodename") => show_nodes(name).await?,
+        Some("nodes" | "nodename") => show_nodes(name, gpus_if(details).await?.as_deref()).await?,
         Some("partitions" | "partitionname") => show_partitions(name).await?,
         Some("configuration") => {
             let rules = Context::connect()?.client.rules(Consistency::Linearizable).await;
@@ -128,6 +142,39 @@ async fn show(words: &[String], oneliner: bool) -> Result<String, Failure> {
         }
     };
     Ok(records.into_iter().map(|lines| show::record(lines, oneliner)).collect())
+}
+
+async fn gpus_if(is_needed: bool) -> Result<Option<Vec<GpuView>>, Failure> {
+    match is_needed {
+        true => Ok(Some(Context::connect()?.client.gpus(Consistency::Linearizable).await?)),
+        false => Ok(None),
+    }
+}
+
+/// Writes the text that a job was submitted with.
+async fn write_script(words: &[String]) -> Result<(), Failure> {
+    let usage = || Failure::failed("expected `scontrol write batch_script JOB_ID [FILE]`");
+    let ([entity, id] | [entity, id, _]) = words else { return Err(usage()) };
+    keyword(entity, &["batch_script"]).ok_or_else(usage)?;
+    let failed = |cause: &str| plain_error(&format!("job script retrieval failed: {cause}"));
+    let reference: JobRef = id.parse().map_err(|_| failed(INVALID_JOB))?;
+    let spec = match reference.resolve(&Context::connect()?.client).await {
+        Ok(selection) => selection.job.spec,
+        Err(error) if error.kind == ErrorKind::NotFound => return Err(failed(INVALID_JOB)),
+        Err(error) => return Err(error.into()),
+    };
+    if spec.command == [REDACTED] {
+        return Err(failed("Access/permission denied"));
+    }
+    let script = ScriptCommand::decode(&spec.command).filter(|_| spec.env.contains_key(SCRIPT));
+    let script = script.ok_or_else(|| failed(&format!("job {id} runs a command, not a script")))?;
+    let file = words.get(2).cloned().unwrap_or_else(|| format!("slurm-{id}.sh"));
+    if file == "-" {
+        return print(script.text);
+    }
+    std::fs::write(&file, script.text)
+        .map_err(|error| Failure::failed(format!("cannot write `{file}`: {error}")))?;
+    print(&format!("batch script for job {id} written to {file}\n"))
 }
 
 fn expand(list: &str) -> Result<Vec<String>, Failure> {
@@ -168,14 +215,17 @@ async fn show_jobs(ids: Option<&str>) -> Result<Vec<Row>, Failure> {
     }
 }
 
-async fn show_nodes(list: Option<&str>) -> Result<Vec<Vec<String>>, Failure> {
+async fn show_nodes(
+    list: Option<&str>,
+    gpus: Option<&[GpuView]>,
+) -> Result<Vec<Vec<String>>, Failure> {
     let cluster = Cluster::fetch(&Context::connect()?).await;
     let cluster = cluster.map_err(|error| load_error("slurm_load_node", &error))?;
     let Some(list) = list else {
-        return Ok(cluster.nodes.iter().map(|node| show::node(node, &cluster)).collect());
+        return Ok(cluster.nodes.iter().map(|node| show::node(node, &cluster, gpus)).collect());
     };
     let find = |name: &String| match cluster.nodes.iter().find(|it| it.node.is_named(name)) {
-        Some(node) => Ok(show::node(node, &cluster)),
+        Some(node) => Ok(show::node(node, &cluster, gpus)),
         None => Err(plain_error(&format!("Node {name} not found"))),
     };
     expand(list)?.iter().map(find).collect()
@@ -356,6 +406,7 @@ async fn update(words: &[String]) -> Result<(), Failure> {
 async fn update_jobs(ids: String, settings: &[(String, String)]) -> Result<(), Failure> {
     let context = Context::connect()?;
     let (mut draft, mut time_change) = (UpdateDraft::default(), None);
+    let (mut name, mut comment) = (None, None);
     for (key, value) in settings {
         let or_none = |is_none: bool| Some(if is_none { "none" } else { value }.to_owned());
         match key.as_str() {
@@ -391,6 +442,8 @@ async fn update_jobs(ids: String, settings: &[(String, String)]) -> Result<(), F
                     Some(Vec::from_iter(nodes.iter().map(|it| it.name.as_str())).join(","));
             }
             "minmemorynode" => draft.memory = Some(value.clone()),
+            "jobname" | "name" => name = Some(value.clone()),
+            "comment" => comment = Some(value.replace(char::is_control, " ")),
             _ => return Err(unsupported(key, value)),
         }
     }
@@ -400,6 +453,14 @@ async fn update_jobs(ids: String, settings: &[(String, String)]) -> Result<(), F
     let submission = SubmitContext { now: now(), time_zone: ZONE.clone(), directory: None };
     let update = draft.finish(&submission, Syntax::Flags);
     let update = update.map_err(|error| Failure::new(code::FAILED, error.to_string()))?;
+    let update = JobUpdate { name, comment, ..update };
+    // An older controller would ignore the fields that it does not know.
+    if update.changes_description() && context.client.cluster().await?.feature_level < RENAME_LEVEL
+    {
+        return Err(Failure::failed(
+            "this cluster cannot change a job's name or comment yet; upgrade all controllers",
+        ));
+    }
     for_each_job(&[ids], async |id| {
         let selection = id.resolve(&context.client).await?;
         let (spec, mut update) = (&selection.job.spec, update.clone());

@@ -1,15 +1,17 @@
 //! The `Key=Value` records that `scontrol show` prints.
 
-use super::cluster::{Cluster, NodeInfo, is_default};
+use std::collections::BTreeMap;
+
+use super::cluster::{Cluster, NodeInfo, gpu_type, is_default};
 use super::format::one_line;
 use super::job_fields::{self as field, limit, non_empty, or_null};
 use super::jobs::{MIN_JOB_AGE, Resources, Row, whole_cpus};
-use super::node_fields::{complete_state, free_memory};
+use super::node_fields::{complete_state, cpu_load, free_memory};
 use super::units::{Unit, long_duration, time};
-use crate::api::QueueView;
+use crate::api::{GpuView, QueueView};
 use crate::cli::slurm::context::{CLUSTER_NAME, VERSION, now};
 use crate::cli::slurm::hostlist;
-use crate::model::JobSpec;
+use crate::model::{AttemptId, IndexSet, JobSpec, TaskId, WorkerId};
 
 /// Joins the lines of a record. With `oneliner`, the record is one line.
 pub fn record(lines: Vec<String>, oneliner: bool) -> String {
@@ -17,7 +19,8 @@ pub fn record(lines: Vec<String>, oneliner: bool) -> String {
     if oneliner { lines.join(" ") + "\n" } else { lines.join("\n   ") + "\n\n" }
 }
 
-pub fn job(row: &Row) -> Vec<String> {
+/// With the cluster's `gpus`, adds the lines of `--details`.
+pub fn job(row: &Row, gpus: Option<&[GpuView]>) -> Vec<String> {
     let (spec, resources, account) = (row.spec(), row.resources(), row.account());
     let mut first = format!("JobId={}", row.number());
     if let (Some(array), Some(indices)) = (&spec.array, row.array_indices()) {
@@ -63,6 +66,9 @@ pub fn job(row: &Row) -> Vec<String> {
             row.cpus_per_task()
         ),
         format!("TRES={}", field::tres(row)),
+    ]);
+    lines.extend(gpus.into_iter().flat_map(|gpus| allocation(row, gpus)));
+    lines.extend([
         format!("MinCPUsNode={cpus_per_node} MinMemoryNode={memory} MinTmpDiskNode=0"),
         format!("Features={}", or_null(field::features(spec))),
         format!(
@@ -82,22 +88,68 @@ pub fn job(row: &Row) -> Vec<String> {
     lines
 }
 
-pub fn node(node: &NodeInfo, cluster: &Cluster) -> Vec<String> {
+/// Describes a running task's share of each node. DRIGS binds no task to particular CPUs, so there are no CPU ids.
+fn allocation(row: &Row, gpus: &[GpuView]) -> Vec<String> {
+    let Some(allocated) = row.allocated().filter(|_| !row.state().is_final()) else {
+        return Vec::new();
+    };
+    let task = TaskId { job: row.job.job_id, index: row.index() };
+    let attempt = AttemptId { task, number: row.task.attempt }.to_string();
+    let held: Vec<&GpuView> = gpus.iter().filter(|gpu| gpu.held_by.contains(&attempt)).collect();
+    let node = |worker: &WorkerId| {
+        let name = row.shared.worker_name(*worker);
+        let own = held.iter().copied().filter(|gpu| Some(gpu.worker.as_str()) == name);
+        let (host, memory) = (row.shared.host_name(*worker), allocated.memory.0 / allocated.nodes);
+        format!("  Nodes={host} CPU_IDs=N/A Mem={} GRES={}", memory >> 20, gres(own, true))
+    };
+    let total = format!("JOB_GRES={}", or_null(non_empty(gres(held.iter().copied(), false))));
+    [total].into_iter().chain(row.workers().iter().map(node)).collect()
+}
+
+/// Counts GPUs by type, as in `gpu:t4:2`, or with their indices, as in `gpu:t4:2(IDX:0-1)`.
+fn gres<'a>(gpus: impl Iterator<Item = &'a GpuView>, with_indices: bool) -> String {
+    let mut types = BTreeMap::<String, Vec<&str>>::new();
+    for gpu in gpus {
+        let index = gpu.device_id.trim_start_matches("gpu-");
+        types.entry(gpu_type(&gpu.model_name)).or_default().push(index);
+    }
+    let entry = |(name, indices): (&String, &Vec<&str>)| {
+        let set: IndexSet = indices.iter().filter_map(|index| index.parse::<u32>().ok()).collect();
+        let list = if with_indices { format!("(IDX:{set})") } else { String::new() };
+        format!("gpu:{name}:{}{list}", indices.len())
+    };
+    types.iter().map(entry).collect::<Vec<_>>().join(",")
+}
+
+/// With the cluster's `gpus`, adds the lines of `--details`. The lines are in Slurm's order, on which tools rely.
+pub fn node(node: &NodeInfo, cluster: &Cluster, gpus: Option<&[GpuView]>) -> Vec<String> {
     let (name, total, allocated) = (&node.name, node.total(), node.allocated());
     let (cpus, address) = (total.cpus, node.node.host_address());
     let [memory, allocated_memory] = [total, allocated].map(|it| it.memory.0 >> 20);
     let partitions =
         cluster.partitions.iter().filter(|it| node.is_in(it)).map(|it| it.name.as_str());
+    let (host, load) = (node.worker.host.as_ref(), cpu_load(node));
+    let arch = host.map(|host| format!(" Arch={}", host.arch)).unwrap_or_default();
+    let [booted, started, busy] =
+        [host.map(|it| it.booted_at), host.map(|it| it.started_at), host.map(|it| it.busy_at)]
+            .map(|at| time(at, "None"));
     let mut lines = vec![
-        format!("NodeName={name} CoresPerSocket={cpus}"),
-        format!("CPUAlloc={} CPUEfctv={cpus} CPUTot={cpus} CPULoad=N/A", allocated.cpus),
+        format!("NodeName={name}{arch} CoresPerSocket={cpus}"),
+        format!("CPUAlloc={} CPUEfctv={cpus} CPUTot={cpus} CPULoad={load}", allocated.cpus),
         format!("AvailableFeatures={}", node.features()),
         format!("ActiveFeatures={}", node.features()),
         format!("Gres={}", node.gres()),
-        format!(
-            "NodeAddr={address} NodeHostName={} Version={}",
-            node.worker.name, node.worker.version
-        ),
+    ];
+    lines.extend(gpus.map(|gpus| {
+        let used = gpus.iter().filter(|it| it.worker == node.worker.name && !it.held_by.is_empty());
+        format!("GresUsed={}", non_empty(gres(used, true)).unwrap_or_else(|| node.gres_used()))
+    }));
+    lines.push(format!(
+        "NodeAddr={address} NodeHostName={} Version={}",
+        node.worker.name, node.worker.version
+    ));
+    lines.extend(host.map(|host| format!("OS={}", host.os)));
+    lines.extend([
         format!(
             "RealMemory={memory} AllocMem={allocated_memory} FreeMem={} Sockets=1 Boards=1",
             free_memory(node)
@@ -107,9 +159,14 @@ pub fn node(node: &NodeInfo, cluster: &Cluster) -> Vec<String> {
             complete_state(node)
         ),
         format!("Partitions={}", partitions.collect::<Vec<_>>().join(",")),
+        format!("BootTime={booted} SlurmdStartTime={started}"),
+        format!("LastBusyTime={busy}"),
         format!("CfgTRES={}", total.tres(Unit::Exact, true).join(",")),
         format!("AllocTRES={}", allocated.tres(Unit::Exact, false).join(",")),
-    ];
+        // Slurm's values for a node without power management or measurement.
+        String::from("CapWatts=n/a"),
+        String::from("CurrentWatts=n/s AveWatts=n/s"),
+    ]);
     lines.extend(node.reason().map(|reason| format!("Reason={reason}")));
     lines
 }
@@ -160,6 +217,7 @@ pub fn config(private_jobs: bool) -> String {
         ("MinJobAge", format!("{} sec", MIN_JOB_AGE.0 / 1000)),
         ("MpiDefault", String::from("none")),
         ("PrivateData", String::from(if private_jobs { "jobs" } else { "none" })),
+        ("PropagateResourceLimitsExcept", String::from("MEMLOCK")),
         ("SelectType", String::from("select/cons_tres")),
         ("SLURM_VERSION", VERSION.trim_start_matches("slurm ").to_owned()),
     ];
