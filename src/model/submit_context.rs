@@ -4,6 +4,7 @@
 //! These are stored as reserved `DRIGS_*` variables in [`JobSpec::env`], so older controllers replicate them unchanged. Workers
 //! drop the variables that they do not know. `python/drigs/context.py` writes the same variables.
 
+pub(crate) mod bash;
 pub mod script;
 
 use std::{collections::BTreeMap, fmt::Write as _};

@@ -6,16 +6,22 @@ use std::{
     fs,
     io::{self, Read as _},
     os::unix::{ffi::OsStrExt as _, process::CommandExt as _},
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Stdio},
     sync::mpsc,
     thread,
     time::Duration,
 };
 
+use rustix::fs::{Access, access};
+
 use crate::cli::slurm::context::variable;
+use crate::model::submit_context::bash::{Bash, bash_env};
+use crate::model::submit_context::script::ScriptCommand;
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of bytes that the kernel reads of a `#!` line.
+const MAX_INTERPRETER_LINE: u64 = 256;
 
 /// Runs the user's login shell and returns its exported variables.
 pub fn environment() -> io::Result<BTreeMap<OsString, OsString>> {
@@ -25,6 +31,9 @@ pub fn environment() -> io::Result<BTreeMap<OsString, OsString>> {
     let mut child = Command::new(&shell)
         .arg0(format!("-{}", shell.rsplit('/').next().unwrap_or("sh")))
         .args(["-c", r"printf '\0'; exec env -0"])
+        // The worker sets these two for the bash that runs the job's script.
+        .env_remove("BASH_ENV")
+        .env_remove("BASH_SOURCE")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -48,31 +57,42 @@ pub fn environment() -> io::Result<BTreeMap<OsString, OsString>> {
 }
 
 /// Whether a command starts bash as a login shell, as for a script with `#!/bin/bash -l`.
-pub fn is_login_bash(program: &OsStr, args: &[OsString]) -> bool {
-    let words = [program].into_iter().chain(args.first().map(OsString::as_os_str));
-    let words: Vec<&str> =
-        words.filter_map(OsStr::to_str).flat_map(str::split_whitespace).collect();
-    let is_login = |word: &&str| {
-        *word == "--login"
-            || (word.starts_with('-') && !word.starts_with("--") && word.contains('l'))
-    };
-    words.iter().any(|word| word.rsplit('/').next() == Some("bash")) && words.iter().any(is_login)
+pub fn is_login_bash(command: &[&str]) -> bool {
+    let words: Vec<String> = command.iter().copied().map(str::to_owned).collect();
+    Bash::parse(&words, &|_| None).is_some_and(|bash| bash.is_login)
 }
 
-/// Writes a file for `BASH_ENV` that puts the directory `commands` first on the path, and returns the file's path. Bash reads that
-/// file after the profile, which may have replaced the path. The file then restores `own`, the command's own `BASH_ENV`.
-pub fn write_bash_env(commands: &Path, own: Option<&str>) -> io::Result<PathBuf> {
-    let quote = |text: &str| shlex::try_quote(text).map(String::from).map_err(io::Error::other);
-    let restore = match own {
-        Some(own) => {
-            format!("BASH_ENV={}; [ ! -r \"$BASH_ENV\" ] || . \"$BASH_ENV\"", quote(own)?)
-        }
-        None => String::from("unset BASH_ENV"),
+/// If `command` starts bash as a login shell, changes it to put the directory `commands` on the path after the profile, which may
+/// replace the path. Returns the `BASH_ENV` that the changed command needs. `variable` reads the command's environment.
+pub fn keep_on_path(
+    commands: &Path,
+    command: &mut Vec<String>,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> io::Result<Option<String>> {
+    let words = with_interpreter(command).unwrap_or_else(|| command.clone());
+    let Some(bash) = Bash::parse(&words, variable).filter(|bash| bash.is_login) else {
+        return Ok(None);
     };
+    let (words, startup) = bash.with_hook(variable("BASH_ENV").as_deref());
+    let directory = commands.to_string_lossy();
+    let directory = shlex::try_quote(&directory).map_err(io::Error::other)?;
     // Each command gets its own file, because tasks start concurrently.
     let file = commands.with_extension(format!("{}.sh", uuid::Uuid::new_v4()));
-    fs::write(&file, format!("PATH={}:$PATH\n{restore}\n", quote(&commands.to_string_lossy())?))?;
-    Ok(file)
+    fs::write(&file, format!("{startup}PATH={directory}:$PATH\n"))?;
+    *command = words;
+    Ok(Some(bash_env(&file.to_string_lossy())))
+}
+
+/// If `command` names an executable script by its path, returns the command that the kernel runs for it.
+fn with_interpreter(command: &[String]) -> Option<Vec<String>> {
+    let path = command.first().filter(|it| it.contains('/') && Path::new(it).is_file())?;
+    access(path.as_str(), Access::EXEC_OK).ok()?;
+    let mut head = Vec::new();
+    fs::File::open(path).ok()?.take(MAX_INTERPRETER_LINE).read_to_end(&mut head).ok()?;
+    let text = String::from_utf8_lossy(&head);
+    let interpreter = ScriptCommand { name: "", text: &text, args: &[] }.interpreter();
+    let words = interpreter.into_iter().map(str::to_owned).chain(command.iter().cloned());
+    text.starts_with("#!").then(|| words.collect())
 }
 
 #[cfg(test)]
@@ -80,15 +100,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn login_shells_are_recognized() {
-        for (program, argument, expected) in [
-            ("/bin/bash", "-l", true),
-            ("/bin/bash", "-el", true),
-            ("/usr/bin/env", "-S bash --login", true),
-            ("/bin/bash", "/tmp/a-l", false),
-            ("/usr/bin/perl", "-l", false),
-        ] {
-            assert_eq!(is_login_bash(program.as_ref(), &[argument.into()]), expected, "{argument}");
-        }
+    fn a_profile_that_sets_bash_env_does_not_lose_the_commands() {
+        let home = tempfile::Builder::new().prefix("it's $a ").tempdir().unwrap();
+        let profile = "false; PATH=/usr/bin:/bin; export BASH_ENV='$HOME/init'; echo profile\n";
+        fs::write(home.path().join(".profile"), profile).unwrap();
+        fs::write(home.path().join("init"), "PATH=/init:$PATH; module() { echo module; }\n")
+            .unwrap();
+        let script = "module; echo \"$PATH $BASH_ENV\"; shopt -q login_shell";
+        let mut command = Vec::from(["bash", "-elc", script].map(String::from));
+        let commands = home.path().join("commands");
+        let hook = keep_on_path(&commands, &mut command, &|_| None).unwrap().unwrap();
+        let mut bash = Command::new(&command[0]);
+        bash.args(&command[1..]).env("HOME", home.path()).env("BASH_ENV", hook);
+        let output = bash.output().unwrap();
+        let expected =
+            format!("profile\nmodule\n{}:/init:/usr/bin:/bin $HOME/init\n", commands.display());
+        assert!(output.stdout.ends_with(expected.as_bytes()), "{output:?}");
+        assert!(output.status.success(), "{output:?}");
     }
 }

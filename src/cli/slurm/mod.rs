@@ -16,6 +16,7 @@ mod ids;
 mod install;
 mod inventory;
 mod job;
+mod limits;
 mod login;
 mod nodes;
 mod options;

@@ -267,8 +267,7 @@ impl SlurmScript<'_> {
     fn needs_exported_module(&self) -> bool {
         let text = normalize(self.text);
         let script = ScriptCommand { name: self.file, text: &text, args: &[] };
-        if !script.is_shell() || login::is_login_bash(script.interpreter().join(" ").as_ref(), &[])
-        {
+        if !script.is_shell() || login::is_login_bash(&script.interpreter()) {
             return false;
         }
         let is_profile =

@@ -4,6 +4,7 @@ use crate::api::{Api, Consistency};
 use crate::cli::Failure;
 use crate::cli::slurm::context::{CLUSTER_NAME, read_file};
 use crate::cli::slurm::inventory::{Inventory, Needs};
+use crate::cli::slurm::limits::Limits;
 use crate::cli::slurm::options::{Opt, Options, Program};
 use crate::cli::slurm::pattern::{self, BatchNames};
 use crate::cli::slurm::resources::{Demand, Memory, Shape};
@@ -96,7 +97,8 @@ impl Translation {
         // Checked here, because building the spec would first report the higher limit of other arrays.
         JobSpec::check_numbered_tasks(self.draft.array.as_ref().map_or(0, |it| it.indices.len()))
             .map_err(|it| Failure::failed(format!("{}: {it}", self.options.place(Opt::Array))))?;
-        let mut words = vec!["slurm", wrapper::JOB_WRAPPER];
+        let limits = wrapper::limits_option(&Limits::read(&self.options, false)?);
+        let mut words = vec!["slurm", wrapper::JOB_WRAPPER, &limits];
         if self.draft.export.is_none() {
             let mut exported = export::select(&self.options, submitter.token)?;
             exported.env.append(&mut self.draft.env);

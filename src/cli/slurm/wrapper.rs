@@ -1,20 +1,23 @@
-//! The program that a worker starts in place of a job's command: `drigs slurm job-wrapper [OPTION] -- COMMAND…`. It adds the
-//! `SLURM_*` variables and Slurm's commands to the environment, and runs the command.
+//! The program that a worker starts in place of a job's command: `drigs slurm job-wrapper [OPTION…] -- COMMAND…`. It adds the
+//! `SLURM_*` variables and Slurm's commands to the environment, sets the submitter's resource limits, and runs the command.
 
 use std::{
     collections::BTreeMap,
     env,
     ffi::{OsStr, OsString},
+    fs::DirBuilder,
     io,
-    os::unix::process::CommandExt as _,
+    os::unix::{fs::DirBuilderExt as _, process::CommandExt as _},
     path::{Path, PathBuf},
     process::Command,
 };
 
+use rustix::fs::{Access, access};
 use rustix::process::{getgid, getpriority_process, getuid};
 
 use crate::cli::Failure;
 use crate::cli::slurm::context::{variable, warn};
+use crate::cli::slurm::limits::Limits;
 use crate::cli::slurm::nodes::{self, Node};
 use crate::cli::slurm::variables::{self, Placement};
 use crate::cli::slurm::{install, login, supervise};
@@ -27,6 +30,8 @@ pub const JOB_WRAPPER: &str = "job-wrapper";
 pub const LOGIN: &str = "--login";
 /// Like [`LOGIN`], but the login shell's `PATH` also replaces the worker's.
 pub const LOGIN_WITH_PATH: &str = "--login-with-path";
+/// The start of the wrapper option that holds the submitter's [`Limits`] as JSON.
+const LIMITS: &str = "--limits=";
 /// The directory in a job's `DRIGS_TMPDIR` that holds the links for Slurm's commands.
 pub const COMMANDS_DIR: &str = "slurm-commands";
 /// The private variable that carries the value of `--export` to the worker, where the job wrapper renames it to `SLURM_EXPORT_ENV`.
@@ -34,13 +39,16 @@ pub const COMMANDS_DIR: &str = "slurm-commands";
 pub const EXPORT_LIST: &str = "_SLURM_EXPORT_ENV";
 
 pub const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+const DEFAULT_TMPDIR: &str = "/tmp";
 
 /// Runs the wrapper, which is called `name` in messages. Returns only if the command cannot be started.
 pub fn run(name: &str, args: &[OsString]) -> Failure {
     let split = args.iter().position(|arg| arg == "--").map(|index| args.split_at(index));
-    let Some((options, [_, program, args @ ..])) = split else {
+    let Some((options, [_, words @ ..])) = split.filter(|(_, rest)| rest.len() > 1) else {
         return Failure::usage("expected `--` and a command");
     };
+    // A job's command is UTF-8.
+    let mut words: Vec<String> = words.iter().map(|it| it.to_string_lossy().into_owned()).collect();
     let mut added = BTreeMap::new();
     if let Some(option) = options.iter().find(|it| *it == LOGIN || *it == LOGIN_WITH_PATH) {
         match login::environment() {
@@ -64,11 +72,20 @@ pub fn run(name: &str, args: &[OsString]) -> Failure {
             warn(name, &format!("cannot create srun and the other Slurm commands: {error}"));
             path
         });
+    let effective = |name: &str| match added.get(OsStr::new(name)) {
+        Some(value) => value.to_str().map(str::to_owned),
+        None => variable(name),
+    };
+    let of_node = node_variables(name, &mut words, &effective);
+    let program = &words[0];
     let mut command = Command::new(program);
-    command.args(args).envs(added).env("PATH", path).env_remove(EXPORT_LIST);
+    command.args(&words[1..]).envs(added).envs(of_node).env("PATH", path).env_remove(EXPORT_LIST);
     command.envs(env::var_os(EXPORT_LIST).map(|list| ("SLURM_EXPORT_ENV", list)));
-    if login::is_login_bash(program, args) {
-        command.envs(login_variable(name, variable("BASH_ENV").as_deref()));
+    if let Some(json) = options.iter().find_map(|option| option.to_str()?.strip_prefix(LIMITS)) {
+        match serde_json::from_str::<Limits>(json) {
+            Ok(limits) => limits.apply(name),
+            Err(error) => warn(name, &format!("cannot read the submitter's limits: {error}")),
+        }
     }
     let error = match supervise::is_container_command() {
         false => command.exec(),
@@ -78,20 +95,50 @@ pub fn run(name: &str, args: &[OsString]) -> Failure {
         },
     };
     let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
-    Failure::new(code, format!("cannot run `{}`: {error}", program.to_string_lossy()))
+    Failure::new(code, format!("cannot run `{program}`: {error}"))
 }
 
-/// Returns the variable that keeps Slurm's commands on the path of a bash login shell, or warns under `name` and returns `None`.
-/// `own` is the `BASH_ENV` that the shell would otherwise have.
-pub fn login_variable(name: &str, own: Option<&str>) -> Option<(OsString, OsString)> {
-    let commands = Path::new(&env::var_os("DRIGS_TMPDIR")?).join(COMMANDS_DIR);
-    let file = login::write_bash_env(&commands, own).inspect_err(|error| {
-        let message = format!(
-            "cannot keep the Slurm commands on the PATH of the job's login shell, so it may not find srun: {error}"
-        );
-        warn(name, &message);
-    });
-    Some(("BASH_ENV".into(), file.ok()?.into()))
+/// Returns the wrapper option that gives the job's command these limits.
+pub fn limits_option(limits: &Limits) -> String {
+    format!("{LIMITS}{}", serde_json::to_string(limits).expect("limits have only text keys"))
+}
+
+/// Returns the variables that a script or task needs on this node: `HOSTNAME`, `TMPDIR` and, if `command` starts a login shell,
+/// those of [`login::keep_on_path`]. `variable` reads the command's environment. Warnings are printed under `name`.
+pub fn node_variables(
+    name: &str,
+    command: &mut Vec<String>,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Vec<(&'static str, String)> {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let mut set = vec![("HOSTNAME", host), ("TMPDIR", temporary_dir(name, variable("TMPDIR")))];
+    let Some(private) = env::var_os("DRIGS_TMPDIR") else { return set };
+    match login::keep_on_path(&Path::new(&private).join(COMMANDS_DIR), command, variable) {
+        Ok(hook) => set.extend(hook.map(|hook| ("BASH_ENV", hook))),
+        Err(error) => {
+            let message = format!(
+                "cannot keep the Slurm commands on the PATH of the job's login shell, so it may not find srun: {error}"
+            );
+            warn(name, &message);
+        }
+    }
+    set
+}
+
+/// Creates the directory `wanted` and returns it. As in Slurm, returns `/tmp` if none is wanted or the job cannot write to it.
+fn temporary_dir(name: &str, wanted: Option<String>) -> String {
+    let Some(dir) = wanted.filter(|dir| !dir.is_empty() && dir != DEFAULT_TMPDIR) else {
+        return DEFAULT_TMPDIR.to_owned();
+    };
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+    let usable = Access::WRITE_OK | Access::EXEC_OK;
+    match created.and_then(|()| access(dir.as_str(), usable).map_err(io::Error::from)) {
+        Ok(()) => dir,
+        Err(error) => {
+            warn(name, &format!("cannot use TMPDIR `{dir}`: {error}; setting TMPDIR to /tmp"));
+            DEFAULT_TMPDIR.to_owned()
+        }
+    }
 }
 
 /// Creates Slurm's commands in `tmpdir` as links to `program`, and returns `path` with their directory added. The directory comes
@@ -159,6 +206,18 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn a_temporary_directory_is_created_or_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name).to_str().unwrap().to_owned();
+        fs::write(path("file"), "").unwrap();
+        assert_eq!(temporary_dir("srun", Some(path("new/dir"))), path("new/dir"));
+        assert!(root.path().join("new/dir").is_dir());
+        for unusable in [None, Some(String::new()), Some(path("file")), Some(path("file/dir"))] {
+            assert_eq!(temporary_dir("srun", unusable), "/tmp");
+        }
+    }
 
     #[test]
     fn the_commands_hide_only_a_real_slurm() {

@@ -19,7 +19,7 @@ use crate::worker::{
     driver::{
         Work,
         env::env_var,
-        steps::{self, ProgramFile, RuntimeDir, StepSettings, StepSetup},
+        steps::{self, JobLabel, ProgramFile, RuntimeDir, StepSettings, StepSetup},
     },
     staging::host_path,
     standby,
@@ -111,7 +111,8 @@ impl StepPreparer {
             wrapper.insert(0, text(&program));
         }
         let (wrapper_len, signal_steps) = (wrapper.len(), steps.signal_steps);
-        let settings = StepSettings { wrapper_len, signal_steps, is_standby, dir };
+        let label = Some(JobLabel { number, worker: work.worker.to_string() });
+        let settings = StepSettings { wrapper_len, signal_steps, is_standby, dir, label };
         work.steps = Some(StepSetup { wrapper, env, volumes, settings });
         Ok(())
     }

@@ -59,6 +59,16 @@ pub struct StepSettings {
     /// process here is then an idle placeholder that keeps the allocation.
     pub is_standby: bool,
     pub dir: RuntimeDir,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<JobLabel>,
+}
+
+/// How messages in a batch script's output name the job and its node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobLabel {
+    /// The task's [own job id](crate::model::JobSpec::task_number).
+    pub number: u64,
+    pub worker: String,
 }
 
 /// The directory with a job's temporary files and with the files that the job needs to call the cluster.

@@ -33,8 +33,9 @@ impl Capture {
         self.read_up_to(limit, log)
     }
 
-    /// Appends the rest of the output to `log`, and waits until the output file is complete or `deadline` has passed.
-    pub fn finish(&mut self, log: &mut Vec<u8>, deadline: Instant) {
+    /// Appends the rest of the output to `log`, and waits until the output file is complete or `deadline` has passed. The file ends
+    /// with `last_lines`.
+    pub fn finish(&mut self, log: &mut Vec<u8>, last_lines: &str, deadline: Instant) {
         if self.file.is_some() {
             self.read_up_to(MAX_READ_BYTES, log);
         }
@@ -42,6 +43,7 @@ impl Capture {
         log.extend(&held_back);
         if let Some(mut file) = self.file.take() {
             file.write(&held_back);
+            file.write_lines(last_lines);
             append_notices(log, file.close(deadline));
         }
     }

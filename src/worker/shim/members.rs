@@ -206,11 +206,12 @@ impl Members {
         self.all.iter_mut().for_each(|member| member.output.mask(masker));
     }
 
-    /// Writes the rest of the job's output. If the job `was_stopped`, waits only briefly for a slow output file.
-    pub fn finish_output(&mut self, was_stopped: bool) {
+    /// Writes the rest of the job's output, and then `last_lines` to the user's file for stderr. If the job `was_stopped`, waits
+    /// only briefly for a slow output file.
+    pub fn finish_output(&mut self, last_lines: &str, was_stopped: bool) {
         let deadline =
             Instant::now() + if was_stopped { STOP_FLUSH_TIMEOUT } else { FLUSH_TIMEOUT };
-        self.all.iter_mut().for_each(|member| member.output.finish(deadline));
+        self.all.iter_mut().for_each(|member| member.output.finish(last_lines, deadline));
     }
 
     /// Copies the job's pending output from its pipes to its output files.

@@ -22,6 +22,7 @@ mod shutdown;
 mod start;
 mod stdio;
 mod stop;
+mod stop_message;
 mod supervise;
 mod time_limit;
 pub mod times;

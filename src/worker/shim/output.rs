@@ -171,9 +171,13 @@ impl Output {
     }
 
     /// Writes the job's last output, including bytes that were held back as the possible start of a secret. Then waits, at most
-    /// until `deadline`, for the output files that the user chose to be fully written.
-    pub(super) fn finish(&mut self, deadline: Instant) {
-        self.captures.iter_mut().for_each(|capture| capture.finish(&mut self.unwritten, deadline));
+    /// until `deadline`, for the output files that the user chose to be fully written. The file for stderr ends with `last_lines`.
+    pub(super) fn finish(&mut self, last_lines: &str, deadline: Instant) {
+        let stderr = self.captures.len() - 1;
+        for (index, capture) in self.captures.iter_mut().enumerate() {
+            let last_lines = if index == stderr { last_lines } else { "" };
+            capture.finish(&mut self.unwritten, last_lines, deadline);
+        }
         self.flush();
     }
 

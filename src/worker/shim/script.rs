@@ -4,7 +4,7 @@
 //! `$0` or `__file__`, so for shells and Python, DRIGS sets these to the path of the original script.
 //!
 //! That is not done for other interpreters, or if the original has been edited, because a script may read its own file. The script
-//! then sees the path of a hidden copy next to the original. See `docs/JOBS.md`.
+//! then sees the path of a hidden copy next to the original or, in a job with steps, of the temporary copy. See `docs/JOBS.md`.
 
 use std::{
     fs::{self, DirBuilder, OpenOptions},
@@ -19,6 +19,7 @@ use crate::model::{
     JobSpec,
     submit_context::{
         SCRIPT, STDIN_SCRIPT, SUBMIT_DIR,
+        bash::{Bash, bash_env},
         script::{ScriptCommand, normalize},
     },
 };
@@ -51,14 +52,19 @@ except BaseException as _error:
     raise
 ";
 const BASH: &str = "/bin/bash";
-/// File name of the temporary copy of a submitted script that bash reads.
-const BASH_SNAPSHOT: &str = ".drigs-snapshot";
+/// File name of the temporary copy of a submitted script that bash or zsh reads.
+const SHELL_SNAPSHOT: &str = ".drigs-snapshot";
+/// File name of the temporary `BASH_ENV` file of a bash that reads startup files.
+const BASH_HOOK: &str = ".drigs-startup";
+/// Turns the inherited, empty `BASH_SOURCE` into the array in which startup files find their own path.
+const RESET_BASH_SOURCE: &str = "export -n BASH_SOURCE; BASH_SOURCE=()\n";
 /// Text that suggests that a script uses its own path. Such a script gets a warning if it cannot run from its original directory.
 const SELF_REFERENCES: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "__dirname"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Language {
     Bash,
+    Zsh,
     OtherShell,
     Python,
     Other,
@@ -96,7 +102,7 @@ impl<'a> Script<'a> {
     /// # Errors
     /// No temporary directory is writable.
     pub fn install(&self, resolved: &mut Launch) -> io::Result<Option<String>> {
-        let (interpreter, language) = self.interpreter();
+        let (mut interpreter, language) = self.interpreter();
         let text = self.command.text;
         let dir = self.create_temporary_dir()?;
         let snapshot = dir.join(self.command.name);
@@ -105,13 +111,29 @@ impl<'a> Script<'a> {
         let path = path_text(in_place.as_ref().unwrap_or(&snapshot));
         let words = match language {
             Language::Bash => {
-                let snapshot = dir.join(BASH_SNAPSHOT);
+                let snapshot = dir.join(SHELL_SNAPSHOT);
                 write_once(&snapshot, &(bash_prelude(&path)? + text))?;
                 // Bash allows assignments to BASH_SOURCE only if it inherits the variable.
                 resolved.env.insert("BASH_SOURCE".to_owned(), String::new());
+                if let Some(bash) = self.bash_with_startup_files(&interpreter) {
+                    let own = self.launch.env.get("BASH_ENV").map(String::as_str);
+                    let ((words, startup), hook) = (bash.with_hook(own), dir.join(BASH_HOOK));
+                    write_once(&hook, &format!("{RESET_BASH_SOURCE}{startup}"))?;
+                    resolved.env.insert("BASH_ENV".to_owned(), bash_env(&path_text(&hook)));
+                    interpreter = words[..words.len() - 1].to_vec();
+                }
                 vec![path_text(&snapshot)]
             }
-            Language::OtherShell => vec!["-c".to_owned(), text.to_owned(), path.clone()],
+            // Zsh would change `$0` while it reads a file with `.`.
+            Language::Zsh => {
+                let snapshot = dir.join(SHELL_SNAPSHOT);
+                write_once(&snapshot, &format!("0={}; {text}", quote(&path)?))?;
+                vec![path_text(&snapshot)]
+            }
+            // The text must not be an argument, which every user of the machine could read.
+            Language::OtherShell => {
+                vec!["-c".to_owned(), format!(". {}", quote(&path_text(&snapshot))?), path.clone()]
+            }
             Language::Python => {
                 let original = self.original.as_deref().filter(|path| has_directory(path));
                 let original = path_text(original.unwrap_or(Path::new(self.command.name)));
@@ -141,8 +163,9 @@ impl<'a> Script<'a> {
     /// Removes the temporary copies of the job's script. Files that the job wrote beside them stay.
     pub fn remove_copies(&self) {
         for dir in self.temporary_dirs().filter(|dir| is_owned(dir)) {
-            let _ = fs::remove_file(dir.join(self.command.name));
-            let _ = fs::remove_file(dir.join(BASH_SNAPSHOT));
+            for name in [self.command.name, SHELL_SNAPSHOT, BASH_HOOK] {
+                let _ = fs::remove_file(dir.join(name));
+            }
             let _ = fs::remove_dir(dir);
         }
         if let Some(original) = &self.original {
@@ -151,17 +174,26 @@ impl<'a> Script<'a> {
     }
 
     fn interpreter(&self) -> (Vec<String>, Language) {
-        // Startup files run before the prelude, so they would see the inherited, empty BASH_SOURCE.
-        let bash = if self.bash_reads_startup_files() { Language::Other } else { Language::Bash };
         // An interactive bash also runs a script without a `#!` line in bash.
-        if !self.command.text.starts_with("#!") && Path::new(BASH).exists() {
-            return (vec![BASH.to_owned()], bash);
-        }
-        let (words, name) = (self.command.interpreter(), self.command.interpreter_name());
+        let (words, name) = match !self.command.text.starts_with("#!") && Path::new(BASH).exists() {
+            true => (vec![BASH], "bash"),
+            false => (self.command.interpreter(), self.command.interpreter_name()),
+        };
         let links_to_bash = fs::canonicalize(words[0]).is_ok_and(|path| path.ends_with("bash"));
         let runs_module = words.iter().flat_map(|it| it.split(' ')).any(|it| it.starts_with("-m"));
+        // `#!/bin/sh -` ends the options, which would turn `-c` into a file name.
+        let words = words.into_iter().filter(|word| !["-", "--"].contains(word));
+        let words: Vec<String> = words.map(str::to_owned).collect();
         let language = if name == "bash" || links_to_bash {
-            bash
+            // Startup files that run before the hook would see the inherited, empty BASH_SOURCE.
+            let mut options = words.iter().flat_map(|word| word.split_whitespace());
+            let has_profile = options.any(|it| it.starts_with('-') && it.contains(['l', 'i']));
+            match has_profile && self.bash_with_startup_files(&words).is_none() {
+                true => Language::Other,
+                false => Language::Bash,
+            }
+        } else if name == "zsh" {
+            Language::Zsh
         } else if self.command.is_shell() {
             Language::OtherShell
         } else if (name == "python" || name.starts_with("python3")) && !runs_module {
@@ -169,15 +201,15 @@ impl<'a> Script<'a> {
         } else {
             Language::Other
         };
-        // `#!/bin/sh -` ends the options, which would turn `-c` into a file name.
-        let words = words.into_iter().filter(|word| !["-", "--"].contains(word));
-        (words.map(str::to_owned).collect(), language)
+        (words, language)
     }
 
-    fn bash_reads_startup_files(&self) -> bool {
-        let mut words = self.command.interpreter().into_iter().flat_map(str::split_whitespace);
-        self.launch.env.contains_key("BASH_ENV")
-            || words.any(|word| word.starts_with('-') && word.contains(['l', 'i']))
+    /// Returns the command `interpreter SCRIPT` if it starts a bash that reads startup files and accepts a hook before them.
+    fn bash_with_startup_files(&self, interpreter: &[String]) -> Option<Bash> {
+        let (command, env) =
+            ([interpreter, &[SHELL_SNAPSHOT.to_owned()]].concat(), &self.launch.env);
+        let bash = Bash::parse(&command, &|name| env.get(name).cloned())?;
+        (bash.reads_bash_env && (bash.is_login || env.contains_key("BASH_ENV"))).then_some(bash)
     }
 
     /// Returns the path that the script sees in `$0` or `__file__`: the original file, or a hidden copy written beside it.
@@ -197,14 +229,18 @@ impl<'a> Script<'a> {
         let is_identical = current.as_deref() == Some(text);
         let is_unchanged = current.is_some_and(|current| normalize(&current) == text);
         let (prefers_original, accepts_original) = match language {
-            // A job with steps may run its own file again as a step, so the file must have the submitted text.
-            Language::Bash | Language::OtherShell => {
-                (is_unchanged, self.launch.steps.is_none() && has_directory(original))
+            Language::Bash | Language::Zsh | Language::OtherShell => {
+                (is_unchanged, has_directory(original))
             }
             // `multiprocessing` imports `__file__` again, so the file must have the submitted text.
             Language::Python => (is_unchanged, false),
             Language::Other => (is_identical && is_private, is_identical),
         };
+        // A job with steps may run its own file again as a step, so the file must have the submitted text. As on other
+        // schedulers, it gets no copy in the user's directory.
+        if self.launch.steps.is_some() {
+            return prefers_original.then(|| path.to_owned());
+        }
         let copy = self.hidden_copy(path);
         if !prefers_original && write_once(&copy, text).is_ok() {
             return Some(copy);
@@ -260,10 +296,14 @@ pub fn original_path(
 ///
 /// Bash before 5.0 cannot change `$0`. There, both variables keep the real `$0`, because scripts often compare the two.
 fn bash_prelude(path: &str) -> io::Result<String> {
-    let path = shlex::try_quote(path).map_err(io::Error::other)?;
+    let path = quote(path)?;
     Ok(format!(
         "{{ export -n BASH_SOURCE; BASH_SOURCE[0]={path}; BASH_ARGV0=$BASH_SOURCE; BASH_SOURCE[0]=$0; }} 2>/dev/null; "
     ))
+}
+
+fn quote(text: &str) -> io::Result<String> {
+    shlex::try_quote(text).map(String::from).map_err(io::Error::other)
 }
 
 /// Creates an executable file, unless an earlier rank of the attempt has created it.

@@ -48,6 +48,8 @@ pub struct OutputFile {
     replies: Vec<u8>,
     /// Whether the helper process that writes the file has exited, as shown by its socket closing.
     has_exited: bool,
+    /// Whether the output so far ends within a line.
+    is_mid_line: bool,
 }
 
 /// A process that accesses one file as the job's user. Dropping this value kills the process.
@@ -106,8 +108,14 @@ impl OutputFile {
         helper.socket.set_nonblocking(true)?;
         sys::wait_readable(helper.socket.as_fd(), OPEN_TIMEOUT)?;
         let (backlog, replies) = Default::default();
-        let mut file =
-            OutputFile { path: path.into(), helper, backlog, replies, has_exited: false };
+        let mut file = OutputFile {
+            path: path.into(),
+            helper,
+            backlog,
+            replies,
+            has_exited: false,
+            is_mid_line: false,
+        };
         match file.take_problems().into_iter().next() {
             Some(problem) => Err(StartError::new(problem)),
             None => Ok(file),
@@ -117,6 +125,7 @@ impl OutputFile {
     /// Adds job output to the queue for this file. Sends as much of the queue as possible, without blocking, to the helper process
     /// that writes the file.
     pub fn write(&mut self, bytes: &[u8]) {
+        self.is_mid_line = bytes.last().map_or(self.is_mid_line, |last| *last != b'\n');
         self.backlog.extend(bytes);
         while !self.backlog.is_empty() {
             match (&self.helper.socket).write(self.backlog.as_slices().0) {
@@ -125,6 +134,14 @@ impl OutputFile {
                 Err(_) => self.backlog.clear(),
             }
         }
+    }
+
+    /// Like [`write`](Self::write), but starts `text` on a new line.
+    pub fn write_lines(&mut self, text: &str) {
+        if self.is_mid_line && !text.is_empty() {
+            self.write(b"\n");
+        }
+        self.write(text.as_bytes());
     }
 
     /// Whether the queue of output for this file is full. The caller must then stop reading the job's output until the queue

@@ -26,7 +26,7 @@ use super::{
     shutdown,
     start::{self, StartError},
     stop::{Escalation, StopStep},
-    time_limit,
+    stop_message, time_limit,
     tracker::Tracker,
     tree,
     watchdog::Watchdog,
@@ -105,6 +105,7 @@ pub struct Shim {
     /// The job's result, once known.
     exit: Option<Exit>,
     stopped: Option<Stopped>,
+    stopped_at: Option<Timestamp>,
     timed_out: bool,
     lost_contact: bool,
     lease: Lease,
@@ -167,6 +168,7 @@ impl Shim {
             oom_kills,
             exit: None,
             stopped: None,
+            stopped_at: None,
             timed_out: false,
             lost_contact: false,
             lease,
@@ -440,7 +442,8 @@ impl Shim {
             // Keeps the exit status if the shim is killed while it waits for the output files.
             let _ = self.publish_exit(Tree::Draining(Vec::new()));
         }
-        self.members.finish_output(self.stopped.is_some());
+        self.members
+            .finish_output(&self.stop_message().unwrap_or_default(), self.stopped.is_some());
         start::remove_temporary_files(proof, &self.launch);
         if self.launch.hooks.epilog.is_some() {
             // The record is provisional, so a write error is harmless.
@@ -461,6 +464,14 @@ impl Shim {
         // committed the result.
         notify_agent(&self.data, self.launch.attempt, None);
         written.sync()
+    }
+
+    /// Returns the [`stop_message`] of a batch script. A paused job gets none, because a later attempt may be writing its files.
+    fn stop_message(&self) -> Option<String> {
+        let label = self.launch.steps.as_ref()?.label.as_ref()?;
+        let exit = self.exit.as_ref().filter(|_| !self.is_paused)?;
+        let at = self.stopped_at.unwrap_or(exit.ended_at);
+        Some(stop_message::text(label, exit, at, &jiff::tz::TimeZone::system))
     }
 
     /// Writes the final exit record. Only the shim knows the result, so it retries for as long as the attempt's directory exists, and
@@ -629,6 +640,7 @@ impl Shim {
         let now = BootTime::now();
         if self.exit.is_none() {
             self.stopped.get_or_insert_with(|| Stopped { cause, by: by.to_owned() });
+            self.stopped_at.get_or_insert_with(wall_clock);
         }
         match &mut self.escalation {
             Some(escalation) => escalation.shorten(now, notice, grace),

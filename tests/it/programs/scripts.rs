@@ -87,12 +87,23 @@ fn names_traces_and_errors_are_the_same_as_by_hand() {
     let project = Project::new();
     for text in [
         "#!/bin/bash -x\necho $0 $BASH_SOURCE $LINENO $-\nprintenv BASH_SOURCE\nset -u\necho $unset\n",
-        "#!/bin/sh -\necho $0 $#\nno-such-command\n",
+        // The errors of sh also name the snapshot that it reads.
+        "#!/bin/sh -\necho $0 $# $1\nno-such-command 2>&1 | sed 's|: /.*job:|:|'\nexit 3\n",
         "#!/usr/bin/env python3\n'doc'\nimport sys\nprint(__doc__, sys.argv, sys.path[0], sorted(globals()), flush=True)\nsys.exit('bad')\n",
     ] {
         project.write("it's a job", text);
         let by_hand = project.run("chmod +x it*; ./it* -c || echo $?");
         assert_eq!(project.run("job it* -c || echo $?"), by_hand);
+    }
+}
+
+#[test]
+fn the_text_of_a_shell_script_is_not_an_argument() {
+    let project = Project::new();
+    for shell in ["bash", "sh"] {
+        project.write("job.sh", &format!("#!/bin/{shell}\nKEY=private\ncat /proc/$$/cmdline; :\n"));
+        let output = project.run("job job.sh");
+        assert!(output.contains(shell) && !output.contains("private"), "{output}");
     }
 }
 

@@ -237,7 +237,7 @@ options! {
     Priority "priority", ' ', Required, ALL, Used;
     Profile "profile", ' ', Required, ALL, Warned("DRIGS writes no profile files; `drigs inspect` shows a job's metrics");
     Prolog "prolog", ' ', Required, SRUN, Refused(RUN_IN_SCRIPT);
-    Propagate "propagate", ' ', Optional, SBATCH_SRUN, Warned("jobs have the worker's resource limits; use `ulimit` in the job's script");
+    Propagate "propagate", ' ', Optional, SBATCH_SRUN, Used;
     Pty "pty", ' ', None, SRUN, Used;
     Qos "qos", 'q', Required, ALL, Used;
     Quiet "quiet", 'Q', None, ALL, Used;

@@ -11,6 +11,7 @@ use super::stdio::Stdio;
 use super::task::{self, Settings};
 use crate::api::step::{Start, Task};
 use crate::cli::Failure;
+use crate::cli::slurm::limits::Limits;
 use crate::cli::slurm::options::{Opt, Options};
 use crate::cli::slurm::pattern::{Field, NO_ARRAY_INDEX};
 use crate::cli::slurm::{hostlist, variables::repeated};
@@ -55,6 +56,7 @@ impl Launch<'_> {
             dir,
             needs_dir,
             umask: Some(mask.bits()),
+            limits: Limits::read(self.options, self.job.relation == Relation::Inside)?,
             ..Settings::default()
         };
         let start = Start {

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::step::{LOCAL_SOCKET, PRIVATE_PREFIX};
 use crate::cli::Failure;
 use crate::cli::slurm::context::{variable, warn};
-use crate::cli::slurm::{login, wrapper};
+use crate::cli::slurm::{limits::Limits, wrapper};
 use crate::model::submit_context::Variables;
 
 /// The subcommand of `drigs slurm` that runs a task.
@@ -47,6 +47,7 @@ pub struct Settings {
     /// Whether the task fails if it cannot enter `dir`, instead of running in the job's directory.
     pub needs_dir: bool,
     pub umask: Option<u32>,
+    pub limits: Limits,
     /// The task's GPUs, as positions in the list of the job's GPUs on the node.
     pub gpus: Vec<u32>,
     pub stdin: Option<PathBuf>,
@@ -82,7 +83,7 @@ pub fn wrap_variables(variables: Variables) -> Variables {
 /// Runs `command` as a task. Returns only on failure; as in Slurm, the exit code is then the `errno` of the failed `exec`.
 pub fn run(command: &[String]) -> Result<(), Failure> {
     let settings = variable(SETTINGS).and_then(|json| serde_json::from_str::<Settings>(&json).ok());
-    let Some((settings, (program, args))) = settings.zip(command.split_first()) else {
+    let Some(settings) = settings.filter(|_| !command.is_empty()) else {
         return Err(Failure::failed(
             "this command is for internal use: `srun` runs it to start each task",
         ));
@@ -91,11 +92,12 @@ pub fn run(command: &[String]) -> Result<(), Failure> {
     enter_dir(&settings)?;
     redirect(&settings)?;
     let mut env = environment(&settings);
-    if login::is_login_bash(program.as_ref(), args.first().map(OsString::from).as_slice()) {
-        let own = env.get(OsStr::new("BASH_ENV")).and_then(|file| file.to_str());
-        let replacement = wrapper::login_variable("srun", own);
-        env.extend(replacement);
-    }
+    let mut command = command.to_vec();
+    let text = |name: &str| env.get(OsStr::new(name))?.to_str().map(str::to_owned);
+    let of_node = wrapper::node_variables("srun", &mut command, &text);
+    env.extend(of_node.into_iter().map(|(name, value)| (name.into(), value.into())));
+    settings.limits.apply("srun");
+    let (program, args) = (&command[0], &command[1..]);
     let exec = |program: &str| Command::new(program).args(args).env_clear().envs(&env).exec();
     let mut error = exec(program);
     // Slurm also looks for a command in the working directory.
@@ -204,9 +206,6 @@ fn environment(settings: &Settings) -> BTreeMap<OsString, OsString> {
         && text("PWD").is_none_or(|named| fs::canonicalize(named).ok().as_ref() != Some(&dir))
     {
         changes.insert("PWD".to_owned(), dir.to_string_lossy().into_owned());
-    }
-    if text("TMPDIR").is_some_and(|dir| fs::create_dir_all(dir).is_err()) {
-        changes.insert("TMPDIR".to_owned(), "/tmp".to_owned());
     }
     env.extend(changes.into_iter().map(|(name, value)| (name.into(), value.into())));
     env
