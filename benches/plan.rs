@@ -48,7 +48,7 @@ fn register(state: &mut State, number: u64, cores: u64, gpus: u32) {
 
 fn submit(state: &mut State, spec: JobSpec) {
     let key = format!("key-{}", state.counters.jobs_submitted).as_str().into();
-    let submission = SubmitJob { spec, user: "ann".into(), key };
+    let submission = SubmitJob { spec, user: "ann".into(), key, preferred: Default::default() };
     state.apply(Command::SubmitJob(Box::new(submission))).expect("the job is valid");
 }
 

@@ -248,6 +248,7 @@ async fn propose_until(raft: Raft, stop: Arc<AtomicBool>) -> anyhow::Result<Vec<
 fn submission() -> Command {
     let env = BTreeMap::from([(String::from("PADDING"), "x".repeat(PADDING))]);
     Command::SubmitJob(Box::new(SubmitJob {
+        preferred: Default::default(),
         spec: JobSpec { env, ..JobSpec::default() },
         user: UserName::from("bench"),
         key: IdempotencyKey::new(Uuid::new_v4().to_string()),

@@ -230,6 +230,10 @@ impl Worker {
                             self.assign(orders, answers > 0);
                         }
                         ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } | ControllerMessage::DeletedJobs(_) => {}
+                        ControllerMessage::CheckPaths(query) => {
+                            let report = drigs::rpc::session::PathReport { id: query.id, missing: Some(Default::default()) };
+                            ensure!(outbound.send(WorkerMessage::Paths(report)).await.is_ok(), "the connection to the controller was closed");
+                        }
                         ControllerMessage::Welcome(update) => self.controllers = update.controllers,
                         ControllerMessage::Redirect { leader } => return Ok(SessionEnd::Redirect(leader)),
                         ControllerMessage::Refused { reason, retry } => return Ok(SessionEnd::Refused { reason, retry }),
@@ -317,6 +321,7 @@ impl Worker {
             gpu_trouble: None,
             host: None,
             unpausable: Vec::new(),
+            warnings: Vec::new(),
             confinement: Some(Isolation { memory: true, cpus: true, how: "control groups".into() }),
             renewal: Some(RenewalReport { machine, version: self.renewal_version }),
             metrics: self

@@ -259,6 +259,7 @@ class Job:
     spec: WorkloadSpec | None = None
     allocation: ResourceAllocation | None = None
     error_message: str | None = None
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def id(self) -> str:

@@ -39,6 +39,9 @@ pub struct JobView {
     /// The outcome of the job's first failed task.
     pub ended: Option<EndingView>,
     pub time_limit_ms: Option<u64>,
+    /// How the job ran differently than submitted, such as without its directory or Python environment.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

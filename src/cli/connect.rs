@@ -98,6 +98,11 @@ impl Connection {
         &self.client
     }
 
+    /// Whether the client has only the default controller address, and no token.
+    pub(super) fn is_unconfigured(&self) -> bool {
+        self.client.controllers == [DEFAULT_CONTROLLER] && self.client.token.is_none()
+    }
+
     pub fn controllers(&self) -> String {
         self.client.controllers.join(", ")
     }

@@ -1,5 +1,7 @@
 //! `drigs doctor`: checks this machine's setup and prints a fix for each problem.
 
+use std::path::PathBuf;
+
 use clap::Args;
 
 use crate::cli::{Failure, Session, code};
@@ -14,13 +16,20 @@ pub struct DoctorArgs {
     /// Name of this machine's worker [default: the host name]
     #[arg(long, env = "DRIGS_NAME")]
     name: Option<String>,
+    /// Data directory of this machine's worker, which is read if no controllers are configured [default: drigs-data/worker or
+    /// /var/lib/drigs/worker]
+    #[arg(long, env = "DRIGS_DATA_DIR", value_name = "DIR")]
+    data_dir: Option<PathBuf>,
 }
 
 pub async fn run(args: DoctorArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let cluster = match args.local {
+    let mut cluster = match args.local {
         true => Cluster::default(),
         false => Cluster::query(session.api, args.name).await,
     };
+    if session.remote.is_some_and(|(_, connection)| connection.is_unconfigured()) {
+        cluster = cluster.or_local_worker(args.data_dir);
+    }
     let checks = doctor::run(cluster).await;
     let count = |status| checks.iter().filter(|check| check.status == status).count();
     let (errors, warnings) = (count(Status::Error), count(Status::Warning));

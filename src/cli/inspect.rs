@@ -104,6 +104,7 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     };
     line("Job", format!("{} ({})", job.job_id, job.name));
     line("State", state(detail));
+    line("Warning", job.warnings.join("; "));
     line("User", job.user.to_string());
     line("Queue", format!("{}, priority {}", job.queue, job.priority));
     let context = |name: &str| spec.env.get(name).cloned();

@@ -220,7 +220,11 @@ pub fn main(
 ) -> ExitCode {
     let client = || help::grouped(Arguments::command(), roles);
     let tree = || help::all_commands(client(), roles.clone());
-    let args = submit::separate_script_args(args.into_iter().collect(), Arguments::command());
+    let (args, warning) =
+        submit::separate_script_args(args.into_iter().collect(), Arguments::command());
+    if let Some(warning) = warning {
+        let _ = writeln!(io::stderr(), "drigs: warning: {}", sanitize(&warning));
+    }
     let matches = client().try_get_matches_from(args);
     let arguments = match matches.and_then(|mut it| Arguments::from_arg_matches_mut(&mut it)) {
         Ok(arguments) => arguments,

@@ -47,6 +47,7 @@ pub async fn run(args: submit::SubmitArgs, session: &mut Session<'_>) -> Result<
             );
             Failure { message, ..failure }
         })?;
+        wait::print_warnings(&finished, session);
         for job in finished.iter().filter(|job| job.status != TaskState::Completed) {
             session.screen.note(wait::summary(job));
         }

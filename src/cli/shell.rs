@@ -68,6 +68,9 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
             "`drigs shell` needs a terminal; in scripts, use `drigs run -- COMMAND`",
         ));
     }
+    for warning in args.spec.warnings() {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
     // The placeholder command gives the job its default name.
     let mut job = submit::read_command(vec!["shell".to_owned()], args.spec, &session.screen)?;
     let has_many_ranks = parts(&job.spec).1 > 1;

@@ -164,7 +164,7 @@ pub async fn submit(
     let directory = env.directory.as_deref().unwrap_or("/");
     let submitter = Submitter { api: session.api, user: &user, token, directory };
     let (mut prepared, warnings) = Box::pin(read(args, &env, submitter)).await?;
-    for warning in warnings {
+    for warning in args.spec.warnings().into_iter().chain(warnings) {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
     let key = args.key.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
@@ -208,6 +208,7 @@ pub async fn run(args: SubmitArgs, session: &mut Session<'_>) -> Result<(), Fail
         return Ok(());
     }
     let finished = wait::until_finished(&[id], None, session).await?;
+    wait::print_warnings(&finished, session);
     for job in &finished {
         session.screen.note(wait::summary(job));
     }

@@ -24,6 +24,9 @@ Examples:
   drigs update 12 --dependency none --max-running 4";
 
 pub async fn run(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    for warning in args.settings.warnings() {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
     let screen = &session.screen;
     let context =
         SubmitContext { now: screen.now(), time_zone: screen.time_zone.clone(), directory: None };

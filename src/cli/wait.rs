@@ -30,6 +30,7 @@ const REPLY_GRACE: Duration = Duration::from_secs(1);
 pub async fn run(args: WaitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let finished = until_finished(&args.ids, args.timeout, session).await?;
     session.screen.show(&finished, |screen| jobs::table(&finished, screen))?;
+    print_warnings(&finished, session);
     exit_status(&finished)
 }
 
@@ -124,6 +125,13 @@ fn exit_code(job: &JobView) -> u8 {
         .and_then(|code| u8::try_from(code).ok())
         .filter(|code| *code != 0)
         .unwrap_or(code::FAILED)
+}
+
+/// Tells the user about the jobs that did not run as submitted.
+pub fn print_warnings(jobs: &[JobView], session: &mut Session<'_>) {
+    for warning in jobs.iter().flat_map(|job| &job.warnings) {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
 }
 
 /// Formats the job's outcome as one line.

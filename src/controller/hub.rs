@@ -18,7 +18,7 @@ use uuid::Uuid;
 use crate::api::{Answer, Api};
 use crate::controller::{
     assignment_limit, audit::audit, job_metrics::LiveMetrics, log_broker::LogBroker, meter::Meter,
-    reconcile, term::Term,
+    path_queries::PathQueries, reconcile, term::Term,
 };
 use crate::model::{
     AssignmentStamp, Assignments, AttemptId, Capabilities, GpuUsage, HostStatus, IndexSet,
@@ -42,6 +42,7 @@ pub struct Sessions {
     pub logs: LogBroker,
     pub meter: Meter,
     pub metrics: LiveMetrics,
+    pub paths: PathQueries,
 }
 
 /// A worker that is currently connected to this controller.
@@ -75,6 +76,7 @@ impl Sessions {
             logs: LogBroker::default(),
             meter,
             metrics: LiveMetrics::default(),
+            paths: PathQueries::default(),
         })
     }
 
@@ -358,6 +360,7 @@ impl Session {
                             break;
                         }
                     }
+                    Some(Ok(WorkerMessage::Paths(report))) => self.hub.paths.record(self.worker, report),
                     Some(Ok(WorkerMessage::Hello(_))) => break,
                     Some(Err(error)) => {
                         info!(%error, "worker disconnected");
@@ -408,6 +411,7 @@ impl Session {
             let vacancy = reconcile::vacate_command(state, self.worker, report.leaving);
             // `VacateWorker` goes first, because attempts that have already ended were stopped for the worker's shutdown.
             let mut commands = Vec::from_iter(vacancy);
+            commands.extend(reconcile::warning_commands(state, self.worker, &report.warnings));
             commands.extend(reconcile::commands_for(state, self.worker, &report.attempts));
             commands.extend(reconcile::unpausable_commands(state, self.worker, &report.unpausable));
             commands.extend(reconcile::settle_command(state, self.worker, report.settled));

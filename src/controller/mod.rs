@@ -38,6 +38,7 @@ mod metrics;
 mod notify;
 mod offline;
 mod output;
+mod path_queries;
 mod port;
 mod principal;
 mod privacy;

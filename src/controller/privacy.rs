@@ -1,13 +1,17 @@
 //! Enforces the `private_jobs` setting, under which only a job's owner and admins see its environment, command and output.
 //!
-//! Failure messages are hidden too, because they can quote the output or the environment.
+//! Failure messages and warnings are hidden too, because they can quote the output or the environment.
 
 use crate::api::{
-    Api, ApiError, Call, Consistency, EndingView, ErrorKind, JobDetail, JobPage, Reply, WaitAnswer,
+    Api, ApiError, Call, Consistency, EndingView, ErrorKind, JobDetail, JobPage, JobView, Reply,
+    WaitAnswer,
 };
 use crate::model::{
     Explanation, JobSpec, StdioFiles, TaskState, UserName, WaitReason, submit_context::REDACTED,
 };
+
+/// The start of the line that shows a job's warning in an [`Explanation`].
+pub(super) const WARNING_PREFIX: &str = "warning: ";
 
 /// Runs an API call for a non-admin user. If the cluster's `private_jobs` setting is on, hides the details of other users' jobs.
 pub(super) async fn dispatch(
@@ -52,7 +56,7 @@ fn redact(reply: &mut Reply, user: &UserName) {
         Reply::GetJob(detail) if detail.job.user != *user => redact_job(detail),
         Reply::ListJobs(JobPage { jobs, .. }) | Reply::Wait(WaitAnswer { jobs, .. }) => {
             let foreign = jobs.iter_mut().filter(|job| job.user != *user);
-            foreign.for_each(|job| redact_outcome(&mut job.ended));
+            foreign.for_each(redact_summary);
         }
         Reply::ListRecords(page) => {
             for job in page.jobs.iter_mut().filter(|job| job.user != *user) {
@@ -78,8 +82,13 @@ fn redact(reply: &mut Reply, user: &UserName) {
 
 fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
     redact_spec(spec);
-    redact_outcome(&mut job.ended);
+    redact_summary(job);
     task_list.iter_mut().for_each(|task| redact_outcome(&mut task.ended));
+}
+
+fn redact_summary(job: &mut JobView) {
+    redact_outcome(&mut job.ended);
+    job.warnings.clear();
 }
 
 fn redact_spec(spec: &mut JobSpec) {
@@ -105,6 +114,7 @@ fn redact_outcome(outcome: &mut Option<EndingView>) {
 }
 
 fn redact_explanation(explanation: &mut Explanation) {
+    explanation.lines.retain(|line| !line.starts_with(WARNING_PREFIX));
     let may_describe_failure = explanation.ended.is_some()
         || explanation.state == TaskState::Failed
         || explanation.reason == Some(WaitReason::Backoff);

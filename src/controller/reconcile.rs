@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::controller::lease::{Lease, Leases};
 use crate::model::{
     AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange,
-    Capabilities, EndReason, JobSpec, LostAfter, Master, Millis, Part, PartStatus, Phase,
+    Capabilities, EndReason, Job, JobSpec, LostAfter, Master, Millis, Part, PartStatus, Phase,
     RenewalGrant, RunLease, Timestamp, Worker, WorkerId, submit_context,
 };
 use crate::scheduler::{Destinations, Planner, View, may_try_elsewhere};
@@ -126,6 +126,24 @@ pub(crate) fn unpausable_commands(
 ) -> Vec<Command> {
     let leased = unpausable.iter().copied().filter(|it| run_lease(state, *it, worker).is_some());
     let commands = leased.map(|attempt| Command::DropRunLease { attempt, worker });
+    commands.filter(|command| state.counters.feature_level >= command.level()).collect()
+}
+
+/// Returns the commands that record the `warnings` of a worker's attempts in the jobs that have none yet. They must precede the
+/// commands that end those attempts.
+pub(crate) fn warning_commands(
+    state: &State,
+    worker: WorkerId,
+    warnings: &[(AttemptId, String)],
+) -> Vec<Command> {
+    let new = warnings.iter().filter(|(attempt, _)| {
+        state.live_attempt(*attempt).is_some_and(|it| it.part_on(worker).is_some())
+            && state.jobs.get(&attempt.task.job).is_some_and(|job| job.warning.is_none())
+    });
+    let commands = new.map(|(attempt, text)| {
+        let text = text.chars().take(Job::MAX_WARNING_CHARS).collect();
+        Command::RecordWarning { attempt: *attempt, worker, text }
+    });
     commands.filter(|command| state.counters.feature_level >= command.level()).collect()
 }
 

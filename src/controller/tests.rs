@@ -92,7 +92,13 @@ impl TestNode {
             ..JobSpec::default()
         };
         let (user, key) = (UserName::from("ada"), IdempotencyKey::new(name));
-        self.run(Command::SubmitJob(Box::new(SubmitJob { spec, user, key }))).await;
+        self.run(Command::SubmitJob(Box::new(SubmitJob {
+            spec,
+            user,
+            key,
+            preferred: Default::default(),
+        })))
+        .await;
     }
 
     async fn register_worker(&self) {
@@ -179,7 +185,13 @@ async fn records_have_start_estimates_on_request() {
         let mut spec = JobSpec { time_limit: Some(hour), ..JobSpec::default() };
         spec.request.cpus = MilliCpus::from_cores(8);
         let (user, key) = (UserName::from("ada"), IdempotencyKey::new(key));
-        node.run(Command::SubmitJob(Box::new(SubmitJob { spec, user, key }))).await;
+        node.run(Command::SubmitJob(Box::new(SubmitJob {
+            spec,
+            user,
+            key,
+            preferred: Default::default(),
+        })))
+        .await;
     }
     let starts = async |estimates| -> Vec<Timestamp> {
         let filter = RecordFilter { estimates, limit: 10, ..RecordFilter::default() };
@@ -198,7 +210,12 @@ async fn extreme_jobs_are_stored_and_shown() {
     node.register_worker().await;
     let submit = |(key, spec): (usize, JobSpec)| {
         let key = IdempotencyKey::new(key.to_string());
-        Command::SubmitJob(Box::new(SubmitJob { spec, user: "ada".into(), key }))
+        Command::SubmitJob(Box::new(SubmitJob {
+            spec,
+            user: "ada".into(),
+            key,
+            preferred: Default::default(),
+        }))
     };
     let commands = crate::spec::testing::all_specs().into_iter().enumerate().map(submit).collect();
     let outcomes = node.local.replica.raft.propose(commands).await.unwrap().outcomes;
@@ -403,7 +420,8 @@ async fn a_job_is_never_read_at_a_position_before_its_submission() {
         });
         let key = IdempotencyKey::new(number.to_string());
         let spec = JobSpec { command: vec![String::from("true")], ..JobSpec::default() };
-        let submission = SubmitJob { spec, user: UserName::from("ada"), key };
+        let submission =
+            SubmitJob { spec, user: UserName::from("ada"), key, preferred: Default::default() };
         let command = Command::SubmitJob(Box::new(submission));
         let written = node.local.replica.raft.propose(vec![command]).await.unwrap();
         let seen = reader.await.unwrap();
@@ -441,7 +459,13 @@ async fn records_list_every_task_once_from_memory_and_the_archive() {
         spec.batch_mut().numbered_tasks = true;
         spec.env.insert(String::from("NAME"), String::from("value"));
         let (user, key) = (UserName::from("ada"), IdempotencyKey::new(key));
-        node.run(Command::SubmitJob(Box::new(SubmitJob { spec, user, key }))).await;
+        node.run(Command::SubmitJob(Box::new(SubmitJob {
+            spec,
+            user,
+            key,
+            preferred: Default::default(),
+        })))
+        .await;
         for index in [0, 1, 3] {
             let success = Ending::new(EndReason::Success, node.local.replica.clock.now());
             node.end_array_task(TaskId { job: JobId(job), index }, success).await;

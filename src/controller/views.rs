@@ -100,6 +100,7 @@ fn job_row(id: JobId, job: &Job, counts: TaskCounts) -> JobView {
         workers: Vec::new(),
         ended: job.first_failure.as_ref().map(|failure| ending(&failure.ending)),
         time_limit_ms: spec.time_limit.map(|limit| limit.0),
+        warnings: job.warning.iter().map(ToString::to_string).collect(),
     }
 }
 

@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use crate::worker::tool;
 
+pub(super) const CONTROLLERS: &str = "controllers";
 const TOOL_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

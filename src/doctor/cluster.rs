@@ -1,12 +1,13 @@
 //! Checks the controllers, and what they know about this machine's worker.
 
-use super::Check;
+use std::path::PathBuf;
+
+use super::{Check, check::CONTROLLERS, local_worker};
 use crate::{
     api::{Api, ApiError, ClusterView, Consistency, ErrorKind, WorkerView},
     worker::host_name,
 };
 
-const CONTROLLERS: &str = "controllers";
 const WORKER: &str = "worker";
 
 /// Results of the `drigs doctor` checks that query the controllers. Empty with `--local`, which skips those checks.
@@ -14,15 +15,19 @@ const WORKER: &str = "worker";
 pub struct Cluster {
     pub(super) checks: Vec<Check>,
     pub(super) worker: Option<WorkerView>,
+    /// Whether no controller answered the first query.
+    is_unknown: bool,
 }
 
 impl Cluster {
     /// Checks the health of the controllers, and the status that they report for this machine's worker. The worker's name
     /// defaults to the host name.
     pub async fn query(api: &dyn Api, name: Option<String>) -> Cluster {
-        let check = api.cluster().await.map_or_else(failed, |view| controllers(&view));
+        let answer = api.cluster().await;
+        let is_unknown = answer.is_err();
+        let check = answer.map_or_else(failed, |view| controllers(&view));
         let is_down = check.status == super::Status::Error;
-        let mut cluster = Cluster { checks: vec![check], worker: None };
+        let mut cluster = Cluster { checks: vec![check], worker: None, is_unknown };
         if is_down {
             return cluster;
         }
@@ -35,6 +40,16 @@ impl Cluster {
             Err(error) => cluster.checks = vec![failed(error)],
         }
         cluster
+    }
+
+    /// If the controllers could not be queried, reports instead what this machine's worker has recorded about them, if anything.
+    pub(crate) fn or_local_worker(mut self, data_dir: Option<PathBuf>) -> Cluster {
+        if self.is_unknown
+            && let Some(check) = local_worker::check(data_dir)
+        {
+            self.checks = vec![check];
+        }
+        self
     }
 }
 

@@ -3,6 +3,7 @@
 mod check;
 mod cluster;
 mod gpu;
+mod local_worker;
 mod service;
 mod smi;
 mod system;

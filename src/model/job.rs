@@ -61,6 +61,12 @@ pub struct Job {
     /// `None` if there are none. Copies of this record share them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusals: Option<Arc<Refusals>>,
+    /// The ids of the workers that had the job's [`HostPaths`](crate::model::HostPaths) at its submission, if others lacked them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preferred: Option<Arc<IndexSet>>,
+    /// How the first attempt that did not run as submitted differed, for example because its worker lacked the Python environment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<Arc<String>>,
 }
 
 /// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
@@ -90,6 +96,9 @@ pub struct FirstFailure {
 }
 
 impl Job {
+    /// Maximum length of a worker's text in [`Job::warning`], in characters. Changing it needs a new feature level.
+    pub(crate) const MAX_WARNING_CHARS: usize = 1024;
+
     /// Creates the record of a job that was just submitted.
     pub fn new(spec: JobSpec, user: UserName, now: Timestamp) -> Job {
         Job {
@@ -114,6 +123,8 @@ impl Job {
             revision: 0,
             notified: None,
             refusals: None,
+            preferred: None,
+            warning: None,
         }
     }
 

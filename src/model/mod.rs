@@ -21,6 +21,7 @@ mod failover;
 mod files;
 mod gpu;
 mod gpu_set;
+mod host_paths;
 mod id;
 mod idle_gpus;
 mod index_set;
@@ -46,6 +47,7 @@ mod sweep;
 pub mod text;
 mod token;
 pub mod topology;
+pub(crate) mod typos;
 mod unit;
 mod update;
 mod usage;
@@ -79,6 +81,7 @@ pub use self::failover::{
 pub use self::files::Files;
 pub use self::gpu::{ComputeCapability, Gpu, GpuHealth, GpuUsage, VramGuard};
 pub use self::gpu_set::GpuSet;
+pub use self::host_paths::{HostPaths, MissingPaths};
 pub use self::id::{
     AttemptId, Epoch, GpuUuid, JobId, ParseIdError, QueueName, TaskId, TokenName, UserName,
     WorkerId, WorkerName,

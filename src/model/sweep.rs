@@ -56,13 +56,13 @@ impl Sweep {
 
 /// Whether a command argument may be a script, such as the text after `sh -c`. Any argument with whitespace counts. Sweep
 /// parameters must not be substituted into a script, because their values would run as code.
-fn is_program_text(word: &str) -> bool {
+pub(super) fn is_program_text(word: &str) -> bool {
     word.contains(char::is_whitespace)
 }
 
 /// Returns the text after each `{` of `word`, up to the next. If it starts a placeholder, also returns the name and the rest. A
 /// shell's `${NAME}` is no placeholder.
-fn parts(word: &str) -> impl Iterator<Item = (&str, Option<(&str, &str)>)> {
+pub(super) fn parts(word: &str) -> impl Iterator<Item = (&str, Option<(&str, &str)>)> {
     let pairs = word.split('{').zip(word.split('{').skip(1));
     pairs.map(|(previous, part)| (part, part.split_once('}').filter(|_| !previous.ends_with('$'))))
 }

@@ -212,7 +212,12 @@ impl<'a> Driver<'a> {
         let (user, key) = (user.clone(), IdempotencyKey::new(index.to_string()));
         self.waiting += spec.tasks();
         self.jobs.insert(JobId(self.state.counters.jobs_submitted + 1), index);
-        self.apply(Command::SubmitJob(Box::new(SubmitJob { spec, user, key })));
+        self.apply(Command::SubmitJob(Box::new(SubmitJob {
+            spec,
+            user,
+            key,
+            preferred: Default::default(),
+        })));
         self.queue_arrival(index + 1);
     }
 

@@ -55,6 +55,10 @@ pub struct Job {
     pub allocation: Option<Allocation>,
     /// Description of the job's failure.
     pub error_message: Option<String>,
+    /// How the job ran differently than submitted, such as without its directory or Python environment. Absent if it did not.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
 }
 
 /// A job with its dependencies and the start of its task list.
@@ -225,6 +229,7 @@ impl From<JobView> for Job {
             spec: None,
             allocation: None,
             error_message,
+            warnings: view.warnings,
         }
     }
 }

@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use crate::api::LogRequest;
 use crate::model::{
-    Assignments, AttemptId, AttemptReport, Epoch, Gpu, GpuUsage, HostStatus, IndexSet, Isolation,
-    LostAfter, Metrics, Millis, RenewalReport, WorkerId,
+    Assignments, AttemptId, AttemptReport, Epoch, Gpu, GpuUsage, HostPaths, HostStatus, IndexSet,
+    Isolation, LostAfter, Metrics, Millis, MissingPaths, RenewalReport, UserName, WorkerId,
 };
 /// A worker's registration, as stored in the Raft log.
 pub use crate::state::RegisterWorker;
@@ -23,6 +23,23 @@ pub enum WorkerMessage {
     /// The first message of a session.
     Hello(Box<Hello>),
     Report(Report),
+    Paths(PathReport),
+}
+
+/// Asks a worker whether `user` can use the paths of a new job there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PathQuery {
+    pub id: u64,
+    pub user: UserName,
+    pub paths: HostPaths,
+}
+
+/// The answer to the [`PathQuery`] with this id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PathReport {
+    pub id: u64,
+    /// `None` if the worker cannot tell, for example because it lacks the user's account.
+    pub missing: Option<MissingPaths>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,6 +85,8 @@ pub struct Report {
     pub renewal: Option<RenewalReport>,
     /// The running attempts that have a process which the worker cannot pause. The leader removes their run leases.
     pub unpausable: Vec<AttemptId>,
+    /// For each job, the first attempt that does not run as submitted, and how it differs.
+    pub warnings: Vec<(AttemptId, String)>,
     /// Resource usage metrics of running attempts. An attempt is included only when its next update is due.
     pub metrics: BTreeMap<AttemptId, Metrics>,
     /// `None` if the worker is too old to report it.
@@ -91,6 +110,8 @@ pub enum ControllerMessage {
     OpenLog { stream: u64, request: LogRequest },
     /// Lists all jobs whose directories the worker must delete, by id. Replaces the previous list of the session.
     DeletedJobs(IndexSet),
+    /// Asks the worker for a [`PathReport`].
+    CheckPaths(PathQuery),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

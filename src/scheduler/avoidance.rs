@@ -1,13 +1,16 @@
-//! Decides which workers a job avoids because of its [`Refusals`](crate::model::Refusals), and when a refused task stops trying.
+//! Decides which workers a job avoids because of its [`Refusals`](crate::model::Refusals) and its
+//! [preferred workers](Job::preferred), and when a refused task stops trying.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    model::{Job, JobId, Part, TaskId, WorkerId, WorkerName},
+    model::{
+        IndexSet, Job, JobId, JobSpec, Layout, MissingPaths, Part, TaskId, WorkerId, WorkerName,
+    },
     scheduler::{
         View,
         capacity::{Capacity, eligible_gpus},
-        class::JobClass,
+        class::{Avoided, JobClass},
         explain::infeasible_class,
     },
     state::State,
@@ -15,18 +18,69 @@ use crate::{
 
 /// Number of refusals after which a task fails although further workers are suitable.
 const MAX_REFUSALS: usize = 3;
+const REFUSED: &str = "avoided after a start failure";
+const NOT_PREFERRED: &str = "not known to have the job's directory and Python environment";
 
 /// Returns the requirements of a submitted job, including the workers that it avoids.
 pub(super) fn job_class(state: &State, id: JobId, job: &Job) -> JobClass {
     JobClass { avoided: avoided(state, id, job), ..JobClass::new(state, &job.spec) }
 }
 
-/// Returns the workers that a job avoids. A job that [is exhausted](is_exhausted) avoids none, so that its next attempt either finds
-/// a repaired worker or fails.
-pub(super) fn avoided(state: &State, id: JobId, job: &Job) -> BTreeSet<WorkerName> {
+/// Returns the workers that a job avoids. A job that [is exhausted](is_exhausted) ignores its refusals, so that its next attempt
+/// either finds a repaired worker or fails.
+pub(super) fn avoided(state: &State, id: JobId, job: &Job) -> Avoided {
     let refusers = refusers(job);
     let applies = !refusers.is_empty() && !is_exhausted(state, id, job, &refusers);
-    if applies { refusers } else { BTreeSet::new() }
+    let refused = if applies { as_refused(refusers) } else { Avoided::new() };
+    only_preferred(state, job, &refused).unwrap_or(refused)
+}
+
+/// Returns `refused` and all workers that the job does not prefer. Returns `None` if the job has no preference, or the ready
+/// workers that remain could not run it.
+fn only_preferred(state: &State, job: &Job, refused: &Avoided) -> Option<Avoided> {
+    let preferred = job.preferred.as_ref()?;
+    let is_preferred = |id: &WorkerId| u32::try_from(id.0).is_ok_and(|it| preferred.contains(it));
+    let others = state.workers.iter().filter(|(id, _)| !is_preferred(id));
+    let mut avoided = Avoided::from_iter(others.map(|(_, it)| (it.name.clone(), NOT_PREFERRED)));
+    avoided.extend(refused.clone());
+    let mut class = JobClass { avoided: avoided.clone(), ..JobClass::new(state, &job.spec) };
+    class
+        .excluded
+        .extend(state.workers.values().filter(|it| !it.is_ready()).map(|it| it.name.clone()));
+    infeasible_class(state, &class).is_none().then_some(avoided)
+}
+
+/// Whether the job avoids workers that it does not prefer.
+pub(super) fn follows_preference(state: &State, id: JobId, job: &Job) -> bool {
+    avoided(state, id, job).values().any(|reason| *reason == NOT_PREFERRED)
+}
+
+/// Returns the [preferred workers](Job::preferred) of a new job: the suitable ones that lack the least. Returns none if all
+/// suitable workers in `missing` are alike.
+pub(crate) fn preferred_workers(
+    state: &State,
+    spec: &JobSpec,
+    missing: &BTreeMap<WorkerId, MissingPaths>,
+) -> IndexSet {
+    let class = JobClass::new(state, spec);
+    // With `--nodes any`, a worker may contribute a single GPU.
+    let is_suitable = |id: &WorkerId| {
+        state.workers.get(id).is_some_and(|worker| match spec.layout {
+            Layout::Anywhere => class.admits(worker) && class.matching_gpus(worker).count() > 0,
+            Layout::Single | Layout::Nodes(_) => class.could_run_on(worker),
+        })
+    };
+    let suitable = Vec::from_iter(missing.iter().filter(|(id, _)| is_suitable(id)));
+    let least = suitable.iter().map(|(_, it)| **it).min();
+    let best = Vec::from_iter(suitable.iter().filter(|(_, it)| Some(**it) == least));
+    if best.len() == suitable.len() {
+        return IndexSet::new();
+    }
+    best.into_iter().filter_map(|(id, _)| u32::try_from(id.0).ok()).collect()
+}
+
+fn as_refused(workers: BTreeSet<WorkerName>) -> Avoided {
+    workers.into_iter().map(|name| (name, REFUSED)).collect()
 }
 
 /// Whether [`avoided`] depends on the workers' free resources, besides their settings.
@@ -81,6 +135,7 @@ fn has_alternative(state: &State, id: JobId, job: &Job, refusers: &BTreeSet<Work
         avoided
             .extend(state.workers.values().filter(|it| !it.is_ready()).map(|it| it.name.clone()));
     }
+    let avoided = as_refused(avoided);
     infeasible_class(state, &JobClass { avoided, ..JobClass::new(state, &job.spec) }).is_none()
 }
 
@@ -95,7 +150,8 @@ fn may_be_viable(state: &State, id: JobId, job: &Job, refusers: &BTreeSet<Worker
 
 /// Whether enough ready workers other than `refusers` have the free resources for a task of the job.
 fn has_room(state: &State, job: &Job, refusers: &BTreeSet<WorkerName>) -> bool {
-    let class = &JobClass { avoided: refusers.clone(), ..JobClass::new(state, &job.spec) };
+    let class =
+        &JobClass { avoided: as_refused(refusers.clone()), ..JobClass::new(state, &job.spec) };
     let view = View::default();
     let free = state.workers.iter().filter(|(id, worker)| {
         let host = Capacity::new(state, &view, **id).zip(eligible_gpus(class, worker));

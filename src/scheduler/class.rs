@@ -22,6 +22,9 @@ pub(super) const NETWORK: &str = "network";
 /// Label that groups nearby workers, such as those on one switch.
 pub(super) const RACK: &str = "rack";
 
+/// The workers that a job does not use while others are suitable, each with the reason that `drigs explain` shows.
+pub(super) type Avoided = BTreeMap<WorkerName, &'static str>;
+
 /// A job's resource request and placement constraints. All tasks of one class fit on the same workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct JobClass {
@@ -37,8 +40,7 @@ pub(super) struct JobClass {
     pub queue_workers: BTreeSet<WorkerName>,
     /// Names of the workers that the job excludes.
     pub excluded: BTreeSet<WorkerName>,
-    /// Names of the workers that the job avoids, because they could not start it.
-    pub avoided: BTreeSet<WorkerName>,
+    pub avoided: Avoided,
     /// The workers and worker features that the job requires.
     pub requirements: NodeRequirements,
 }
@@ -65,7 +67,7 @@ impl Deref for NodeRequest {
 pub(super) struct ClassId(u64);
 
 impl ClassId {
-    pub fn new(state: &State, spec: &JobSpec, avoided: &BTreeSet<WorkerName>) -> Self {
+    pub fn new(state: &State, spec: &JobSpec, avoided: &Avoided) -> Self {
         let mut hasher = DefaultHasher::new();
         (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels)
             .hash(&mut hasher);
@@ -108,11 +110,11 @@ impl JobClass {
             capabilities: spec.required_capabilities(),
             queue_workers: state.queue_limits(&spec.queue).workers.clone(),
             excluded: spec.constraints().exclude.clone(),
-            avoided: BTreeSet::new(),
+            avoided: Avoided::new(),
         }
     }
 
-    pub fn matches(&self, state: &State, spec: &JobSpec, avoided: &BTreeSet<WorkerName>) -> bool {
+    pub fn matches(&self, state: &State, spec: &JobSpec, avoided: &Avoided) -> bool {
         self.request.minimum == spec.request
             && self.avoided == *avoided
             && self.requirements == spec.batch().nodes
@@ -151,7 +153,7 @@ impl JobClass {
             && self.requirements.has_features(&worker.labels)
     }
 
-    /// Returns the reason why the job's queue, its list of required workers, its `--exclude` or a refusal rules out the worker, if one does.
+    /// Returns the reason why the job's queue, its list of required workers, its `--exclude` or its [`Avoided`] list rules out the worker, if one does.
     pub fn exclusion(&self, worker: &Worker) -> Option<&'static str> {
         if !self.queue_workers.is_empty() && !self.queue_workers.contains(&worker.name) {
             return Some("excluded by the worker list of the job's queue");
@@ -159,8 +161,8 @@ impl JobClass {
         if self.requirements.required.len() == self.nodes() && !self.requires(worker) {
             return Some("missing from the job's list of required nodes");
         }
-        if self.avoided.contains(&worker.name) {
-            return Some("avoided after a start failure");
+        if let Some(reason) = self.avoided.get(&worker.name) {
+            return Some(*reason);
         }
         self.excluded.contains(&worker.name).then_some("excluded by the job (--exclude)")
     }

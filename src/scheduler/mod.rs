@@ -37,7 +37,7 @@ mod subqueue;
 mod time_window;
 mod traversal;
 
-pub(crate) use self::avoidance::may_try_elsewhere;
+pub(crate) use self::avoidance::{may_try_elsewhere, preferred_workers};
 pub use self::explain::{beyond_quota, explain, explain_with, infeasible};
 pub use self::fair_share::standings;
 pub(crate) use self::feasibility::Destinations;

@@ -51,7 +51,7 @@ pub(super) struct Subqueues {
     blocked: BTreeMap<WaitReason, usize>,
     /// Jobs that are blocked until a known time, earliest first.
     timers: BTreeSet<(Timestamp, JobId)>,
-    /// The waiting jobs that a worker has refused. Their class depends on the other workers.
+    /// The waiting jobs that a worker has refused, or that prefer some workers. Their class depends on the other workers.
     pub refused: BTreeSet<JobId>,
     /// Those among them whose class also depends on the workers' free resources.
     pub refused_widely: BTreeSet<JobId>,
@@ -147,7 +147,8 @@ impl Subqueues {
         });
         self.refused.remove(&id);
         self.refused_widely.remove(&id);
-        if let Some(job) = job.filter(|job| wait_state.is_some() && job.refusals.is_some()) {
+        let may_avoid = job.filter(|job| job.refusals.is_some() || job.preferred.is_some());
+        if let Some(job) = may_avoid.filter(|_| wait_state.is_some()) {
             self.refused.insert(id);
             self.refused_widely.extend(depends_on_room(job).then_some(id));
         }

@@ -8,6 +8,7 @@ use crate::spec::{
     Draft, InputError, Span,
     builder::{Environment, Flag},
     fields::FIELDS,
+    value,
 };
 
 /// The values of the job flags that a user gave, by flag name.
@@ -59,6 +60,14 @@ impl SpecFlags {
             .try_get_matches_from(words)
             .and_then(|matches| Self::from_arg_matches(&matches))
             .map_err(|error| span.error(one_line_error(&error)))
+    }
+
+    /// Returns a warning for each size that is so small that its unit is probably missing.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let sizes = flags()
+            .filter(|(_, flag)| flag.arg.get_value_names().is_some_and(|it| it[0] == "SIZE"));
+        let warning = |name: &str| value::missing_unit(name, self.0.get(name)?.last()?);
+        sizes.filter_map(|(_, flag)| warning(flag.name)).collect()
     }
 
     /// Converts the flags to job settings, in the order in which the flags are declared. `span` returns a flag's location for
@@ -125,4 +134,27 @@ pub fn one_line_error(error: &clap::Error) -> String {
     let tips = rendered.lines().filter_map(|line| line.trim().strip_prefix("tip: "));
     let tips = tips.filter(|tip| !tip.starts_with("to pass"));
     tips.fold(first, |all, tip| format!("{all}; {tip}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Schedulers disagree on the unit of a bare number (CoBrALab/qbatch#245).
+    #[test]
+    fn a_small_size_without_a_unit_causes_a_warning() {
+        for (line, expected) in [
+            ("--gpu-mem 24", &["24G"][..]),
+            ("--mem=16 --shm-size 0.5", &["16G", "0.5G"]),
+            ("--mem 4000 --gpu-mem 24M --shm-size 1G -c 4", &[]),
+            ("--gpu-mem 0", &[]),
+        ] {
+            let words = Vec::from_iter(line.split(' ').map(String::from));
+            let warnings =
+                SpecFlags::from_directive(&words, &Span::new("test")).unwrap().warnings();
+            let hints =
+                warnings.iter().filter_map(|it| it.split_once("mean ")?.1.split('?').next());
+            assert_eq!(Vec::from_iter(hints), expected, "{line}");
+        }
+    }
 }

@@ -54,7 +54,11 @@ pub fn read_script_with(
     let mut slurm: Option<Slurm> = None;
     for (span, kind, words) in split_directives(file, text)? {
         let words = match kind {
-            Directive::Drigs => words,
+            Directive::Drigs => {
+                let warnings = SpecFlags::from_directive(&words, &span)?.warnings().into_iter();
+                script.warnings.extend(warnings.map(|warning| format!("{span}: {warning}")));
+                words
+            }
             Directive::Sbatch => {
                 let translated = sbatch::translate(&select(words, &span));
                 let slurm = slurm.get_or_insert_default();

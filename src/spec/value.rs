@@ -77,13 +77,24 @@ pub fn memory(text: &str) -> Parsed<Bytes> {
     Bytes::parse(text, Bytes::from_mib(1)).map_err(|error| error.to_string())
 }
 
+/// The number below which a size without a unit was probably meant in GiB.
+const MAX_LIKELY_GIB: f64 = 500.0;
+
+/// Returns a warning if `text`, the value of a `flag` that takes a [`memory`] size, probably lacks its unit.
+pub fn missing_unit(flag: &str, text: &str) -> Option<String> {
+    let number = text.trim().parse::<f64>().ok().filter(|it| *it > 0.0 && *it < MAX_LIKELY_GIB)?;
+    Some(format!(
+        "{flag} {number} has no unit, so it means {number} MiB; did you mean {number}G? Write {number}M to avoid this warning"
+    ))
+}
+
 /// Parses a memory size in a job file, where a bare number means bytes. Rejects a small bare number such as `16`, because the
 /// user probably forgot the unit.
 pub fn memory_in_file(text: &str) -> Parsed<Bytes> {
     const MIN_BARE_BYTES: f64 = 1e6;
     match text.parse::<f64>() {
         Ok(number) if number > 0.0 && number < MIN_BARE_BYTES => {
-            let unit = if number < 500.0 { 'G' } else { 'M' };
+            let unit = if number < MAX_LIKELY_GIB { 'G' } else { 'M' };
             Err(format!(
                 "`{text}` has no unit, so it means {number} bytes; did you mean {number}{unit}?"
             ))

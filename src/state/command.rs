@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::{
-    AttemptId, Backend, BlobChange, Bytes, Capabilities, Ending, Epoch, Gpu, IdempotencyKey, JobId,
-    JobSpec, JobUpdate, Launcher, MilliCpus, Millis, NotifyChange, Placement, Queue, QueueName,
-    RetryCause, RuleChange, SecretChange, Setting, Silence, StateSet, TaskId, Timestamp,
-    TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
+    AttemptId, Backend, BlobChange, Bytes, Capabilities, Ending, Epoch, Gpu, IdempotencyKey,
+    IndexSet, JobId, JobSpec, JobUpdate, Launcher, MilliCpus, Millis, NotifyChange, Placement,
+    Queue, QueueName, RetryCause, RuleChange, SecretChange, Setting, Silence, StateSet, TaskId,
+    Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -124,6 +124,12 @@ pub enum Command {
         attempt: AttemptId,
         worker: WorkerId,
     },
+    /// Sets the job's [warning](crate::model::Job::warning), unless it has one.
+    RecordWarning {
+        attempt: AttemptId,
+        worker: WorkerId,
+        text: String,
+    },
     /// Saves a leader's countdown for a worker without contact, so that the next leader continues it. Rejected if the worker has
     /// connected since: `connection` is the [number](crate::model::Connection::number) that the leader saw.
     RecordSilence {
@@ -211,6 +217,9 @@ pub struct SubmitJob {
     pub spec: JobSpec,
     pub user: UserName,
     pub key: IdempotencyKey,
+    /// The job's [preferred workers](crate::model::Job::preferred), which the leader determines. Empty for no preference.
+    #[serde(default, skip_serializing_if = "IndexSet::is_empty")]
+    pub preferred: IndexSet,
 }
 
 /// A whole job, or one of its tasks.
@@ -263,6 +272,12 @@ impl Command {
     pub fn level(&self) -> u32 {
         match self {
             Command::Once { command, .. } => command.level(),
+            Command::RecordWarning { .. } => EXACT_RESULTS_LEVEL,
+            Command::SubmitJob(submission) | Command::SubmitJobWithFiles { submission, .. }
+                if !submission.preferred.is_empty() =>
+            {
+                spec_level(&submission.spec).max(EXACT_RESULTS_LEVEL)
+            }
             Command::SubmitJob(submission) => spec_level(&submission.spec),
             Command::ChangeNotifications(NotifyChange::Put { settings, .. })
                 if settings.format.is_some() =>

@@ -145,6 +145,7 @@ impl State {
             | Command::ReconnectWorker { .. }
             | Command::SetRenewers { .. }
             | Command::DropRunLease { .. }
+            | Command::RecordWarning { .. }
             | Command::RecordSilence { .. }
             | Command::GiveUpAttempt { .. }
             | Command::RecallAttempt { .. }

@@ -135,6 +135,10 @@ struct ShortJob {
     notified: Option<Box<Notified>>,
     #[serde(default, skip_serializing_if = "is_default")]
     refusals: Option<Arc<Refusals>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    preferred: Option<Arc<IndexSet>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    warning: Option<Arc<String>>,
 }
 
 mod shared_spec {

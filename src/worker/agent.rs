@@ -46,7 +46,7 @@ use crate::worker::{
     identity::Identity,
     link::{ControllerPicker, Joined, Link, SessionEnd},
     logs,
-    staging::Connection,
+    staging::{Connection, path_check},
     stream::Listener,
     supervisor::Supervisor,
 };
@@ -277,6 +277,7 @@ impl Agent {
                         ControllerMessage::Orders { answers, orders } => self.on_assignments(answers, orders, &mut unacked).await,
                         ControllerMessage::OpenLog { stream, request } => logs::send(runner.dir().clone(), hub.clone(), stream, request),
                         ControllerMessage::DeletedJobs(jobs) => runner.delete_jobs(jobs),
+                        ControllerMessage::CheckPaths(query) => path_check::answer(&self.config, query, outbound.clone()),
                         ControllerMessage::Redirect { leader } => return Ok(SessionEnd::Redirect(leader)),
                         ControllerMessage::Refused { reason, retry } => return Ok(SessionEnd::Refused { reason, retry }),
                         ControllerMessage::Welcome(update) => self.set_controllers(update.controllers),

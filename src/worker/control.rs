@@ -31,6 +31,8 @@ pub enum ToAgent {
     Ended(Box<Exit>),
     /// The job has a process that the watchdog could not pause.
     Unpausable,
+    /// The job has started with this [warning](Exit::warning). If the message is lost, the exit record still has it.
+    Warning(String),
 }
 
 /// The socket in an attempt's directory on which its shim receives [`ToShim`] messages.

@@ -83,6 +83,11 @@ impl Identity {
         dir.join(FILE).exists()
     }
 
+    /// Reads the identity in `dir` without changing anything.
+    pub(crate) fn read(dir: &Path) -> std::io::Result<Identity> {
+        Ok(serde_json::from_slice(&fs::read(dir.join(FILE))?)?)
+    }
+
     /// Loads the worker's identity, or generates it on first start. If the machine has rebooted, increments the identity's
     /// `epoch` counter, because no earlier job is still running.
     ///

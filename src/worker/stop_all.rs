@@ -47,8 +47,12 @@ pub async fn stop_all(data_dir: &Path) -> anyhow::Result<()> {
                 Some(Event::Ended { attempt, .. }) => {
                     live.remove(&attempt);
                 }
-                Some(Event::Started { .. } | Event::ShimLost { .. } | Event::Unpausable { .. }) => {
-                }
+                Some(
+                    Event::Started { .. }
+                    | Event::ShimLost { .. }
+                    | Event::Unpausable { .. }
+                    | Event::Warning { .. },
+                ) => {}
                 None => break,
             }
         }

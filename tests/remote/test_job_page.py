@@ -44,6 +44,12 @@ class JobPage(ClusterTest):
         self.cluster.drigs("cp", f"{job}.5:.", "all", token=self.ann)
         self.assertEqual((self.cluster.cwd / "all/out" / saved.name).read_text(), "weights 5\n")
 
+    def test_a_completed_job_shows_that_it_ran_without_its_environment(self) -> None:
+        job = self.cluster.submit("--", "true", token=self.ann, cwd="/", env={"VIRTUAL_ENV": "/no/<b>venv"})
+        self.cluster.wait_for_state(job, "COMPLETED")
+        self.open_job(job, self.ann)
+        self.browser.sees(f"Warning: attempt {job}.0.1 on worker-1: the virtual environment `/no/<b>venv` is missing")
+
     def test_other_user_sees_the_job_but_no_artifacts(self):
         job = self.cluster.submit("--artifacts", "out", "--", "touch", "out", token=self.ann)
         self.cluster.wait_for_state(job, "COMPLETED")

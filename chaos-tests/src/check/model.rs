@@ -107,6 +107,7 @@ pub enum Command {
     SetCapabilities {},
     SetRenewers {},
     DropRunLease {},
+    RecordWarning {},
     ChangeRules(Value),
     RecordSilence {},
     ChangeBlobs(Value),
@@ -297,6 +298,7 @@ impl Model {
             | Command::RaiseFeatureLevel {}
             | Command::SetRenewers {}
             | Command::DropRunLease {}
+            | Command::RecordWarning {}
             | Command::RecordSilence {}
             | Command::SetCapabilities {} => {}
             Command::ChangeRules(change) => {

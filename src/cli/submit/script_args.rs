@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, path::Path};
 
-use clap::Command;
+use clap::{Arg, Command};
 
 pub fn is_spec_file(name: &str) -> bool {
     has_extension(name, &["yaml", "yml", "json"])
@@ -15,19 +15,54 @@ pub fn has_extension(name: &str, known: &[&str]) -> bool {
 
 /// Inserts `--` after a script's name, so that later arguments go to the script: `drigs submit job.sh --wait` becomes `drigs
 /// submit job.sh -- --wait`. Nothing is inserted after a job specification file, which takes no arguments.
-pub fn separate_script_args(mut args: Vec<OsString>, mut root: Command) -> Vec<OsString> {
+///
+/// Also returns a warning if those arguments include flags of `drigs`, which the user may not have meant for the script.
+pub fn separate_script_args(
+    mut args: Vec<OsString>,
+    mut root: Command,
+) -> (Vec<OsString>, Option<String>) {
     root.build();
-    let Some(verb) = first_positional(&args, 1, &root) else { return args };
+    let Some(verb) = first_positional(&args, 1, &root) else { return (args, None) };
     let submit =
         root.find_subcommand(&args[verb]).filter(|it| matches!(it.get_name(), "submit" | "run"));
     let file = submit.and_then(|submit| first_positional(&args, verb + 1, submit));
-    let Some(file) = file else { return args };
+    let Some((submit, file)) = submit.zip(file) else { return (args, None) };
     let takes_flags = args[file].to_str().is_none_or(is_spec_file) || args[file] == "-";
     let has_more = args.get(file + 1).is_some_and(|next| next != "--");
-    if has_more && !takes_flags {
-        args.insert(file + 1, OsString::from("--"));
+    if !has_more || takes_flags {
+        return (args, None);
     }
-    args
+    let later = args[file + 1..].iter().filter_map(|arg| arg.to_str());
+    let own = Vec::from_iter(
+        later.take_while(|arg| *arg != "--").filter_map(|arg| own_flag(arg, submit)),
+    );
+    let warning = (!own.is_empty()).then(|| {
+        let (own, script) = (own.join(" and "), args[file].display());
+        format!(
+            "{own} after `{script}` will go to the script, not to drigs; put the flags of drigs before the script, or `--` after it to avoid this warning"
+        )
+    });
+    args.insert(file + 1, OsString::from("--"));
+    (args, warning)
+}
+
+/// Returns the flag of `command` that `arg` starts with, without its value.
+fn own_flag<'a>(arg: &'a str, command: &Command) -> Option<&'a str> {
+    let mut flags = command.get_arguments();
+    let name = arg.split('=').next()?;
+    if let Some(long) = name.strip_prefix("--") {
+        return flags.any(|flag| has_long_name(flag, long)).then_some(name);
+    }
+    let letter = arg.strip_prefix('-')?.chars().next()?;
+    let (name, value) = arg.split_at(1 + letter.len_utf8());
+    // `-G2` is a flag with its value, but `-lr` is more likely the script's own.
+    let is_flag = !value.starts_with(char::is_lowercase);
+    (is_flag && flags.any(|flag| flag.get_short() == Some(letter))).then_some(name)
+}
+
+fn has_long_name(flag: &Arg, long: &str) -> bool {
+    flag.get_long() == Some(long)
+        || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&long))
 }
 
 /// Returns the index of the first positional argument at or after `from`. Returns `None` if there is none before `--`.
@@ -50,11 +85,7 @@ fn first_positional(args: &[OsString], from: usize, command: &Command) -> Option
 fn takes_next(arg: &str, command: &Command) -> bool {
     if let Some(long) = arg.strip_prefix("--") {
         let mut flags = command.get_arguments();
-        return flags.any(|flag| {
-            let named = flag.get_long() == Some(long)
-                || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&long));
-            named && flag.get_action().takes_values()
-        });
+        return flags.any(|flag| has_long_name(flag, long) && flag.get_action().takes_values());
     }
     // In combined short flags such as `-WG2`, the first flag with a value takes the rest of the argument, or the next one.
     let letters: Vec<char> = arg.chars().skip(1).collect();
@@ -74,9 +105,26 @@ mod tests {
 
     fn check(line: &str, expected: &str) {
         let args = line.split(' ').map(OsString::from).collect();
-        let result = separate_script_args(args, Arguments::command());
+        let (result, _) = separate_script_args(args, Arguments::command());
         let result: Vec<&str> = result.iter().filter_map(|arg| arg.to_str()).collect();
         assert_eq!(result.join(" "), expected);
+    }
+
+    #[test]
+    fn own_flags_after_a_script_cause_a_warning() {
+        for (line, expected) in [
+            ("drigs submit job.sh --dry-run -G 1", Some("--dry-run and -G")),
+            ("drigs run job.sh data -G2 --mem=4G", Some("-G and --mem")),
+            ("drigs submit job.sh --partition x", Some("--partition")),
+            ("drigs submit job.sh -- --dry-run", None),
+            ("drigs submit -G 1 job.sh --epochs 3 -lr 1 -1 - -é", None),
+            ("drigs submit job.yaml --dry-run", None),
+        ] {
+            let args = line.split(' ').map(OsString::from).collect();
+            let (_, warning) = separate_script_args(args, Arguments::command());
+            let flags = warning.as_deref().and_then(|it| it.split(" after ").next());
+            assert_eq!(flags, expected, "{line}");
+        }
     }
 
     #[test]

@@ -130,6 +130,7 @@ pub fn jobs() -> Vec<JobView> {
         workers: Vec::new(),
         ended: None,
         time_limit_ms: None,
+        warnings: Vec::new(),
     };
     let ended = |reason: &str, exit_code, signal| EndingView {
         reason: reason.to_owned(),

@@ -16,7 +16,7 @@ use crate::controller::{
 };
 use crate::model::{
     JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange, TreeRef,
-    UserName, Worker, WorkerId, check_queue, check_token, check_user, submit_context,
+    UserName, Worker, WorkerId, check_queue, check_token, check_user, submit_context, typos,
 };
 use crate::scheduler;
 use crate::state::{
@@ -63,7 +63,7 @@ impl Changes {
             .into_iter()
             .chain(submit_context::override_warnings(&spec))
             .chain(self.replica.raft.read(|state| updates::exclude_warning(state, &spec)))
-            .chain(updates::sweep_warning(&spec))
+            .chain(typos::warnings(&spec))
             .chain(port_warning(&spec))
             .chain(artifacts_warning(&spec))
             .chain(notify_warning)
@@ -73,7 +73,10 @@ impl Changes {
             return Ok(Submitted { job_id: None, tasks, warnings, at: None });
         }
         let began = SystemTime::now();
-        let submission = Box::new(SubmitJob { spec, user, key });
+        let send = |worker: WorkerId, message| self.sessions.send(worker, message);
+        let preferred = self.sessions.paths.preferred(&self.replica.raft, &user, &spec, &send);
+        let preferred = Box::pin(preferred).await;
+        let submission = Box::new(SubmitJob { preferred, spec, user, key });
         let (events, at) = match submission.spec.remote().files {
             Some(files) => Box::pin(self.submit_with_files(submission, files)).await?,
             None => self.replica.propose(Command::SubmitJob(submission)).await?,

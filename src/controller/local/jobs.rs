@@ -17,6 +17,7 @@ use crate::controller::{
     history::History,
     leader::SharedPlanner,
     output::{failure_excerpt, last_attempt},
+    privacy::WARNING_PREFIX,
     replica::{Replica, invalid, store_error, unavailable},
     views,
 };
@@ -220,10 +221,10 @@ impl JobQueries {
                 index,
                 estimates.as_deref(),
             );
-            Some((explanation, failed))
+            Some((explanation, failed, state.jobs.get(&job)?.warning.clone()))
         };
-        let (mut explanation, failed) = match self.find_job(job, lookup).await?.0 {
-            Found::InMemory((explanation, failed)) => (explanation?, failed),
+        let (mut explanation, failed, warning) = match self.find_job(job, lookup).await?.0 {
+            Found::InMemory((explanation, failed, warning)) => (explanation?, failed, warning),
             Found::Stored(stored) => {
                 let explanation = Explanation {
                     target: job.to_string(),
@@ -235,9 +236,10 @@ impl JobQueries {
                     earliest_start: None,
                     start_basis: None,
                 };
-                (explanation, failed_task(job, &stored, None))
+                (explanation, failed_task(job, &stored, None), stored.warning.clone())
             }
         };
+        explanation.lines.extend(warning.map(|it| format!("{WARNING_PREFIX}{it}")));
         if let (TaskState::Failed, Some((task, name))) = (explanation.state, failed) {
             // If the store cannot be read, the rest of the explanation is still useful.
             let excerpt = failure_excerpt(&self.replica.raft, task, name).await;

@@ -2,7 +2,7 @@
 
 use crate::api::{ApiError, UpdateRequest, Updated};
 use crate::controller::replica::{Replica, invalid};
-use crate::model::{JobSpec, QueueName, WorkerName, check_queue, is_default, submit_context};
+use crate::model::{JobSpec, QueueName, WorkerName, check_queue, is_default};
 use crate::scheduler;
 use crate::state::{Command, State};
 
@@ -46,14 +46,5 @@ pub(super) fn exclude_warning(state: &State, spec: &JobSpec) -> Option<String> {
         names.filter(|name| state.worker_named(name).is_none()).take(MAX_NAMES).collect();
     (!unknown.is_empty()).then(|| {
         format!("--exclude: no worker is named {}; `drigs workers` lists them", unknown.join(", "))
-    })
-}
-
-/// Returns a warning if a parameter sweep's `{NAME}` placeholder appears inside a shell command, where it is not substituted.
-pub(super) fn sweep_warning(spec: &JobSpec) -> Option<String> {
-    let name = spec.sweep.as_ref()?.ignored_placeholder(&spec.command)?;
-    // In a script, such text is more likely a format string.
-    (!spec.env.contains_key(submit_context::SCRIPT)).then(|| {
-        format!("the sweep placeholder {{{name}}} is not replaced in a shell command or other text with spaces, so the job gets it literally; use the environment variable, as in \"${name}\"")
     })
 }

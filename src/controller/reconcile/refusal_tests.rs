@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::commands_for;
+use super::{commands_for, warning_commands};
 use crate::model::{
-    AttemptId, AttemptReport, EndReason, Ending, Epoch, Job, JobId, Millis, Phase, Sweep, WorkerId,
+    AttemptId, AttemptReport, EndReason, Ending, Epoch, Job, JobId, Millis, MissingPaths, Phase,
+    Sweep, WorkerId,
 };
-use crate::scheduler::{Planner, View, explain};
+use crate::scheduler::{Planner, View, explain, preferred_workers};
 use crate::state::{
     Command,
     testing::{World, parse_command},
@@ -113,6 +114,31 @@ impl Cluster {
 
     fn refusals(&self) -> usize {
         self.refused.values().sum()
+    }
+
+    /// Submits job 1 at feature level 14, after the workers have reported what they lack: `d` the directory, `e` an environment.
+    fn submit_lacking(&mut self, options: &str, lacks: &[&str]) {
+        self.script(&["level 14"]);
+        let state = &self.world.state;
+        let command = parse_command(&format!("job j cpus 1 {options}"), state);
+        let Command::SubmitJob(mut submission) = command else { panic!("not a submission") };
+        let missing = lacks.iter().map(|it| MissingPaths {
+            directory: it.contains('d'),
+            environments: it.matches('e').count() as u32,
+        });
+        let missing = state.workers.keys().copied().zip(missing).collect();
+        submission.preferred = preferred_workers(state, &submission.spec, &missing);
+        self.world.apply(Command::SubmitJob(submission)).unwrap();
+    }
+
+    /// Runs until nothing changes, and returns the workers that got a task.
+    fn run_on(&mut self) -> String {
+        let used = std::cell::RefCell::new(std::collections::BTreeSet::new());
+        self.run_with(|worker, _| {
+            used.borrow_mut().insert(worker.to_owned());
+            worker.starts_with("bad")
+        });
+        Vec::from_iter(used.take()).join(" ")
     }
 
     /// Submits an array whose tasks each run another program.
@@ -292,4 +318,76 @@ fn earlier_feature_levels_fail_at_the_first_refusal() {
     let mut cluster = Cluster { world, planner, refused: BTreeMap::new() };
     cluster.script(&["level 12", "worker bad1", "worker good", "job j", "place 1.0 on bad1"]);
     assert_eq!(cluster.run(), "1 failed, START_FAILED: no program");
+}
+
+#[test]
+fn a_job_runs_on_the_suitable_workers_that_lack_the_least() {
+    for (options, lacks, expected) in [
+        ("array 0-9", &["de", "", "d"][..], "b"),
+        ("array 0-9", &["d", "ee", "ee"], "b c"),
+        ("array 0-9", &["de", "de", "de"], "a b c"),
+        ("array 0-9 exclude a", &["", "de", "d"], "c"),
+        // Worker c has not answered.
+        ("array 0-9", &["", ""], "a b c"),
+        ("array 0-9", &["d", ""], "b"),
+        ("nodes 2", &["d", "", ""], "b c"),
+        ("nodes 3", &["d", "", ""], "a b c"),
+    ] {
+        let mut cluster = Cluster::new("a b c", &[]);
+        cluster.submit_lacking(options, lacks);
+        assert_eq!(cluster.run_on(), expected, "{options}, {lacks:?}");
+        assert!(cluster.job().is_finished() && cluster.job().highest_attempt == 1);
+    }
+}
+
+#[test]
+fn a_job_waits_for_its_preferred_worker_only_while_that_is_ready() {
+    for (then, expected) in [
+        (&["end 2.0.1 ok"][..], "good"),
+        (&["hold 1", "release 1"], ""),
+        (&["release 1"], "a"),
+        (&["drain good"], "a"),
+        (&["silence good"], "a"),
+    ] {
+        let mut cluster = Cluster::new("a good", &[]);
+        cluster.submit_lacking("", &["d", ""]);
+        cluster.script(&OCCUPY_GOOD);
+        assert_eq!(cluster.run(), "1 waiting");
+        let view = cluster.view();
+        let explained = explain(&mut cluster.planner, &cluster.world.state, &view, JobId(1), None);
+        let lines = explained.unwrap().lines.join("\n");
+        assert!(lines.contains("(a): not known to have the job's directory"), "{lines}");
+        assert!(lines.contains("run `drigs release 1`"), "{lines}");
+        cluster.script(then);
+        assert_eq!(cluster.run_on(), expected, "{then:?}");
+    }
+}
+
+#[test]
+fn a_job_leaves_a_preferred_worker_that_refuses_it() {
+    let mut cluster = Cluster::new("a bad1", &[]);
+    cluster.submit_lacking("", &["d", ""]);
+    assert_eq!((cluster.run().as_str(), cluster.refusals()), ("1 ok", 1));
+}
+
+#[test]
+fn a_job_keeps_its_first_warning_until_it_is_requeued() {
+    let mut cluster = Cluster::new("a b", &["job j cpus 1", "place 1.0 on a"]);
+    let warn = |cluster: &mut Cluster, worker, text: &str| {
+        let warnings = [("1.0.1".parse().unwrap(), text.to_owned())];
+        for command in warning_commands(&cluster.world.state, WorkerId(worker), &warnings) {
+            cluster.world.apply(command).unwrap();
+        }
+        cluster.job().warning.as_deref().cloned()
+    };
+    assert_eq!(warn(&mut cluster, 1, "no venv"), None, "level 13 stores no warning");
+    cluster.script(&["level 14"]);
+    assert_eq!(warn(&mut cluster, 2, "no venv"), None, "the attempt is not on this worker");
+    let expected = Some(String::from("attempt 1.0.1 on a: no venv"));
+    assert_eq!(warn(&mut cluster, 1, "no venv"), expected);
+    assert_eq!(warn(&mut cluster, 1, "no directory"), expected);
+    assert_eq!(cluster.run(), "1 ok");
+    assert_eq!(cluster.job().warning.as_deref().cloned(), expected);
+    cluster.script(&["requeue 1"]);
+    assert_eq!(cluster.job().warning, None);
 }

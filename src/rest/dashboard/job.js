@@ -75,6 +75,9 @@ function explanationOf(job, { lines = [], ahead, earliest_start: start, start_ba
     text.push(h("ul", {}, lines.map((line) => h("li", {}, capital(line)))));
     if (ahead !== null) text.push(h("p", {}, ahead ? `${many(ahead, "job")} ${ahead === 1 ? "is" : "are"} ahead in the queue.` : "This job is first in the queue."));
     if (start) text.push(h("p", {}, `${START_LABELS[basis ?? "NOT_BEFORE"]}: `, clockAndAge(start), "."));
+  } else {
+    // The lines of a waiting job include its warnings.
+    text.push(...(job.warnings ?? []).map((warning) => h("p.warning", {}, h("strong", {}, "Warning: "), warning)));
   }
   return text.length > 0 && h(`div.explanation.${status.toLowerCase()}`, {}, text);
 }

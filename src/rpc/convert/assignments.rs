@@ -71,6 +71,7 @@ impl Encoder {
                 Kind::OpenLog((stream, request).to_proto())
             }
             ControllerMessage::DeletedJobs(jobs) => Kind::DeletedJobs(jobs.to_proto()),
+            ControllerMessage::CheckPaths(query) => Kind::CheckPaths(query.to_proto()),
             ControllerMessage::Orders { answers, orders } => return self.orders(answers, orders),
         };
         vec![proto::ControllerMessage { kind: Some(kind) }]
@@ -207,6 +208,9 @@ impl Decoder {
             }
             Kind::DeletedJobs(jobs) => {
                 ControllerMessage::DeletedJobs(Wire::from_proto(jobs, "deleted_jobs")?)
+            }
+            Kind::CheckPaths(query) => {
+                ControllerMessage::CheckPaths(Wire::from_proto(query, "check_paths")?)
             }
             Kind::Spec(proto::SharedSpec { number, spec, user }) => {
                 let spec: JobSpec = Wire::from_proto(spec, "shared_spec.spec")?;

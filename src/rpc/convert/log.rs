@@ -67,6 +67,7 @@ oneof!(Command <=> command::Kind {
     RecordSilence { worker, connection, silence },
     GiveUpAttempt { attempt, worker },
     DropRunLease { attempt, worker },
+    RecordWarning { attempt, worker, text },
     ReinstateAttempt { attempt, worker, epoch },
     RecallAttempt { attempt },
     PreemptAttempt { attempt },
@@ -87,7 +88,23 @@ oneof!(Command <=> command::Kind {
     ChangeSecrets(change),
     ChangeNotifications(change),
 });
-message!(SubmitJob <=> command::SubmitJob in "submit_job." { spec, user, key });
+convert!(
+    SubmitJob,
+    proto::command::SubmitJob,
+    |SubmitJob { spec, user, key, preferred }| proto::command::SubmitJob {
+        spec: spec.to_proto(),
+        user: user.to_proto(),
+        key: key.to_proto(),
+        // Earlier entries lack the field.
+        preferred: (!preferred.is_empty()).then(|| preferred.to_proto()),
+    },
+    |message, _| Ok(SubmitJob {
+        spec: Wire::from_proto(message.spec, "submit_job.spec")?,
+        user: Wire::from_proto(message.user, "submit_job.user")?,
+        key: Wire::from_proto(message.key, "submit_job.key")?,
+        preferred: Wire::from_proto(message.preferred.unwrap_or_default(), "submit_job.preferred")?,
+    })
+);
 message!(Silence <=> Silence { length: length_ms, version, fenced });
 message!((u64, Millis) <=> FencedController { controller, age_ms });
 message!(RegisterWorker <=> command::RegisterWorker in "register_worker." {

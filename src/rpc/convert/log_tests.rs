@@ -43,7 +43,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 41, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 42, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -188,6 +188,16 @@ fn samples() -> Vec<(&'static str, Command)> {
         ("reconnect_worker", Command::ReconnectWorker { worker, epoch }),
         ("give_up_attempt", Command::GiveUpAttempt { attempt, worker }),
         ("drop_run_lease", Command::DropRunLease { attempt, worker }),
+        ("record_warning", Command::RecordWarning { attempt, worker, text: "no venv".into() }),
+        (
+            "submit_job_with_preference",
+            Command::SubmitJob(Box::new(SubmitJob {
+                spec: JobSpec::default(),
+                user: "ada".into(),
+                key: "key".into(),
+                preferred: [1, 2, 7].into_iter().collect(),
+            })),
+        ),
         ("reinstate_attempt", Command::ReinstateAttempt { attempt, worker, epoch }),
         ("recall_attempt", Command::RecallAttempt { attempt }),
         ("vacate_worker", Command::VacateWorker { worker, epoch }),
@@ -237,8 +247,12 @@ fn remote_samples(
     let tree = TreeRef { root: BlobHash([7; 32]), size: Bytes(8) };
     let commit =
         BlobCommit { attempt, worker, epoch, kind, tree, sequence: 5, complete: true, gc_epoch: 6 };
-    let submission =
-        Box::new(SubmitJob { spec: remote_spec(tree), user: "ada".into(), key: "key".into() });
+    let submission = Box::new(SubmitJob {
+        preferred: Default::default(),
+        spec: remote_spec(tree),
+        user: "ada".into(),
+        key: "key".into(),
+    });
     let id = SecretId { user: "ada".into(), name: "HF_TOKEN".into() };
     let put =
         SecretChange::Put { id: id.clone(), key_id: "new".into(), ciphertext: "c2VhbGVk".into() };
@@ -462,6 +476,7 @@ fn name_of(command: &Command) -> &'static str {
         Command::SilenceWorker { .. } => "silence_worker",
         Command::ReconnectWorker { .. } => "reconnect_worker",
         Command::DropRunLease { .. } => "drop_run_lease",
+        Command::RecordWarning { .. } => "record_warning",
         Command::GiveUpAttempt { .. } => "give_up_attempt",
         Command::ReinstateAttempt { .. } => "reinstate_attempt",
         Command::RecallAttempt { .. } => "recall_attempt",
@@ -522,7 +537,12 @@ fn reservation() -> RuleChange {
 
 fn submission(spec: JobSpec) -> Command {
     let key = IdempotencyKey::from("a key of the client's");
-    Command::SubmitJob(Box::new(SubmitJob { spec, user: UserName::from("ada"), key }))
+    Command::SubmitJob(Box::new(SubmitJob {
+        spec,
+        user: UserName::from("ada"),
+        key,
+        preferred: Default::default(),
+    }))
 }
 
 fn once(command: Command) -> Command {

@@ -6,12 +6,12 @@ use super::checks::{Checked, is_set, printable, valid_name, within};
 use super::wire::{Malformed, Wire};
 use crate::api::{ApiError, LogChunk, LogRequest};
 use crate::model::{
-    AttemptReport, Bytes, Ending, Gpu, GpuHealth, GpuUsage, HostStatus, MilliCpus, Phase,
-    TokenHash, VramGuard,
+    AttemptId, AttemptReport, Bytes, Ending, Gpu, GpuHealth, GpuUsage, HostPaths, HostStatus,
+    MilliCpus, MissingPaths, Phase, TokenHash, VramGuard,
 };
 use crate::rpc::{
     proto::{self, log_upload},
-    session::{Hello, Report, Welcome, WorkerMessage},
+    session::{Hello, PathQuery, PathReport, Report, Welcome, WorkerMessage},
 };
 use crate::state::RegisterWorker;
 
@@ -24,14 +24,19 @@ const MAX_LABELS: usize = 1000;
 const MAX_REASON_BYTES: usize = 8192;
 
 wrapper!(WorkerMessage => WorkerMessage.kind);
-oneof!(WorkerMessage <=> worker_message::Kind { Hello(hello), Report(report) });
+oneof!(WorkerMessage <=> worker_message::Kind { Hello(hello), Report(report), Paths(report) });
+message!(PathQuery <=> PathQuery in "check_paths." { id, user, paths });
+message!(HostPaths <=> HostPaths { directory, environments });
+message!(PathReport <=> PathReport { id, missing });
+message!(MissingPaths <=> MissingPaths { directory, environments });
+message!((AttemptId, String) <=> AttemptWarning { attempt, text });
 message!(Hello <=> Hello in "hello." {
     registration where plausible_worker,
     incarnation, cluster_id, owed,
     clock: clock_ms,
 });
 message!(Report <=> Report {
-    number, attempts, settled, leaving, confinement, renewal, metrics, unpausable,
+    number, attempts, settled, leaving, confinement, renewal, metrics, unpausable, warnings,
     host where printable_host,
     gpus where plausible_update,
     usage where one_per_gpu,

@@ -105,6 +105,7 @@ fn wire_bytes_are_stable() {
         usage: Vec::new(),
         gpu_trouble: None,
         unpausable: Vec::new(),
+        warnings: Vec::new(),
         confinement: None,
         host: None,
         renewal: None,

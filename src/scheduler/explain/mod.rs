@@ -17,6 +17,7 @@ use crate::{
     model::{EndReason, Explanation, Job, JobId, TaskId, TaskState, TaskStatus, WaitReason},
     scheduler::{
         Planner, View,
+        avoidance::follows_preference,
         reason::active_reason,
         start_estimates::{Scenario, StartEstimates},
         subqueue::retry_times,
@@ -124,6 +125,11 @@ pub fn explain_with(
         result.lines.extend(active.describe(None));
     }
     result.lines.extend(describe_refusals(id, job));
+    if is_waiting && job.hold.is_none() && follows_preference(state, id, job) {
+        result.lines.push(format!(
+            "the job waits for the workers that had its directory and Python environment when it was submitted; to allow all workers, run `drigs release {id}`"
+        ));
+    }
     Ok(result)
 }
 

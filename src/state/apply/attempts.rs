@@ -1,6 +1,6 @@
 //! Commands for the lifecycle of an attempt: placement, start, end and retry.
 
-use std::{collections::BTreeSet, iter};
+use std::{collections::BTreeSet, iter, sync::Arc};
 
 use crate::model::{
     Attempt, AttemptId, Batch, EndReason, Ending, Epoch, GpuFaults, Job, JobId, Millis, Part,
@@ -203,6 +203,24 @@ impl State {
         if notifies {
             self.notify_start(id);
         }
+    }
+
+    pub(super) fn record_warning(
+        &mut self,
+        id: AttemptId,
+        worker: WorkerId,
+        text: &str,
+    ) -> Outcome {
+        let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
+        attempt.part_on(worker).ok_or(Rejection::NoSuchPart(id, worker))?;
+        let name = &self.workers.get(&worker).ok_or(Rejection::UnknownWorker(worker))?.name;
+        let job = self.job(id.task.job)?;
+        if job.warning.is_none() {
+            let text = String::from_iter(text.chars().take(Job::MAX_WARNING_CHARS));
+            let warning = Some(Arc::new(format!("attempt {id} on {name}: {text}")));
+            self.put_job(id.task.job, Job { warning, ..job.clone() });
+        }
+        Ok(Vec::new())
     }
 
     fn batch_of(&self, id: AttemptId) -> &Batch {

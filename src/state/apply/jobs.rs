@@ -27,7 +27,7 @@ const NO_REQUEUE_OF_CANCELLED: u32 = 3;
 
 impl State {
     pub(super) fn submit_job(&mut self, submission: SubmitJob, gc_epoch: Option<u64>) -> Outcome {
-        let SubmitJob { mut spec, user, key } = submission;
+        let SubmitJob { mut spec, user, key, preferred } = submission;
         let whole = Digest::of(&(&spec, &user));
         let (own_key, digest) = match self.counters.feature_level >= PER_USER_KEYS {
             true => (key.scoped_to(&user), digest_without_begin(&spec, &user).unwrap_or(whole)),
@@ -55,6 +55,7 @@ impl State {
         // Decoding leaves spare capacity, and a million jobs can be in memory. mimalloc ignores `shrink_to_fit` for small blocks.
         spec.command = spec.command.drain(..).collect();
         let mut job = Job::new(spec, user, now);
+        job.preferred = (!preferred.is_empty()).then(|| Arc::new(preferred));
         if let Some((_, previous)) = self.jobs.iter().next_back() {
             job.share_names(previous);
         }
@@ -158,7 +159,9 @@ impl State {
 
     pub(super) fn release_job(&mut self, id: JobId) -> Outcome {
         let job = self.unfinished_job(id)?;
-        self.put_job(id, Job { hold: None, refusals: None, ..job.clone() });
+        // Ending a hold says nothing about the workers' paths.
+        let preferred = job.preferred.clone().filter(|_| job.hold.is_some());
+        self.put_job(id, Job { hold: None, refusals: None, preferred, ..job.clone() });
         Ok(vec![Event::JobReleased(id)])
     }
 
@@ -333,6 +336,10 @@ impl State {
         // Attempt numbers are never reused, even for tasks whose rows were evicted from memory.
         job.attempt_base = job.highest_attempt;
         job.finished_at = None;
+        // Attempts that still run repeat their warnings.
+        if job.completed.is_empty() {
+            job.warning = None;
+        }
         self.cancel_retention(id);
         if let Ok(number) = u32::try_from(id.0) {
             self.counters.deleted_jobs.remove(number);

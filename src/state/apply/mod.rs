@@ -84,6 +84,9 @@ impl State {
                 self.set_renewers(worker, controllers, confirmed)
             }
             Command::DropRunLease { attempt, worker } => self.drop_run_lease(attempt, worker),
+            Command::RecordWarning { attempt, worker, text } => {
+                self.record_warning(attempt, worker, &text)
+            }
             Command::RecordSilence { worker, connection, silence } => {
                 self.record_silence(worker, connection, silence)
             }

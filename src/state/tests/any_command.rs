@@ -169,7 +169,12 @@ fn submission() -> impl Strategy<Value = Command> {
                 ..JobSpec::default()
             };
             let key = format!("key-{key}").as_str().into();
-            Command::SubmitJob(Box::new(SubmitJob { spec, user: "ann".into(), key }))
+            Command::SubmitJob(Box::new(SubmitJob {
+                spec,
+                user: "ann".into(),
+                key,
+                preferred: Default::default(),
+            }))
         },
     )
 }
@@ -181,8 +186,12 @@ fn extreme_submission() -> impl Strategy<Value = Command> {
 
 fn submit(spec: JobSpec, key: u32) -> Command {
     let has_files = spec.remote().files.is_some();
-    let submission =
-        Box::new(SubmitJob { spec, user: "ann".into(), key: key.to_string().as_str().into() });
+    let submission = Box::new(SubmitJob {
+        spec,
+        user: "ann".into(),
+        key: key.to_string().as_str().into(),
+        preferred: Default::default(),
+    });
     match has_files {
         true => Command::SubmitJobWithFiles { submission, gc_epoch: 0 },
         false => Command::SubmitJob(submission),

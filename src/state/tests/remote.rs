@@ -251,8 +251,12 @@ fn oldest_inline_files_are_evicted() {
     let target = |job| Target::Job(JobId(job));
     for job in 1..=17 {
         let spec = JobSpec { files: files.clone(), ..JobSpec::default() };
-        let submission =
-            SubmitJob { spec, user: "ann".into(), key: format!("{job}").as_str().into() };
+        let submission = SubmitJob {
+            preferred: Default::default(),
+            spec,
+            user: "ann".into(),
+            key: format!("{job}").as_str().into(),
+        };
         state.apply(Command::SubmitJob(Box::new(submission))).unwrap();
         state.apply(Command::CancelTasks { target: target(job), by: "ann".into() }).unwrap();
     }

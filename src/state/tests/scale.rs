@@ -7,7 +7,7 @@ use crate::{
 
 fn submit(state: &mut State, spec: JobSpec) -> Outcome {
     let key = format!("key-{}", state.counters.jobs_submitted).as_str().into();
-    let submission = SubmitJob { spec, user: "ann".into(), key };
+    let submission = SubmitJob { spec, user: "ann".into(), key, preferred: Default::default() };
     state.apply(Command::SubmitJob(Box::new(submission)))
 }
 

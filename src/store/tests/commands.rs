@@ -61,7 +61,12 @@ fn submit(last: u32, key: u32) -> Command {
     let array = Array { indices: IndexSet::from_range(0, last), max_running: Some(3) };
     let spec = JobSpec { array: (last > 0).then_some(Box::new(array)), ..JobSpec::default() };
     let key = IdempotencyKey::new(format!("key {key}"));
-    Command::SubmitJob(Box::new(SubmitJob { spec, user: UserName::from("test"), key }))
+    Command::SubmitJob(Box::new(SubmitJob {
+        spec,
+        user: UserName::from("test"),
+        key,
+        preferred: Default::default(),
+    }))
 }
 
 fn place(task: TaskId, worker: WorkerId, prefetch: bool) -> Command {

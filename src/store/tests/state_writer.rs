@@ -73,7 +73,12 @@ impl Replica {
 
 fn submit(key: &str) -> Vec<Command> {
     let (spec, user) = (JobSpec::default(), UserName::from("ann"));
-    vec![Command::SubmitJob(Box::new(SubmitJob { spec, user, key: key.into() }))]
+    vec![Command::SubmitJob(Box::new(SubmitJob {
+        spec,
+        user,
+        key: key.into(),
+        preferred: Default::default(),
+    }))]
 }
 
 #[tokio::test]

@@ -36,6 +36,8 @@ struct Entry {
     running: bool,
     stopping: bool,
     unpausable: bool,
+    /// How the attempt differs from the submission.
+    warning: Option<String>,
     stage: Stage,
     outcome: Option<Ending>,
     /// The job's own result, without details, while it is uploaded.
@@ -250,6 +252,25 @@ impl Attempts {
 
     pub fn unpausable(&self) -> Vec<AttemptId> {
         self.entries.iter().filter(|(_, it)| it.unpausable).map(|(id, _)| *id).collect()
+    }
+
+    /// Adds `text` to the attempt's warning, unless it is there already.
+    pub fn add_warning(&mut self, attempt: AttemptId, text: &str) {
+        let Some(entry) = self.entries.get_mut(&attempt) else { return };
+        match &mut entry.warning {
+            Some(known) if known.contains(text) => {}
+            Some(known) => known.extend(["; ", text]),
+            None => entry.warning = Some(text.to_owned()),
+        }
+    }
+
+    /// Returns the value of [`Report::warnings`](crate::rpc::session::Report::warnings). An attempt counts once it is reported.
+    pub fn warnings(&self) -> Vec<(AttemptId, String)> {
+        let reported = self.entries.iter().filter(|(_, it)| it.running || it.outcome.is_some());
+        let mut all =
+            Vec::from_iter(reported.filter_map(|(id, it)| Some((*id, it.warning.clone()?))));
+        all.dedup_by_key(|(id, _)| id.task.job);
+        all
     }
 
     /// Whether the worker has learned that the attempt's job has started.

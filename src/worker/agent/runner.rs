@@ -19,8 +19,8 @@ use super::{
     time_limits,
 };
 use crate::model::{
-    Assignment, AttemptId, EndReason, Ending, Epoch, HostStatus, IndexSet, LostAfter, Millis,
-    StopReason,
+    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, LostAfter,
+    Millis, StopReason,
 };
 use crate::rpc::session::Report;
 use crate::worker::{
@@ -127,6 +127,7 @@ impl Runner {
                 if has_run(exit) && launch.as_ref().is_none_or(|it| it.held.epoch >= epoch) {
                     self.transfers.adopt(*attempt);
                 }
+                exit.warning.iter().for_each(|text| self.attempts.add_warning(*attempt, text));
                 self.finish(*attempt, exit.to_ending());
             }
         }
@@ -194,6 +195,7 @@ impl Runner {
             confinement: Some(self.builder.groups.confinement()),
             renewal: None,
             unpausable: self.attempts.unpausable(),
+            warnings: self.attempts.warnings(),
             metrics: self.metrics.take_updates(),
         }
     }
@@ -281,6 +283,7 @@ impl Runner {
             }
             Event::Ended { attempt, exit } => {
                 self.metrics.on_exit(attempt, &exit);
+                exit.warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
                 // A short attempt reports no start, so its end is the proof that this worker can start jobs.
                 if matches!(exit.ended, Ended::Exit(_)) && !self.attempts.is_running(attempt) {
                     self.health = Health::default();
@@ -305,6 +308,7 @@ impl Runner {
                 warn!(%attempt, "the job cannot be paused; asking the leader not to move it early");
                 self.attempts.set_unpausable(attempt);
             }
+            Event::Warning { attempt, text } => self.attempts.add_warning(attempt, &text),
             Event::ShimLost { attempt } => {
                 warn!(%attempt, "the attempt's supervising process (shim) was killed; killing the job's remaining processes")
             }
@@ -443,6 +447,8 @@ impl Runner {
         };
         let built =
             self.builder.build(assignment, Some(&staged), &self.gpus, &mut self.health).await;
+        let replaced = HostPaths::of(&assignment.spec).directory;
+        let replaced = replaced.filter(|_| staged.directories.is_private);
         let launch = built.map_err(|outcome| self.attempts.finish(attempt, outcome)).ok()?;
         let Staged { plan, secrets, draft, .. } = *staged;
         let (dir, record, boot_id) =
@@ -454,6 +460,12 @@ impl Runner {
             return None;
         }
         self.attempts.insert(&launch);
+        if let Some(directory) = replaced {
+            let text = format!(
+                "this worker cannot enter `{directory}`, where the job was submitted, so it runs in a new, empty directory: use `--files .` to upload a copy"
+            );
+            self.attempts.add_warning(attempt, &text);
+        }
         self.transfers.watch(attempt, plan.has_results());
         Some((launch, secrets))
     }

@@ -206,6 +206,9 @@ pub struct Exit {
     pub epilog: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail: Option<Box<Tail>>,
+    /// How the job's setup differed from the submission, such as a missing venv.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -336,6 +339,7 @@ impl Exit {
             finding: None,
             epilog: None,
             tail: None,
+            warning: None,
         }
     }
 

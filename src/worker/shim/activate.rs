@@ -51,7 +51,8 @@ pub fn activate(env: &mut Variables) -> Vec<String> {
     notices
 }
 
-fn check_usable(root: &Path) -> Result<(), String> {
+/// Checks that the calling user can use the environment at `root`. The error is the cause.
+pub fn check_usable(root: &Path) -> Result<(), String> {
     fs::metadata(root.join(".")).map_err(|error| error_text(&error))?;
     // A venv on a shared disk links to an interpreter that each machine must have.
     let python = root.join("bin/python");

@@ -49,6 +49,7 @@ pub struct Members {
     pub signalled: bool,
     /// Whether `docker run` failed to connect to the daemon. If so, there is no container to remove.
     pub container_never_started: bool,
+    warning: Option<String>,
 }
 
 #[derive(Debug)]
@@ -112,6 +113,14 @@ impl Members {
 
     pub fn processes(&self) -> impl Iterator<Item = Process> + '_ {
         self.all.iter().map(|member| member.main.process)
+    }
+
+    /// Returns how the setup of a main process differed from the submission, such as a missing venv.
+    pub fn warning(&mut self) -> Option<String> {
+        if self.warning.is_none() {
+            self.warning = self.all.iter_mut().find_map(|member| member.main.take_warning());
+        }
+        self.warning.clone()
     }
 
     /// Records the exit of `pid` if it is a main process.

@@ -2,7 +2,7 @@
 //! the job's output, enforces its limits and records its result. Its parent, the watchdog, enforces the lease. Both have one
 //! thread and no async runtime.
 
-mod activate;
+pub(super) mod activate;
 mod capture;
 mod entry;
 pub(super) mod exec;

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{activate::activate, script::Script};
 use crate::api::exec::{EXEC_FAILED, ExitStatus};
-use crate::model::submit_context::SCRIPT;
+use crate::model::{Job, submit_context::SCRIPT};
 use crate::telemetry::print_stderr;
 use crate::worker::{
     account::Account,
@@ -49,6 +49,8 @@ pub struct Main {
     pub process: Process,
     /// Pipe on which the forked child reports why it could not start the job. A successful `exec` closes the pipe.
     error_pipe: PipeReader,
+    /// Pipe on which the forked child writes its setup notices, before `exec`.
+    notice_pipe: Option<PipeReader>,
 }
 
 /// The standard streams of a new process.
@@ -103,6 +105,7 @@ pub fn start_with(
     // Reject an invalid command before forking.
     Program::new(launch)?;
     let (error_pipe, report) = io::pipe()?;
+    let (notice_pipe, notices) = io::pipe()?;
     let shim = getpid();
     let cgroups: io::Result<Vec<_>> = launch.groups.iter().map(Group::open).collect();
     let cgroups = cgroups.map_err(StartError::group)?;
@@ -119,11 +122,11 @@ pub fn start_with(
             if prepared.is_ok() {
                 pre_exec();
             }
-            become_job(launch, stdio, prepared, report)
+            become_job(launch, stdio, prepared, report, notices)
         }
         Fork::Parent(pid) => {
-            drop(report);
-            let mut main = Main::new(pid, error_pipe)?;
+            drop((report, notices));
+            let mut main = Main { notice_pipe: Some(notice_pipe), ..Main::new(pid, error_pipe)? };
             if sys::wait_readable(main.error_pipe.as_fd(), START_TIMEOUT).unwrap_or(true) {
                 main.check_start().inspect_err(|_| reap(pid))?;
             }
@@ -176,7 +179,17 @@ impl Main {
     fn new(pid: Pid, error_pipe: PipeReader) -> io::Result<Main> {
         let process = Process::with_pid(pid.as_raw_nonzero().get())
             .ok_or_else(|| io::Error::other("cannot read /proc"))?;
-        Ok(Main { process, error_pipe })
+        Ok(Main { process, error_pipe, notice_pipe: None })
+    }
+
+    /// Returns how the process's setup differs from the submission, once, as soon as the setup is done. Does not block.
+    pub fn take_warning(&mut self) -> Option<String> {
+        let is_ready =
+            |it: &mut PipeReader| sys::wait_readable(it.as_fd(), Duration::ZERO).unwrap_or(false);
+        let mut pipe = self.notice_pipe.take_if(is_ready)?;
+        let mut text = [0; libc::PIPE_BUF];
+        let length = pipe.read(&mut text).ok().filter(|length| *length > 0)?;
+        Some(String::from_utf8_lossy(&text[..length]).into_owned())
     }
 
     /// Blocks until `exec` has succeeded or the start has failed.
@@ -381,9 +394,14 @@ fn become_job(
     stdio: &Stdio<'_>,
     prepared: Result<(), StepError>,
     mut report: PipeWriter,
+    mut notice_pipe: PipeWriter,
 ) -> ! {
     let mut notices = Vec::new();
-    let mut error = match prepared.and_then(|()| resolve(launch, &mut notices)) {
+    let resolved = prepared.and_then(|()| resolve(launch, &mut notices));
+    // The text fits into `PIPE_BUF` bytes, so the write is atomic and does not block.
+    let warning = String::from_iter(notices.join("; ").chars().take(Job::MAX_WARNING_CHARS));
+    let _ = notice_pipe.write_all(warning.as_bytes());
+    let mut error = match resolved {
         Ok(resolved) if stdio.shows_notices => exec_with_notices(&resolved, &notices),
         Ok(resolved) => exec_with_notices(&resolved, &[]),
         Err((step, error)) => StartError::failed(step, &error, launch),

@@ -248,7 +248,8 @@ impl Shim {
         for process in self.members.processes() {
             write_line(&mut record, &process)?;
         }
-        notify_agent(&self.data, self.launch.attempt, None);
+        let warning = self.members.warning().map(ToAgent::Warning);
+        notify_agent(&self.data, self.launch.attempt, warning.as_ref());
         Ok(())
     }
 
@@ -500,6 +501,7 @@ impl Shim {
         exit.cpu_time = to_millis(self.usage.cpu);
         exit.max_rss_bytes = self.usage.max_rss_bytes;
         exit.tree = tree;
+        exit.warning = self.members.warning();
         self.dir.publish_exit(exit)
     }
 

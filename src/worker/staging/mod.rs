@@ -9,6 +9,7 @@ pub mod files_stream;
 mod glob;
 mod log;
 mod merge;
+pub mod path_check;
 mod plan;
 mod space;
 mod transfers;

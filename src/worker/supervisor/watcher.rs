@@ -69,6 +69,11 @@ pub enum Event {
     Unpausable {
         attempt: AttemptId,
     },
+    /// The job has started with this [warning](Exit::warning).
+    Warning {
+        attempt: AttemptId,
+        text: String,
+    },
 }
 
 #[derive(Debug)]
@@ -313,6 +318,7 @@ impl Watcher {
                     watched.unpausable_reported = true;
                     self.emit(Event::Unpausable { attempt });
                 }
+                (Some(ToAgent::Warning(text)), _) => self.emit(Event::Warning { attempt, text }),
                 (Some(ToAgent::Unpausable) | None, _) => {}
             }
         }

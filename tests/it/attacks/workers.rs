@@ -52,7 +52,9 @@ impl Worker {
     fn hello(&self) -> Hello {
         match hello(self.uuid, &format!("w-{}", self.uuid)) {
             WorkerMessage::Hello(hello) => *hello,
-            WorkerMessage::Report(_) => unreachable!("hello() returns a Hello"),
+            WorkerMessage::Report(_) | WorkerMessage::Paths(_) => {
+                unreachable!("hello() returns a Hello")
+            }
         }
     }
 
@@ -270,6 +272,7 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
         usage: Vec::new(),
         gpu_trouble: None,
         unpausable: Vec::new(),
+        warnings: Vec::new(),
         confinement: None,
         host: None,
         renewal: None,

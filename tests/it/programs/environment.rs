@@ -26,6 +26,47 @@ fn the_active_venv_is_used_or_reported_missing() {
     }
 }
 
+/// The notice in the output is easy to miss (flux-framework/flux-core#2679).
+#[test]
+fn a_job_that_runs_without_its_venv_says_so_wherever_its_result_is_shown() {
+    let project = Project::new();
+    let run = |commands: &str| project.run(&format!("export VIRTUAL_ENV=$PWD/venv; {commands}"));
+    // The warning of a job that still runs.
+    run("drigs submit -- sh -c 'until [ -e stop ]; do sleep 0.1; done'
+        timeout 60 sh -c 'until drigs explain 1 | grep -q warning:; do sleep 0.1; done'; touch stop");
+    for command in [
+        "drigs wait 1",
+        "drigs explain 1",
+        "drigs inspect 1",
+        "drigs jobs 1 -o json",
+        "drigs run -- true >/dev/null",
+        "drigs submit -W -a 0-3 -- true",
+    ] {
+        let output = run(command);
+        let is_warning =
+            |line: &&str| line.contains("attempt ") && line.contains("`~/venv` is missing");
+        assert_eq!(output.lines().filter(is_warning).count(), 1, "{command}: {output}");
+    }
+    assert!(!run("mkdir venv; drigs submit -W -- true").contains("warning"));
+}
+
+#[test]
+fn likely_typos_are_questioned_and_still_submitted() {
+    let project = Project::new();
+    project.write("job.sh", "#!/bin/sh\n#DRIGS --hold --mem 16\n");
+    for (arguments, expected) in [
+        ("job.sh --dry-run -G 1", "warning: --dry-run and -G after `job.sh` will go to the script"),
+        ("job.sh", "warning: job.sh:2: --mem 16 has no unit"),
+        ("--gpu-mem 24 -- true", "did you mean 24G?"),
+        ("--sweep lr=1,2 -- echo 'runs/{LR}'", "warning: {LR} is not a parameter"),
+        ("--sweep 'size=[1,2],[3,4]' -- true", "warning: the value `[1` of"),
+        ("--artifacts out,logs -- true", "warning: --artifacts: `out,logs` is one path"),
+    ] {
+        let output = project.run(&format!("drigs submit --hold {arguments}"));
+        assert!(output.contains(expected) && output.contains("submitted job"), "{output}");
+    }
+}
+
 #[test]
 fn conda_activation_does_not_replace_the_users_variables() {
     let project = Project::new();

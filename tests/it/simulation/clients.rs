@@ -150,7 +150,12 @@ impl World {
         let name = format!("submission-{}", self.clients.submitted);
         let key = name.as_str().into();
         let spec = self.spec(name);
-        Command::SubmitJob(Box::new(SubmitJob { spec, user: "ada".into(), key }))
+        Command::SubmitJob(Box::new(SubmitJob {
+            spec,
+            user: "ada".into(),
+            key,
+            preferred: Default::default(),
+        }))
     }
 
     fn spec(&mut self, name: String) -> JobSpec {

@@ -45,7 +45,8 @@ async fn a_missing_submit_directory_is_reported_in_the_output() {
     let why = "this worker cannot enter `/no/where`, where the job was submitted (no such file or directory), \
         so it runs in `/`: use `--files .` to upload a copy, or `--chdir DIR` to choose another directory";
 
-    assert_eq!(agent.run(away(shell(1, "pwd; pwd >&2"))).await.ended, Ended::Exit(0));
+    let exit = agent.run(away(shell(1, "pwd; pwd >&2"))).await;
+    assert_eq!((exit.ended, exit.warning.as_deref()), (Ended::Exit(0), Some(why)));
     assert_eq!(agent.output(1), format!("drigs: {why}\n/\n/\n"));
 
     let Ended::StartFailed { message, .. } = agent.run(away(launch(2, &["./train"]))).await.ended

@@ -1,0 +1,72 @@
+//! Answers the leader's [`PathQuery`], with the rights of the job's user.
+
+use std::{
+    path::Path,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+use tokio::{
+    sync::{Semaphore, mpsc},
+    time::timeout,
+};
+
+use super::user;
+use crate::model::{HostPaths, MissingPaths, UserName};
+use crate::rpc::session::{PathQuery, PathReport, WorkerMessage};
+use crate::worker::{account::Accounts, config::Config, shim::activate::check_usable};
+
+/// Limits the threads that a hung file system can block.
+static THREADS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(64)));
+/// Time after which an answer is of no use to the leader.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Checks the paths in the background, and sends the answer to `leader`.
+pub fn answer(config: &Config, query: PathQuery, leader: mpsc::Sender<WorkerMessage>) {
+    let accounts = Accounts::new(config.name.clone(), config.run_as.clone());
+    tokio::spawn(timeout(TIMEOUT, async move {
+        let missing = check(accounts, &query.user, query.paths).await;
+        let _ = leader.send(WorkerMessage::Paths(PathReport { id: query.id, missing })).await;
+    }));
+}
+
+async fn check(mut accounts: Accounts, name: &UserName, paths: HostPaths) -> Option<MissingPaths> {
+    let permit = THREADS.clone().try_acquire_owned().ok()?;
+    let account = accounts.of(Some(name)).await.ok()?;
+    let work = move || {
+        let _permit = permit;
+        Ok(missing(&paths))
+    };
+    user::run(account.as_ref(), work).await.ok()
+}
+
+fn missing(HostPaths { directory, environments }: &HostPaths) -> MissingPaths {
+    let unusable = environments.iter().filter(|root| check_usable(Path::new(root)).is_err());
+    MissingPaths {
+        // The final `.` makes the lookup require the permission to enter.
+        directory: directory.as_ref().is_some_and(|it| !Path::new(it).join(".").is_dir()),
+        environments: unusable.count() as u32,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::symlink};
+
+    use super::*;
+
+    #[test]
+    fn an_environment_without_its_interpreter_is_missing() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name).to_str().unwrap().to_owned();
+        fs::create_dir_all(path("broken/bin")).unwrap();
+        symlink(path("none"), path("broken/bin/python")).unwrap();
+        let check = |directory: &str, environments: [&str; 2]| {
+            let environments = environments.map(path).to_vec();
+            let found = missing(&HostPaths { directory: Some(path(directory)), environments });
+            (found.directory, found.environments)
+        };
+        assert_eq!(check("broken", [".", "broken"]), (false, 1));
+        assert_eq!(check("none", ["none", "broken"]), (true, 2));
+    }
+}
