@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 
 use super::entry::{Entry, Kind, Sink, Validator};
 use super::error::{Error, Result};
+use super::links::skipped_link;
 use super::live::receive_files;
 use super::thread::blocking_reader;
 use super::tree::{Selection, Tree};
@@ -70,11 +71,22 @@ impl Source {
         Source { reader: Reader { path, task, read }, feed }
     }
 
-    /// Returns a source that copies `path` from a running job. `bytes` is the stream on which the job's worker sends the files.
+    /// Returns a source that copies `path` from a job's working directory. `bytes` is the stream on which the job's worker sends the files.
     pub fn live(path: PathBuf, bytes: BoxStream<'static, Result<Bytes>>) -> Source {
         let (mut input, feed) = blocking_reader(bytes);
         let read: ReadEntries = Box::new(move |sink| receive_files(&mut input, sink));
         Source { reader: Reader { path, task: None, read }, feed }
+    }
+
+    /// Makes the source that of the array task `task`, and passes the result of reading it through `map`.
+    pub fn map(
+        self,
+        task: Option<u32>,
+        map: impl FnOnce(Result<Walked>) -> Result<Walked> + Send + 'static,
+    ) -> Source {
+        let Source { reader: Reader { path, read, .. }, feed } = self;
+        let read: ReadEntries = Box::new(move |sink| map(read(sink)));
+        Source { reader: Reader { path, task, read }, feed }
     }
 }
 
@@ -164,8 +176,10 @@ impl Sink for Merger<'_> {
             ))
         })?;
         let mut renamed = Entry { path: below.to_owned(), kind: entry.kind.clone() };
-        if let Err(error) = renamed.link_destination() {
-            note(&mut self.report.refused, error.to_string());
+        if let Kind::Symlink { target } = &entry.kind
+            && renamed.link_destination().is_err()
+        {
+            note(&mut self.report.skipped, skipped_link(&entry.path, target));
             return Ok(());
         }
         self.is_file = below.as_os_str().is_empty() && entry.kind != Kind::Directory;

@@ -1,4 +1,4 @@
-//! The protocol that copies a running job's files over a stream.
+//! The protocol that copies files of a job's working directory over a stream.
 //!
 //! The worker sends frames of the form `type:u8 length:u32be payload`. The data frames together hold a tar archive. One last frame
 //! holds the outcome as JSON, and can interrupt the archive to report an error.
@@ -8,12 +8,12 @@ use std::{
     path::Path,
 };
 
-use cap_std::fs::Dir;
 use serde::{Deserialize, Serialize};
 
 use super::archive::{TarWriter, read_tar};
 use super::entry::{Limits, Sink};
 use super::error::{Error, Result};
+use super::links::Root;
 use super::walk::{WalkOptions, Walked, walk};
 use crate::api::{ApiError, ErrorKind};
 
@@ -38,12 +38,12 @@ struct FrameReader<'a> {
     walked: Option<Walked>,
 }
 
-/// Sends the file or directory at `path` in `dir`. Problems with the files are reported to the receiver.
+/// Sends the file or directory at `path` in `root`. Problems with the files are reported to the receiver.
 ///
 /// # Errors
 /// Writing to the stream fails.
-pub fn serve_files(dir: &Dir, path: &Path, out: &mut dyn Write) -> io::Result<()> {
-    let outcome = match send_archive(dir, path, out) {
+pub fn serve_files(root: Root<'_>, path: &Path, out: &mut dyn Write) -> io::Result<()> {
+    let outcome = match send_archive(root, path, out) {
         Ok(Walked { refused, skipped, changed, .. }) => Outcome::Done { refused, skipped, changed },
         Err(Error::NotFound(message)) => Outcome::NotFound(message),
         Err(error) => Outcome::Failed(error.to_string()),
@@ -65,10 +65,10 @@ pub fn receive_files(input: &mut dyn Read, sink: &mut dyn Sink) -> Result<Walked
     frames.walked.ok_or_else(interrupted)
 }
 
-fn send_archive(dir: &Dir, path: &Path, out: &mut dyn Write) -> Result<Walked> {
+fn send_archive(root: Root<'_>, path: &Path, out: &mut dyn Write) -> Result<Walked> {
     let mut frames = BufWriter::with_capacity(DATA_FRAME_SIZE, FrameWriter(out));
     let mut archive = TarWriter::new(&mut frames);
-    let walked = walk(dir, &[path.to_owned()], WalkOptions::default(), &mut archive)?;
+    let walked = walk(root, &[path.to_owned()], WalkOptions::default(), &mut archive)?;
     if walked.entries == 0 {
         walked.check()?;
         if !walked.skipped.is_empty() {

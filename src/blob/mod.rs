@@ -16,6 +16,7 @@ mod extract;
 mod format;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
+mod links;
 mod live;
 pub(crate) mod log;
 mod pack;
@@ -34,6 +35,7 @@ pub(crate) use self::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents
 pub(crate) use self::error::{Error, Result};
 pub(crate) use self::extract::Extractor;
 pub(crate) use self::format::Summary;
+pub(crate) use self::links::Root;
 pub(crate) use self::live::serve_files;
 pub(crate) use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub(crate) use self::thread::{blocking_reader, on_thread, run_with, written_stream};

@@ -155,6 +155,38 @@ impl StoredFiles {
     /// Prepares to copy `path` from each directory snapshot that the job has uploaded. The returned stream yields one reader per
     /// snapshot, or a `NotFound` error for a snapshot that lacks the path.
     pub fn sources(&self, path: PathBuf) -> BoxStream<'static, Result<Source>> {
+        self.sources_with(path, 0)
+    }
+
+    /// Returns the [`sources`](Self::sources) of one task, or the reason why it has none. An empty snapshot lacks every path.
+    pub async fn task_sources(&self, task: u32, path: &Path) -> Vec<Result<Source>> {
+        let (store, trees) = (self.store.clone(), self.trees_of(task).to_vec());
+        let named = self.filter.task.or(self.is_array.then_some(task));
+        let filter = StoredFilter { task: named, ..self.filter };
+        let files = StoredFiles { store, filter, trees, is_array: self.is_array };
+        match files.require_any() {
+            Ok(()) => files.sources_with(path.to_owned(), 1).collect().await,
+            Err(error) => vec![Err(error)],
+        }
+    }
+
+    /// Returns the indices of the tasks that have stored something, once for each node.
+    pub fn tasks(&self) -> impl Iterator<Item = u32> + '_ {
+        self.trees.iter().map(|(key, _)| key.task)
+    }
+
+    /// Returns the number of the attempt that stored the files of `task`.
+    pub fn attempt_of(&self, task: u32) -> Option<u32> {
+        self.trees_of(task).iter().map(|(key, _)| key.attempt).max()
+    }
+
+    fn trees_of(&self, task: u32) -> &[(BlobKey, BlobHash)] {
+        let start = self.trees.partition_point(|(key, _)| key.task < task);
+        &self.trees[start..self.trees.partition_point(|(key, _)| key.task <= task)]
+    }
+
+    /// A snapshot with fewer entries than `min_entries` counts as lacking `path`.
+    fn sources_with(&self, path: PathBuf, min_entries: u64) -> BoxStream<'static, Result<Source>> {
         let (filter, is_array) = (self.filter, self.is_array);
         let sources = self.open().and_then(move |(key, tree)| {
             let (path, task) = (path.clone(), is_array.then_some(key.task));
@@ -162,6 +194,7 @@ impl StoredFiles {
             async move {
                 match tree.select(&path).await {
                     Err(Error::NotFound(_)) => Err(not_stored(filter, &path)),
+                    _ if tree.summary().entries < min_entries => Err(not_stored(filter, &path)),
                     selection => Ok(Source::stored(&tree, selection?, task)),
                 }
             }
@@ -194,6 +227,7 @@ impl Artifact {
 fn not_stored(StoredFilter { job, task, kind, .. }: StoredFilter, path: &Path) -> Error {
     let id = task.map_or_else(|| job.to_string(), |task| format!("{job}.{task}"));
     let flag = if kind == BlobKind::Checkpoint { " --checkpoint" } else { "" };
+    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     Error::NotFound(format!(
         "`{}` is not in the {} of job {id}; see `drigs artifacts {id}{flag}`",
         path.display(),

@@ -13,6 +13,7 @@ use rustix::fs::{Mode, OFlags};
 
 use super::entry::{Entry, Kind, Limits, Sink, Validator, relative_path};
 use super::error::{Error, Result};
+use super::links::{Requested, Root, skipped_link};
 
 /// Maximum number of messages that a directory walk keeps for each kind of problem, such as unreadable files.
 const MAX_MESSAGES: usize = 20;
@@ -31,9 +32,9 @@ pub struct WalkOptions {
 pub struct Walked {
     /// The requested paths that do not exist.
     pub missing: Vec<PathBuf>,
-    /// Messages about unreadable files, and about paths and links that leave the directory.
+    /// Messages about unreadable files and invalid paths.
     pub refused: Vec<String>,
-    /// Messages about FIFOs, sockets and devices.
+    /// Messages about FIFOs, sockets and devices, and about links that [`walk`] leaves out.
     pub skipped: Vec<String>,
     /// Messages about files that changed while they were read, and were sent anyway.
     pub changed: Vec<String>,
@@ -41,11 +42,14 @@ pub struct Walked {
 }
 
 /// Walks directories in sorted order, and adds their files to the destination of a transfer. Symbolic links are sent as links.
+/// Unlike [`walk`], it refuses a link that is absolute or leaves the transfer.
 pub struct Walker<'a> {
     sink: &'a mut dyn Sink,
     options: WalkOptions,
     validator: Validator,
     walked: Walked,
+    /// Where the entries that [`walk`] is visiting are.
+    origin: Option<(Root<'a>, Requested)>,
 }
 
 enum Opened {
@@ -65,38 +69,48 @@ pub fn open_dir(path: &Path) -> Result<Dir> {
     })
 }
 
-/// Adds `paths`, which are relative to `dir`, and everything below them to `sink`. Symbolic links in `paths` themselves are
-/// followed if they stay inside `dir`.
+/// Adds `paths`, which are relative to `root`, and everything below them to `sink`. Symbolic links in `paths` themselves are
+/// followed. Other links are sent as relative links. A link of either kind that leaves `root` is skipped with a note.
 ///
 /// # Errors
 /// A limit is exceeded, a file changes or fails while it is read, or the sink fails.
-pub fn walk(
-    dir: &Dir,
+pub fn walk<'a>(
+    root: impl Into<Root<'a>>,
     paths: &[PathBuf],
     options: WalkOptions,
     sink: &mut dyn Sink,
 ) -> Result<Walked> {
+    let root = root.into();
     let mut walker = Walker::new(options, sink);
     let mut found = Vec::new();
     for path in paths {
-        match resolve(dir, path) {
-            Ok(resolved) => found.push(resolved),
+        match resolve(root, path) {
+            Ok(Some(requested)) => found.push(requested),
+            Ok(None) => {
+                let message = format!(
+                    "skipped `{}`: it points outside the directory being copied, through a symbolic link",
+                    path.display()
+                );
+                note(&mut walker.walked.skipped, message);
+            }
             Err(Error::NotFound(_)) => walker.walked.missing.push(path.clone()),
             Err(error) => note(&mut walker.walked.refused, error.to_string()),
         }
     }
     found.sort();
-    found.dedup_by(|later, earlier| later.0.starts_with(&earlier.0));
-    for (path, real) in found {
+    found.dedup_by(|later, earlier| later.path.starts_with(&earlier.path));
+    for requested in found {
+        walker.origin = Some((root, requested.clone()));
+        let Requested { path, real } = requested;
         let parent = Path::new(".").join(real.parent().unwrap_or(Path::new("")));
-        let parent = dir.open_dir(parent).map_err(|error| Error::reading(&path, error))?;
+        let parent = root.dir.open_dir(parent).map_err(|error| Error::reading(&path, error))?;
         walker.visit(&parent, real.file_name().map_or(Path::new("."), Path::new), &path)?;
     }
     Ok(walker.finish())
 }
 
 impl Walked {
-    /// Checks that the directory walk left out nothing except FIFOs, sockets and devices.
+    /// Checks that the directory walk left out nothing except what it [skips](Walked::skipped).
     ///
     /// # Errors
     /// A path is missing or was refused.
@@ -115,7 +129,7 @@ impl Walked {
 impl<'a> Walker<'a> {
     pub fn new(options: WalkOptions, sink: &'a mut dyn Sink) -> Walker<'a> {
         let validator = Validator::new(options.limits);
-        Walker { sink, options, validator, walked: Walked::default() }
+        Walker { sink, options, validator, walked: Walked::default(), origin: None }
     }
 
     /// Adds the entry `name` of the directory `parent` to the transfer, recursively. `path` is the name that it gets in the
@@ -148,13 +162,7 @@ impl<'a> Walker<'a> {
                 self.add(&entry(kind), &mut file)?;
                 self.check_unchanged(&file, &before, path)?;
             }
-            Ok(Opened::Symlink(target)) => {
-                let link = entry(Kind::Symlink { target });
-                match link.link_destination() {
-                    Ok(_) => self.add(&link, &mut io::empty())?,
-                    Err(error) => note(&mut self.walked.refused, error.to_string()),
-                }
-            }
+            Ok(Opened::Symlink(target)) => self.add_link(path, &target)?,
             Ok(Opened::Special) => {
                 let message =
                     format!("skipped `{}`: it is a FIFO, socket or device", path.display());
@@ -172,6 +180,22 @@ impl<'a> Walker<'a> {
     fn add(&mut self, entry: &Entry, contents: &mut dyn io::Read) -> Result<()> {
         self.validator.check(entry)?;
         self.sink.add(entry, contents)
+    }
+
+    fn add_link(&mut self, path: &Path, target: &Path) -> Result<()> {
+        let link = |target| Entry { path: path.to_owned(), kind: Kind::Symlink { target } };
+        let unchanged = link(target.to_owned());
+        match (unchanged.link_destination(), &self.origin) {
+            (Ok(_), _) => self.add(&unchanged, &mut io::empty())?,
+            (Err(error), None) => note(&mut self.walked.refused, error.to_string()),
+            (Err(_), Some((root, requested))) => {
+                match root.relative_target(requested, path, target) {
+                    Some(relative) => self.add(&link(relative), &mut io::empty())?,
+                    None => note(&mut self.walked.skipped, skipped_link(path, target)),
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the sorted names in a directory. Stops early if they alone exceed the limit on entries.
@@ -237,26 +261,18 @@ fn open(parent: &Dir, name: &Path) -> io::Result<Opened> {
     })
 }
 
-/// Resolves a path that the user asked to copy. Returns (the normalized path, the real path after following symbolic links).
-fn resolve(dir: &Dir, requested: &Path) -> Result<(PathBuf, PathBuf)> {
+/// Resolves a path that the user asked to copy. Returns `None` if it leaves `root` through a symbolic link.
+fn resolve(root: Root<'_>, requested: &Path) -> Result<Option<Requested>> {
     let path = relative_path(requested)?;
-    let error = match dir.canonicalize(Path::new(".").join(&path)) {
-        Ok(real) => return Ok((path, real)),
-        Err(error) => error,
-    };
-    Err(match error.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
-            Error::NotFound(error.to_string())
-        }
-        // cap-std reports an escape as a denial that does not come from the kernel.
-        io::ErrorKind::PermissionDenied if error.raw_os_error().is_none() => {
-            Error::Refused(format!(
-                "`{}` points outside the directory being copied, through a symbolic link; replace the link with a copy of its target",
-                path.display()
-            ))
-        }
-        _ => Error::reading(&path, error),
-    })
+    match root.resolve(&path) {
+        Ok(real) => Ok(real.map(|real| Requested { path, real })),
+        Err(error) => Err(match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
+                Error::NotFound(error.to_string())
+            }
+            _ => Error::reading(&path, error),
+        }),
+    }
 }
 
 /// Adds a message to a list of bounded length.

@@ -1,6 +1,8 @@
 //! `drigs cp`: copies files from a running or finished job.
 
 mod destination;
+mod finished;
+mod worker;
 
 use std::{
     io,
@@ -12,22 +14,23 @@ use std::{
     time::Duration,
 };
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{sleep, timeout},
 };
 
-use self::destination::Destination;
-use crate::api::stream::{Duplex, StreamRequest, StreamTarget};
-use crate::api::{Api, ApiError, ErrorKind, TargetRef};
+use self::{
+    destination::Destination,
+    finished::{Attempts, Finished},
+    worker::worker_sources,
+};
+use crate::api::{ErrorKind, TargetRef};
 use crate::blob::{self, Source, Sources, Walked};
 use crate::cli::{Failure, Screen, Session, artifacts::StoredArgs, failure::code, progress};
 use crate::model::{AttemptId, TaskId, TaskState, counted};
 
-/// How long a worker may send nothing before the copy fails.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long to wait for the artifacts of a job whose command has just ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a worker's response before printing a notice that the copy is waiting.
@@ -39,12 +42,15 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct CpArgs {
-    /// A file or directory, relative to the job's working directory. For a finished job, it must be among the artifacts
+    /// A file or directory, relative to the job's working directory
     #[arg(value_name = "JOB[.TASK]:PATH", value_parser = parse_source)]
     source: (TargetRef, String),
     /// A new name, an existing directory, or `-` for standard output (a tar archive if PATH is a directory)
     #[arg(value_name = "DEST")]
     destination: PathBuf,
+    /// Read only one place [default: a running job's worker; a finished job's artifacts if they have PATH, otherwise its worker]
+    #[arg(long, value_name = "PLACE", conflicts_with_all = ["checkpoint", "attempt"])]
+    from: Option<Place>,
     #[command(flatten)]
     stored: StoredArgs,
     /// Accepted as in cp; directories are always copied recursively
@@ -52,10 +58,25 @@ pub struct CpArgs {
     _recursive: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Place {
+    /// The stored artifacts
+    Store,
+    /// The job's working directory on its worker
+    Worker,
+}
+
+impl CpArgs {
+    fn may_read_workers(&self) -> bool {
+        self.from != Some(Place::Store) && !self.stored.checkpoint && self.stored.attempt.is_none()
+    }
+}
+
 const EXAMPLES: &str = "\
 Examples:
   drigs cp 12:out/model.pt .
-  drigs cp 12: results                 everything
+  drigs cp 12: results                 all artifacts
+  drigs cp --from worker 12: all       the whole directory, while the worker keeps it
   drigs cp 12:metrics.json - | jq .loss
   drigs cp 13:out sweep                an array: sweep/0/out, sweep/1/out, …
   drigs cp --checkpoint 12: latest";
@@ -75,17 +96,46 @@ async fn copy_path(args: &CpArgs, session: &mut Session<'_>) -> Result<(), Failu
     let path = blob::relative_path(Path::new(&args.source.1))?;
     let report = match copy_running(args, &path, session).await? {
         Some(report) => report,
-        None => {
-            let stored = args.stored.find(args.source.0, session).await?;
-            stored.require_any()?;
-            let destination = Destination::new(&args.destination, &args.source.1, stored.is_array)?;
-            copy(stored.sources(path), destination, &mut session.screen).await?
-        }
+        None => copy_finished(args, path, session).await?,
     };
     for warning in report.skipped.iter().chain(&report.changed) {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
     report.check().map_err(|error| Failure::failed(format!("some files were not copied: {error}")))
+}
+
+async fn copy_finished(
+    args: &CpArgs,
+    path: PathBuf,
+    session: &mut Session<'_>,
+) -> Result<Walked, Failure> {
+    let (target, source) = (args.source.0, &args.source.1);
+    let stored = args.stored.find(target, session).await?;
+    let attempts = match args.may_read_workers() {
+        true => Attempts::find(target, session).await?,
+        false => Attempts::default(),
+    };
+    let reads_store = args.from != Some(Place::Worker);
+    if attempts.is_empty() {
+        if !reads_store {
+            let message =
+                format!("no worker has a directory of job {target}; see `drigs inspect {target}`");
+            return Err(Failure::not_found(message));
+        }
+        stored.require_any()?;
+        let destination = Destination::new(&args.destination, source, stored.is_array)?;
+        return copy(stored.sources(path), destination, &mut session.screen).await;
+    }
+    let destination = Destination::new(&args.destination, source, attempts.is_array)?;
+    let (api, stored, node) = (session.api, reads_store.then_some(stored), args.stored.node);
+    let finished = Finished { api, attempts, stored, path, node, used_worker: Arc::default() };
+    let report = copy(finished.sources(), destination, &mut session.screen).await?;
+    if reads_store && finished.used_worker.load(Relaxed) {
+        session.screen.note(format!(
+            "drigs: job {target} has not stored these files, so they were copied from its directory on the worker, as it is now"
+        ));
+    }
+    Ok(report)
 }
 
 fn parse_source(text: &str) -> Result<(TargetRef, String), String> {
@@ -95,16 +145,15 @@ fn parse_source(text: &str) -> Result<(TargetRef, String), String> {
     Ok((target.parse::<TargetRef>().map_err(|error| error.to_string())?, path.to_owned()))
 }
 
-/// Copies from a running job's working directory on its workers. Returns `None` if the copy should instead read the job's stored
-/// artifacts or checkpoint.
+/// Copies from a running job's working directory on its workers. Returns `None` if the copy is one for [`copy_finished`].
 async fn copy_running(
     args: &CpArgs,
     path: &Path,
     session: &mut Session<'_>,
 ) -> Result<Option<Walked>, Failure> {
     let Some((attempt, nodes)) = running_attempt(args, session).await? else { return Ok(None) };
-    let nodes = args.stored.node.map_or_else(|| (0..nodes).collect(), |node| vec![node]);
-    let mut sources = live_sources(session.api, attempt, nodes, path.to_owned());
+    let mut sources =
+        worker_sources(session.api, attempt, nodes, args.stored.node, path.to_owned());
     let first = match timeout(NOTICE_DELAY, sources.next()).await {
         Ok(first) => first,
         Err(_) => {
@@ -142,13 +191,13 @@ async fn copy_running(
     Err(failure)
 }
 
-/// Returns the running attempt (run of a task) to copy from, and its number of nodes. Returns `None` if the copy should instead
-/// read the job's stored artifacts or checkpoint.
+/// Returns the running attempt (run of a task) to copy from, and its number of nodes. Returns `None` if the copy is one for
+/// [`copy_finished`].
 async fn running_attempt(
     args: &CpArgs,
     session: &mut Session<'_>,
 ) -> Result<Option<(AttemptId, u32)>, Failure> {
-    if args.stored.checkpoint || args.stored.attempt.is_some() {
+    if !args.may_read_workers() {
         return Ok(None);
     }
     let (job, index) = (args.source.0.job(), args.source.0.index());
@@ -192,33 +241,6 @@ async fn finishes_soon(task: TaskId, session: &Session<'_>) -> bool {
         }
     };
     timeout(FINISH_TIMEOUT, finishing).await.is_ok()
-}
-
-fn live_sources(
-    api: &dyn Api,
-    attempt: AttemptId,
-    nodes: Vec<u32>,
-    path: PathBuf,
-) -> BoxStream<'_, blob::Result<Source>> {
-    let sources = stream::iter(nodes).then(move |node| {
-        let path = path.clone();
-        let text = path.to_str().filter(|text| !text.is_empty()).unwrap_or(".");
-        let target = StreamTarget::Files(text.to_owned());
-        let opening = api.open_stream(StreamRequest { attempt, node, target });
-        async move { Ok(Source::live(path, stream::try_unfold(opening.await?, receive).boxed())) }
-    });
-    sources.boxed()
-}
-
-async fn receive(stream: Duplex) -> blob::Result<Option<(bytes::Bytes, Duplex)>> {
-    let received = timeout(IDLE_TIMEOUT, stream.recv()).await.map_err(|_| {
-        let message = format!(
-            "the copy timed out: the worker sent nothing for {} s; retry",
-            IDLE_TIMEOUT.as_secs()
-        );
-        ApiError::new(ErrorKind::Unavailable, message)
-    })?;
-    Ok(received?.map(|bytes| (bytes, stream)))
 }
 
 async fn copy(

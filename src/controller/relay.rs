@@ -1,6 +1,7 @@
 //! Relays byte streams (for `exec`, `shell`, `cp` and ports) between clients and running attempts. Every controller does this from
 //! its own copy of the cluster state, so streams need no leader.
 
+mod directories;
 mod limits;
 mod listeners;
 
@@ -22,7 +23,7 @@ use crate::api::{
     stream::{Duplex, Monitor, StreamRequest, StreamTarget},
 };
 use crate::controller::{admission::Admission, attempts, principal::Principal};
-use crate::model::{Capabilities, Part, Role};
+use crate::model::{Capabilities, Part, PartStatus, Role, UserName};
 use crate::raft::Raft;
 use crate::rpc::{
     admit::Credentials,
@@ -96,12 +97,12 @@ impl Relay {
             Origin::Client(client) => Some(client),
             Origin::Gateway | Origin::Peer => None,
         };
-        let worker = self.authorize(request, client).await?;
+        let (worker, owner) = self.authorize(request, client).await?;
         let permit =
             self.limits.acquire(client.and_then(Principal::user), worker, &request.target)?;
         let mut principals = Vec::from_iter(client.cloned());
         let connecting = async {
-            if let Some(answer) = self.listeners.offer(worker, request.clone()).await {
+            if let Some(answer) = self.listeners.offer(worker, request.clone(), owner).await {
                 let (stream, worker) = answer?;
                 principals.push(worker);
                 return Ok(Some(stream));
@@ -118,28 +119,39 @@ impl Relay {
         Ok(stream)
     }
 
-    /// Checks that `client` may connect to the requested attempt, and returns the worker of the requested node.
+    /// Checks that `client` may connect to the requested attempt, and returns the worker of the requested node, and the value of
+    /// [`Offer::owner`].
     async fn authorize(
         &self,
         StreamRequest { attempt: id, node, target }: &StreamRequest,
         client: Option<&Principal>,
-    ) -> Result<Uuid, ApiError> {
+    ) -> Result<(Uuid, Option<String>), ApiError> {
         client.map(Principal::check).transpose()?;
         // A job can always reach its own nodes, so that its steps keep working when its owner's tokens expire.
         let client = client.filter(|client| !client.is_attempt(*id));
         if let Some(client) = client {
             client.require(Role::User, action(target))?;
         }
-        let attempt = attempts::find(&self.raft, *id).await?;
-        if let Some(client) = client {
-            client.require_owner(&attempt.owner, action(target))?;
-        }
-        let Some(worker) = attempt.workers.get(*node as usize) else {
-            let (job, last) = (id.task.job, attempt.workers.len().saturating_sub(1));
+        let check_owner =
+            |owner: &UserName| client.map(|it| it.require_owner(owner, action(target))).transpose();
+        let no_node = |nodes: usize| {
+            let (job, last) = (id.task.job, nodes.saturating_sub(1));
             let message = format!("job {job} has no node {node}; its last node is {last}");
-            return Err(ApiError::new(ErrorKind::NotFound, message));
+            ApiError::new(ErrorKind::NotFound, message)
         };
-        worker.ok_or_else(|| attempts::ended(*id))
+        if let StreamTarget::Files(_) = target {
+            let (owner, attempt) = directories::find(&self.raft, *id).await?;
+            check_owner(&owner)?;
+            let part =
+                attempt.parts.get(*node as usize).ok_or_else(|| no_node(attempt.parts.len()))?;
+            let worker = self.raft.read(|state| directories::worker(state, *id, &attempt, part))?;
+            return Ok((worker, (part.status != PartStatus::Assigned).then(|| owner.to_string())));
+        }
+        let attempt = attempts::find(&self.raft, *id).await?;
+        check_owner(&attempt.owner)?;
+        let worker =
+            attempt.workers.get(*node as usize).ok_or_else(|| no_node(attempt.workers.len()))?;
+        Ok((worker.ok_or_else(|| attempts::ended(*id))?, None))
     }
 
     /// Opens the stream through another controller. Returns `None` if none of them can reach the worker.
@@ -214,8 +226,8 @@ impl StreamHandler for Relay {
     }
 }
 
-/// Watches an open stream, and aborts it when the client's or worker's token is revoked or the task stops running. The stream
-/// counts against the limit on open streams until this function returns.
+/// Watches an open stream, and aborts it when the client's or worker's token is revoked or, unless it copies files, when the task
+/// stops running. The stream counts against the limit on open streams until this function returns.
 async fn supervise(
     stream: Monitor,
     raft: Raft,
@@ -237,7 +249,7 @@ async fn supervise(
     tokio::select! {
         () = stream.released() => return,
         Some(error) = revoked.next() => stream.abort(error),
-        () = ended => stream.abort(attempts::ended(request.attempt)),
+        () = ended, if !matches!(request.target, StreamTarget::Files(_)) => stream.abort(attempts::ended(request.attempt)),
     }
     stream.released().await;
 }

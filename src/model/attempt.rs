@@ -132,7 +132,7 @@ named_enum! {
     pub enum EndReason {
         /// The process exited with code 0.
         Success = "SUCCESS",
-        /// The process exited with a non-zero code.
+        /// The process exited with a non-zero code. Without a code: it succeeded, but its artifacts could not all be stored.
         Exit = "EXIT",
         /// The process was killed by a signal that DRIGS did not send.
         Signal = "SIGNAL",
@@ -258,6 +258,14 @@ impl Ending {
     /// Whether the outcome is the job's own result, and not that of an interruption.
     pub(crate) fn is_own_result(&self) -> bool {
         !self.is_clusters_fault() && self.reason != EndReason::User
+    }
+
+    /// Whether the command succeeded, but its artifacts could not all be stored. Workers report that as [`EndReason::Exit`] without
+    /// an exit code.
+    pub(crate) fn lacks_results(&self) -> bool {
+        self.reason == EndReason::Exit
+            && self.exit_code.or(self.signal).is_none()
+            && !self.blameless
     }
 
     /// Appends `text` to the outcome's message.

@@ -29,7 +29,7 @@ impl Capabilities {
     pub const BATCH: Self = Self(32);
     /// The worker deletes the directories of jobs whose stored data was deleted.
     pub(crate) const DELETION: Self = Self(128);
-    /// The worker supports the job settings of feature level 14.
+    /// The worker supports the job settings of feature level 14 and sweep values in paths, and sends the files of finished attempts.
     pub(crate) const EXACT_RESULTS: Self = Self(256);
     pub const ALL: Self = Self(
         Self::STREAMS.0
@@ -69,7 +69,7 @@ impl fmt::Display for Capabilities {
             (Self::JOB_UPDATES, "sweeps and time limit changes"),
             (Self::BATCH, "job steps and output files"),
             (Self::DELETION, "deletion of job directories"),
-            (Self::EXACT_RESULTS, "the job settings of feature level 14"),
+            (Self::EXACT_RESULTS, "the job settings of feature level 14 and sweep values in paths"),
         ];
         let names = names.into_iter().filter_map(|(bit, name)| self.contains(bit).then_some(name));
         f.pad(&names.collect::<Vec<_>>().join(", "))

@@ -57,7 +57,9 @@ impl JobSpec {
                 }
                 Some(path) => {
                     check_text(field, path)?;
-                    if let Err(message) = PathValues::default().expand(path) {
+                    let values =
+                        PathValues { sweep: self.sweep.as_deref(), ..PathValues::default() };
+                    if let Err(message) = values.expand(path) {
                         return invalid(field, message);
                     }
                 }

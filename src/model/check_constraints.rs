@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::model::{
-    Bytes, JobId, JobSpec, Millis, QueueLimits, WorkerName,
+    Bytes, JobId, JobSpec, Millis, QueueLimits, Sweep, WorkerName,
     check::{Check, at_most, check_name, find_control, invalid},
 };
 
@@ -11,6 +11,8 @@ use crate::model::{
 pub const MAX_LISTED_WORKERS: usize = 1000;
 /// Maximum combined size of a sweep's names and values, in bytes, counting a separator after each.
 const MAX_SWEEP_SIZE: usize = 64 << 10;
+/// Maximum length in bytes of a path with a sweep's values: Linux's `PATH_MAX` without the terminator.
+const MAX_SWEEP_PATH: usize = 4095;
 
 impl JobSpec {
     pub(super) fn check_constraints(&self) -> Check {
@@ -69,6 +71,7 @@ impl JobSpec {
                 "with the longest values, the command exceeds the limit of 128K for an argument or 1M in total; read the values from their environment variables instead of `{NAME}`",
             ));
         }
+        self.check_sweep_paths(sweep)?;
         let (count, max) = (sweep.combinations(), Self::MAX_TASKS);
         match self.indices().last() {
             _ if count > max => error(format!(
@@ -83,6 +86,39 @@ impl JobSpec {
             ),
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Checks that no value makes a path too long, or takes one out of the working directory that must stay inside it.
+    fn check_sweep_paths(&self, sweep: &Sweep) -> Check {
+        for path in self.task_paths().filter(|path| sweep.parameters_in(path).next().is_some()) {
+            if sweep.longest_path(path).len() > MAX_SWEEP_PATH {
+                let message = format!(
+                    "with the longest values, the path `{path}` exceeds the limit of {MAX_SWEEP_PATH} bytes"
+                );
+                return invalid("sweep", message);
+            }
+        }
+        let checkpoints = self.checkpoint.iter().flat_map(|it| &it.dir);
+        for path in
+            self.remote().artifacts.iter().chain(checkpoints).filter(|it| !it.starts_with('/'))
+        {
+            for (name, values) in BTreeSet::from_iter(sweep.parameters_in(path)) {
+                let after = path.strip_prefix(&format!("{{{name}}}"));
+                let leaves = |value: &&String| {
+                    let is_absolute = after.is_some_and(|after| {
+                        value.starts_with('/') || (value.is_empty() && after.starts_with('/'))
+                    });
+                    is_absolute || value.split('/').any(|part| part == "..")
+                };
+                if let Some(value) = values.iter().find(leaves) {
+                    let message = format!(
+                        "with {name}={value:?}, the path `{path}` is absolute or has `..`; it must stay inside the job's working directory"
+                    );
+                    return invalid("sweep", message);
+                }
+            }
+        }
+        Ok(())
     }
 }
 

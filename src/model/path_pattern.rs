@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use super::sweep::Sweep;
+
 /// The values of the placeholders for one node of one task.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PathValues<'a> {
@@ -12,6 +14,7 @@ pub(crate) struct PathValues<'a> {
     pub number: u64,
     pub node: u32,
     pub worker: &'a str,
+    pub sweep: Option<&'a Sweep>,
 }
 
 /// Maximum number of digits to which a placeholder is padded.
@@ -19,6 +22,8 @@ const MAX_WIDTH: usize = 20;
 
 impl PathValues<'_> {
     /// Returns `pattern` with its placeholders replaced, or a message for the user if `pattern` is malformed.
+    ///
+    /// A sweep's `{NAME}` is replaced last, so also if its braces are doubled, as those of an `#SBATCH` line are.
     pub fn expand(&self, pattern: &str) -> Result<String, String> {
         let (mut path, mut rest) = (String::new(), pattern);
         while let Some(at) = rest.find(['{', '}']) {
@@ -38,13 +43,17 @@ impl PathValues<'_> {
             self.push(placeholder, &mut path).ok_or_else(|| {
                 let braced = format!("{{{placeholder}}}");
                 format!(
-                    "the file name `{pattern}` has the invalid placeholder `{braced}`; between braces, write job, task, number, node or worker. \
+                    "the file name `{pattern}` has the invalid placeholder `{braced}`; between braces, write job, task, number, node, worker or a sweep parameter. \
                      A width, as in `job:6`, pads a number to at most {MAX_WIDTH} digits"
                 )
             })?;
             rest = after;
         }
-        Ok(path + rest)
+        path += rest;
+        Ok(match self.sweep {
+            Some(sweep) => sweep.path(&path, self.task, str::to_owned),
+            None => path,
+        })
     }
 
     fn push(&self, placeholder: &str, path: &mut String) -> Option<()> {
@@ -56,6 +65,9 @@ impl PathValues<'_> {
             "number" => self.number,
             "node" => self.node.into(),
             "worker" => return path.write_str(self.worker).ok(),
+            _ if self.sweep.is_some_and(|sweep| sweep.0.contains_key(placeholder)) => {
+                return write!(path, "{{{placeholder}}}").ok();
+            }
             _ => return None,
         };
         write!(path, "{number:0width$}").ok()
@@ -67,7 +79,7 @@ mod tests {
     use super::*;
 
     const VALUES: PathValues<'_> =
-        PathValues { job: 12, task: 3, number: 14, node: 1, worker: "w7" };
+        PathValues { job: 12, task: 3, number: 14, node: 1, worker: "w7", sweep: None };
 
     #[test]
     fn placeholders_are_replaced_and_padded() {
@@ -79,6 +91,15 @@ mod tests {
         ] {
             assert_eq!(VALUES.expand(pattern).as_deref(), Ok(path));
         }
+    }
+
+    #[test]
+    fn sweep_parameters_are_replaced() {
+        let sweep =
+            Sweep([("lr".into(), ["a", "b", "c", "{job}"].map(String::from).into())].into());
+        let values = PathValues { sweep: Some(&sweep), ..VALUES };
+        assert_eq!(values.expand("{lr}/{{lr}}-{job}").as_deref(), Ok("{job}/{job}-12"));
+        assert!(values.expand("{seed}").is_err());
     }
 
     #[test]

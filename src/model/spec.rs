@@ -416,6 +416,37 @@ impl JobSpec {
             | self.batch().required_capabilities()
     }
 
+    /// Returns the features that the scheduler demands of a worker. They exceed [`required_capabilities`](Self::required_capabilities),
+    /// which `apply` checks, and which therefore cannot change for a job that older controllers accept.
+    pub(crate) fn placement_capabilities(&self) -> Capabilities {
+        let has_placeholder = |sweep: &Sweep| {
+            self.task_paths().any(|path| sweep.parameters_in(path).next().is_some())
+        };
+        match self.sweep.as_deref().is_some_and(has_placeholder) {
+            true => self.required_capabilities() | Capabilities::EXACT_RESULTS,
+            false => self.required_capabilities(),
+        }
+    }
+
+    /// Returns the paths that may have a sweep's placeholders: those of the artifacts, the checkpoints and the standard streams.
+    pub(super) fn task_paths(&self) -> impl Iterator<Item = &String> {
+        let stdio = &self.batch().stdio;
+        let checkpoints = self.checkpoint.iter().flat_map(|it| &it.dir);
+        let streams = [&stdio.stdin, &stdio.stdout, &stdio.stderr].into_iter().flatten();
+        self.remote().artifacts.iter().chain(checkpoints).chain(streams)
+    }
+
+    /// Returns a directory for the task `index` alone: `dir` with the task's sweep values, and then the index if tasks of an array
+    /// would otherwise share it.
+    pub(crate) fn task_dir(&self, dir: &str, index: u32) -> String {
+        let sweep = self.sweep.as_deref();
+        let path = sweep.map_or_else(|| dir.to_owned(), |it| it.path(dir, index, str::to_owned));
+        match self.array.is_none() || sweep.is_some_and(|it| it.separates_tasks(dir)) {
+            true => path,
+            false => format!("{path}/{index}"),
+        }
+    }
+
     /// Adds an `afterok` dependency on each job whose artifacts are an input, unless there is already a dependency on that job.
     pub(crate) fn depend_on_inputs(&mut self) {
         let Some(remote) = &self.remote else { return };

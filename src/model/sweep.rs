@@ -1,6 +1,6 @@
 //! Parameter sweeps: job arrays with one task for each combination of values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -36,12 +36,41 @@ impl Sweep {
         substitute(command, &self.values(index))
     }
 
+    /// Returns `path` for the task with this index: each `{NAME}` is replaced by the parameter's value, passed through `quote`.
+    pub(crate) fn path(&self, path: &str, index: u32, quote: fn(&str) -> String) -> String {
+        let values = self.values(index).into_iter().map(|(name, value)| (name, quote(&value)));
+        substitute_word(path, &values.collect(), &mut 0)
+    }
+
+    /// Returns the name and values of the parameter of each placeholder in `path`.
+    pub(crate) fn parameters_in<'a>(
+        &'a self,
+        path: &'a str,
+    ) -> impl Iterator<Item = (&'a String, &'a Vec<String>)> {
+        parts(path).filter_map(|(_, placeholder)| self.0.get_key_value(placeholder?.0))
+    }
+
+    /// Whether each task gets its own `path`, because it names every parameter that has several values.
+    pub(crate) fn separates_tasks(&self, path: &str) -> bool {
+        let named = BTreeSet::from_iter(self.parameters_in(path).map(|(name, _)| name));
+        !named.is_empty() && self.0.iter().all(|(name, it)| it.len() == 1 || named.contains(name))
+    }
+
+    /// Returns `path` with the longest value of each parameter.
+    pub(crate) fn longest_path(&self, path: &str) -> String {
+        substitute_word(path, &self.longest_values(), &mut 0)
+    }
+
     /// Returns the command with the longest value of each parameter.
     pub(crate) fn longest_command(&self, command: &[String]) -> Vec<String> {
+        substitute(command, &self.longest_values())
+    }
+
+    fn longest_values(&self) -> BTreeMap<String, String> {
         let longest = self.0.iter().filter_map(|(name, values)| {
             Some((name.clone(), values.iter().max_by_key(|value| value.len())?.clone()))
         });
-        substitute(command, &longest.collect())
+        longest.collect()
     }
 
     /// Returns the name of a sweep parameter whose `{NAME}` placeholder will not be replaced, so that the user can be warned.
@@ -67,26 +96,29 @@ pub(super) fn parts(word: &str) -> impl Iterator<Item = (&str, Option<(&str, &st
     pairs.map(|(previous, part)| (part, part.split_once('}').filter(|_| !previous.ends_with('$'))))
 }
 
-/// Replaces the `{NAME}` placeholders, up to [`Sweep::MAX_COMMAND`]. Inserted values are not expanded again.
+/// Replaces the `{NAME}` placeholders in the arguments of a command that are not program text.
 fn substitute(command: &[String], values: &BTreeMap<String, String>) -> Vec<String> {
     let mut inserted = 0;
-    let substitute_word = |word: &String| {
-        if is_program_text(word) {
-            return word.clone();
-        }
-        let mut result = word.split('{').next().unwrap_or_default().to_owned();
-        for (part, placeholder) in parts(word) {
-            match placeholder.and_then(|(name, rest)| Some((values.get(name)?, rest))) {
-                Some((value, rest)) if inserted <= Sweep::MAX_COMMAND => {
-                    inserted += value.len();
-                    result.extend([value.as_str(), rest]);
-                }
-                Some(_) | None => result.extend(["{", part]),
+    let words = command.iter().map(|word| match is_program_text(word) {
+        true => word.clone(),
+        false => substitute_word(word, values, &mut inserted),
+    });
+    words.collect()
+}
+
+/// Replaces the `{NAME}` placeholders, until `inserted` exceeds [`Sweep::MAX_COMMAND`]. Inserted values are not expanded again.
+fn substitute_word(word: &str, values: &BTreeMap<String, String>, inserted: &mut usize) -> String {
+    let mut result = word.split('{').next().unwrap_or_default().to_owned();
+    for (part, placeholder) in parts(word) {
+        match placeholder.and_then(|(name, rest)| Some((values.get(name)?, rest))) {
+            Some((value, rest)) if *inserted <= Sweep::MAX_COMMAND => {
+                *inserted += value.len();
+                result.extend([value.as_str(), rest]);
             }
+            Some(_) | None => result.extend(["{", part]),
         }
-        result
-    };
-    command.iter().map(substitute_word).collect()
+    }
+    result
 }
 
 #[cfg(test)]
@@ -105,6 +137,15 @@ mod tests {
             (0..6).flat_map(|index| sweep.command(&texts(&["{a}{b}"]), index)).collect();
         assert_eq!(all, ["1x", "1y", "1z", "2x", "2y", "2z"]);
         assert_eq!(sweep.combinations(), 6);
+    }
+
+    #[test]
+    fn paths_take_values_also_with_spaces() {
+        let sweep = [("a", &["1", "2"][..]), ("b", &["x", "y"]), ("c", &["z"])];
+        let sweep = Sweep(sweep.map(|(name, values)| (name.to_owned(), texts(values))).into());
+        assert_eq!(sweep.path("my runs/{a}-{b}/{d}", 2, str::to_owned), "my runs/2-x/{d}");
+        let separates = ["{a}/{b}", "{a}/{c}", "out"].map(|path| sweep.separates_tasks(path));
+        assert_eq!(separates, [true, false, false]);
     }
 
     #[test]

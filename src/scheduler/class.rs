@@ -71,7 +71,7 @@ impl ClassId {
         let mut hasher = DefaultHasher::new();
         (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels)
             .hash(&mut hasher);
-        let capabilities = spec.required_capabilities();
+        let capabilities = spec.placement_capabilities();
         if capabilities != Capabilities::NONE {
             capabilities.hash(&mut hasher);
         }
@@ -107,7 +107,7 @@ impl JobClass {
             backend: spec.backend,
             containerized: containerized(spec),
             labels: spec.labels.clone(),
-            capabilities: spec.required_capabilities(),
+            capabilities: spec.placement_capabilities(),
             queue_workers: state.queue_limits(&spec.queue).workers.clone(),
             excluded: spec.constraints().exclude.clone(),
             avoided: Avoided::new(),
@@ -121,7 +121,7 @@ impl JobClass {
             && self.layout == spec.layout
             && (self.backend, self.containerized) == (spec.backend, containerized(spec))
             && self.labels == spec.labels
-            && self.capabilities == spec.required_capabilities()
+            && self.capabilities == spec.placement_capabilities()
             && self.queue_workers == state.queue_limits(&spec.queue).workers
             && self.excluded == spec.constraints().exclude
     }

@@ -15,6 +15,7 @@ mod memory;
 mod notify;
 mod prefetch;
 mod remote;
+mod results;
 mod scale;
 mod shares;
 mod tokens;

@@ -131,7 +131,8 @@ impl Server {
         }
     }
 
-    async fn serve(self: Arc<Self>, address: String, ReceivedOffer { id, request }: ReceivedOffer) {
+    async fn serve(self: Arc<Self>, address: String, offer: ReceivedOffer) {
+        let ReceivedOffer { id, request, owner } = offer;
         let is_port = request.as_ref().is_some_and(|request| request.target.is_port());
         let reserved = if is_port { RESERVED_STREAMS } else { 0 };
         let permit = self
@@ -140,7 +141,7 @@ impl Server {
             .ok()
             .filter(|_| self.streams.available_permits() >= reserved);
         let target = match (request, &permit) {
-            (Some(request), Some(_)) => Target::open(self.dir.clone(), request).await,
+            (Some(request), Some(_)) => Target::open(self.dir.clone(), request, owner).await,
             (Some(_), None) => Err(self.overloaded()),
             (None, _) => {
                 let message = "the job's worker is too old for this kind of connection: upgrade it";

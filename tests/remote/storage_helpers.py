@@ -29,7 +29,7 @@ def store(cluster, data=None, **options):
 
 def assert_stored(cluster, job, data, via=None):
     env = {"DRIGS_CONTROLLERS": via.address} if via else {}
-    assert cluster.drigs("cp", f"{job}:data", "-", text=False, env=env).stdout == data, f"job {job} returned other data"
+    assert cluster.drigs("cp", "--from=store", f"{job}:data", "-", text=False, env=env).stdout == data, f"job {job} returned other data"
 
 
 def chunks(controller):

@@ -138,7 +138,7 @@ class Files(ClusterTest):
         job = self.start("mkdir out; touch top out/kept; ln -s .. up; ln -s ../top out/link; mkfifo out/pipe")
         self.assertIn("points outside the directory", self.error("cp", f"{job}:up/launch.json", "."))
         self.assertIn("FIFO", self.error("cp", f"{job}:out/pipe", "."))
-        self.assertRegex(self.error("cp", f"{job}:out", "."), "(?s)FIFO.*some files were not copied.*`link`")
+        self.assertRegex(self.drigs("cp", f"{job}:out", ".").stderr, "(?s)(?=.*FIFO).*skipped the symbolic link `out/link`")
         self.assertEqual(sorted(path.name for path in self.dir.rglob("*")), ["kept", "out"])
 
     def test_an_interrupted_copy_leaves_the_destination(self):

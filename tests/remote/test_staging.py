@@ -14,8 +14,8 @@ class StagingTest(ClusterTest):
         self.cluster.wait_for_state(job, state)
         return job
 
-    def read(self, job, path):
-        return self.cluster.drigs("cp", f"{job}:{path}", "-").stdout
+    def read(self, job, path, place="store"):
+        return self.cluster.drigs("cp", "--from", place, f"{job}:{path}", "-").stdout
 
     def explain(self, job):
         return " ".join(self.cluster.drigs("explain", job).stdout.split())
@@ -29,7 +29,7 @@ class Artifacts(StagingTest):
         limit = {"sleep 600": ["--time", "2s"]}
         jobs = {end: self.submit(f"echo {end} >out; echo saved; {end}", "--artifacts", "out", *limit.get(end, [])) for end in ends}
         self.cluster.wait_for_output(jobs["sleep 601"], "saved")
-        self.assertEqual(self.read(jobs["sleep 601"], "out"), "sleep 601\n")
+        self.assertEqual(self.read(jobs["sleep 601"], "out", "worker"), "sleep 601\n")
         self.cluster.drigs("cancel", jobs["sleep 601"])
         for end, job in jobs.items():
             self.cluster.wait_for_state(job, ends[end])
@@ -37,7 +37,7 @@ class Artifacts(StagingTest):
 
     def test_a_bad_path_fails_the_job_and_loses_nothing(self):
         worker, jobs = self.cluster.workers[0], []
-        for script, message in [("true", "`bad` does not exist"), ("ln -s .. bad", "points outside the directory")]:
+        for script, message in [("true", "`bad` does not exist"), ("touch bad; chmod 0 bad", "ermission denied")]:
             job = self.finish("FAILED", f"echo ok >good; head -c 2M /dev/zero >big; {script}", "--artifacts", "bad", "--artifacts", "good")
             self.assertIn(message, self.explain(job))
             self.assertIn(f"remain on worker worker-1 in {worker.data}/finished/{job}.0.1/files", self.explain(job))

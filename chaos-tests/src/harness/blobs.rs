@@ -150,7 +150,9 @@ impl BlobClient {
     async fn read(&self, job: u64, seeds: [u64; 2]) -> BlobRead {
         let copy = self.dir.join("result");
         let _ = fs::remove_file(&copy);
-        let copied = self.drigs(&["cp", &format!("{job}:result"), &copy.to_string_lossy()]).await;
+        let copied = self
+            .drigs(&["cp", "--from=store", &format!("{job}:result"), &copy.to_string_lossy()])
+            .await;
         let expected = [contents(seeds[1]), contents(seeds[0])].concat();
         match copied {
             Err(message) => BlobRead::Failed { message },

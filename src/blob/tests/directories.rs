@@ -12,8 +12,8 @@ use tempfile::TempDir;
 
 use super::support::{Item, add_all, assert_fails, directory, file, link, sample};
 use crate::blob::{
-    Entry, Extractor, Limits, Result, Sink, TarWriter, WalkOptions, Walked, live::receive_files,
-    open_dir, read_tar, serve_files, walk,
+    Entry, Extractor, Limits, Result, Root, Sink, TarWriter, WalkOptions, Walked,
+    live::receive_files, open_dir, read_tar, serve_files, walk,
 };
 
 fn extract(path: &Path, items: &[Item], limits: Limits) -> Result<()> {
@@ -109,11 +109,50 @@ fn a_walk_reports_what_it_leaves_out() {
     let (items, walked) = read(&job, &["out", "out/none", "up/private", "../private"]);
     assert_eq!(items, [directory("out"), file("out/a", "a")]);
     assert_eq!(walked.missing, [Path::new("out/none")]);
-    assert_eq!((walked.refused.len(), walked.skipped.len()), (3, 1));
-    assert!(
-        walked.refused.iter().all(|it| it.contains("points outside the directory")),
-        "{walked:?}"
-    );
+    assert_eq!((walked.refused.len(), walked.skipped.len()), (1, 3));
+    let notes = walked.refused.iter().chain(&walked.skipped);
+    assert_eq!(notes.filter(|it| it.contains("points outside the directory")).count(), 3);
+}
+
+/// buildkite/agent#1203.
+#[test]
+fn links_that_stay_inside_become_relative() {
+    for (requested, target, expected) in [
+        ("run", "/job/run/sub/a", Some("a")),
+        ("run", "/job/run/b", Some("../b")),
+        ("run", "/job/run/sub", Some(".")),
+        ("run", "/job", Some("../..")),
+        ("run", "/job//other/./c/", Some("../../other/c")),
+        ("run", "/job/run/sub/../b", Some("../b")),
+        ("run", "../sub/../b", Some("../b")),
+        // `deep/..` is `run`, not the root.
+        ("run", "/job/deep/../b", Some("../b")),
+        ("out", "/job/run/b", Some("../b")),
+        ("out", "/job/out/b", Some("../b")),
+        ("absolute", "/job/run/b", Some("../b")),
+        ("deep", "/job/other/c", Some("../other/c")),
+        ("run", "/jobs/run/b", None),
+        ("run", "/job/../etc", None),
+        ("run", "/job/up/x/..", None),
+        ("run", "../../../x", None),
+    ] {
+        let root = create(&[directory("run/sub"), link("out", "run"), link("deep", "run/sub")]);
+        for (path, target) in [("absolute", "/job/out"), ("up", ".."), ("run/sub/link", target)] {
+            symlink(target, root.path().join(path)).unwrap();
+        }
+        let (dir, names) = (open_dir(root.path()).unwrap(), [PathBuf::from("/job")]);
+        let (root, mut items) = (Root { dir: &dir, names: &names }, Vec::<Item>::new());
+        let walked = walk(root, &[requested.into()], WalkOptions::default(), &mut items).unwrap();
+        let path = format!("{requested}/{}link", if requested == "deep" { "" } else { "sub/" });
+        assert_eq!(walked.skipped.len(), usize::from(expected.is_none()), "{target}");
+        assert!(expected.is_none_or(|it| items.contains(&link(&path, it))), "{target}: {items:?}");
+    }
+}
+
+#[test]
+fn a_loop_of_links_is_reported() {
+    let root = create(&[link("a", "b"), link("b", "a")]);
+    assert_fails(read(root.path(), &["a"]).1.check(), "cannot read `a`");
 }
 
 #[test]
@@ -142,7 +181,8 @@ fn a_live_copy_is_complete_or_fails() {
     let root = create(&sample());
     let send = |path: &str| {
         let mut bytes: Vec<u8> = Vec::new();
-        serve_files(&open_dir(root.path()).unwrap(), Path::new(path), &mut bytes).unwrap();
+        let dir = open_dir(root.path()).unwrap();
+        serve_files(Root::from(&dir), Path::new(path), &mut bytes).unwrap();
         bytes
     };
     let receive = |mut bytes: &[u8]| {

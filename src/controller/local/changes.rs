@@ -195,7 +195,8 @@ fn artifacts_warning(spec: &JobSpec) -> Option<String> {
         spec.env.contains_key(submit_context::SUBMIT_DIR) && !spec.uses_container();
     let may_share = !spec.has_files() && (uses_submit_dir || spec.working_dir.is_some());
     let message = "tasks that share a working directory will upload each other's artifacts; use --files to give each task its own directory";
-    (may_share && spec.tasks() > 1 && !spec.remote().artifacts.is_empty())
+    let is_shared = |path: &String| !spec.sweep.as_ref().is_some_and(|it| it.separates_tasks(path));
+    (may_share && spec.tasks() > 1 && spec.remote().artifacts.iter().any(is_shared))
         .then(|| message.to_owned())
 }
 

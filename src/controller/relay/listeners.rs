@@ -67,7 +67,12 @@ impl Listeners {
     }
 
     /// Asks `worker` to open a stream, and waits for its answer. Returns `None` if the worker is not connected, or disconnects.
-    pub async fn offer(&self, worker: Uuid, request: StreamRequest) -> Option<Accepted> {
+    pub async fn offer(
+        &self,
+        worker: Uuid,
+        request: StreamRequest,
+        owner: Option<String>,
+    ) -> Option<Accepted> {
         let (sender, answer) = oneshot::channel();
         let (connection, pending) = {
             let mut registry = self.lock();
@@ -76,7 +81,7 @@ impl Listeners {
             registry.pending.insert(id, (worker, sender));
             (connection, PendingOffer { listeners: self, id })
         };
-        connection.send(Offer { id: pending.id, request }).await.ok()?;
+        connection.send(Offer { id: pending.id, request, owner }).await.ok()?;
         tokio::select! {
             biased;
             answer = answer => answer.ok(),

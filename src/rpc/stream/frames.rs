@@ -23,6 +23,8 @@ use crate::rpc::{
 pub struct Offer {
     pub id: u64,
     pub request: StreamRequest,
+    /// The job's owner, if the request is for the files of an attempt that has started, and may have ended.
+    pub owner: Option<String>,
 }
 
 /// The sending and receiving halves of the gRPC call that carries one byte stream.

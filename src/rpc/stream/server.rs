@@ -105,8 +105,11 @@ impl<H: StreamHandler> streams_server::Streams for Service<H> {
         let request = call.into_inner();
         let worker = Uuid::from_proto(request.worker, "worker").map_err(status)?;
         let offers = self.0.listen(caller, worker, &request.cluster_id).map_err(status)?;
-        let encode =
-            |Offer { id, request }| proto::StreamOffer { id, request: Some(request.to_proto()) };
+        let encode = |Offer { id, request, owner }| proto::StreamOffer {
+            id,
+            request: Some(request.to_proto()),
+            owner,
+        };
         Ok(Response::new(offers.map(encode).map(Ok).boxed()))
     }
 

@@ -21,6 +21,8 @@ pub struct ReceivedOffer {
     /// The request for a byte stream, which says what the client wants to connect to in a job. `None` if this version of the worker
     /// does not understand the request.
     pub request: Option<StreamRequest>,
+    /// See [`Offer::owner`](super::Offer::owner).
+    pub owner: Option<String>,
 }
 
 /// Maximum number of connections that a worker opens to answer one stream request. Behind a load balancer, a connection may reach a
@@ -44,7 +46,7 @@ pub async fn listen(
     let decoded = offers.map(move |offer| {
         let offer = offer.map_err(|status| status_error(&address, &status))?;
         let request = offer.request.and_then(|it| StreamRequest::from_proto(it, "request").ok());
-        Ok(ReceivedOffer { id: offer.id, request })
+        Ok(ReceivedOffer { id: offer.id, request, owner: offer.owner })
     });
     Ok(decoded.boxed())
 }

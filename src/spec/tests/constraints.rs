@@ -49,6 +49,28 @@ fn a_sweep_is_an_array_whose_values_stay_as_typed() {
 }
 
 #[test]
+fn sweep_values_in_paths_are_checked_and_need_an_upgraded_worker() {
+    let spec = |line: &str| flags(line).and_then(finish);
+    let needs_upgrade = |line| {
+        let spec = spec(line).unwrap();
+        spec.placement_capabilities() != spec.required_capabilities()
+    };
+    assert!(needs_upgrade("--sweep a=1,/b --artifacts runs/{a}"));
+    assert!(needs_upgrade("--sweep a=1,.. --checkpoint-dir /runs/{a}"));
+    assert!(!needs_upgrade("--sweep a=1,2 --artifacts runs/{b}"));
+    for (line, problem) in [
+        (String::from("--sweep a=1,x/.. --artifacts runs/{a}"), "must stay inside"),
+        (String::from("--sweep a=1,/x --checkpoint-sync --checkpoint-dir {a}"), "must stay inside"),
+        (format!("--sweep a={} --artifacts {{a}}{{a}}", "x".repeat(3000)), "limit of 4095 bytes"),
+    ] {
+        assert!(spec(&line).unwrap_err().contains(problem), "{line:.80}");
+    }
+    let sweep = spec("--sweep a=1,2 --sweep b=x,y").unwrap();
+    let dirs = ["/c", "/c/{a}", "/c/{a}-{b}"].map(|dir| sweep.task_dir(dir, 2));
+    assert_eq!(dirs, ["/c/2", "/c/2/2", "/c/2-x"]);
+}
+
+#[test]
 fn invalid_values_are_explained() {
     let values = vec!["1"; 1001].join(",");
     let too_many = format!("--sweep a={values} --sweep b={values}");

@@ -11,8 +11,8 @@ use crate::state::{
     Conflict, Event, Outcome, Rejection, State,
     apply::{gpu_faults, late_results::GIVEN_UP, vram::Demand},
     command::{
-        ATTEMPTS_FROM_ONE, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LOG_TAILS, MACHINE_FAULT_FIRST,
-        OOM_CAUSES, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
+        ATTEMPTS_FROM_ONE, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LOG_TAILS,
+        MACHINE_FAULT_FIRST, OOM_CAUSES, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
     },
 };
 
@@ -332,10 +332,10 @@ impl State {
         let at = run.map_or(self.now(), |(_, end)| end);
         let metrics = ending.metrics;
         let ending = Ending { at, blameless, tail, ran_for: None, metrics: None, ..ending };
-        let failed = ending.reason != EndReason::Success;
+        let failed = !has_command_succeeded(&ending, level);
         self.record_refusal(id.task, worker, &ending);
         // A part with an exit code or signal did run, even if its start was never reported.
-        let has_run = ending.exit_code.or(ending.signal).is_some();
+        let has_run = ending.exit_code.or(ending.signal).is_some() || lacks_results(&ending, level);
         if has_run && level >= 3 {
             if attempt.started_at.is_none() {
                 attempt.started_at = Some(ending.at);
@@ -528,6 +528,15 @@ fn part_mut(attempt: &mut Attempt, worker: WorkerId) -> &mut Part {
         .expect("the caller checked that the part exists")
 }
 
+fn lacks_results(ending: &Ending, level: u32) -> bool {
+    level >= EXACT_RESULTS_LEVEL && ending.lacks_results()
+}
+
+/// Whether the job's command succeeded, whatever became of its artifacts.
+fn has_command_succeeded(ending: &Ending, level: u32) -> bool {
+    ending.reason == EndReason::Success || lacks_results(ending, level)
+}
+
 /// Combines the results of an attempt's nodes into one outcome.
 ///
 /// If several nodes failed, returns the failure that most likely caused the others. Exit code 1 is the least likely cause, because
@@ -536,7 +545,8 @@ fn part_mut(attempt: &mut Attempt, worker: WorkerId) -> &mut Part {
 /// A job with steps (as started by `srun`) runs its command only on the first node, and succeeds if that command does.
 fn attempt_outcome(attempt: &Attempt, has_steps: bool, level: u32) -> Ending {
     let rank = |ending: &&Ending| match ending.reason {
-        EndReason::Success => 3,
+        EndReason::Success => 4,
+        EndReason::Exit if lacks_results(ending, level) => 3,
         EndReason::GangFailed => 2,
         EndReason::Exit if level >= GANGS && ending.exit_code == Some(1) => 1,
         // Other ranks often abort before the failure of a machine is reported.
@@ -549,7 +559,7 @@ fn attempt_outcome(attempt: &Attempt, has_steps: bool, level: u32) -> Ending {
     };
     let endings = attempt.parts.iter().filter_map(Part::ending);
     let last_end = endings.clone().map(|ending| ending.at).max().filter(|_| level >= WORKER_TIMES);
-    let success = endings.clone().next().filter(|it| has_steps && it.reason == EndReason::Success);
+    let success = endings.clone().next().filter(|it| has_steps && has_command_succeeded(it, level));
     let root_cause = success.or_else(|| endings.min_by_key(|ending| (rank(ending), ending.at)));
     let root_cause = root_cause.expect("every part ended");
     // The log tail stays with the part, because millions of requeued tasks can keep their last outcome in memory.
@@ -571,6 +581,8 @@ fn next_retry(
     match attempt.stop {
         Some(StopReason::User) => return None,
         Some(StopReason::Requeue) => return Some(now),
+        // The results are on the worker, so the command must not run again.
+        _ if lacks_results(ending, level) => return None,
         Some(StopReason::Preempted) if ending.reason != EndReason::Success => {
             // A recalled attempt never started, so it does not count as preempted.
             if let Some(started) = attempt.started_at.filter(|_| level >= RULES) {

@@ -4,7 +4,10 @@ use crate::model::{
     Attempt, AttemptId, EndReason, Ending, Epoch, IndexSet, JobId, Part, PartStatus, StopReason,
     Task, TaskId, TaskStatus, WorkerId,
 };
-use crate::state::{Outcome, Rejection, State, command::WORKER_FAULTS_LEVEL};
+use crate::state::{
+    Outcome, Rejection, State,
+    command::{EXACT_RESULTS_LEVEL, WORKER_FAULTS_LEVEL},
+};
 
 /// The stored message of a part that was given up.
 pub(super) const GIVEN_UP: &str = "its worker was out of touch for too long";
@@ -15,14 +18,18 @@ impl State {
     /// A failure counts only if the outage cannot have caused it through the job's other nodes, or a preemption.
     pub(crate) fn accepts_late(&self, id: AttemptId, worker: WorkerId, ending: &Ending) -> bool {
         let Some(attempt) = self.given_up_on(id, worker) else { return false };
-        if ending.reason != EndReason::Success {
+        let level = self.counters.feature_level;
+        let has_succeeded = |ending: &Ending| {
+            ending.reason == EndReason::Success
+                || (level >= EXACT_RESULTS_LEVEL && ending.lacks_results())
+        };
+        if !has_succeeded(ending) {
             return ending.is_own_result() && attempt.parts.len() == 1 && attempt.stop.is_none();
         }
         let has_steps =
             self.jobs.get(&id.task.job).is_some_and(|it| it.spec.batch().steps.is_some());
-        let may_succeed = |part: &Part| {
-            is_given_up(part) || part.ending().is_some_and(|it| it.reason == EndReason::Success)
-        };
+        let may_succeed =
+            |part: &Part| is_given_up(part) || part.ending().is_some_and(has_succeeded);
         (has_steps && attempt.parts[0].slice.worker == worker)
             || attempt.parts.iter().all(may_succeed)
     }

@@ -183,6 +183,7 @@ pub fn stdio_files(
         number: spec.task_number(attempt.task.job, attempt.task.index),
         node: *node,
         worker: &work.worker,
+        sweep: spec.sweep.as_deref(),
     };
     let expand = |path: &Option<String>| path.as_deref().map(|it| values.expand(it)).transpose();
     let elsewhere = PathValues { node: node + 1, worker: "", ..values };

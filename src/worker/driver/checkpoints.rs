@@ -29,10 +29,7 @@ pub(crate) const MAX_NAME_BYTES: u64 = 4096;
 impl Checkpoints {
     pub fn of(assignment: &Assignment) -> Option<Checkpoints> {
         let spec = assignment.spec.checkpoint.as_ref()?;
-        let task_dir = |dir: &String| match assignment.spec.array {
-            Some(_) => format!("{dir}/{}", assignment.attempt.task.index),
-            None => dir.clone(),
-        };
+        let task_dir = |dir: &String| assignment.spec.task_dir(dir, assignment.attempt.task.index);
         let dir = spec.dir.as_ref().map(task_dir);
         Some(Checkpoints {
             interval: spec.interval,

@@ -8,6 +8,8 @@ pub const INTERACTIVE: &str = "DRIGS_INTERACTIVE";
 pub const SERVICE_PORT: &str = "DRIGS_SERVICE_PORT";
 /// The environment variable that tells a service the path `/USER/NAME` under which the gateways serve it.
 pub(crate) const SERVICE_PREFIX: &str = "DRIGS_SERVICE_PREFIX";
+/// The environment variable that names the job's owner.
+pub const JOB_USER: &str = "DRIGS_JOB_USER";
 /// The search path of a job that has no `PATH`.
 pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// The agent's environment variables that jobs inherit, in addition to `LC_*`. The allowlist keeps out secrets, loader settings

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, env};
 
 use self::container::is_host_only_proxy;
 pub use super::env::is_inherited;
-use super::env::{LIBRARY_PATH, SERVICE_PORT, SERVICE_PREFIX, env_var, is_proxy};
+use super::env::{JOB_USER, LIBRARY_PATH, SERVICE_PORT, SERVICE_PREFIX, env_var, is_proxy};
 use super::{Work, checkpoints::Checkpoints, gang::Gang, gpu_env};
 use crate::{
     model::{
@@ -118,7 +118,7 @@ fn environment(
         env.extend(work.env.get(name).map(|value| env_var((name, value.clone()))));
     }
     env.extend(identity(work, nonce));
-    env.extend(work.user.clone().map(|user| env_var(("DRIGS_JOB_USER", user))));
+    env.extend(work.user.clone().map(|user| env_var((JOB_USER, user))));
     env.extend(gpu_env::variables(work));
     env.extend(work.checkpoints.iter().flat_map(Checkpoints::env));
     env.extend(work.gang.iter().flat_map(Gang::env));

@@ -1,4 +1,4 @@
-//! Sends files of a running job's working directory to `drigs cp`.
+//! Sends files of a job's working directory to `drigs cp`, while the job runs and for as long as the worker keeps its attempt.
 
 use std::path::{Path, PathBuf};
 
@@ -7,37 +7,90 @@ use tokio_util::io::SyncIoBridge;
 use super::{
     plan::Plan,
     user::{self, io_error},
+    working_dir::WorkingDir,
 };
 use crate::api::{ApiError, stream::Duplex};
-use crate::blob::{self, Dir};
-use crate::worker::attempt_dir::AttemptDir;
+use crate::blob;
+use crate::model::AttemptId;
+use crate::worker::{account::Account, attempt_dir::DataDir, driver::env::JOB_USER};
 
 const FRAME_BYTES: usize = 256 << 10;
 
-/// Writes `path`, which is relative to the job's working directory, to `stream`.
-pub async fn serve(dir: AttemptDir, path: String, stream: Duplex) -> Result<(), ApiError> {
-    let mut writer = std::io::BufWriter::with_capacity(FRAME_BYTES, SyncIoBridge::new(stream));
-    let send = move || {
-        let sent = blob::serve_files(&enter_working_dir(&dir)?, Path::new(&path), &mut writer);
-        sent.and_then(|()| std::io::Write::flush(&mut writer)).map_err(io_error("send", &path))
-    };
-    Ok(blob::on_thread(send).await?)
+/// An attempt's working directory, and the account with whose rights it is read.
+pub struct Location {
+    account: Option<Account>,
+    place: Place,
 }
 
-/// Switches the calling thread to the job's user, and opens the job's working directory.
-fn enter_working_dir(dir: &AttemptDir) -> blob::Result<Dir> {
-    let plan = Plan::read(dir).map_err(io_error("read", dir.path()))?;
-    if let Some(Plan { account, working_dir: Some(path), .. }) = &plan {
-        user::switch_thread(account.as_ref())?;
-        return user::open_dir(path);
+enum Place {
+    /// A directory that the worker created for the attempt. The worker opens it, because the job's user cannot enter `finished/`.
+    Private(WorkingDir),
+    /// A directory that the job's user chose, and must open. The job ran in `preferred` if it could enter that.
+    Chosen { preferred: Option<PathBuf>, path: PathBuf, container_dir: Option<PathBuf> },
+}
+
+impl Location {
+    /// Looks up the working directory of an attempt that has started. Blocks.
+    ///
+    /// With an `owner`, ignores another user's attempt of the same id, which may remain from another cluster or generation.
+    pub fn find(data_dir: &DataDir, id: AttemptId, owner: Option<&str>) -> blob::Result<Location> {
+        // The directory may move to `finished/` during the first try.
+        Location::read(data_dir, id, owner).or_else(|_| Location::read(data_dir, id, owner))
     }
-    let launch = dir.prepared().map_err(io_error("read", dir.path()))?.launch;
-    if launch.container.is_some() {
-        return Err(blob::Error::Refused(String::from(
-            "the job's working directory exists only inside its container; use `drigs exec JOB -- tar c PATH`, or submit with --artifacts",
-        )));
+
+    /// Writes `path`, which is relative to the working directory, to `stream`.
+    pub async fn serve(self, path: String, stream: Duplex) -> Result<(), ApiError> {
+        let mut writer = std::io::BufWriter::with_capacity(FRAME_BYTES, SyncIoBridge::new(stream));
+        let send = move || {
+            let sent = blob::serve_files(self.enter()?.root(), Path::new(&path), &mut writer);
+            sent.and_then(|()| std::io::Write::flush(&mut writer)).map_err(io_error("send", &path))
+        };
+        Ok(blob::on_thread(send).await?)
     }
-    user::switch_thread(launch.account.as_ref())?;
-    let preferred = launch.preferred_dir.map(PathBuf::from).filter(|it| it.join(".").is_dir());
-    user::open_dir(&preferred.unwrap_or_else(|| launch.working_dir.into()))
+
+    fn read(data_dir: &DataDir, id: AttemptId, owner: Option<&str>) -> blob::Result<Location> {
+        let gone = || {
+            blob::Error::NotFound(format!("the worker no longer has the directory of attempt {id}"))
+        };
+        let dir = data_dir.find(id).ok_or_else(gone)?;
+        let plan = Plan::read(&dir).map_err(io_error("read", dir.path()))?;
+        let launch = dir.prepared().map_err(io_error("read", dir.path()))?.launch;
+        if owner.is_some() && owner != launch.env.get(JOB_USER).map(String::as_str) {
+            return Err(gone());
+        }
+        let (account, preferred, path, container_dir) = match plan {
+            Some(Plan { account, working_dir: Some(path), container_dir, .. }) => {
+                (account, None, path, container_dir)
+            }
+            Some(_) | None if launch.container.is_some() => {
+                return Err(blob::Error::NotFound(String::from(
+                    "the job's working directory exists only inside its container; use `drigs exec JOB -- tar c PATH` while it runs, or submit with --artifacts",
+                )));
+            }
+            Some(_) | None => {
+                let preferred = launch.preferred_dir.map(PathBuf::from);
+                (launch.account, preferred, PathBuf::from(launch.working_dir), None)
+            }
+        };
+        if path != data_dir.attempt(id).files() {
+            return Ok(Location {
+                account,
+                place: Place::Chosen { preferred, path, container_dir },
+            });
+        }
+        let files = WorkingDir { dir: user::open_dir(&dir.files())?, names: vec![path] };
+        Ok(Location { account, place: Place::Private(files) })
+    }
+
+    /// Switches the calling thread to the job's user, and opens the working directory.
+    fn enter(self) -> blob::Result<WorkingDir> {
+        user::switch_thread(self.account.as_ref())?;
+        match self.place {
+            Place::Private(dir) => Ok(dir),
+            Place::Chosen { preferred, path, container_dir } => {
+                let preferred = preferred.filter(|it| it.join(".").is_dir());
+                WorkingDir::open(&preferred.unwrap_or(path), container_dir)
+            }
+        }
+    }
 }

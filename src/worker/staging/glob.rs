@@ -7,21 +7,21 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::blob::{self, Dir};
+use crate::blob::{self, Root};
 use crate::worker::sys::matches_pattern;
 
 const MAX_MATCHES: usize = 100_000;
 
-/// Returns the paths below `dir` that match `pattern`. Returns the pattern itself if it is an existing path or matches nothing.
+/// Returns the paths below `root` that match `pattern`. Returns the pattern itself if it is an existing path or matches nothing.
 /// Also returns the directories that could not be searched, so that the upload reports them.
-pub fn expand(dir: &Dir, pattern: &Path) -> blob::Result<Vec<PathBuf>> {
-    if !has_wildcard(pattern.as_os_str()) || dir.symlink_metadata(pattern).is_ok() {
+pub fn expand(root: Root<'_>, pattern: &Path) -> blob::Result<Vec<PathBuf>> {
+    if !has_wildcard(pattern.as_os_str()) || root.dir.symlink_metadata(pattern).is_ok() {
         return Ok(vec![pattern.to_owned()]);
     }
     let (mut found, mut unreadable) = (vec![PathBuf::new()], Vec::new());
     for part in pattern {
         for parent in std::mem::take(&mut found) {
-            match add_matches(dir, &parent, part, &mut found) {
+            match add_matches(root, &parent, part, &mut found) {
                 Err(error)
                     if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
                 {
@@ -42,17 +42,28 @@ pub fn expand(dir: &Dir, pattern: &Path) -> blob::Result<Vec<PathBuf>> {
 }
 
 /// Adds to `found` the paths in the directory `parent` whose names match `part`, one component of a wildcard pattern.
-fn add_matches(dir: &Dir, parent: &Path, part: &OsStr, found: &mut Vec<PathBuf>) -> io::Result<()> {
+fn add_matches(
+    root: Root<'_>,
+    parent: &Path,
+    part: &OsStr,
+    found: &mut Vec<PathBuf>,
+) -> io::Result<()> {
+    let real = root.resolve(parent)?.ok_or(ErrorKind::PermissionDenied)?;
     if !has_wildcard(part) {
-        return dir.symlink_metadata(parent.join(part)).map(|_| found.push(parent.join(part)));
+        return root.dir.symlink_metadata(real.join(part)).map(|_| found.push(parent.join(part)));
     }
-    for entry in dir.read_dir(Path::new(".").join(parent))? {
+    for entry in root.dir.read_dir(Path::new(".").join(real))? {
         let name = entry?.file_name();
         if found.len() <= MAX_MATCHES && matches_pattern(part.as_bytes(), name.as_bytes()) {
             found.push(parent.join(name));
         }
     }
     Ok(())
+}
+
+/// Returns a pattern that matches only `text`.
+pub fn escape(text: &str) -> String {
+    text.replace('[', "[[]").replace('*', "[*]").replace('?', "[?]")
 }
 
 fn has_wildcard(text: &OsStr) -> bool {

@@ -1,6 +1,7 @@
 //! Moves job data between the cluster's file store and this worker. Each attempt has one background task at a time: a download
 //! before it starts, and then an upload. The attempt's result is not reported until its artifacts are stored.
 
+mod artifacts;
 mod cache;
 mod checkpoint;
 mod client;
@@ -15,6 +16,7 @@ mod space;
 mod transfers;
 mod upload;
 mod user;
+mod working_dir;
 
 pub use self::{
     client::Connection,

@@ -9,6 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use super::glob;
 use crate::model::{Assignment, JobSpec, submit_context::SUBMIT_DIR};
 use crate::worker::{account::Account, attempt_dir::AttemptDir, driver::checkpoints::Checkpoints};
 
@@ -24,6 +25,9 @@ pub struct Plan {
     pub account: Option<Account>,
     /// The host path of the working directory; `None` if it exists only inside a container, or is chosen when the job starts.
     pub working_dir: Option<PathBuf>,
+    /// The working directory's path inside the job's container, if that differs from the host path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_dir: Option<PathBuf>,
     pub artifacts: Vec<String>,
     /// The host path of the checkpoint directory, if checkpoints are uploaded.
     pub checkpoint_dir: Option<PathBuf>,
@@ -96,10 +100,18 @@ impl Plan {
                 "--artifacts and --input cannot reach a working directory that exists only inside the container; remove --chdir, or mount the directory with --volume",
             ));
         }
-        let artifacts = remote.artifacts.clone();
+        let container_dir = inside.clone().filter(|it| Some(it) != working_dir.as_ref());
+        let index = assignment.attempt.task.index;
+        let artifacts = match &spec.sweep {
+            Some(sweep) => {
+                remote.artifacts.iter().map(|it| sweep.path(it, index, glob::escape)).collect()
+            }
+            None => remote.artifacts.clone(),
+        };
         let mut plan = Plan {
             account,
             working_dir,
+            container_dir,
             artifacts,
             checkpoint_dir: None,
             node: *node,

@@ -14,12 +14,13 @@ use tokio::{
 use tracing::info;
 
 use super::{
+    artifacts,
     cache::Cache,
     client::{Client, Connection},
     download::{Download, Failure, Staged},
     log,
     plan::Plan,
-    upload::{self, UPLOADED, Upload},
+    upload::{UPLOADED, Upload},
 };
 use crate::model::{Assignment, AttemptId, EndReason, Ending, JobId};
 use crate::worker::{
@@ -31,8 +32,8 @@ use crate::worker::{
 /// How long the download of a job's input data is retried while the cluster's file store is failing. Giving up early is cheap,
 /// because the job has not started yet and its task is simply scheduled again.
 const DOWNLOAD_RETRY: Duration = Duration::from_secs(120);
-/// How long the upload of a job's results is retried while the cluster's file store fails. It is long, because the results are
-/// otherwise lost unless the job runs again.
+/// How long the upload of a job's results is retried while the cluster's file store fails. It is long, because the job fails
+/// afterwards, and its results are then only on this worker.
 const UPLOAD_RETRY: Duration = Duration::from_secs(1800);
 
 /// How long the uploads of a cancelled or preempted job are retried while the cluster's file store fails. It is short, because
@@ -143,7 +144,7 @@ impl Transfers {
     }
 
     /// Returns the outcome to report for an attempt whose uploads cannot continue, as after a reboot. If the job succeeded but its
-    /// artifacts were not uploaded, the outcome becomes a failure, and its files are kept on this worker.
+    /// artifacts were not uploaded, the attempt counts as lost, because a power cut may have truncated them. Its files are kept.
     pub fn without_upload(&self, attempt: AttemptId, mut outcome: Ending) -> Ending {
         if outcome.reason == EndReason::Success
             && let Some(dir) = self.dir.find(attempt)
@@ -152,9 +153,9 @@ impl Transfers {
         {
             // Without the marker, the files still remain within the worker's size limits.
             let _ = create_private(&dir.path().join(KEEP));
-            upload::fail(
+            artifacts::record_problem(
                 &mut outcome,
-                true,
+                EndReason::NodeLost,
                 "the worker rebooted or lost track of the job before the artifacts were uploaded",
             );
         }

@@ -1,26 +1,24 @@
 //! Uploads an attempt's output and checkpoints while it runs, and its artifacts after it has exited.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{fs, sync::Arc};
 
 use tokio::{sync::oneshot, task::spawn_blocking};
 use tracing::{info, warn};
 
 use super::{
+    artifacts::{self, record_problem},
     checkpoint,
-    client::{Client, is_store_failure},
-    glob, log,
+    client::Client,
+    log,
     plan::Plan,
-    user,
 };
 use crate::api::blob::is_incomplete;
-use crate::blob::{self, Progress, Sink, WalkOptions, Walked};
+use crate::blob::{self, Progress, Sink, Walked};
 use crate::model::{BlobKind, EndReason, Ending};
 use crate::worker::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
 
 /// Name of an empty marker file in the attempt's directory, which is created once all artifacts are uploaded.
 pub const UPLOADED: &str = "uploaded";
-/// Maximum number of missing or rejected artifact paths that an error message lists.
-const MAX_PATHS_LISTED: usize = 3;
 /// Maximum number of tries to upload artifacts. An upload is repeated if files change during it, or if the cluster's file store
 /// loses part of the data before the upload is recorded.
 const MAX_TRIES: u32 = 3;
@@ -70,24 +68,29 @@ impl Upload {
             }
         };
         let results = Box::pin(self.store_results(&dir, plan, checkpoints, &mut outcome));
-        futures::future::join(last_batch, results).await;
+        let ((), notes) = futures::future::join(last_batch, results).await;
+        if !notes.is_empty() {
+            append_notes(&dir, notes).await;
+            if stores_log {
+                log.finish().await;
+            }
+        }
         Some(outcome)
     }
 
+    /// Uploads the last checkpoint and the artifacts, and records any problem in `outcome`. Returns notes for the job's output.
     async fn store_results(
         &self,
         dir: &AttemptDir,
         plan: Option<Plan>,
         checkpoints: Option<checkpoint::Uploader>,
         outcome: &mut Ending,
-    ) {
+    ) -> Vec<String> {
         let Some(plan) = plan else {
             mark(dir, KEEP).await;
-            return fail(
-                outcome,
-                true,
-                "cannot upload the job's artifacts: the worker cannot read its record of which paths to upload",
-            );
+            let problem = "the worker cannot read its record of which paths to upload";
+            record_problem(outcome, EndReason::Exit, problem);
+            return Vec::new();
         };
         // The checkpoint goes first, because the machine may be about to terminate.
         if let Some(mut checkpoints) = checkpoints
@@ -97,34 +100,48 @@ impl Upload {
             outcome.append_message(&format!("cannot upload the last checkpoint: {error}"));
         }
         if plan.artifacts.is_empty() || dir.path().join(UPLOADED).exists() {
-            return;
+            return Vec::new();
         }
         let result = self.store_artifacts(&plan).await;
-        let is_clusters_fault = result.as_ref().is_err_and(is_store_failure);
-        let has_succeeded = outcome.reason == EndReason::Success;
-        let needs_keeping =
-            result.as_ref().map_or(true, |it| has_succeeded || !it.refused.is_empty());
-        // Usually only the first node of a gang writes results, and an interrupted job has not written them yet.
-        let expects_all = plan.node == 0 && !outcome.is_clusters_fault();
-        let problem = match result {
-            Ok(walked) => describe_omissions(walked, expects_all),
-            Err(error) => Some(format!("cannot upload the artifacts: {error}")),
+        // Usually only the first node of a gang writes results, and a job that did not succeed may not have got that far.
+        let expects_all = plan.node == 0 && outcome.reason == EndReason::Success;
+        let (problem, notes) = match result {
+            Ok(walked) => (artifacts::describe_omissions(&walked, expects_all), walked.skipped),
+            Err(error) => (Some(format!("cannot upload the artifacts: {error}")), Vec::new()),
         };
-        let Some(problem) = problem else { return mark(dir, UPLOADED).await };
-        warn!(attempt = %self.client.attempt, problem, "a job's artifacts are incomplete");
-        fail(outcome, is_clusters_fault, &problem);
-        if let Some(path) = plan.working_dir.filter(|_| needs_keeping) {
-            mark(dir, KEEP).await;
-            let archived = path
-                .strip_prefix(self.data_dir.attempts())
-                .map(|it| self.data_dir.finished().join(it));
-            let path = archived.unwrap_or(path);
-            outcome.append_message(&format!(
-                "the job's files remain on worker {} in {}",
-                self.worker,
-                path.display()
-            ));
+        match problem {
+            Some(problem) => self.keep_results(dir, plan, outcome, &problem).await,
+            None => mark(dir, UPLOADED).await,
         }
+        if outcome.reason == EndReason::Success
+            && let Some(summary) = artifacts::summarize(&notes)
+        {
+            outcome.append_message(&summary);
+        }
+        notes
+    }
+
+    /// Exempts an attempt whose artifacts are incomplete from the worker's size limits, and tells the user how to get its files.
+    async fn keep_results(
+        &self,
+        dir: &AttemptDir,
+        plan: Plan,
+        outcome: &mut Ending,
+        problem: &str,
+    ) {
+        let attempt = self.client.attempt;
+        warn!(%attempt, problem, "a job's artifacts are incomplete");
+        record_problem(outcome, EndReason::Exit, problem);
+        let Some(path) = plan.working_dir else { return };
+        mark(dir, KEEP).await;
+        let archived =
+            path.strip_prefix(self.data_dir.attempts()).map(|it| self.data_dir.finished().join(it));
+        outcome.append_message(&format!(
+            "the job's files remain on worker {} in {} (copy them with `drigs cp --from worker {}:PATH DEST`)",
+            self.worker,
+            archived.unwrap_or(path).display(),
+            attempt.task
+        ));
     }
 
     async fn store_artifacts(&self, plan: &Plan) -> blob::Result<Walked> {
@@ -139,15 +156,7 @@ impl Upload {
     }
 
     async fn try_store_artifacts(&self, plan: Plan) -> blob::Result<Walked> {
-        let fill = move |sink: &mut dyn Sink| {
-            user::switch_thread(plan.account.as_ref())?;
-            let dir = user::open_dir(&plan.working_dir.unwrap_or_default())?;
-            let mut paths = Vec::new();
-            for pattern in &plan.artifacts {
-                paths.extend(glob::expand(&dir, Path::new(pattern))?);
-            }
-            blob::walk(&dir, &paths, WalkOptions::default(), sink)
-        };
+        let fill = move |sink: &mut dyn Sink| artifacts::read(plan, sink);
         let attempt = self.client.attempt;
         info!(%attempt, "uploading artifacts");
         let (summary, walked) =
@@ -158,33 +167,14 @@ impl Upload {
     }
 }
 
-/// Records in a job's outcome that its artifacts are incomplete, with `problem` as the explanation. A successful job becomes a
-/// failed one. A job that had not succeeded keeps its original end reason.
-pub fn fail(outcome: &mut Ending, is_clusters_fault: bool, problem: &str) {
-    if outcome.reason != EndReason::Success {
-        return outcome.append_message(problem);
+async fn append_notes(dir: &AttemptDir, notes: Vec<String>) {
+    let attempt_dir = dir.clone();
+    let append = move || {
+        notes.iter().try_for_each(|note| attempt_dir.append_notice(&format!("artifacts: {note}")))
+    };
+    if let Ok(Err(error)) = spawn_blocking(append).await {
+        warn!(path = %dir.path().display(), %error, "cannot append a notice to the job's output");
     }
-    outcome.reason = if is_clusters_fault { EndReason::NodeLost } else { EndReason::Exit };
-    outcome.exit_code = None;
-    outcome.append_message(&format!(
-        "the command succeeded, but its results are incomplete: {problem}"
-    ));
-}
-
-fn describe_omissions(walked: Walked, expects_all: bool) -> Option<String> {
-    let missing = walked.missing.iter().filter(|_| expects_all);
-    let missing = missing.map(|path| format!("the artifact `{}` does not exist", path.display()));
-    let mut problems: Vec<String> = missing.chain(walked.refused).collect();
-    if problems.len() > MAX_PATHS_LISTED {
-        problems.truncate(MAX_PATHS_LISTED);
-        problems.push(String::from(
-            "further artifact paths also failed to upload (this list is truncated)",
-        ));
-    }
-    if !problems.is_empty() && walked.entries > 0 {
-        problems.push(String::from("the other artifacts were uploaded"));
-    }
-    (!problems.is_empty()).then(|| problems.join("; "))
 }
 
 /// Creates the empty marker file `name` in the attempt's directory. Being empty, it can usually be created even on a full disk.

@@ -1,4 +1,4 @@
-//! Connects a client's stream to its target in a running attempt: a TCP port, a new process or the attempt's files.
+//! Connects a client's stream to its target in an attempt: a TCP port, a new process or the attempt's files.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use crate::rpc::stream::ForwardedSocket;
 use crate::worker::{
     attempt_dir::{AttemptDir, DataDir},
     exec,
-    staging::files_stream,
+    staging::files_stream::Location,
 };
 
-/// What a client's stream connects to in a running attempt: a TCP port, a new process or files.
+/// What a client's stream connects to in an attempt: a TCP port, a new process or files.
 pub enum Target {
     Port(ForwardedSocket),
     Exec(AttemptDir),
-    Files(AttemptDir, String),
+    Files(Location, String),
 }
 
 /// Limits the threads that connect to ports, so that a burst of connections leaves threads for starting and stopping jobs.
@@ -30,7 +30,13 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Target {
     /// Checks that the requested attempt runs on this worker. If the client asked for a TCP port, also connects to it.
-    pub async fn open(dir: DataDir, request: StreamRequest) -> Result<Target, ApiError> {
+    ///
+    /// If the controller names the job's `owner`, files are also served after the attempt has ended.
+    pub async fn open(
+        dir: DataDir,
+        request: StreamRequest,
+        owner: Option<String>,
+    ) -> Result<Target, ApiError> {
         let _permit = match request.target.is_port() {
             true => Some(timeout(QUEUE_TIMEOUT, OPENING.acquire()).await.map_err(|_| {
                 let message = "the job's worker is busy opening other connections; retry later";
@@ -38,7 +44,9 @@ impl Target {
             })?),
             false => None,
         };
-        let opening = tokio::task::spawn_blocking(move || Target::open_blocking(&dir, request));
+        let opening = tokio::task::spawn_blocking(move || {
+            Target::open_blocking(&dir, request, owner.as_deref())
+        });
         opening.await.map_err(|error| ApiError::new(ErrorKind::Internal, error.to_string()))?
     }
 
@@ -47,12 +55,19 @@ impl Target {
         match self {
             Target::Port(socket) => socket.splice(&stream).await,
             Target::Exec(dir) => Box::pin(exec::serve(dir, stream)).await,
-            Target::Files(dir, path) => Box::pin(files_stream::serve(dir, path, stream)).await,
+            Target::Files(location, path) => Box::pin(location.serve(path, stream)).await,
         }
     }
 
-    fn open_blocking(data_dir: &DataDir, request: StreamRequest) -> Result<Target, ApiError> {
+    fn open_blocking(
+        data_dir: &DataDir,
+        request: StreamRequest,
+        owner: Option<&str>,
+    ) -> Result<Target, ApiError> {
         let id = request.attempt;
+        if let (StreamTarget::Files(path), Some(_)) = (&request.target, owner) {
+            return Ok(Target::Files(Location::find(data_dir, id, owner)?, path.clone()));
+        }
         let ended = || ApiError::new(ErrorKind::Conflict, format!("attempt {id} has ended"));
         let unreadable = |error| {
             let message = format!("the worker cannot read its record of attempt {id}: {error}");
@@ -69,7 +84,9 @@ impl Target {
         let shim = shim.ok_or_else(ended)?;
         match request.target {
             StreamTarget::Exec => main.map(|_| Target::Exec(dir)).ok_or_else(not_started),
-            StreamTarget::Files(path) => Ok(Target::Files(dir, path)),
+            StreamTarget::Files(path) => {
+                Ok(Target::Files(Location::find(data_dir, id, None)?, path))
+            }
             StreamTarget::Port(port) => {
                 let socket =
                     port::connect(&dir.prepared().map_err(unreadable)?.launch, shim, port)?;

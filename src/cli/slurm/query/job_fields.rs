@@ -254,6 +254,7 @@ fn file(row: &Row, pattern: Option<&String>) -> Option<String> {
         number: row.first_number(),
         node: 0,
         worker: worker.unwrap_or("%N"),
+        sweep: row.spec().sweep.as_deref(),
     };
     let path = values.expand(pattern?).ok()?;
     let directory = Path::new(row.spec().working_dir.as_deref().unwrap_or_default());

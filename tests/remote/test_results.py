@@ -1,0 +1,98 @@
+"""A problem in storing results never repeats a command that succeeded, and the results stay within reach."""
+
+import json
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+from cluster import ClusterTest, wait_for
+
+
+class Results(ClusterTest):
+    options = {"controllers": 1, "run_as": "daemon"}
+
+    def setUp(self) -> None:
+        self.dir = self.cluster.cwd = Path(tempfile.mkdtemp(dir=self.cluster.dir))
+        (self.dir / "x").touch()
+        self.drigs, self.error = self.cluster.drigs, self.cluster.error
+
+    def finish(self, state: str, script: str, *flags: object, token: str | None = None) -> int:
+        job = self.cluster.submit("--files", "x", *flags, "--", "sh", "-ec", script, token=token)
+        self.cluster.wait_for_state(job, state)
+        return job
+
+    def task(self, job: int) -> dict:
+        return self.cluster.json("inspect", job)["task_list"][0]
+
+    def test_links_are_made_relative_or_skipped_with_a_note(self) -> None:
+        script = 'mkdir out; echo w >out/e9.pt; ln -s "$PWD/out/e9.pt" out/best.pt; ln -s /var/log/debug.log out/debug.log'
+        job = self.finish("COMPLETED", script, "--artifacts", "out", "--retry", 2)
+        self.assertEqual(self.task(job)["attempt"], 1)
+        note = "skipped the symbolic link `out/debug.log` -> `/var/log/debug.log`"
+        self.assertIn(note, self.task(job)["ended"]["message"])
+        self.assertIn(f"drigs: artifacts: {note}", self.drigs("logs", job).stdout)
+        for place in "store", "worker":
+            self.drigs("cp", "--from", place, f"{job}:out", place)
+            self.assertEqual(sorted(os.listdir(self.dir / place)), ["best.pt", "e9.pt"])
+            self.assertEqual(os.readlink(self.dir / place / "best.pt"), "e9.pt")
+            self.assertEqual(self.drigs("cp", "--from", place, f"{job}:out/best.pt", "-").stdout, "w\n")
+
+    def test_only_the_owner_and_admins_reach_the_results_after_a_typo(self) -> None:
+        ann, bob, viewer = self.cluster.token("ann"), self.cluster.token("bob"), self.cluster.token("eve", "viewer")
+        job = self.finish("FAILED", "mkdir out; echo w >out/model.pt", "--artifacts", "otu", "--retry", 2, token=ann)
+        self.assertEqual(self.task(job)["attempt"], 1)
+        self.assertIn(f"drigs cp --from worker {job}.0:PATH DEST", self.task(job)["ended"]["message"])
+        for token in ann, None:
+            copied = self.drigs("cp", f"{job}:out/model.pt", "-", token=token)
+            self.assertEqual(copied.stdout, "w\n")
+            self.assertIn("copied from its directory on the worker", copied.stderr)
+        for token in bob, viewer:
+            self.assertEqual(self.drigs("cp", "--from", "worker", f"{job}:out/model.pt", "-", token=token, check=False).returncode, 5)
+        self.drigs("cp", f"{job}:", "all", token=ann)
+        self.assertEqual(sorted(os.listdir(self.dir / "all")), ["out", "x"])
+        self.assertIn("is not in the artifacts", self.error("cp", "--from", "store", f"{job}:out", "."))
+        self.drigs("storage", "delete", job)
+        self.assertIn("was deleted", self.error("cp", f"{job}:out", "."))
+
+    def test_a_job_without_artifacts_is_read_while_its_worker_keeps_it(self) -> None:
+        job = self.finish("COMPLETED", "echo $DRIGS_TASK_ID >id; ln -s ../launch.json up", "--array", "0-2")
+        kept = [self.cluster.workers[0].data / f"finished/{job}.{task}.1" for task in range(3)]
+        wait_for("the attempts to be archived", lambda: all(it.exists() for it in kept))
+        self.assertIn("points outside the directory", self.error("cp", f"{job}.0:up", "-"))
+        (kept[0] / "files/private").touch(0o600)
+        self.assertIn("ermission denied", self.error("cp", f"{job}.0:private", "-"))
+        shutil.rmtree(kept[1])
+        # After a restore, a worker can have another user's attempt with the same id.
+        record = json.loads((kept[2] / "launch.json").read_text())
+        record["launch"]["env"]["DRIGS_JOB_USER"] = "another"
+        (kept[2] / "launch.json").write_text(json.dumps(record))
+        self.assertEqual(self.drigs("cp", f"{job}:id", "ids").stderr.count("no longer has the directory"), 2)
+        self.assertEqual({it.parent.name: it.read_text() for it in self.dir.glob("ids/*/id")}, {"0": "0\n"})
+        self.assertEqual(self.drigs("cp", f"{job}.1:id", "-", check=False).returncode, 3)
+
+    def test_a_full_store_neither_repeats_the_command_nor_returns_older_results(self) -> None:
+        token = self.cluster.token("carol")
+        self.drigs("storage", "settings", "--user", "carol", "--quota", "1M")
+        script = "if [ $DRIGS_ATTEMPT = 1 ]; then echo early >out; exit 1; fi; head -c 2M /dev/urandom >out"
+        job = self.finish("FAILED", script, "--artifacts", "out", "--retry", 3, token=token)
+        self.assertEqual(self.task(job)["attempt"], 2)
+        self.assertEqual(len(self.drigs("cp", f"{job}:out", "-", text=False, token=token).stdout), 2 << 20)
+        self.assertEqual(self.drigs("cp", "--attempt", 1, f"{job}:out", "-").stdout, "early\n")
+
+    def test_a_crash_is_not_blamed_on_the_artifact_that_it_never_wrote(self) -> None:
+        ended = self.task(self.finish("FAILED", "echo loss is NaN; exit 3", "--artifacts", "out"))["ended"]
+        self.assertEqual((ended["reason"], ended["exit_code"], ended["message"]), ("EXIT", 3, None))
+
+    def test_sweep_values_reach_artifact_checkpoint_and_output_paths(self) -> None:
+        script = self.dir / "job.sh"
+        script.write_text(
+            '#!/bin/sh\n#SBATCH --output=log-{lr}\nmkdir -p "my runs/$lr"; echo "$lr" >"my runs/$lr/a.pt"; echo "$DRIGS_CHECKPOINT_DIR"\n'
+        )
+        flags = ["--files", "x", "--sweep", "lr=0.1,a*", "--artifacts", "my runs/{lr}/*.pt", "--artifacts", "log-{lr}"]
+        job = self.cluster.submit(*flags, "--checkpoint-sync", "--checkpoint-dir", "saved/{lr}", script)
+        self.cluster.wait_for_state(job, "COMPLETED")
+        for task, value in enumerate(["0.1", "a*"]):
+            self.drigs("cp", "--from", "store", f"{job}.{task}:", task)
+            self.assertEqual((self.dir / f"{task}/my runs/{value}/a.pt").read_text(), f"{value}\n")
+            self.assertIn(f"/saved/{value}\n", (self.dir / f"{task}/log-{value}").read_text())
