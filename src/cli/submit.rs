@@ -17,7 +17,7 @@ use crate::cli::slurm::{
 };
 use crate::cli::{Failure, Format, Screen, Session, services, wait};
 use crate::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
-use crate::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext};
+use crate::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext, sbatch::Mode};
 
 use self::files::Upload;
 pub use self::script_args::separate_script_args;
@@ -45,6 +45,9 @@ pub struct SubmitArgs {
     /// Print the resolved command, resources, directory, variable names and files without submitting
     #[arg(long, alias = "test-only")]
     dry_run: bool,
+    /// How a script runs [default: sbatch if the script calls srun, otherwise drigs]
+    #[arg(long, value_enum, value_name = "MODE")]
+    script_mode: Option<Mode>,
     /// Reject the job if no current worker could ever run it
     #[arg(long)]
     strict: bool,
@@ -260,7 +263,14 @@ async fn read(
 ) -> Result<(Prepared, Vec<String>), Failure> {
     let environment = |name: &str| std::env::var(name).ok();
     let mut flags = args.spec.clone().into_draft(&environment, Span::new)?;
+    let refuse_mode = || match args.script_mode {
+        Some(_) => Err(Failure::usage(
+            "--script-mode applies only to a script; remove the flag, or put the command in a script",
+        )),
+        None => Ok(()),
+    };
     let Some(file) = &args.file else {
+        refuse_mode()?;
         if !args.words.is_empty() {
             flags.command = Some(args.words.clone());
         }
@@ -276,16 +286,26 @@ async fn read(
         error
     })?;
     let (name, text) = match source {
-        Source::JobFile(draft) => return Ok((Prepared::new(flags.over(*draft), env)?, Vec::new())),
+        Source::JobFile(draft) => {
+            refuse_mode()?;
+            return Ok((Prepared::new(flags.over(*draft), env)?, Vec::new()));
+        }
         Source::Script { name, text } => (name, text),
     };
     flags
         .env
         .entry(submit_context::SCRIPT.to_owned())
         .or_insert_with(|| context::script_path(file));
-    let slurm = SlurmScript { file: name, text: &text, args: &args.words, flags: &flags };
+    let slurm = SlurmScript {
+        file: name,
+        text: &text,
+        args: &args.words,
+        flags: &flags,
+        mode: args.script_mode,
+    };
     if !slurm.is_for_slurm() {
-        let plain = spec::read_script(name, &text, &args.words, &environment)?;
+        let mut plain = spec::read_script(name, &text, &args.words, &environment)?;
+        plain.warnings.extend(slurm.mode_warning());
         return Ok((Prepared::new(flags.over(plain.draft), env)?, plain.warnings));
     }
     let mut translation = slurm.translate(submitter).await?;

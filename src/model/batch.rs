@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Bytes, Capabilities, MilliCpus, WorkerId, WorkerName, is_default};
+use crate::model::{Bytes, Capabilities, MilliCpus, WorkerId, WorkerName, is_default, tmp_disk};
 
 /// The settings with which a job behaves like a batch script on an HPC cluster. Each setting works without the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,7 +85,7 @@ pub struct NodeRequirements {
 }
 
 /// Features that a worker must all have. A worker has the feature `x` if `x` is the key or the value of one of its labels, or a
-/// whole label written as `key=value`.
+/// whole label written as `key=value`. It has `tmp-disk>=SIZE` if its label `tmp-disk` is at least that size.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Features {
@@ -124,11 +124,22 @@ pub(super) static NO_BATCH: Batch = Batch {
 impl NodeRequirements {
     /// Whether a worker with these labels has the features that the job needs.
     pub fn has_features(&self, labels: &BTreeMap<String, String>) -> bool {
-        let has = |feature: &String| match feature.split_once('=') {
-            Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
-            None => labels.iter().any(|(key, value)| key == feature || value == feature),
+        let has = |feature: &String| match (tmp_disk::minimum(feature), feature.split_once('=')) {
+            (Some(minimum), _) => tmp_disk::of_worker(labels) >= minimum,
+            (None, Some((key, value))) => labels.get(key).is_some_and(|actual| actual == value),
+            (None, None) => labels.iter().any(|(key, value)| key == feature || value == feature),
         };
         self.features.is_empty() || self.features.iter().any(|set| set.all.iter().all(has))
+    }
+
+    /// Requires a temporary disk of at least this size, in addition to the other features.
+    pub(crate) fn require_tmp_disk(&mut self, minimum: Bytes) {
+        if self.features.is_empty() {
+            self.features.push(Features::default());
+        }
+        for set in &mut self.features {
+            set.all.insert(tmp_disk::feature(minimum));
+        }
     }
 
     /// Formats the alternative sets of features, as in `a100&nvlink|h100`.

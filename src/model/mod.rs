@@ -45,6 +45,7 @@ mod state_set;
 pub mod submit_context;
 mod sweep;
 pub mod text;
+pub(crate) mod tmp_disk;
 mod token;
 pub mod topology;
 pub(crate) mod typos;

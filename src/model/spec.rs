@@ -358,6 +358,12 @@ impl JobSpec {
         self.batch.as_deref().unwrap_or(&NO_BATCH)
     }
 
+    /// Returns the GPUs per node that an exclusive job requested, which its steps get by default. Returns `None` if the job
+    /// requested none, or is not exclusive.
+    pub(crate) fn exclusive_gpu_request(&self) -> Option<u32> {
+        Some(self.request.gpus.count).filter(|count| *count > 0 && self.batch().nodes.exclusive)
+    }
+
     pub fn batch_mut(&mut self) -> &mut Batch {
         self.batch.get_or_insert_default()
     }

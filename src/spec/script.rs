@@ -8,7 +8,12 @@ use crate::model::{
 use crate::spec::{
     Draft, InputError, MAX_TEXT, Span, SpecFlags,
     builder::Environment,
-    sbatch,
+    sbatch::{
+        Mode, Opt, Support,
+        directives::{self, Directive},
+        flags::translate,
+        getopt::Setting,
+    },
     slurm::{self, Slurm},
 };
 
@@ -32,17 +37,17 @@ pub fn read_script(
     args: &[String],
     environment: Environment<'_>,
 ) -> Result<Script, InputError> {
-    read_script_with(file, text, args, environment, &mut |words, _| words)
+    read_script_with(file, text, args, environment, &mut |_, _| true)
 }
 
 /// Parses a job script like [`read_script`], but lets the caller handle some `#SBATCH` options itself. The callback `select`
-/// receives the words of each `#SBATCH` line, and returns the words that this function should still translate to DRIGS flags.
+/// receives each option with its location, and returns whether this function should still translate it to DRIGS flags.
 pub fn read_script_with(
     file: &str,
     text: &str,
     args: &[String],
     environment: Environment<'_>,
-    select: &mut dyn FnMut(Vec<String>, &Span) -> Vec<String>,
+    select: &mut dyn FnMut(&Setting, &Span) -> bool,
 ) -> Result<Script, InputError> {
     if text.len() > MAX_TEXT.min(JobSpec::MAX_WORD) {
         let size = Bytes(text.len() as u64);
@@ -52,22 +57,30 @@ pub fn read_script_with(
     let name = file.rsplit('/').next().unwrap_or(file);
     let mut script = Script { draft: Draft::default(), warnings: Vec::new() };
     let mut slurm: Option<Slurm> = None;
-    for (span, kind, words) in split_directives(file, text)? {
-        let words = match kind {
-            Directive::Drigs => {
-                let warnings = SpecFlags::from_directive(&words, &span)?.warnings().into_iter();
-                script.warnings.extend(warnings.map(|warning| format!("{span}: {warning}")));
-                words
+    let mut word_count = 0;
+    for (number, line) in directives::header(text) {
+        let span = Span::new(format!("{file}:{number}"));
+        let mut count = |words: usize| {
+            word_count += 1 + words;
+            match word_count > MAX_DIRECTIVE_WORDS {
+                true => Err(span.error(format!(
+                    "the script's directives have more than {MAX_DIRECTIVE_WORDS} words; move long lists into a job file"
+                ))),
+                false => Ok(()),
             }
-            Directive::Sbatch => {
-                let translated = sbatch::translate(&select(words, &span));
-                let slurm = slurm.get_or_insert_default();
-                slurm.tasks = translated.tasks.or(slurm.tasks);
-                slurm.tasks_per_node = translated.tasks_per_node.or(slurm.tasks_per_node);
-                let warnings = translated.warnings.into_iter();
-                script.warnings.extend(warnings.map(|warning| format!("{span}: {warning}")));
-                translated.flags
-            }
+        };
+        let words = if let Some(rest) = drigs_directive(line) {
+            let words = shlex::split(rest).ok_or_else(|| span.error("unclosed quote"))?;
+            count(words.len())?;
+            let warnings = SpecFlags::from_directive(&words, &span)?.warnings().into_iter();
+            script.warnings.extend(warnings.map(|warning| format!("{span}: {warning}")));
+            words
+        } else if let Some(mut directive) = Directive::parse(line, &span, Mode::Drigs)? {
+            count(directive.word_count)?;
+            directive.settings.retain(|setting| select(setting, &span));
+            to_flags(directive, &span, slurm.get_or_insert_default(), &mut script.warnings)
+        } else {
+            continue;
         };
         let flags = SpecFlags::from_directive(&words, &span)?;
         let at = |flag: &'static str| Span::new(format!("{span}: {flag}"));
@@ -75,7 +88,9 @@ pub fn read_script_with(
         script.draft = flags.into_draft(environment, at)?.over(script.draft);
     }
     if let Some(slurm) = &mut slurm {
-        slurm.reads_tasks = slurm::reads_tasks(text);
+        slurm.reads_tasks = ["SLURM_NTASKS", "SLURM_NTASKS_PER_NODE"]
+            .iter()
+            .any(|name| slurm::reads_variable(text, name));
         let warnings = slurm::warnings(text).into_iter();
         script.warnings.extend(warnings.map(|(line, warning)| format!("{file}:{line}: {warning}")));
     }
@@ -86,53 +101,47 @@ pub fn read_script_with(
     Ok(script)
 }
 
-/// Translates `sbatch` options that have a DRIGS flag. Also returns warnings about the options and values that are ignored.
-pub fn read_sbatch_options(
-    words: &[String],
+/// Translates an `sbatch` option that has a DRIGS flag. Also returns warnings about the parts of its value that are ignored.
+pub fn read_sbatch_option(
+    setting: &Setting,
     span: &Span,
 ) -> Result<(Draft, Vec<String>), InputError> {
-    let translated = sbatch::translate(words);
+    let translated = translate(setting).unwrap_or_default();
     let flags = SpecFlags::from_directive(&translated.flags, span)?;
     Ok((flags.into_draft(&|_| None, |_| span.clone())?, translated.warnings))
 }
 
-enum Directive {
-    Drigs,
-    Sbatch,
+/// Returns the flags of a `#DRIGS` line, or `None` for any other line.
+pub fn drigs_directive(line: &str) -> Option<&str> {
+    line.strip_prefix("#DRIGS").filter(|rest| rest.is_empty() || rest.starts_with([' ', '\t']))
 }
 
-/// Splits the directives into words, with shell quoting and comments.
-fn split_directives(
-    file: &str,
-    text: &str,
-) -> Result<Vec<(Span, Directive, Vec<String>)>, InputError> {
-    let mut count = 0;
-    let split = |(number, kind, rest)| {
-        let span = Span::new(format!("{file}:{number}"));
-        let words = shlex::split(rest).ok_or_else(|| span.error("unclosed quote"))?;
-        count += 1 + words.len();
-        if count > MAX_DIRECTIVE_WORDS {
-            return Err(span.error(format!(
-                "the script's directives have more than {MAX_DIRECTIVE_WORDS} words; move long lists into a job file"
-            )));
+/// Returns the flags for an `#SBATCH` line. Records its task counts in `slurm`, and adds a warning for each option without a flag.
+fn to_flags(
+    directive: Directive,
+    span: &Span,
+    slurm: &mut Slurm,
+    warnings: &mut Vec<String>,
+) -> Vec<String> {
+    warnings.extend(directive.warnings);
+    let mut flags = Vec::new();
+    for setting in &directive.settings {
+        if let Some(translated) = translate(setting) {
+            flags.extend(translated.flags);
+            warnings.extend(translated.warnings.iter().map(|warning| format!("{span}: {warning}")));
+            continue;
         }
-        Ok((span, kind, words))
-    };
-    directives(text).map(split).collect()
-}
-
-/// Returns the directives with their line numbers. As in Slurm, directives after the first command are ignored.
-fn directives(text: &str) -> impl Iterator<Item = (usize, Directive, &str)> {
-    let head = text.lines().enumerate().take_while(|(_, line)| {
-        let line = line.trim_start();
-        line.is_empty() || line.starts_with('#')
-    });
-    head.filter_map(|(number, line)| {
-        let directive = |name| {
-            let rest: &str = line.strip_prefix(name)?;
-            (rest.is_empty() || rest.starts_with([' ', '\t'])).then_some(rest)
+        match setting.option {
+            Opt::Ntasks => slurm.tasks = setting.value.parse().ok(),
+            Opt::NtasksPerNode => slurm.tasks_per_node = setting.value.parse().ok(),
+            _ => {}
+        }
+        let reason = match setting.option.definition().support {
+            Support::Accepted => continue,
+            Support::Used => "submit the script with `drigs slurm sbatch` to apply it",
+            Support::Warned(reason) | Support::Refused(reason) => reason,
         };
-        let drigs = directive("#DRIGS").map(|rest| (number + 1, Directive::Drigs, rest));
-        drigs.or_else(|| Some((number + 1, Directive::Sbatch, directive("#SBATCH")?)))
-    })
+        warnings.push(format!("{span}: `--{}` is ignored: {reason}", setting.option.name()));
+    }
+    flags
 }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::JobSpec;
+use crate::spec::shell::Commands;
 
 /// The `#SBATCH` settings that have no DRIGS flag.
 #[derive(Clone, Debug, Default)]
@@ -60,7 +61,7 @@ const VARIABLE_HINTS: [(&str, &str); 7] = [
 const COMMAND_HINTS: [(&str, &str); 7] = [
     (
         "srun",
-        "remove the srun call; the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`",
+        "it works only with `--script-mode sbatch`; this script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`",
     ),
     ("sbatch", "use `drigs submit` instead"),
     ("salloc", "use `drigs shell` instead"),
@@ -100,17 +101,21 @@ impl Slurm {
     }
 }
 
-/// Whether the script reads `SLURM_NTASKS` or `SLURM_NTASKS_PER_NODE`.
-pub fn reads_tasks(text: &str) -> bool {
-    code(text).any(|(_, line)| words(line).any(|(word, _)| word.starts_with(TASKS)))
+/// Whether a script names this `SLURM_*` variable outside its comments.
+pub fn reads_variable(text: &str, name: &str) -> bool {
+    code(text).any(|(_, line)| variables(line).any(|(word, _)| word == name))
 }
 
 /// Returns a warning for each unsupported Slurm variable or command, with the line of its first use.
 pub fn warnings(text: &str) -> Vec<(usize, String)> {
     let mut seen = BTreeSet::new();
-    let mut warnings = Vec::new();
+    let commands = Commands::parse(text);
+    let called = COMMAND_HINTS.iter().filter_map(|(name, hint)| {
+        Some((commands.first_call(name)?, format!("`{name}` is a Slurm command: {hint}")))
+    });
+    let mut warnings: Vec<_> = called.collect();
     for (number, line) in code(text) {
-        for (word, rest) in words(line) {
+        for (word, rest) in variables(line) {
             if rest.starts_with('=') {
                 // The script sets the variable itself.
                 seen.insert(word);
@@ -121,14 +126,12 @@ pub fn warnings(text: &str) -> Vec<(usize, String)> {
             warnings.extend(warning.map(|warning| (number, warning)));
         }
     }
+    warnings.sort_by_key(|(line, _)| *line);
     warnings
 }
 
 fn warning(word: &str) -> Option<String> {
-    if let Some((_, hint)) = COMMAND_HINTS.iter().find(|(command, _)| *command == word) {
-        return Some(format!("`{word}` is a Slurm command: {hint}"));
-    }
-    if !word.starts_with("SLURM_") || word == "SLURM_" || SUPPORTED.contains(&word) {
+    if word == "SLURM_" || SUPPORTED.contains(&word) {
         return None;
     }
     let known = VARIABLE_HINTS.iter().find(|(variable, _)| *variable == word);
@@ -142,23 +145,13 @@ fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     lines.map(|(number, line)| (number, line.split(" #").next().unwrap_or(line)))
 }
 
-/// Splits a script line into words, to search it for Slurm commands and `SLURM_*` variables. Yields each word with the rest of
-/// the line.
-fn words(line: &str) -> impl Iterator<Item = (&str, &str)> {
-    let is_part = |letter: char| letter.is_ascii_alphanumeric() || "_./-".contains(letter);
-    let mut rest = line;
-    std::iter::from_fn(move || {
-        rest = rest.trim_start_matches(|letter| !is_part(letter));
-        let whole = rest.find(|letter| !is_part(letter)).unwrap_or(rest.len());
-        // Variable names also end at `/`, `.` and `-`: `$SLURM_JOB_ID/out`, `${SLURM_PROCID-0}`.
-        let is_variable = rest.starts_with("SLURM_");
-        let name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
-        let end = match is_variable {
-            true => rest.find(|letter| !name(letter)).unwrap_or(rest.len()),
-            false => whole,
-        };
-        let (word, after) = rest.split_at(end);
-        rest = after;
-        (!word.is_empty()).then_some((word, after))
+/// Returns the names in a line that start with `SLURM_`, each with the rest of the line.
+fn variables(line: &str) -> impl Iterator<Item = (&str, &str)> {
+    let is_part = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    let starts =
+        line.match_indices("SLURM_").filter(move |(at, _)| !line[..*at].ends_with(is_part));
+    starts.map(move |(at, _)| {
+        let rest = &line[at..];
+        rest.split_at(rest.find(|letter| !is_part(letter)).unwrap_or(rest.len()))
     })
 }

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 
-use crate::model::{Bytes, MilliCpus, Millis, Timestamp, WorkerName, topology::Topology};
+use crate::model::{Bytes, MilliCpus, Millis, Timestamp, WorkerName, tmp_disk, topology::Topology};
 use crate::rpc::{
     connector::Connector,
     join::{self, Audience, JoinString},
@@ -214,6 +214,11 @@ impl WorkerArgs {
         let kept = kept.context("--keep-output-size")?;
         let cpus = self.cpus.map_or_else(machine::cpus, u64::from);
         ensure!((1..=100_000).contains(&cpus), "--cpus {cpus} is out of range: 1 to 100000");
+        let labels = self.labels.iter().map(|text| parse_label(text));
+        let mut labels: BTreeMap<String, String> = labels.collect::<anyhow::Result<_>>()?;
+        if let Some(size) = machine::tmp_disk() {
+            labels.entry(tmp_disk::LABEL.to_owned()).or_insert_with(|| tmp_disk::text(size));
+        }
         Ok(Config {
             token,
             ways: Connector::new(tls, proxy),
@@ -224,11 +229,7 @@ impl WorkerArgs {
             gpus: self.gpus.parse::<Inventory>().context("--gpus")?,
             gpu_ids: self.gpu_ids,
             vram_guard: self.vram_guard,
-            labels: self
-                .labels
-                .iter()
-                .map(|text| parse_label(text))
-                .collect::<anyhow::Result<_>>()?,
+            labels,
             topology: self.topology.as_deref().map(read_topology).transpose()?,
             leaves_at: self.lifetime.as_deref().map(parse_lifetime).transpose()?,
             notice: Millis::parse(&self.notice, Millis::from_secs(1)).context("--notice")?,

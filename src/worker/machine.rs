@@ -116,6 +116,12 @@ pub fn memory() -> anyhow::Result<Bytes> {
     Ok(cgroup_limit().map_or(total, |limit| total.min(limit)))
 }
 
+/// Returns the size of the file system that has this process's temporary directory, or `None` if that directory is missing.
+pub(crate) fn tmp_disk() -> Option<Bytes> {
+    let disk = rustix::fs::statvfs(std::env::temp_dir()).ok()?;
+    Some(Bytes(disk.f_blocks.saturating_mul(disk.f_frsize)))
+}
+
 /// Returns the memory limit of this process's cgroup (v2 or v1), if there is one.
 fn cgroup_limit() -> Option<Bytes> {
     let files = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];

@@ -1,5 +1,6 @@
 """Tests of squeue, sacct, sinfo, scontrol and scancel that the comparison with Slurm's recorded answers does not cover."""
 
+import json
 import unittest
 from datetime import datetime, timedelta
 
@@ -45,6 +46,33 @@ class Listing(QueryTest):
         self.assertIn(f"StartTime={starts[2]} ", self.cluster.out("scontrol", "show", "job", last))
         self.assertIn("Estimated start, based on time limits", self.cluster.drigs("explain", last).stdout)
 
+    def test_json_has_the_fields_that_torchx_and_slurm_viewer_read(self) -> None:
+        def read(*command: object) -> dict:
+            return json.loads(self.cluster.out(*command, "--json"))
+
+        running = self.running("-J", 'a "b"', "-w", "worker-2", "-c2", "--mem=1G", "--gres=gpu:1", "-t", "90")
+        array = self.held("--array=1-3")
+        jobs = {job["job_id"]: job for job in read("squeue")["jobs"]}
+        expected = {"name": 'a "b"', "job_state": "RUNNING", "nodes": "worker-2", "time_limit": 90, "tres_per_node": "gres:gpu:1"}
+        self.assertEqual({key: jobs[running][key] for key in expected}, expected)
+        nodes = [{"nodename": "worker-2", "cpus_used": 2, "memory_allocated": 1024}]
+        self.assertEqual(jobs[running]["job_resources"]["allocated_nodes"], nodes)
+        self.assertEqual([jobs[array][key] for key in ("job_state", "array_task_string", "job_resources")], ["PENDING", "1-3", {}])
+
+        cluster = read("sinfo", "--all")
+        states = [(node["name"], node["state"], node["gres_used"]) for node in cluster["nodes"]]
+        self.assertEqual(states, [("worker-1", "idle", "gpu:t4:0"), ("worker-2", "mixed", "gpu:t4:1")])
+        groups = {group["node"]["state"][0]: group["nodes"]["nodes"] for group in cluster["sinfo"]}
+        self.assertEqual(groups, {"IDLE": ["worker-1"], "MIXED": ["worker-2"]})
+        self.assertTrue(cluster["sinfo"][0]["partition"]["maximums"]["time"]["infinite"])
+        self.assertEqual([node["name"] for node in read("sinfo", "-t", "idle")["nodes"]], ["worker-1"])
+
+        failed = self.cluster.sbatch(script="exit 3")
+        wait_for("the job to fail", lambda: read("squeue", "-j", failed)["jobs"][0]["job_state"] == "FAILED")
+        [job] = [job for job in read("sacct", "-S1970-01-01-00:00:01")["jobs"] if job["job_id"] == failed]
+        self.assertEqual((job["state"]["current"], job["exit_code"]), ("FAILED", {"status": "ERROR", "return_code": 3}))
+        self.assertEqual(read("sacct", "--name=nothing")["jobs"], [])
+
     def test_array_tasks_are_found_by_index_and_by_number(self):
         job = self.running("--array=10-14%1")
         self.assertEqual(self.lines("squeue", "-h", "-o", "%i %A %t"), [f"{job}_[11-14%1] {job} PD", f"{job}_10 {job} R"])
@@ -82,7 +110,7 @@ class Listing(QueryTest):
 
     def test_bad_input_is_refused_by_name(self):
         for command, message in [
-            ("squeue --json", "unrecognized option '--json'"),
+            ("squeue --yaml", "unrecognized option '--yaml'"),
             ("squeue -O bogus", "Invalid job format specification: bogus"),
             ("squeue -t bogus", "Invalid job state specified: bogus"),
             ("squeue -w nowhere", "Invalid node name nowhere"),

@@ -1,7 +1,9 @@
 """`drigs slurm install`, `sbatch`, and `drigs submit` for Slurm scripts. The differential test covers the resource arithmetic."""
 
 import os
+import shutil
 import subprocess
+import tempfile
 
 from harness import DRIGS, TIMEOUT, SlurmTest
 
@@ -85,6 +87,13 @@ class Sbatch(ScriptTest):
                 self.cluster.drigs("cancel", int(done.stdout))
                 warned = [line.partition(" does not exist")[0] for line in done.stderr.splitlines()]
                 self.assertEqual(warned, [f"sbatch: warning: the output directory `{name}`" for name in missing])
+
+    def test_srun_options_that_will_be_refused_are_a_warning_at_once(self) -> None:
+        script = self.write('ARGS="-l --mpi=pmix"\nsrun $ARGS ./a\necho "b; srun --multi-prog"')
+        for command in (["sbatch", "--test-only"], [DRIGS, "submit", "--dry-run"]):
+            warnings = [line for line in self.cluster.run(*command, script).stderr.splitlines() if "warning" in line]
+            self.assertEqual(len(warnings), 1, warnings)
+            self.assertIn("job.sh:3: this `srun` will fail when the job runs: --mpi=pmix is not supported", warnings[0])
 
     def test_each_command_refuses_a_job_in_slurms_words(self):
         for command, work, words in [
@@ -174,7 +183,8 @@ class Sbatch(ScriptTest):
     def test_bad_input_is_refused_by_name_and_submits_nothing(self):
         submitted = self.cluster.json("status")["jobs_submitted"]
         for args, message in [
-            (["--tmp=10G"], "--tmp is not supported: label the suitable workers"),
+            (["--tmp=900T"], "no worker has the features tmp-disk>="),
+            (["--tmp=much"], "--tmp: `much`"),
             (["--gres=gpu:1,nvme:100"], "the resource `nvme` is not supported"),
             (["-m", "plane=2"], "--distribution: `plane=2` is not supported: use block or cyclic"),
             (["-d", "afterok:1?afterok:2"], "use `,` to wait for all"),
@@ -206,6 +216,20 @@ class Sbatch(ScriptTest):
         self.cluster.kill_leader()
         (self.cluster.cwd / "go").touch()
         self.assertEqual(waiting.wait(TIMEOUT), 7)
+
+
+class TemporaryDisk(ScriptTest):
+    options = {"controllers": 1, "workers": 0}
+
+    def test_tmp_selects_workers_by_the_size_of_their_temporary_disk(self) -> None:
+        self.cluster.add_worker()
+        self.cluster.add_worker(["--label", "tmp-disk=500T,fast=yes"])
+        measured, labelled = map(int, self.cluster.out("sinfo", "-hN", "-o", "%d").split())
+        self.assertEqual((measured, labelled), (shutil.disk_usage(tempfile.gettempdir()).total >> 20, 500 << 20))
+        script = "echo $SLURMD_NODENAME; squeue -h -j $SLURM_JOB_ID -o '%d %f'"
+        self.assertEqual(self.cluster.batch("--tmp=500T", "-C", "fast|slow", script=script), "worker-2\n500T fast|slow\n")
+        self.cluster.run("sbatch", "--test-only", "-N2", f"--tmp={measured}", "--wrap=true")
+        self.cluster.refused("sbatch", "--test-only", "-N2", f"--tmp={measured + 1}", "--wrap=true")
 
 
 class Submit(ScriptTest):
@@ -261,12 +285,12 @@ class Submit(ScriptTest):
                     self.assertRegex(warnings[0], f"{expected}.*`drigs slurm sbatch`")
 
     def test_unsupported_options_warn_unless_the_script_calls_srun(self):
-        directives = "#SBATCH --tmp=1G --gres=gpu:1,nvme:9 -C quantum --site-option\n"
+        directives = "#SBATCH --tmp=900T -L matlab --gres=gpu:1,nvme:9 -C quantum --site-option\n"
         _, log, warnings = self.finished(directives + "echo $SLURM_GPUS_ON_NODE")
         self.assertEqual(log, "1\n")
-        for name in ["--tmp", "nvme", "quantum", "--site-option"]:
+        for name in ["--tmp", "--licenses", "nvme", "quantum", "--site-option"]:
             self.assertIn(name, warnings)
-        self.assertIn("job.sh:2: --tmp is not supported", self.cluster.error("submit", self.write("#SBATCH --tmp=1G\nsrun true")))
+        self.assertIn("job.sh:2: --licenses is not supported", self.cluster.error("submit", self.write("#SBATCH -L a\nsrun true")))
         self.assertIn("the queues are: default", self.cluster.error("submit", self.write("#SBATCH -p gpu")))
 
     def test_a_script_without_srun_gets_whole_and_named_nodes(self):
@@ -289,6 +313,24 @@ class Submit(ScriptTest):
         job, log, warnings = self.finished(text, env={"WORD": "pear"})
         self.assertEqual((log, warnings), ("name pear own\nworker-1\nworker-2\n", ""))
         self.assertEqual(self.cluster.read(f"slurm-{job}.out"), log)
+
+    def test_a_dry_run_names_the_mode_and_a_flag_chooses_it(self) -> None:
+        for body, flags, expected in [
+            ('echo "starting; srun is not used"', [], "drigs"),
+            ("srun true", [], "sbatch"),
+            ("bash inner.sh", ["--script-mode", "sbatch"], "sbatch"),
+            ("srun true", ["--script-mode", "drigs"], "drigs"),
+        ]:
+            with self.subTest(body=body, flags=flags):
+                script = self.write(f"#SBATCH -J a#b\n{body}")
+                done = self.cluster.drigs("submit", "--dry-run", *flags, script)
+                self.assertRegex(done.stdout, f"Name +a\n(.*\n)*Script mode  {expected}: ")
+                self.assertIn("job.sh:2: the `#` after `a` starts a comment", done.stderr)
+        self.assertIn("only to a script", self.cluster.error("submit", "--script-mode", "sbatch", "--", "true"))
+
+    def test_srun_in_a_string_does_not_export_the_environment(self) -> None:
+        _, log, warnings = self.finished('#SBATCH -J plain\necho "a; srun b [$WORD]"', env={"WORD": "pear"})
+        self.assertEqual((log, warnings), ("a; srun b []\n", ""))
 
     def test_a_script_whose_tasks_need_several_nodes_runs_once(self):
         self.assertEqual(self.finished("#SBATCH -n8\necho $SLURM_TASKS_PER_NODE")[1], "4(x2)\n")

@@ -123,6 +123,7 @@ class InJob(StepTest):
             ("--gpus=1", "the job has 0 GPUs on each node"),
             ("-N2", "Only allocated 1 nodes asked for 2"),
             ("-w elsewhere", "`elsewhere` is not one of the job's nodes"),
+            ('-w "$UNSET"', "Hostlist is empty"),
             ("-o 7", "the last task is 1"),
             ("--mpi=pmix", "use --mpi=none"),
             ("--container-image=other", "give the same image to `sbatch`"),
@@ -130,6 +131,12 @@ class InJob(StepTest):
         ]:
             with self.subTest(options):
                 self.assertIn(message, self.batch("-N1 -n2", f"! srun {options} true")[0])
+
+    def test_a_step_of_an_exclusive_job_gets_the_gpus_that_the_job_requested(self) -> None:
+        show = "printenv CUDA_VISIBLE_DEVICES"
+        script = f"{show}; srun {show}; srun --gpus=2 {show}; srun srun --overlap {show}"
+        self.assertEqual(self.batch("--exclusive --gpus-per-node=1", script), ["0,1", "0", "0,1", "0"])
+        self.assertEqual(self.cluster.out("srun", "--exclusive", "--gpus=1", *show.split()), "0")
 
     def test_concurrent_steps_get_their_own_resources_or_wait(self):
         script = """

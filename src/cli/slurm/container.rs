@@ -62,6 +62,13 @@ pub fn image(text: &str) -> Result<String, String> {
     })
 }
 
+/// Returns the error for a step that names another image than its job.
+pub fn step_image_error() -> Failure {
+    Failure::failed(
+        "--container-image is not supported for a single step: give the same image to `sbatch` or `salloc`, and the whole job runs in it",
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,21 +3,22 @@
 use super::options::{Opt, Options, Program};
 use super::pattern::{self, BatchNames};
 use super::resources::Demand;
-use super::{constraint, container, directives, hostlist, script, timing};
+use super::{constraint, container, hostlist, script, srun, timing};
 use crate::spec::{self, Draft};
 
-/// Reads a script that calls no `srun`, whose `#SBATCH` options are split between both readers.
+/// Reads a script as `drigs submit --script-mode drigs` does.
 pub fn draft(text: &str) -> Option<Draft> {
     let mut options = Options::new(Program::Sbatch);
-    let script = spec::read_script_with("job.sh", text, &[], &|_| None, &mut |words, span| {
-        script::take_options(&words, span, &mut options)
+    let script = spec::read_script_with("job.sh", text, &[], &|_| None, &mut |setting, span| {
+        script::take_option(setting, span, &mut options)
     });
     script.ok().map(|script| script.draft)
 }
 
-/// Reads the `#SBATCH` lines, and the option values that need neither a cluster nor a file.
+/// Reads the `srun` commands, the `#SBATCH` lines, and the option values that need neither a cluster nor a file.
 pub fn directives(text: &str) {
-    let Ok(options) = directives::parse("job.sh", text) else { return };
+    srun::script_warnings(text, None, &|line| line.to_string());
+    let Ok((options, _)) = Options::from_script("job.sh", text) else { return };
     if let Ok(demand) = Demand::from_options(&options)
         && let Ok(counts) = demand.node_counts(0)
     {

@@ -6,9 +6,7 @@ use crate::api::{Api, ApiError, Consistency, ErrorKind, GpuView, QueueView, Work
 use crate::cli::Failure;
 use crate::cli::slurm::nodes::{self, Node};
 use crate::cli::slurm::resources::{Demand, Shape};
-use crate::model::{
-    MAX_LISTED_WORKERS, MilliCpus, NodeRequirements, QueueName, UserName, WorkerName,
-};
+use crate::model::{MilliCpus, NodeRequirements, QueueName, UserName, WorkerName};
 use crate::spec::Draft;
 
 /// The cluster's workers and queues.
@@ -41,16 +39,7 @@ impl Inventory {
     }
 
     /// Returns the workers that a list of node names or addresses stands for, and the entries that match no worker.
-    pub fn find_workers(
-        &self,
-        names: Vec<String>,
-    ) -> Result<(BTreeSet<WorkerName>, Vec<String>), String> {
-        if names.len() > MAX_LISTED_WORKERS {
-            return Err(format!(
-                "{} node names exceed the limit of {MAX_LISTED_WORKERS}",
-                names.len()
-            ));
-        }
+    pub fn find_workers(&self, names: Vec<String>) -> (BTreeSet<WorkerName>, Vec<String>) {
         let known: Vec<Node> = self.workers.iter().map(Node::from).collect();
         let (mut found, mut unknown) = (BTreeSet::new(), Vec::new());
         for name in names {
@@ -59,7 +48,7 @@ impl Inventory {
                 None => unknown.push(name),
             }
         }
-        Ok((found, unknown))
+        (found, unknown)
     }
 
     /// Chooses the first of the named queues that can run the job. Returns it with the job's node count and resources per node.

@@ -5,7 +5,6 @@ mod allocation;
 mod constraint;
 mod container;
 mod context;
-mod directives;
 mod export;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;

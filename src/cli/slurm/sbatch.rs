@@ -11,14 +11,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::api::{Api, Consistency, EndingView, ErrorKind, JobView, TaskFilter};
 use crate::cli::slurm::context::{Context, print, variable, warn};
-use crate::cli::slurm::directives;
 use crate::cli::slurm::job::{self, Work};
 use crate::cli::slurm::options::{Opt, Options, Program};
+use crate::cli::slurm::{container, srun};
 use crate::cli::submit::{context::script_path, read_text};
 use crate::cli::{Failure, code, outage::MAX_OUTAGE};
 use crate::model::submit_context::STDIN_SCRIPT;
 use crate::model::submit_context::script::{ScriptCommand, normalize};
 use crate::model::{Bytes, JobId, JobSpec, TaskState};
+use crate::spec::{drigs_directive, sbatch::directives::header};
 use crate::telemetry::{print_stderr, sanitize::sanitize};
 
 /// Timeout of one long poll for the job's end.
@@ -40,9 +41,11 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
         return Ok(());
     }
     let Script { name, file, text } = read_script(&flags, words.first())?;
-    let directives = match flags.has(Opt::Wrap) {
-        true => Options::new(Program::Sbatch),
-        false => directives::parse(if file == STDIN_SCRIPT { "stdin" } else { &file }, &text)?,
+    let (shown, is_wrapped) =
+        (if file == STDIN_SCRIPT { "stdin" } else { &file }, flags.has(Opt::Wrap));
+    let (directives, mut warnings) = match is_wrapped {
+        true => (Options::new(Program::Sbatch), Vec::new()),
+        false => Options::from_script(shown, &text)?,
     };
     if directives.has(Opt::Wrap) {
         return Err(directives.invalid(
@@ -53,8 +56,14 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let options =
         flags.over(Options::from_environment(Program::Sbatch, &variable).over(directives));
     options.check_support()?;
-    if directives::lines(&text, "#DRIGS").next().is_some() && !options.has(Opt::Quiet) {
-        warn("sbatch", "`#DRIGS` lines are ignored; use `drigs submit` for them");
+    if header(&text).any(|(_, line)| drigs_directive(line).is_some()) {
+        warnings.push(String::from("`#DRIGS` lines are ignored; use `drigs submit` for them"));
+    }
+    let image = options.parse(Opt::ContainerImage, container::image)?;
+    let place = |line| if is_wrapped { String::from("--wrap") } else { format!("{shown}:{line}") };
+    warnings.extend(srun::script_warnings(&text, image.as_deref(), &place));
+    if !options.has(Opt::Quiet) {
+        warnings.iter().for_each(|warning| warn("sbatch", warning));
     }
     let command =
         ScriptCommand { name: &name, text: &text, args: words.get(1..).unwrap_or_default() }

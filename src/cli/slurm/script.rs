@@ -1,48 +1,27 @@
 //! `drigs submit` for a script that was written for Slurm.
 //!
-//! A script that calls `srun` is submitted as `sbatch` would submit it. Any other script with `#SBATCH` lines keeps the behaviour of
-//! a DRIGS job: it runs on each of its nodes, gets only the active Python environment, and an unsupported option is a warning.
-//! [`spec::read_script`] translates the options that have a DRIGS flag, and this module adds the others.
+//! In [`Mode::Sbatch`], the script is submitted as `sbatch` would submit it. In [`Mode::Drigs`], [`spec::read_script`] translates the
+//! options that have a DRIGS flag, and this module adds the others. Unless `--script-mode` chooses, a script is in `Mode::Sbatch` if
+//! it calls `srun`, or if its tasks need several nodes and it has no `--nodes`.
 
 use crate::api::Consistency;
 use crate::cli::Failure;
 use crate::cli::slurm::context::variable;
 use crate::cli::slurm::options::{Opt, Options, Program, Source};
 use crate::cli::slurm::resources::{self, Demand};
-use crate::cli::slurm::translation::{Submitter, Translation};
-use crate::cli::slurm::{constraint, directives, login, timing};
+use crate::cli::slurm::translation::{self, Submitter, Translation};
+use crate::cli::slurm::{constraint, login, srun, timing};
 use crate::model::submit_context::Export;
 use crate::model::submit_context::script::{ScriptCommand, normalize};
-use crate::model::{Backend, Capabilities, JobSpec, NodeRequirements, StdioFiles, is_default};
-use crate::spec::{self, Draft, Nodes, Span};
+use crate::model::{
+    Backend, Capabilities, JobSpec, NodeRequirements, StdioFiles, is_default, tmp_disk,
+};
+use crate::spec::sbatch::directives::{self, Directive};
+use crate::spec::sbatch::{Mode, flags, getopt::Setting};
+use crate::spec::{self, Draft, Nodes, Span, shell::Commands};
 
 /// The feature level (the version that all controllers support) from which a cluster stores a job's batch settings.
 const BATCH_LEVEL: u32 = 11;
-
-/// The `#SBATCH` options for which `drigs submit` has an equivalent flag.
-const WITH_FLAG: [Opt; 21] = [
-    Opt::Array,
-    Opt::Begin,
-    Opt::Chdir,
-    Opt::CpusPerTask,
-    Opt::Dependency,
-    Opt::Exclude,
-    Opt::Export,
-    Opt::Gpus,
-    Opt::GpusPerNode,
-    Opt::Gres,
-    Opt::Hold,
-    Opt::JobName,
-    Opt::MailType,
-    Opt::MailUser,
-    Opt::Mem,
-    Opt::NodeList,
-    Opt::Nodes,
-    Opt::Partition,
-    Opt::Priority,
-    Opt::Signal,
-    Opt::Time,
-];
 
 /// The `#SBATCH` options that matter only to `sbatch` or `srun`, and so do not apply to a script that runs as an ordinary DRIGS
 /// job.
@@ -68,12 +47,25 @@ pub struct SlurmScript<'a> {
     pub args: &'a [String],
     /// The job settings from the command line of `drigs submit`. They override the script's `#SBATCH` lines.
     pub flags: &'a Draft,
+    /// The value of `--script-mode`.
+    pub mode: Option<Mode>,
 }
 
 impl SlurmScript<'_> {
-    /// Whether the script has `#SBATCH` lines or calls `srun`.
+    /// Whether the script has `#SBATCH` lines or runs in [`Mode::Sbatch`].
     pub fn is_for_slurm(&self) -> bool {
-        self.has_directives() || self.calls_srun()
+        self.has_directives()
+            || self.mode.map_or_else(|| self.calls_srun(), |it| it == Mode::Sbatch)
+    }
+
+    /// Returns a warning if the script's text leaves open whether it runs `srun`, and no flag chooses the mode.
+    pub fn mode_warning(&self) -> Option<String> {
+        let line = self.commands().first_string("srun");
+        let line = line.filter(|_| self.mode.is_none() && !self.calls_srun())?;
+        Some(format!(
+            "{}:{line}: `srun` is not available to this script, which does not call it directly; add `--script-mode sbatch` if the script needs it, or `--script-mode drigs` if not",
+            self.file
+        ))
     }
 
     /// Translates the script's `#SBATCH` lines into job settings. The caller builds a job spec from the returned draft, and then
@@ -93,6 +85,18 @@ impl SlurmScript<'_> {
         &self,
         submitter: Submitter<'_>,
     ) -> Result<Translation, Failure> {
+        match self.mode {
+            Some(Mode::Drigs) => return self.without_steps(submitter, true).await,
+            Some(Mode::Sbatch) if supports_steps(submitter).await? => {
+                return self.with_steps(submitter).await;
+            }
+            Some(Mode::Sbatch) => {
+                return Err(Failure::usage(
+                    "`--script-mode sbatch` works only after the controllers and workers are upgraded",
+                ));
+            }
+            None => {}
+        }
         let calls_srun = self.calls_srun();
         if calls_srun && supports_steps(submitter).await? {
             return self.with_steps(submitter).await;
@@ -110,20 +114,20 @@ impl SlurmScript<'_> {
                 "`srun` works only after the controllers and workers are upgraded",
             ));
         }
+        translation.warnings.extend(self.mode_warning());
         Ok(translation)
     }
 
     async fn with_steps(&self, submitter: Submitter<'_>) -> Result<Translation, Failure> {
-        let directives = directives::parse(self.file, &normalize(self.text))?;
+        let text = normalize(self.text);
+        let (directives, mut warnings) = Options::from_script(self.file, &text)?;
         let mut options = Options::from_environment(Program::Sbatch, &variable).over(directives);
         if let Some(refusal) = options.refusals().next() {
             return Err(Failure::usage(refusal));
         }
-        let warnings: Vec<String> = options.warnings().collect();
+        warnings.extend(options.warnings());
         let script =
-            spec::read_script_with(self.file, self.text, self.args, &variable, &mut |_, _| {
-                Vec::new()
-            })?;
+            spec::read_script_with(self.file, self.text, self.args, &variable, &mut |_, _| false)?;
         let mut given = self.flags_over(Draft { slurm: None, ..script.draft });
         apply_overrides(&mut given, &mut options)?;
         let cpus = given.cpus;
@@ -135,6 +139,9 @@ impl SlurmScript<'_> {
                 .set(Opt::CpusPerTask, &(cpus.0 / 1000 / u64::from(tasks)).max(1).to_string());
         }
         translation.enable_steps(submitter)?;
+        let image = translation.draft.container.image.as_deref();
+        warnings
+            .extend(srun::script_warnings(&text, image, &|line| format!("{}:{line}", self.file)));
         translation.warnings.extend(warnings);
         Ok(translation)
     }
@@ -147,7 +154,7 @@ impl SlurmScript<'_> {
         may_add_nodes: bool,
     ) -> Result<Translation, Failure> {
         let mut options = Options::new(Program::Sbatch);
-        let mut select = |words: Vec<String>, span: &Span| take_options(&words, span, &mut options);
+        let mut select = |setting: &Setting, span: &Span| take_option(setting, span, &mut options);
         let script =
             spec::read_script_with(self.file, self.text, self.args, &variable, &mut select)?;
         let (mut given, mut warnings) = (self.flags_over(script.draft), script.warnings);
@@ -195,6 +202,7 @@ impl SlurmScript<'_> {
             }
         }
         warnings.extend(drop_unknown_constraint(submitter, &mut options).await?);
+        warnings.extend(drop_unmet_tmp(submitter, &mut options).await?);
         let tasks_per_node = options.count(Opt::NtasksPerNode)?;
         let mut translation = self.translate_options(submitter, options, given).await?;
         let Translation { draft, shape, .. } = &mut translation;
@@ -209,11 +217,11 @@ impl SlurmScript<'_> {
         let expects_each_node = is_distributed || self.flags.nodes.is_some();
         if shape.nodes > 1 && (shape.tasks.is_some() || !expects_each_node) {
             warnings.push(format!(
-                "{}: the script runs once on each node, because it does not call `srun` itself; submit it with `drigs slurm sbatch` to run it only on the first node",
+                "{}: the script runs once on each node in the mode `drigs`; submit it with `--script-mode sbatch` or `drigs slurm sbatch` to run it only on the first node",
                 self.file
             ));
         }
-        if draft.array.is_some() && self.code().iter().any(|it| it.contains("SLURM_JOB_ID")) {
+        if draft.array.is_some() && spec::reads_variable(self.text, "SLURM_JOB_ID") {
             warnings.push(format!(
                 "{}: in an array, `SLURM_JOB_ID` has the form `16_1`; submit the script with `drigs slurm sbatch` to give each task a number",
                 self.file
@@ -252,15 +260,15 @@ impl SlurmScript<'_> {
     }
 
     fn has_directives(&self) -> bool {
-        directives::lines(&normalize(self.text), "#SBATCH").next().is_some()
+        directives::header(&normalize(self.text))
+            .any(|(_, line)| line.starts_with(Directive::MARKER))
     }
 
-    /// Whether the script's code names `srun`, other than in text that it prints. Code in another language than a shell's counts
-    /// only if the script has `#SBATCH` lines.
+    /// Whether the script calls `srun`. Code in another language than a shell's counts only if the script has `#SBATCH` lines.
     fn calls_srun(&self) -> bool {
         let text = normalize(self.text);
         let is_shell = ScriptCommand { name: self.file, text: &text, args: &[] }.is_shell();
-        (is_shell || self.has_directives()) && self.code().iter().any(|it| names_srun(it))
+        (is_shell || self.has_directives()) && self.commands().first_call("srun").is_some()
     }
 
     /// Whether the script calls `module` of Environment Modules or Lmod, without first reading a profile that may define it.
@@ -272,24 +280,18 @@ impl SlurmScript<'_> {
         }
         let is_profile =
             |file: &str| ["profile", "bashrc", "/init/"].iter().any(|it| file.contains(it));
-        for command in self.code() {
-            let is_keyword = |word: &&str| ["if", "then", "else", "do", "{"].contains(word);
-            let mut words = command.split_whitespace().skip_while(is_keyword);
-            match (words.next(), words.next()) {
-                (Some("source" | "."), Some(file)) if is_profile(file) => return false,
-                (Some("module"), Some(_)) => return true,
+        for command in self.commands().iter() {
+            match (command.program(), command.args().first()) {
+                ("source" | ".", Some(file)) if is_profile(file) => return false,
+                ("module", Some(_)) => return true,
                 _ => {}
             }
         }
         false
     }
 
-    /// Returns the script's simple commands, without comments.
-    fn code(&self) -> Vec<String> {
-        let text = normalize(self.text);
-        let lines = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
-        let lines = lines.filter_map(|line| line.split(" #").next());
-        lines.flat_map(simple_commands).map(str::to_owned).collect()
+    fn commands(&self) -> Commands {
+        Commands::parse(&normalize(self.text))
     }
 }
 
@@ -363,50 +365,43 @@ async fn drop_unknown_constraint(
     Ok(Some(warning))
 }
 
-/// Splits the words of one `#SBATCH` line in two. Options that have no `drigs submit` equivalent are added to `options`; the other
-/// words are returned. Options for CPUs, memory or a single node name go to both places, because their meaning depends on other
-/// options.
-pub(super) fn take_options(
-    mut words: &[String],
-    span: &Span,
+/// Removes a `--tmp` that the cluster cannot check or no worker satisfies, and returns a warning.
+async fn drop_unmet_tmp(
+    submitter: Submitter<'_>,
     options: &mut Options,
-) -> Vec<String> {
-    let (source, mut remaining) = (Source::Directive(span.to_string()), Vec::new());
-    while let Some(first) = words.first() {
-        let (before, mut parsed) = (words, Options::new(Program::Sbatch));
-        if !parsed.parse_next(&mut words, &source).unwrap_or(false) {
-            words = &before[1..];
-            remaining.push(first.clone());
-            continue;
-        }
-        for (option, value) in parsed.iter() {
-            let value = if first.starts_with("--") { value } else { value.trim_start_matches('=') };
-            let flag = |value: &str| match option {
-                Opt::Hold => String::from("--hold"),
-                _ => format!("--{}={value}", option.name()),
-            };
-            let flags: Vec<String> = match option {
-                Opt::Gres => value.split(',').map(flag).collect(),
-                _ => vec![flag(value)],
-            };
-            let has_flag = match option {
-                Opt::Partition | Opt::NodeList if value.contains([',', '[']) => false,
-                Opt::Time if timing::time_limit(value) == Ok(None) => false,
-                Opt::Begin | Opt::Dependency | Opt::Signal => {
-                    spec::read_sbatch_options(&flags, span).is_ok()
-                }
-                _ => WITH_FLAG.contains(&option) || FOR_SBATCH.contains(&option),
-            };
-            options.remove(option);
-            if !has_flag || matches!(option, Opt::CpusPerTask | Opt::Mem | Opt::NodeList) {
-                options.insert(option, value, source.clone());
+) -> Result<Option<String>, Failure> {
+    let reason = match translation::tmp_disk(submitter.api, options).await {
+        Ok(None) => return Ok(None),
+        Ok(Some(size)) => {
+            let workers = submitter.api.workers(Consistency::Linearizable).await?;
+            if workers.iter().any(|worker| tmp_disk::of_worker(&worker.labels) >= size) {
+                return Ok(None);
             }
-            if has_flag {
-                remaining.extend(flags);
-            }
+            format!("{}: no worker reports {size} of temporary disk", options.place(Opt::Tmp))
         }
+        Err(failure) if failure.kind.is_none() => failure.message,
+        Err(failure) => return Err(failure),
+    };
+    options.remove(Opt::Tmp);
+    Ok(Some(format!("{reason}. The option is ignored")))
+}
+
+/// Adds an `#SBATCH` option to `options` if no flag of `drigs submit` expresses it, and otherwise returns `true`. An option for CPUs,
+/// memory or a single node name is added in both cases, because its meaning depends on other options.
+pub(super) fn take_option(setting: &Setting, span: &Span, options: &mut Options) -> bool {
+    let Setting { option, ref value } = *setting;
+    let has_flag = match option {
+        Opt::Time if timing::time_limit(value) == Ok(None) => false,
+        Opt::Begin | Opt::Dependency | Opt::Signal => {
+            spec::read_sbatch_option(setting, span).is_ok()
+        }
+        _ => flags::translate(setting).is_some() || FOR_SBATCH.contains(&option),
+    };
+    options.remove(option);
+    if !has_flag || matches!(option, Opt::CpusPerTask | Opt::Mem | Opt::NodeList) {
+        options.insert(option, value, Source::Directive(span.to_string()));
     }
-    remaining
+    has_flag
 }
 
 /// Overwrites a script's `#SBATCH` resource options with the values in `given`, which come from the flags of `drigs submit`.
@@ -462,51 +457,37 @@ fn apply_overrides(given: &mut Draft, options: &mut Options) -> Result<(), Failu
     Demand::from_options(options).map(drop)
 }
 
-/// Splits a line of shell code at the operators that start another command. Quotes are not considered.
-fn simple_commands(line: &str) -> impl Iterator<Item = &str> {
-    line.split([';', '&', '|', '`']).flat_map(|part| part.split("$("))
-}
-
-fn names_srun(command: &str) -> bool {
-    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"_./-".contains(c);
-    let words = command.split(is_separator).filter(|word| !word.is_empty());
-    let mut words = words.take_while(|word| !["echo", "printf", "print"].contains(word));
-    words.any(|word| word == "srun" || word.ends_with("/bin/srun"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_calls_of_srun_count() {
-        for (text, expected) in [
-            ("srun python train.py", true),
-            ("cd x && time srun -l hostname", true),
-            ("LAUNCH=\"srun --wait=60\"", true),
-            ("echo $(srun hostname)", true),
-            ("#!/usr/bin/python3\n#SBATCH -N2\nrun(['srun', 'x'])", true),
-            ("#!/usr/bin/python3\n'''Replaces srun.'''", false),
-            ("# srun x\nls # srun", false),
-            ("echo \"no srun here\"", false),
-            ("./my-srun srun.log", false),
+    fn a_flag_overrides_what_the_text_suggests() {
+        let python = "#!/usr/bin/python3\nrun(['srun', 'x'])";
+        for (text, mode, is_for_slurm, warns) in [
+            ("srun x", None, true, false),
+            ("srun x", Some(Mode::Drigs), false, false),
+            ("echo 'a; srun b'", None, false, false),
+            ("parallel 'srun x'", None, false, true),
+            ("parallel 'srun x'", Some(Mode::Drigs), false, false),
+            ("true", Some(Mode::Sbatch), true, false),
+            (python, None, false, true),
         ] {
-            let script = SlurmScript { file: "job", text, args: &[], flags: &Draft::default() };
-            assert_eq!(script.calls_srun(), expected, "{text}");
+            let script =
+                SlurmScript { file: "job", text, args: &[], flags: &Draft::default(), mode };
+            let found = (script.is_for_slurm(), script.mode_warning().is_some());
+            assert_eq!(found, (is_for_slurm, warns), "{text} {mode:?}");
         }
     }
 
     #[test]
     fn options_without_a_flag_are_taken_from_a_directive() {
-        let line =
-            "-J=a --job b -Hc4 -p a,b -n 2 --gres=gpu:1,nvme:9 --new x -t 0-0 -b noon -o out";
-        let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        let mut options = Options::new(Program::Sbatch);
-        let remaining = take_options(&words, &Span::new("job.sh:2"), &mut options).join(" ");
-        assert_eq!(
-            remaining,
-            "--job-name=a --job-name=b --cpus-per-task=4 --hold --gres=gpu:1 --gres=nvme:9 --new x"
-        );
+        let line = "#SBATCH -J a -Hc4 -p a,b -n 2 --gres=gpu:1,nvme:9 -t 0-0 -b noon -o out";
+        let (span, mut options) = (Span::new("job.sh:2"), Options::new(Program::Sbatch));
+        let mut settings = Directive::parse(line, &span, Mode::Drigs).unwrap().unwrap().settings;
+        settings.retain(|setting| take_option(setting, &span, &mut options));
+        let left: Vec<&str> = settings.iter().map(|setting| setting.option.name()).collect();
+        assert_eq!(left, ["job-name", "hold", "cpus-per-task", "gres"]);
         let taken: Vec<&str> = options.iter().map(|(option, _)| option.name()).collect();
         assert_eq!(taken, ["begin", "cpus-per-task", "ntasks", "output", "partition", "time"]);
     }

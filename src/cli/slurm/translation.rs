@@ -7,13 +7,16 @@ use crate::cli::slurm::inventory::{Inventory, Needs};
 use crate::cli::slurm::limits::Limits;
 use crate::cli::slurm::options::{Opt, Options, Program};
 use crate::cli::slurm::pattern::{self, BatchNames};
-use crate::cli::slurm::resources::{Demand, Memory, Shape};
+use crate::cli::slurm::resources::{self, Demand, Memory, Shape};
 use crate::cli::slurm::{constraint, container, export, hostlist, timing, variables, wrapper};
 use crate::model::{
-    Batch, JobSpec, MAX_LISTED_WORKERS, MilliCpus, StdioFiles, Steps, UserName, WorkerName,
+    Batch, Bytes, JobSpec, MAX_LISTED_WORKERS, MilliCpus, StdioFiles, Steps, UserName, WorkerName,
     is_default,
 };
-use crate::spec::{self, Begin, Draft, Nodes, Span};
+use crate::spec::{self, Begin, Draft, Nodes, Span, sbatch::getopt::Setting};
+
+/// The feature level from which the scheduler compares a job's `--tmp` with its workers.
+const TMP_DISK_LEVEL: u32 = 14;
 
 /// The Slurm options, such as `--comment`, that are saved as job annotations named after the option.
 const ANNOTATIONS: [Opt; 5] = [Opt::Account, Opt::Comment, Opt::Wckey, Opt::Qos, Opt::Reservation];
@@ -154,6 +157,9 @@ impl Translation {
             options.parse(Opt::Constraint, |it| constraint::parse(it, is_multi_node))
         };
         nodes.features = parse(false)?.unwrap_or_default();
+        if let Some(size) = tmp_disk(api, options).await? {
+            nodes.require_tmp_disk(size);
+        }
         nodes.exclusive = options.has(Opt::Exclusive);
         nodes.all_memory = match demand.memory {
             Some(Memory::All) => true,
@@ -190,19 +196,15 @@ impl Translation {
         required: Vec<String>,
         excluded: Vec<String>,
     ) -> Result<(), Failure> {
-        let invalid =
-            |option, message| Failure::failed(format!("{}: {message}", self.options.place(option)));
-        let (required, unknown) =
-            inventory.find_workers(required).map_err(|it| invalid(Opt::NodeList, it))?;
+        let (required, unknown) = inventory.find_workers(required);
         if !unknown.is_empty() {
             let names = hostlist::compress(unknown.iter().take(20));
-            return Err(invalid(
-                Opt::NodeList,
-                format!("no node `{names}`; `sinfo -N` lists the nodes"),
-            ));
+            let place = self.options.place(Opt::NodeList);
+            return Err(Failure::failed(format!(
+                "{place}: no node `{names}`; `sinfo -N` lists the nodes"
+            )));
         }
-        let (excluded, unknown) =
-            inventory.find_workers(excluded).map_err(|it| invalid(Opt::Exclude, it))?;
+        let (excluded, unknown) = inventory.find_workers(excluded);
         // An excluded worker may join later. The controller warns about names that it does not know.
         let excluded = excluded.into_iter().chain(unknown.into_iter().map(WorkerName::new));
         self.draft.exclude.get_or_insert_with(|| excluded.collect());
@@ -289,6 +291,18 @@ impl Translation {
     }
 }
 
+/// Returns the minimum size of each node's temporary disk that `--tmp` gives, or `None` if there is no minimum.
+pub async fn tmp_disk(api: &dyn Api, options: &Options) -> Result<Option<Bytes>, Failure> {
+    let size = options.parse(Opt::Tmp, resources::memory)?.filter(|size| size.0 > 0);
+    if size.is_some() && api.cluster().await?.feature_level < TMP_DISK_LEVEL {
+        let place = options.place(Opt::Tmp);
+        return Err(Failure::failed(format!(
+            "{place} works only after all controllers are upgraded"
+        )));
+    }
+    Ok(size)
+}
+
 /// Translates the options that each set one field of the job.
 fn read_settings(options: &Options, draft: &mut Draft) -> Result<(), Failure> {
     draft.name = options.text(Opt::JobName).map(str::to_owned);
@@ -316,7 +330,7 @@ fn mail(options: &Options) -> Result<(Draft, Vec<String>), Failure> {
     for option in [Opt::MailType, Opt::MailUser] {
         let Some(value) = options.text(option) else { continue };
         let span = Span::new(options.place(option));
-        let read = spec::read_sbatch_options(&[format!("--{}={value}", option.name())], &span);
+        let read = spec::read_sbatch_option(&Setting { option, value: value.to_owned() }, &span);
         let (part, ignored) = read.map_err(|error| Failure::failed(error.to_string()))?;
         draft = part.over(draft);
         // As in Slurm, the job runs even if the cluster sends no mail.
@@ -363,14 +377,16 @@ fn required_nodes(options: &Options) -> Result<Vec<String>, Failure> {
     host_list(options, if options.has(Opt::NodeFile) { Opt::NodeFile } else { Opt::NodeList })
 }
 
-/// Expands an option's host list. As in Slurm, a value with a `/` is the name of a file that holds the list.
+/// Expands an option's host list, without repeated names. As in Slurm, a value with a `/` is the name of a file that holds the list.
 fn host_list(options: &Options, option: Opt) -> Result<Vec<String>, Failure> {
     let expand = |text: &str| {
         let is_file = option == Opt::NodeFile || text.contains('/');
         let list = if is_file { read_file(text)? } else { text.to_owned() };
         let lines: Vec<&str> = list.lines().filter_map(|line| line.split('#').next()).collect();
-        let names = hostlist::expand(&lines.join(",")).map_err(|error| error.to_string())?;
-        let count = std::collections::BTreeSet::from_iter(&names).len();
+        let mut names = hostlist::expand(&lines.join(",")).map_err(|error| error.to_string())?;
+        let mut seen = std::collections::BTreeSet::new();
+        names.retain(|name| seen.insert(name.clone()));
+        let count = names.len();
         if count > MAX_LISTED_WORKERS {
             return Err(format!("{count} listed workers exceed the limit of {MAX_LISTED_WORKERS}"));
         }

@@ -13,7 +13,7 @@ use crate::model::{
     submit_context::{self, CONDA_PREFIX, SUBMIT_DIR, VIRTUAL_ENV},
 };
 use crate::rpc::api::Submitted;
-use crate::spec::{changed_keys, files::Selection, shell_entrypoint};
+use crate::spec::{changed_keys, files::Selection, sbatch::Mode, shell_entrypoint};
 
 /// The job settings that `drigs submit --dry-run` leaves out of its generic list of non-default settings, because its summary
 /// already covers them. Keep `execution.env` here: otherwise the values of environment variables, which may be secret, would be
@@ -28,6 +28,8 @@ pub struct DryRun<'a> {
     #[serde(flatten)]
     submitted: &'a Submitted,
     command: Vec<&'a str>,
+    /// `None` if the job is not a script.
+    script_mode: Option<Mode>,
     resources: String,
     /// The job's working directory. `None` if the job runs in a copy of its uploaded files or in its container image's default
     /// directory.
@@ -51,6 +53,10 @@ impl<'a> DryRun<'a> {
         DryRun {
             submitted,
             command: submit_context::display_command(spec),
+            script_mode: spec.env.get(submit_context::SCRIPT).map(|_| match spec.batch().steps {
+                Some(_) => Mode::Sbatch,
+                None => Mode::Drigs,
+            }),
             resources: resources(spec),
             directory: spec.working_dir.as_ref().or(submit_dir),
             python_environment: on_host(VIRTUAL_ENV).or(on_host(CONDA_PREFIX)),
@@ -98,12 +104,7 @@ impl<'a> DryRun<'a> {
             ("Directory", Some(directory)),
             ("Output file", spec.batch().stdio.stdout.clone()),
             ("Error file", spec.batch().stdio.stderr.clone()),
-            (
-                "Steps",
-                spec.batch().steps.as_ref().map(|_| {
-                    String::from("the script runs once, on the first node, as with sbatch")
-                }),
-            ),
+            ("Script mode", self.script_mode.map(|mode| describe_mode(mode).to_owned())),
             ("Python env", self.python_environment.cloned()),
             ("Variables", Some(variables)),
             ("Options", (!options.is_empty()).then(|| options.join("\n"))),
@@ -119,6 +120,13 @@ impl<'a> DryRun<'a> {
             }
         }
         text
+    }
+}
+
+fn describe_mode(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Sbatch => "sbatch: the script runs once, on the first node, and can start steps",
+        Mode::Drigs => "drigs: the script runs on each node, and cannot start steps",
     }
 }
 

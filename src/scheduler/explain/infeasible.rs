@@ -188,6 +188,11 @@ fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
     }
     if !workers.iter().any(|it| class.requirements.has_features(&it.labels)) {
         let features = class.requirements.features_text();
+        if features.contains(crate::model::tmp_disk::LABEL) {
+            return format!(
+                "no worker has the features {features}; `drigs workers` shows each worker's temporary disk in the label `tmp-disk`"
+            );
+        }
         return format!(
             "no worker has the features {features}; a feature is the key or value of a worker's `--label`"
         );

@@ -183,11 +183,11 @@ fn scripts() {
             request.gpus.model = "a100"
             request.memory = 8589934592
             time_limit = "86400s"
-            ! bin/job.sh:7: `--output` is ignored: use `drigs logs` to read the job's output
-            ! bin/job.sh:8: `-n` is ignored: the script runs once on each node
-            ! bin/job.sh:8: unsupported option `--foo=bar` is ignored
-            ! bin/job.sh:8: unsupported option `--baz` is ignored
-            ! bin/job.sh:8: `--requeue` is ignored: tasks are always requeued after a node failure
+            ! bin/job.sh:7: `--output` is ignored: submit the script with `drigs slurm sbatch` to apply it
+            ! bin/job.sh:8: `--foo=bar` is ignored: unrecognized option '--foo'; see `sbatch --help`
+            ! bin/job.sh:8: `--baz` is ignored: unrecognized option '--baz'; did you mean '--bb'?
+            ! bin/job.sh:8: `--ntasks` is ignored: submit the script with `drigs slurm sbatch` to apply it
+            ! bin/job.sh:8: `--requeue` is ignored: submit the script with `drigs slurm sbatch` to apply it
         "##]],
     );
     script(
@@ -212,11 +212,11 @@ fn scripts() {
             env.SLURM_SUBMIT_DIR = "/home/ada"
             layout = {"nodes":2}
             name = "job.sh"
-            ! bin/job.sh:2: `--ntasks-per-node` is ignored: the script runs once on each node
+            ! bin/job.sh:2: `--ntasks-per-node` is ignored: submit the script with `drigs slurm sbatch` to apply it
             ! bin/job.sh:4: `SLURM_JOBID` is not set: use `$SLURM_JOB_ID`
             ! bin/job.sh:7: `scontrol` is a Slurm command: use `$MASTER_ADDR` for the first node's address, and `drigs requeue` to run a job again
             ! bin/job.sh:7: `SLURM_JOB_NODELIST` is not set: `$MASTER_ADDR` is the first node
-            ! bin/job.sh:8: `srun` is a Slurm command: remove the srun call; the script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`
+            ! bin/job.sh:8: `srun` is a Slurm command: it works only with `--script-mode sbatch`; this script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`
             ! bin/job.sh:8: `SLURM_WHATEVER` is not set: docs/TASKS.md lists the job variables
         "##]],
     );
@@ -234,7 +234,7 @@ fn scripts() {
             env.SLURM_SUBMIT_DIR = "/home/ada"
             labels.worker = "gpu-box-1"
             name = "job.sh"
-            ! bin/job.sh:3: `--nodelist` is ignored: only a single node name is supported
+            ! bin/job.sh:3: `--nodelist` is ignored: submit the script with `drigs slurm sbatch` to apply it
         "##]],
     );
     script(

@@ -97,7 +97,8 @@ impl StepPreparer {
             (steps::CONTROLLERS, controllers.join(",")),
         ];
         let ca = dir.ca.as_ref().map(|_| (steps::TLS_CA, text(&visible_dir.join(steps::CA))));
-        let env = variables.into_iter().chain(ca).map(env_var).collect();
+        let gpus = spec.exclusive_gpu_request().map(|it| ("DRIGS_REQUESTED_GPUS", it.to_string()));
+        let env = variables.into_iter().chain(ca).chain(gpus).map(env_var).collect();
 
         let is_standby = *node > 0;
         let mut wrapper = steps.wrapper.clone();

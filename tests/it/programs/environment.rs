@@ -148,6 +148,7 @@ fn a_dry_run_prints_the_resolved_job_without_values() {
         Resources    1 CPU, 1 GPU
         Time limit   4h
         Directory    ~
+        Script mode  drigs: the script runs on each node, and cannot start steps
         Python env   ~/venv
         Variables    KEY
     "#]]

@@ -9,7 +9,7 @@ use crate::cli::slurm::{
     hostlist,
     nodes::{self, Node},
 };
-use crate::model::QueueName;
+use crate::model::{Bytes, QueueName, tmp_disk};
 
 pub struct Cluster {
     /// The default partition, followed by the others in the order of their names.
@@ -110,8 +110,16 @@ impl NodeInfo {
             _ => format!("{key}={value}"),
         };
         // Every worker has a label with its own name, which would put each node on its own line.
-        let labels = self.worker.labels.iter().filter(|(key, _)| *key != "worker");
+        let labels = self
+            .worker
+            .labels
+            .iter()
+            .filter(|(key, _)| *key != "worker" && *key != tmp_disk::LABEL);
         list_or_null(labels.map(feature))
+    }
+
+    pub fn tmp_disk(&self) -> Bytes {
+        tmp_disk::of_worker(&self.worker.labels)
     }
 
     pub fn gres(&self) -> String {

@@ -8,7 +8,8 @@ use super::state::JobState;
 use super::units::{cpu_time, long_duration, short_duration, time};
 use crate::cli::slurm::{context::CLUSTER_NAME, hostlist};
 use crate::model::{
-    Condition, JobSpec, Millis, Timestamp, WorkerName, path_pattern::PathValues, submit_context,
+    Bytes, Condition, JobSpec, Millis, Timestamp, WorkerName, path_pattern::PathValues,
+    submit_context, tmp_disk,
 };
 
 #[rustfmt::skip]
@@ -19,7 +20,7 @@ pub const QUEUE: &[Field<Row>] = &[
     Field::new('B', "BatchHost", "EXEC_HOST", |row| row.batch_host().unwrap_or_else(|| "n/a".into())),
     Field::new('c', "MinCPUs", "MIN_CPUS", |row| whole_cpus(row.spec().request.cpus).to_string()),
     Field::new('C', "NumCPUs", "CPUS", |row| row.resources().cpus.to_string()),
-    Field::new('d', "MinTmpDisk", "MIN_TMP_DISK", |_| "0".into()),
+    Field::new('d', "MinTmpDisk", "MIN_TMP_DISK", |row| row.shared.unit.mebibytes(min_tmp_disk(row))),
     Field::new('D', "NumNodes", "NODES", |row| row.resources().nodes.to_string()),
     by_number('e', "EndTime", "END_TIME", end_time, |row| millis(row.expected_end())),
     Field::new('E', "Dependency", "DEPENDENCY", |row| or_null(dependencies(row))),
@@ -194,8 +195,17 @@ pub fn gres(row: &Row) -> Option<String> {
 
 pub fn features(spec: &JobSpec) -> Option<String> {
     let sets = spec.batch().nodes.features.iter();
-    let sets = sets.map(|set| Vec::from_iter(set.all.iter().map(String::as_str)).join("&"));
+    let sets = sets.map(|set| {
+        let named = set.all.iter().filter(|feature| tmp_disk::minimum(feature).is_none());
+        Vec::from_iter(named.map(String::as_str)).join("&")
+    });
     non_empty(sets.collect::<Vec<_>>().join("|"))
+}
+
+/// Returns the value of the job's `--tmp`, or 0.
+pub fn min_tmp_disk(row: &Row) -> Bytes {
+    let features = row.spec().batch().nodes.features.iter().flat_map(|set| &set.all);
+    features.filter_map(|feature| tmp_disk::minimum(feature)).min().unwrap_or_default()
 }
 
 pub fn names<'a>(workers: impl IntoIterator<Item = &'a WorkerName>) -> String {

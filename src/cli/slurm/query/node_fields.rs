@@ -19,7 +19,7 @@ pub struct NodeGroup {
 pub const TOTALS: &str = "ACDFN";
 /// The `sinfo --format` letters of the columns that show the minimum over the nodes on an output line, such as `%m` (memory). A `+`
 /// follows the value if the nodes differ.
-pub const MINIMUMS: &str = "cmYz";
+pub const MINIMUMS: &str = "cdmYz";
 /// The `sinfo --format` letters of the columns that describe a partition rather than its nodes.
 pub const PARTITION: &str = "aBghIlLMpPrRsS";
 
@@ -33,7 +33,7 @@ pub const FIELDS: &[NodeField] = &[
     NodeField::new('B', "MaxCPUsPerNode", "MAX_CPUS_PER_NODE", |_| "UNLIMITED".into()),
     NodeField::new('c', "CPUs", "CPUS", |it| minimum(it, cpus)).ordered_by(|it| smallest(it, cpus)),
     NodeField::new('C', "CPUsState", "CPUS(A/I/O/T)", |it| slashed(&cpu_counts(it))),
-    NodeField::new('d', "Disk", "TMP_DISK", |_| "0".into()),
+    NodeField::new('d', "Disk", "TMP_DISK", |it| minimum(it, |node| node.tmp_disk().0 >> 20)),
     NodeField::new('D', "Nodes", "NODES", |it| it.nodes.len().to_string()),
     NodeField::new('e', "FreeMem", "FREE_MEM", |it| first(it, |node| free_memory(node).to_string())),
     NodeField::new('E', "Reason", "REASON", |it| first(it, |node| node.reason().unwrap_or("none").into())),

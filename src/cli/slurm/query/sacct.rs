@@ -26,7 +26,7 @@ const CONCURRENT_CALLS: usize = 8;
 #[derive(Debug, Parser)]
 struct SacctArgs {
     /// Only these jobs, such as 12,13_4
-    #[arg(short, long, value_name = "IDS")]
+    #[arg(short, long, alias = "j", value_name = "IDS")]
     jobs: Vec<String>,
     /// Only jobs of these users [default: your own, unless you are root or give --jobs]
     #[arg(short, long, alias = "uid", value_name = "LIST", value_delimiter = ',')]
@@ -76,6 +76,9 @@ struct SacctArgs {
     /// Add resources and usage
     #[arg(short, long)]
     long: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
     /// Omit the header
     #[arg(short, long)]
     noheader: bool,
@@ -122,6 +125,9 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
         let was_in = |state: &JobState| was_in_state(row, *state, start, end);
         row.job.submitted_at <= end && (args.state.is_empty() || states.iter().any(was_in))
     });
+    if args.json {
+        return print(&super::json::accounting(&rows));
+    }
     if format.fields().any(|field| matches!(field.header(), "MaxRSS" | "TotalCPU")) {
         add_usage(&context, &mut rows).await?;
     }

@@ -69,7 +69,10 @@ pub fn job(row: &Row, gpus: Option<&[GpuView]>) -> Vec<String> {
     ]);
     lines.extend(gpus.into_iter().flat_map(|gpus| allocation(row, gpus)));
     lines.extend([
-        format!("MinCPUsNode={cpus_per_node} MinMemoryNode={memory} MinTmpDiskNode=0"),
+        format!(
+            "MinCPUsNode={cpus_per_node} MinMemoryNode={memory} MinTmpDiskNode={}",
+            row.shared.unit.mebibytes(field::min_tmp_disk(row))
+        ),
         format!("Features={}", or_null(field::features(spec))),
         format!(
             "OverSubscribe={} Contiguous=0 Licenses=(null) Network=(null)",
@@ -155,8 +158,9 @@ pub fn node(node: &NodeInfo, cluster: &Cluster, gpus: Option<&[GpuView]>) -> Vec
             free_memory(node)
         ),
         format!(
-            "State={} ThreadsPerCore=1 TmpDisk=0 Weight=1 Owner=N/A MCS_label=N/A",
-            complete_state(node)
+            "State={} ThreadsPerCore=1 TmpDisk={} Weight=1 Owner=N/A MCS_label=N/A",
+            complete_state(node),
+            node.tmp_disk().0 >> 20
         ),
         format!("Partitions={}", partitions.collect::<Vec<_>>().join(",")),
         format!("BootTime={booted} SlurmdStartTime={started}"),

@@ -59,6 +59,9 @@ struct SinfoArgs {
     /// Sort order, such as P,-m
     #[arg(short = 'S', long, value_name = "FIELDS", allow_hyphen_values = true)]
     sort: Option<String>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
     /// Omit the header
     #[arg(short = 'h', long)]
     noheader: bool,
@@ -87,6 +90,9 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
         let cluster = Cluster::fetch(&context).await;
         let cluster = cluster.map_err(|error| load_error("slurm_load_partitions", &error))?;
         let mut groups = args.groups(&cluster, &is_selected, &format);
+        if args.json {
+            return Ok(super::json::nodes(&cluster, &groups));
+        }
         if let Some(order) = &order {
             groups = order.sort(groups);
         }
@@ -104,6 +110,9 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
 impl SinfoArgs {
     fn format(&self) -> Result<Format<NodeGroup>, Failure> {
         let letters = match (&self.format, &self.named_format, self.long) {
+            _ if self.json => {
+                return Format::with_names("Partition,StateComplete,Gres", FIELDS, "node");
+            }
             (Some(letters), ..) => letters,
             (None, Some(names), _) => return Format::with_names(names, FIELDS, "node"),
             _ if self.summarize => "%9P %.5a %.10l %.16F %N",

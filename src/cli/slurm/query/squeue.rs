@@ -20,7 +20,7 @@ const START_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
 #[derive(Debug, Parser)]
 struct SqueueArgs {
     /// Only these jobs, such as 12,13_4
-    #[arg(short, long, value_name = "IDS", num_args = 0..=1)]
+    #[arg(short, long, alias = "j", value_name = "IDS", num_args = 0..=1)]
     jobs: Vec<String>,
     /// Only jobs of these users
     #[arg(short, long, value_name = "LIST", value_delimiter = ',')]
@@ -67,6 +67,9 @@ struct SqueueArgs {
     /// Print one line for each task of an array
     #[arg(short = 'r', long, alias = "array-unique")]
     array: bool,
+    /// Print JSON. Without --states, the list includes the jobs that finished recently
+    #[arg(long)]
+    json: bool,
     /// Omit the header
     #[arg(short = 'h', long)]
     noheader: bool,
@@ -97,7 +100,8 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let order =
         Order::parse(sort.as_deref().unwrap_or(if args.start { "S" } else { "P,t,-p" }), QUEUE)?;
     let context = Context::connect()?;
-    let estimates = ['S', 'e'].into_iter().any(|time| format.uses(time) || order.uses(time));
+    let estimates =
+        args.json || ['S', 'e'].into_iter().any(|time| format.uses(time) || order.uses(time));
     let report = async || {
         let with_finished = states.iter().any(|state| state.is_final());
         let mut rows = args.rows(&context, with_finished, estimates).await?;
@@ -111,6 +115,9 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
             eprintln!(
                 "squeue: some start times are based on earlier run times, because jobs have no time limit; `drigs explain JOB` says which"
             );
+        }
+        if args.json {
+            return Ok(super::json::queue(&order.sort(rows)));
         }
         let has_date = (args.long || args.iterate.is_some()) && !args.noheader;
         let date = if has_date { date_line(now()) } else { String::new() };
@@ -136,6 +143,9 @@ impl SqueueArgs {
         match (self.states.is_empty(), self.start) {
             (false, _) => JobState::parse_list(&self.states).map_err(Failure::failed),
             (true, true) => Ok(vec![JobState::Pending]),
+            (true, false) if self.json => {
+                JobState::parse_list(&[String::from("all")]).map_err(Failure::failed)
+            }
             (true, false) => Ok(vec![JobState::Pending, JobState::Running, JobState::Completing]),
         }
     }

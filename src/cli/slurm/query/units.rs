@@ -114,6 +114,10 @@ pub fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) -> Option<Timesta
         "yesterday" => today.yesterday().ok()?.at(0, 0, 0, 0),
         "tomorrow" => today.tomorrow().ok()?.at(0, 0, 0, 0),
         "noon" => today.at(12, 0, 0, 0),
+        // Slurm also accepts `-` between the date and the time, which TorchX uses.
+        _ if text.find('-') == Some(4) && text.get(10..11) == Some("-") => {
+            format!("{}T{}", &text[..10], &text[11..]).parse().ok()?
+        }
         _ if text.find('-') == Some(4) && text.matches('-').count() > 1 => text.parse().ok()?,
         _ => match lower.split_once('-') {
             Some((date, time)) => us_date(date, today)?.to_datetime(time_of_day(time)?),

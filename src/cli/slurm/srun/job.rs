@@ -36,6 +36,8 @@ pub struct Job {
     pub variables: Variables,
     /// Whether the step's tasks inherit the environment variables and working directory of the `srun` process.
     pub shares_environment: bool,
+    /// The GPUs per node that an exclusive job requested. `None` if it requested none, or is not exclusive.
+    pub requested_gpus: Option<u32>,
 }
 
 /// Finds the running attempt that `--jobid` or `SLURM_JOB_ID` names. Needs no controller if this process belongs to that attempt.
@@ -78,7 +80,15 @@ impl Job {
             }
             // A job that `srun` submitted has its environment already, and a container has its own paths.
             let shares_environment = relation == Relation::Outside && spec.container.is_none();
-            return Ok(Job { relation, nodes, names, variables, shares_environment });
+            let requested_gpus = spec.exclusive_gpu_request();
+            return Ok(Job {
+                relation,
+                nodes,
+                names,
+                variables,
+                shares_environment,
+                requested_gpus,
+            });
         }
         let nodes = variable("DRIGS_NODE_LIST").and_then(|json| serde_json::from_str(&json).ok());
         let nodes: Vec<AllocatedNode> = nodes.filter(|it: &Vec<_>| !it.is_empty()).ok_or_else(|| {
@@ -86,7 +96,15 @@ impl Job {
         })?;
         let mut variables = own_environment();
         variables.retain(|name, _| name.starts_with("SLURM"));
-        Ok(Job { relation, names: host_names(&nodes), nodes, variables, shares_environment: true })
+        let requested_gpus = variable("DRIGS_REQUESTED_GPUS").and_then(|text| text.parse().ok());
+        Ok(Job {
+            relation,
+            names: host_names(&nodes),
+            nodes,
+            variables,
+            shares_environment: true,
+            requested_gpus,
+        })
     }
 
     /// Returns the environment variables that `srun` exports to all its tasks. The flag in the result is true if they replace the
@@ -132,9 +150,7 @@ impl Job {
         let spec = context.retrying().job(attempt.task.job, Consistency::Linearizable).await?.spec;
         match spec.container.is_some_and(|container| container.image == wanted) {
             true => Ok(()),
-            false => Err(Failure::failed(
-                "--container-image is not supported for a single step: give the same image to `sbatch` or `salloc`, and the whole job runs in it",
-            )),
+            false => Err(container::step_image_error()),
         }
     }
 }

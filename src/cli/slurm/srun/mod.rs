@@ -1,5 +1,6 @@
 //! `srun`: runs a command as a step of a job, with one or more tasks on the job's nodes. Outside a job, it first allocates one.
 
+mod check;
 mod job;
 mod launch;
 mod layout;
@@ -16,6 +17,7 @@ use libc::{SIGINT, SIGTERM};
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
+pub use self::check::script_warnings;
 use self::job::{Job, Relation};
 use self::launch::Launch;
 use self::layout::{Capacity, Gpus, Part, Request};
@@ -55,21 +57,11 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     }
     let options = options.over(Options::from_environment(Program::Srun, &variable));
     options.check_support()?;
-    match options.text(Opt::Mpi) {
-        None | Some("none") => {}
-        Some("list") => return print("MPI plugin types are...\n\tnone\n"),
-        Some(other) => {
-            return Err(Failure::failed(format!(
-                "--mpi={other} is not supported: DRIGS has no PMI server; use --mpi=none if the program does not use MPI, and otherwise `mpirun`"
-            )));
-        }
+    check::check_launch(&options, &command)?;
+    if options.text(Opt::Mpi) == Some("list") {
+        return print("MPI plugin types are...\n\tnone\n");
     }
     let program = command.first().ok_or_else(|| Failure::failed("No command given to execute."))?;
-    if program == ":" {
-        return Err(Failure::failed(
-            "heterogeneous steps are not supported: start one srun for each component",
-        ));
-    }
     let (context, stdio) = (Context::connect()?, Stdio::read(&options)?);
     let code = match options.text(Opt::JobId) {
         Some(id) => {
@@ -132,6 +124,12 @@ async fn run_step(
         }
         options.set(Opt::Nodes, &job.nodes.len().to_string());
         options.set(Opt::Overlap, "");
+    }
+    // A step inherits the GPU request of its job, even though an exclusive job has all GPUs of its nodes.
+    if let Some(count) = job.requested_gpus
+        && options.text(Opt::Gres).or(options.text(Opt::GpusPerTask)).is_none()
+    {
+        options.set(Opt::Gres, &format!("gpu:{count}"));
     }
     let request = request::read(&options, &job.nodes, &job.names)?;
     let (binding, rules) = (Binding::read(&options, &request)?, Rules::read(&options)?);

@@ -28,6 +28,7 @@ pub fn read(
     nodes: &[AllocatedNode],
     names: &[String],
 ) -> Result<Request, Failure> {
+    check_values(options)?;
     let mut required = find_nodes(options, Opt::NodeList, nodes, names)?;
     required.extend(find_nodes(options, Opt::NodeFile, nodes, names)?);
     let excluded = find_nodes(options, Opt::Exclude, nodes, names)?;
@@ -67,6 +68,21 @@ pub fn read(
     let tasks = request.tasks.unwrap_or(0);
     request.tasks_per_node.take_if(|each| each.saturating_mul(most_nodes) < tasks);
     Ok(request)
+}
+
+/// Checks the values of a step's options that do not depend on the job. An empty value is usually that of an unset shell variable.
+pub fn check_values(options: &Options) -> Result<(), Failure> {
+    let is_empty = |option| options.has(option) && options.text(option).is_none();
+    if let Some(option) = [Opt::NodeList, Opt::NodeFile].into_iter().find(|it| is_empty(*it)) {
+        return Err(empty_host_list(options, option));
+    }
+    let counts = [Opt::Nodes, Opt::Ntasks, Opt::NtasksPerNode, Opt::CpusPerTask];
+    if let Some(option) = counts.into_iter().find(|it| is_empty(*it)) {
+        return Err(options.invalid(option, "the value is empty; give a number"));
+    }
+    options.parse(Opt::Distribution, is_cyclic)?;
+    options.parse(Opt::GpuBind, Binding::parse)?;
+    gpus(options).map(drop)
 }
 
 /// Whether the option is on the command line, and not inherited from the environment.
@@ -220,7 +236,15 @@ fn find_nodes(
             Some(_) | None => {}
         }
     }
-    Ok(found)
+    match found.is_empty() && option != Opt::Exclude {
+        true => Err(empty_host_list(options, option)),
+        false => Ok(found),
+    }
+}
+
+fn empty_host_list(options: &Options, option: Opt) -> Failure {
+    let place = options.place(option);
+    Failure::failed(format!("{place}: Hostlist is empty; name a node, or omit the option"))
 }
 
 #[cfg(test)]
@@ -280,6 +304,10 @@ mod tests {
             ("-N4", "invalid"),
             ("-N1 -w n0,n1", "invalid"),
             ("-w other", "invalid"),
+            ("--nodelist=", "invalid"),
+            ("-w ,", "invalid"),
+            ("--ntasks=", "invalid"),
+            ("-n1 --exclude=", "n0/4 0[0, 1]"),
             ("-x n[0-2]", "invalid"),
             ("-m plane=2", "invalid"),
         ] {

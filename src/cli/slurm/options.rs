@@ -1,18 +1,16 @@
-//! Parses the options of `sbatch`, `srun` and `salloc` from the command line, the environment and `#SBATCH` lines.
-//!
-//! The syntax is that of `getopt_long`: a long name may be shortened to a unique prefix, short options may be combined, and the
-//! options end at the first other word.
-
-mod table;
+//! The options that `sbatch`, `srun` or `salloc` got from the command line, the environment and `#SBATCH` lines.
 
 use std::{collections::BTreeMap, fmt::Display};
 
 use crate::cli::Failure;
 use crate::cli::slurm::context::{VERSION, print, warn};
 use crate::model::text::whole_number;
+use crate::spec::Span;
+use crate::spec::sbatch::directives::{self, Directive};
+use crate::spec::sbatch::getopt::{self, Setting};
+use crate::spec::sbatch::{Definition, Mode, Support, Value};
 
-use self::table::{Definition, Support, Value};
-pub use self::table::{Opt, Program};
+pub use crate::spec::sbatch::{Opt, Program};
 
 /// The exit code of Slurm's commands for an invalid option.
 pub const INVALID_OPTION: u8 = 255;
@@ -60,8 +58,29 @@ impl Options {
     /// Parses the options at the start of `args`. Also returns the remaining words: the script or command, and its arguments.
     pub fn from_args(program: Program, args: &[String]) -> Result<(Options, Vec<String>), Failure> {
         let (mut options, mut rest) = (Options::new(program), args);
-        while options.parse_next(&mut rest, &Source::CommandLine)? {}
-        Ok((options, rest.to_vec()))
+        while let Some(settings) = getopt::next(program, &mut rest) {
+            for setting in settings.map_err(|message| Failure::new(INVALID_OPTION, message))? {
+                options.set(setting.option, &setting.value);
+            }
+        }
+        let separator = usize::from(rest.first().is_some_and(|word| word == "--"));
+        Ok((options, rest[separator..].to_vec()))
+    }
+
+    /// Reads the `#SBATCH` lines of a script as `sbatch` does. Also returns warnings. `file` is the script's name in messages.
+    pub fn from_script(file: &str, text: &str) -> Result<(Options, Vec<String>), Failure> {
+        let (mut options, mut warnings) = (Options::new(Program::Sbatch), Vec::new());
+        for (number, line) in directives::header(text) {
+            let span = Span::new(format!("{file}:{number}"));
+            let directive = Directive::parse(line, &span, Mode::Sbatch)
+                .map_err(|error| Failure::new(INVALID_OPTION, error.to_string()))?
+                .unwrap_or_default();
+            for Setting { option, value } in directive.settings {
+                options.insert(option, &value, Source::Directive(span.to_string()));
+            }
+            warnings.extend(directive.warnings);
+        }
+        Ok((options, warnings))
     }
 
     /// Reads the options that environment variables such as `SBATCH_PARTITION` set.
@@ -85,24 +104,6 @@ impl Options {
             }
         }
         options
-    }
-
-    /// Parses the next command-line word as options, and removes it and any option value from `words`, even if parsing fails.
-    /// Returns `false` when there are no more options.
-    pub fn parse_next(&mut self, words: &mut &[String], source: &Source) -> Result<bool, Failure> {
-        let Some((word, rest)) = words.split_first() else { return Ok(false) };
-        if word == "-" || !word.starts_with('-') {
-            return Ok(false);
-        }
-        *words = rest;
-        let parsed = match word.strip_prefix("--") {
-            Some("") => return Ok(false),
-            Some(long) => self.parse_long(long, words, source),
-            None => self.parse_short(&word[1..], words, source),
-        };
-        parsed
-            .map(|()| true)
-            .map_err(|message| Failure::new(INVALID_OPTION, source.locate(message)))
     }
 
     /// Merges two sets of options. Those in `self` override those in `base`.
@@ -223,53 +224,6 @@ impl Options {
         }
         self.given.insert(option, Given { value: value.to_owned(), source });
     }
-
-    fn parse_long(
-        &mut self,
-        word: &str,
-        rest: &mut &[String],
-        source: &Source,
-    ) -> Result<(), String> {
-        let (name, attached) = word.split_once('=').map_or((word, None), |it| (it.0, Some(it.1)));
-        let definition = find_long(self.program, name)?;
-        let flag = definition.names[0];
-        let value = match (definition.value, attached) {
-            (Value::None, Some(_)) => return Err(format!("option '--{flag}' takes no value")),
-            (Value::Required, None) => rest
-                .split_off_first()
-                .ok_or_else(|| format!("option '--{flag}' requires a value"))?,
-            (_, attached) => attached.unwrap_or_default(),
-        };
-        self.insert(definition.option, value, source.clone());
-        Ok(())
-    }
-
-    fn parse_short(
-        &mut self,
-        word: &str,
-        rest: &mut &[String],
-        source: &Source,
-    ) -> Result<(), String> {
-        let mut letters = word.chars();
-        while let Some(letter) = letters.next() {
-            let definition = self.program.definitions().find(|it| it.short == Some(letter));
-            let definition = definition.ok_or_else(|| {
-                format!("unrecognized option '-{letter}'; see `{} --help`", self.program.name())
-            })?;
-            let value = match (definition.value, letters.as_str()) {
-                (Value::None, _) => "",
-                (Value::Required, "") => rest
-                    .split_off_first()
-                    .ok_or_else(|| format!("option '-{letter}' requires a value"))?,
-                (Value::Required | Value::Optional, attached) => attached,
-            };
-            self.insert(definition.option, value, source.clone());
-            if definition.value != Value::None {
-                break;
-            }
-        }
-        Ok(())
-    }
 }
 
 impl Source {
@@ -278,33 +232,6 @@ impl Source {
         match self {
             Source::Directive(place) => format!("{place}: {message}"),
             Source::CommandLine | Source::Variable(_) => message,
-        }
-    }
-}
-
-/// Returns the option with this long name, or else the only option whose name starts with it.
-fn find_long(program: Program, name: &str) -> Result<&'static Definition, String> {
-    if let Some(exact) = program.definitions().find(|it| it.names.contains(&name)) {
-        return Ok(exact);
-    }
-    let has_prefix = |it: &&Definition| it.names.iter().any(|known| known.starts_with(name));
-    match program.definitions().filter(has_prefix).collect::<Vec<_>>()[..] {
-        [only] => Ok(only),
-        [] => {
-            let names = program.definitions().map(|it| it.names[0]);
-            // The distance takes time and memory for each pair of letters, so a long word is ruled out first.
-            let names = names.filter(|known| name.len() <= known.len() + 8);
-            let closest = names.min_by_key(|known| strsim::damerau_levenshtein(known, name));
-            let hint = match closest.filter(|it| strsim::damerau_levenshtein(it, name) <= 2) {
-                Some(known) => format!("did you mean '--{known}'?"),
-                None => format!("see `{} --help`", program.name()),
-            };
-            Err(format!("unrecognized option '--{name}'; {hint}"))
-        }
-        ref several => {
-            let names: Vec<String> =
-                several.iter().map(|it| format!("--{}", it.names[0])).collect();
-            Err(format!("option '--{name}' is ambiguous; it could mean {}", names.join(", ")))
         }
     }
 }
@@ -393,6 +320,14 @@ mod tests {
         let options = flags.over(Options::from_environment(Program::Sbatch, &variable));
         assert_eq!(describe(&options), "mem=2 partition=2 qos=1");
         assert_eq!(options.place(Opt::Qos), "SBATCH_QOS (--qos)");
+    }
+
+    #[test]
+    fn a_later_directive_overrides_an_earlier_one() {
+        let text = "#!/bin/sh\n#SBATCH -J a -c1\n#SBATCH -c 2\nls";
+        let options = Options::from_script("job.sh", text).unwrap().0;
+        assert_eq!(describe(&options), "cpus-per-task=2 job-name=a");
+        assert_eq!(options.place(Opt::CpusPerTask), "job.sh:3: --cpus-per-task");
     }
 
     #[test]

@@ -261,7 +261,7 @@ options! {
     ThreadsPerCore "threads-per-core", ' ', Required, ALL, Warned(NO_THREADS);
     Time "time", 't', Required, ALL, Used;
     TimeMin "time-min", ' ', Required, ALL, Accepted;
-    Tmp "tmp", ' ', Required, ALL, Refused(USE_CONSTRAINT);
+    Tmp "tmp", ' ', Required, ALL, Used;
     TresPerTask "tres-per-task", ' ', Required, ALL, Refused("request each task's resources with --cpus-per-task and --gpus-per-task");
     Uid "uid", ' ', Required, ALL, Refused(OTHER_USER);
     Unbuffered "unbuffered", 'u', None, SRUN, Used;
