@@ -148,6 +148,7 @@ impl ServerArgs {
             keep_output: String::from("7d"),
             keep_output_size: String::from("10G"),
             cache_size: String::from("10G"),
+            checkpoint_budget: String::from("50G"),
             limits: true,
             run_as: self.run_as,
             prolog: None,

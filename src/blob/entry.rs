@@ -9,6 +9,7 @@ use std::{
 };
 
 use super::error::{Error, Result};
+use super::format::Packed;
 use crate::model::Bytes;
 
 /// Maximum length of a path or link target in bytes: Linux's `PATH_MAX` without the terminator.
@@ -36,6 +37,17 @@ pub enum Kind {
 pub trait Sink {
     /// Adds an entry. `contents` yields the bytes of a file, and nothing for other entries.
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()>;
+
+    /// Adds a large file. An upload sets `packed` to the file's chunks. If `packed` is already set, it refers to those chunks, which
+    /// the store must still have, and does not read `contents`.
+    fn add_packed(
+        &mut self,
+        entry: &Entry,
+        contents: &mut dyn Read,
+        _packed: &mut Option<Packed>,
+    ) -> Result<()> {
+        self.add(entry, contents)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]

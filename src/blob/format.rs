@@ -65,6 +65,14 @@ pub struct ChunkRef {
     pub stored: u32,
 }
 
+/// The index chunks that hold exactly one file's contents.
+#[derive(Clone, Debug)]
+pub struct Packed {
+    pub(super) indexes: Vec<ChunkRef>,
+    /// The file's share of [`Summary::stored`].
+    pub(super) stored: u64,
+}
+
 #[derive(Debug)]
 pub struct Root {
     pub entries: u64,

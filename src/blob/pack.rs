@@ -9,7 +9,7 @@ use fastcdc::v2020::FastCDC;
 
 use super::entry::{Entry, Sink, Validator, copy_contents};
 use super::error::{Error, Result};
-use super::format::{self, ChunkRef, MAX_INDEX_REFS, Root, Summary};
+use super::format::{self, ChunkRef, MAX_INDEX_REFS, Packed, Root, Summary};
 use crate::api::blob::MAX_CHUNK_SIZE;
 use crate::model::BlobHash;
 
@@ -101,6 +101,26 @@ impl Sink for Packer<'_> {
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
         self.write_entry(entry)?;
         copy_contents(entry, contents, &mut |data| self.write_contents(data))
+    }
+
+    fn add_packed(
+        &mut self,
+        entry: &Entry,
+        contents: &mut dyn Read,
+        packed: &mut Option<Packed>,
+    ) -> Result<()> {
+        self.contents.finish(CONTENTS_CHUNK_SIZE, &mut self.encoder)?;
+        if let Some(Packed { indexes, stored }) = packed {
+            self.contents.indexes.extend_from_slice(indexes);
+            self.contents.stored += *stored;
+            return self.write_entry(entry);
+        }
+        let (first, before) = (self.contents.indexes.len(), self.contents.stored);
+        self.add(entry, contents)?;
+        self.contents.finish(CONTENTS_CHUNK_SIZE, &mut self.encoder)?;
+        let indexes = self.contents.indexes[first..].to_vec();
+        *packed = Some(Packed { indexes, stored: self.contents.stored - before });
+        Ok(())
     }
 }
 

@@ -238,7 +238,8 @@ impl Agent {
         self.renewal.update(self.membership.identity());
         self.set_controllers(welcome.controllers);
         self.runner.begin_session(is_new_cluster);
-        let connection = Connection::new(self.membership.identity().uuid, self.dialer.clone());
+        let uuid = self.membership.identity().uuid;
+        let connection = Connection::new(uuid, welcome.cluster_id.clone(), self.dialer.clone());
         self.runner.transfers.set_connection(Some(connection));
         self.runner.builder.begin_session(own_address, welcome.lease);
         let lease = welcome.lease.to_duration();

@@ -104,6 +104,9 @@ pub struct WorkerArgs {
     /// Maximum size of the cache of downloaded job files and inputs
     #[arg(long, env = "DRIGS_CACHE_SIZE", default_value = "10G", value_name = "SIZE", help_heading = OUTPUT)]
     pub cache_size: String,
+    /// Size beyond which --checkpoint-sync leaves out a task's oldest checkpoints
+    #[arg(long, env = "DRIGS_CHECKPOINT_BUDGET", default_value = "50G", value_name = "SIZE", help_heading = OUTPUT)]
+    pub checkpoint_budget: String,
     /// Maximum time to keep the output of finished jobs
     #[arg(long, env = "DRIGS_KEEP_OUTPUT", value_name = "TIME", default_value = "7d", help_heading = OUTPUT)]
     pub keep_output: String,
@@ -175,6 +178,7 @@ pub struct Config {
     pub ephemeral: bool,
     pub log_limit: Bytes,
     pub cache_size: Bytes,
+    pub checkpoint_budget: Bytes,
     pub retention: Retention,
     pub limits: bool,
     pub run_as: RunAs,
@@ -238,6 +242,8 @@ impl WorkerArgs {
             log_limit,
             cache_size: Bytes::parse(&self.cache_size, Bytes::from_mib(1))
                 .context("--cache-size")?,
+            checkpoint_budget: Bytes::parse(&self.checkpoint_budget, Bytes::from_mib(1))
+                .context("--checkpoint-budget")?,
             retention: Retention { age: age.to_duration(), bytes: kept.0, ..Retention::default() },
             limits: self.limits,
             run_as: RunAs::parse(self.run_as.as_deref()).context("--run-as")?,

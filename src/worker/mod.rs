@@ -8,6 +8,7 @@ pub mod account;
 mod agent;
 pub mod attempt_dir;
 pub mod cgroup;
+mod checkpoint_dir;
 pub mod clock;
 mod config;
 pub mod contact;

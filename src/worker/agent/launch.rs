@@ -16,7 +16,7 @@ use crate::worker::{
     config::Config,
     driver::{
         Limits, Work,
-        checkpoints::Checkpoints,
+        checkpoints::{self, Checkpoints},
         docker,
         env::{INTERACTIVE, SERVICE_PORT, SERVICE_PREFIX},
         gang,
@@ -131,6 +131,10 @@ impl LaunchBuilder {
             && let Some(dir) = staged.and_then(|it| it.plan.checkpoint_dir.as_ref())
         {
             checkpoints.outside = Some(dir.to_string_lossy().into_owned());
+        }
+        if let Some(staged) = staged.filter(|it| !it.checkpoint_notices.is_empty()) {
+            let text = staged.checkpoint_notices.join("\n").replace('\0', "");
+            launch.env.insert(checkpoints::NOTICES.to_owned(), text);
         }
         launch.portion = portion;
         launch.stdio = batch::stdio_files(assignment, &work, &launch)

@@ -244,7 +244,7 @@ impl Runner {
     }
 
     pub fn prune(&mut self) {
-        self.transfers.trim_cache();
+        self.transfers.prune();
         self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, self.config.retention);
     }
 

@@ -9,6 +9,7 @@
 //!   launcher.sock .log      socket and log of the process that forks shims
 //!   cache/                  downloaded chunks
 //!   staging/12.0.1-…/       an attempt's directory while its data is downloaded
+//!   tasks/                  synced checkpoints of running attempts, if /var/tmp is on another file system
 //!   attempts/12.0.1/        one per attempt whose result is not committed yet
 //!     launch.json           by the agent, before the start: what to run
 //!     shim.json             by the shim: its own pid, then the job's pids; on a full disk, also the records
@@ -18,7 +19,8 @@
 //!     prior_cpu_time.json   by a reused shim: the CPU time of its earlier attempts
 //!     files/                by the agent: the submitted files, used as the working directory
 //!     output                by the shim: the job's stdout and stderr; output-3 for rank 3 of a distributed job
-//!     checkpoints/          by the agent: the default directory of `--checkpoint-sync`
+//!     checkpoints/          by the agent: the synced checkpoints of a container, or of a job that has ended
+//!     checkpoint-sync.json  by the agent, before the start: where the checkpoints are, and which were restored
 //!     runtime/              by the shim, while a job with steps runs: its temporary directory and client files
 //!     staging.json          by the agent, before the start: what to upload
 //!     uploaded, keep        by the agent: empty markers for a successful and a failed upload of results
@@ -52,7 +54,7 @@ pub use self::{
 pub(crate) use self::{
     files::allow_traversal,
     record::outcome_now,
-    retention::{KEEP, delete_jobs, free_space, retry_with_space},
+    retention::{KEEP, delete_jobs, free_space, remove as remove_tree, retry_with_space},
 };
 
 deprecated_aliases! { JobFiles as Brought }

@@ -187,7 +187,7 @@ fn try_remove(path: &Path) -> bool {
 }
 
 /// Removes a directory tree, including the read-only directories that some tools create.
-fn remove(directory: &Path) -> io::Result<()> {
+pub(crate) fn remove(directory: &Path) -> io::Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             make_writable(directory);

@@ -1,4 +1,4 @@
-//! Finds a job's newest checkpoint, and sets the environment variables that the job uses to resume.
+//! Sets the environment variables that a job uses to save checkpoints and to resume.
 
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 
@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::env::env_var;
 use crate::model::{Assignment, Millis, Notice};
+use crate::worker::checkpoint_dir::hint;
 
 /// A job's checkpoint settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,10 +22,9 @@ pub struct Checkpoints {
 /// Names of the environment variables that tell a job which checkpoint and training step to resume from. They are set only if a
 /// checkpoint exists.
 pub const RESTORE: [&str; 2] = ["DRIGS_RESTORE_CHECKPOINT", "DRIGS_RESTORE_STEP"];
-/// Name of the symbolic link or text file in a checkpoint directory that points to the checkpoint to restore (DeepSpeed's
-/// convention).
-pub(crate) const LATEST: &str = "latest";
-pub(crate) const MAX_NAME_BYTES: u64 = 4096;
+/// Name of a variable in a launch's environment that holds messages about the restored snapshot, one per line. The shim prints
+/// them, and removes the variable.
+pub(crate) const NOTICES: &str = "DRIGS_CHECKPOINT_NOTICES";
 
 impl Checkpoints {
     pub fn of(assignment: &Assignment) -> Option<Checkpoints> {
@@ -69,46 +69,20 @@ impl Checkpoints {
 
     /// Returns the environment variables that point a job to its newest checkpoint. May block on a slow or hung file system.
     pub fn restore(&self) -> Vec<(String, String)> {
-        let found = self.outside.as_ref().and_then(|dir| newest(Path::new(dir)));
+        self.restore_with_notices(&mut Vec::new())
+    }
+
+    /// Like [`Self::restore`], and adds messages for the job's output to `notices`.
+    pub(crate) fn restore_with_notices(&self, notices: &mut Vec<String>) -> Vec<(String, String)> {
+        let found = self.outside.as_ref().and_then(|dir| hint(Path::new(dir), notices));
         let (Some(dir), Some(name)) = (&self.dir, found) else { return Vec::new() };
-        let step = step(&name).map(|step| step.to_string());
-        let values = [Some(format!("{dir}/{name}")), step];
+        // The number in Lightning's `last-v1.ckpt` is a version.
+        let step = step(&name).filter(|_| !name.starts_with("last-v")).map(|it| it.to_string());
+        let path = if name.is_empty() { dir.clone() } else { format!("{dir}/{name}") };
+        let values = [Some(path), step];
         let pairs = RESTORE.into_iter().zip(values);
         pairs.filter_map(|(variable, value)| Some(env_var((variable, value?)))).collect()
     }
-}
-
-/// Returns the newest checkpoint in a directory: the one that its `latest` file or link names, or else the last modified entry.
-/// Entries with a number in their name take precedence, because the others may be logs or settings.
-fn newest(dir: &Path) -> Option<String> {
-    let entries = fs::read_dir(dir).ok()?.flatten();
-    let complete = entries.filter_map(|entry| {
-        let name = entry.file_name().into_string().ok().filter(|name| is_complete(name))?;
-        let changed = fs::metadata(entry.path()).ok()?.modified().ok()?;
-        let step = step(&name);
-        Some((step.is_some(), changed, step, name))
-    });
-    latest(dir).or_else(|| complete.max().map(|(.., name)| name))
-}
-
-fn latest(dir: &Path) -> Option<String> {
-    let path = dir.join(LATEST);
-    let text = match fs::read_link(&path) {
-        Ok(target) => target.file_name()?.to_str()?.to_owned(),
-        Err(_) => {
-            let file = fs::metadata(&path).ok().filter(fs::Metadata::is_file)?;
-            (file.len() < MAX_NAME_BYTES).then(|| fs::read_to_string(&path).ok()).flatten()?
-        }
-    };
-    let name = text.trim();
-    let is_entry = !name.is_empty() && !name.contains('/') && dir.join(name).exists();
-    is_entry.then(|| name.to_owned())
-}
-
-/// Whether a file name looks like a finished checkpoint. Hidden and temporary names do not, so a job that writes and then renames
-/// never restores a partial checkpoint.
-pub(crate) fn is_complete(name: &str) -> bool {
-    !name.starts_with('.') && !name.contains("tmp") && name != LATEST
 }
 
 /// Returns the last number in a file name, ignoring the extension: 400 for `epoch=3-step=400.ckpt`.
@@ -124,12 +98,6 @@ fn step(name: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        fs::File,
-        os::unix::fs::symlink,
-        time::{Duration, SystemTime},
-    };
-
     use tempfile::TempDir;
 
     use super::*;
@@ -160,36 +128,6 @@ mod tests {
         for (name, expected) in names {
             assert_eq!(step(name), expected, "{name}");
         }
-    }
-
-    #[test]
-    fn finds_the_newest_complete_checkpoint() {
-        let root = TempDir::new().unwrap();
-        let dir = root.path();
-        let began = SystemTime::now();
-        let write = |name: &str, second: u64| {
-            let file = File::create(dir.join(name)).unwrap();
-            file.set_modified(began + Duration::from_secs(second)).unwrap();
-        };
-        assert_eq!(newest(&dir.join("none")), None);
-        write("model.pt", 1);
-        assert_eq!(newest(dir).as_deref(), Some("model.pt"));
-        write("step-20", 2);
-        write("step-10", 3);
-        for name in ["step-30.tmp", "tmp-step-30", ".step-30", "events.log"] {
-            write(name, 4);
-        }
-        assert_eq!(newest(dir).as_deref(), Some("step-10"), "mtime outranks the step number");
-        write("step-5", 3);
-        assert_eq!(newest(dir).as_deref(), Some("step-10"));
-
-        fs::write(dir.join("latest"), "step-20\n").unwrap();
-        assert_eq!(newest(dir).as_deref(), Some("step-20"));
-        fs::write(dir.join("latest"), "step-99").unwrap();
-        assert_eq!(newest(dir).as_deref(), Some("step-10"), "a dangling `latest` is ignored");
-        fs::remove_file(dir.join("latest")).unwrap();
-        symlink(dir.join("step-5"), dir.join("latest")).unwrap();
-        assert_eq!(newest(dir).as_deref(), Some("step-5"));
     }
 
     #[test]

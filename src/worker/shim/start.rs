@@ -30,7 +30,10 @@ use crate::worker::{
     attempt_dir::{Ended, Exit, Launch},
     cgroup::{CgroupHandle, Group},
     clock::wall_clock,
-    driver::{checkpoints::Checkpoints, env::SHELL_PATH},
+    driver::{
+        checkpoints::{self, Checkpoints},
+        env::SHELL_PATH,
+    },
     process::Process,
     sys::{self, Fork, SingleThreaded, error_text},
 };
@@ -419,7 +422,9 @@ fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepErr
     let mut resolved = launch.clone();
     let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;
     resolved.env.entry("PWD".to_owned()).or_insert_with(|| dir.to_owned());
-    resolved.env.extend(launch.checkpoints.iter().flat_map(Checkpoints::restore));
+    let restored = resolved.env.remove(checkpoints::NOTICES).unwrap_or_default();
+    notices.extend(restored.lines().map(str::to_owned));
+    resolved.env.extend(launch.checkpoints.iter().flat_map(|it| it.restore_with_notices(notices)));
     resolved.env.remove(SCRIPT);
     notices.extend(activate(&mut resolved.env));
     if let Some(script) = Script::of(launch) {

@@ -25,6 +25,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// The connections over which job data is transferred to and from the controllers. They last for one session with a leader.
 pub struct Connection {
     worker: Uuid,
+    cluster: String,
     dialer: Dialer,
     blobs: Blobs,
 }
@@ -40,8 +41,8 @@ pub struct Client {
 }
 
 impl Connection {
-    pub fn new(worker: Uuid, dialer: Dialer) -> Connection {
-        Connection { worker, blobs: rpc::blob::over(dialer.clone()), dialer }
+    pub fn new(worker: Uuid, cluster: String, dialer: Dialer) -> Connection {
+        Connection { worker, cluster, blobs: rpc::blob::over(dialer.clone()), dialer }
     }
 
     fn chunks(&self, attempt: AttemptId) -> Arc<dyn ChunkStore> {
@@ -61,6 +62,10 @@ impl Client {
     /// Returns how this worker reaches the controllers.
     pub fn dialer(&self) -> Answer<Dialer> {
         self.retry(|it, _| Box::pin(std::future::ready(Ok(it.dialer.clone()))))
+    }
+
+    pub fn cluster_id(&self) -> Answer<String> {
+        self.retry(|it, _| Box::pin(std::future::ready(Ok(it.cluster.clone()))))
     }
 
     pub fn secrets(&self) -> Answer<BTreeMap<String, SecretValue>> {

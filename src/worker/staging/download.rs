@@ -20,7 +20,7 @@ use tokio::{
 
 use super::{
     cache::Cache,
-    checkpoint,
+    checkpoint::{self, Setup, TaskDir},
     client::{Client, is_store_failure},
     merge::{Merge, MergeRules},
     plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
@@ -51,7 +51,10 @@ pub struct Staged {
     pub secrets: Option<SecretEnv>,
     /// The controller addresses that the job uses to start steps (as with `srun`). Empty for a job that does not use steps.
     pub controllers: Vec<String>,
+    /// Messages for the job's output about the restored snapshot.
+    pub checkpoint_notices: Vec<String>,
     pub draft: Arc<Draft>,
+    _task_dir: Option<TaskDir>,
 }
 
 /// A temporary directory for downloads, which becomes the attempt's directory when the job starts. Dropping it removes the
@@ -80,6 +83,7 @@ pub struct Download {
     pub dir: DataDir,
     pub client: Client,
     pub cache: Arc<Cache>,
+    pub checkpoint_budget: u64,
 }
 
 impl Download {
@@ -145,9 +149,24 @@ impl Download {
         let probed = tokio::time::timeout(PROBE_TIMEOUT, user::run(account, can_enter)).await;
         let has_submit_dir =
             probed.context("timed out accessing the directory from which the job was submitted; check its file system on this worker")??;
-        let (plan, directories) =
+        let (mut plan, mut directories) =
             Plan::new(&self.assignment, account.cloned(), &target, has_submit_dir)
                 .map_err(anyhow::Error::msg)?;
+        let mut is_new =
+            plan.checkpoint_dir.as_ref().is_some_and(|it| it.starts_with(target.path()));
+        let mut task_dir = None;
+        if is_new && !spec.uses_container() {
+            let cluster = self.client.cluster_id().await.map_err(blob::Error::from)?;
+            let name = TaskDir::name(&cluster, attempt.task);
+            let (data, target) = (self.dir.clone(), target.clone());
+            let claim = move || {
+                let claimed = TaskDir::claim(&name, &data, &target, (&mut plan, &mut directories));
+                claimed.map(|(dir, is_new)| (Some(dir), is_new, plan, directories))
+            };
+            (task_dir, is_new, plan, directories) =
+                spawn_blocking(claim).await?.context("cannot create the checkpoint directory")?;
+        }
+        let mut setup = Setup::new(&directories, task_dir.as_ref(), self.checkpoint_budget);
         let path = self.dir.staging().join(format!("{attempt}-{:x}", rand::random::<u64>()));
         let (draft, task) = Draft::new(path, target, account.cloned(), shortfall.clone());
         *removal = Some(task);
@@ -183,11 +202,30 @@ impl Download {
             );
             extracted.await.context("cannot download the job's files")?;
         }
+        let mut checkpoint_notices = Vec::new();
         if !remote.inputs.is_empty() || remote.checkpoint_sync {
-            self.fetch_earlier_results(&plan, &draft, cached).await?;
+            let snapshots = self.fetch_inputs(&plan, &draft, cached).await?;
+            if let Some(path) = plan.checkpoint_dir.clone() {
+                let (store, enter) = (self.client.store(), draft.clone().checkpoint_opener(path));
+                let restored = checkpoint::restore(&store, &snapshots, enter, is_new, &mut setup);
+                checkpoint_notices =
+                    restored.await.context("cannot restore the job's checkpoint directory")?;
+                let draft = draft.clone();
+                let written = spawn_blocking(move || setup.write(&draft.path)).await?;
+                written
+                    .with_context(|| format!("cannot write to {}", self.dir.root().display()))?;
+            }
         }
         let controllers = dialer.as_ref().map(Dialer::addresses).unwrap_or_default();
-        Ok(Staged { plan, directories, secrets, controllers, draft })
+        Ok(Staged {
+            plan,
+            directories,
+            secrets,
+            controllers,
+            checkpoint_notices,
+            draft,
+            _task_dir: task_dir,
+        })
     }
 
     /// Fetches the job's secrets from the controllers, as environment variables. If the job reaches the controllers through a
@@ -215,13 +253,13 @@ impl Download {
         store().map_err(|source| blob::Error::Io { context, source })
     }
 
-    /// Downloads the artifacts of other jobs, and the checkpoint of an earlier attempt.
-    async fn fetch_earlier_results(
+    /// Downloads the artifacts of other jobs, and returns the snapshots of the task's checkpoint directory.
+    async fn fetch_inputs(
         &self,
         plan: &Plan,
         draft: &Arc<Draft>,
         cached: &Arc<dyn ChunkStore>,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Vec<TreeRef>> {
         let listed = self.client.downloads().await.map_err(blob::Error::from);
         let Downloads { inputs, checkpoints } =
             listed.context("cannot find the job's inputs and checkpoints")?;
@@ -231,21 +269,7 @@ impl Download {
         {
             fetch_input(nodes, plan, draft, cached).await?;
         }
-        let Some(path) = plan.checkpoint_dir.clone() else { return Ok(()) };
-        let is_new = path.starts_with(draft.target.path());
-        let draft = draft.clone();
-        let enter = Arc::new(move || {
-            if !is_new {
-                user::switch_thread(draft.account.as_ref())?;
-                draft.shortfall.set_destination(None);
-                fs::create_dir_all(&path).map_err(io_error("create", &path))?;
-                return user::open_dir(&path)
-                    .inspect(|it| draft.shortfall.set_destination(Some(it)));
-            }
-            draft.enter(&path)
-        });
-        let restored = checkpoint::restore(&self.client.store(), &checkpoints, enter, is_new).await;
-        restored.context("cannot restore the job's checkpoint directory")
+        Ok(checkpoints)
     }
 }
 
@@ -293,6 +317,19 @@ impl Draft {
             }
         }
         Ok(())
+    }
+
+    /// Returns a function that opens the checkpoint directory `path`, and creates it if necessary.
+    fn checkpoint_opener(self: Arc<Self>, path: PathBuf) -> checkpoint::Enter {
+        Arc::new(move || {
+            if path.starts_with(self.target.path()) {
+                return self.enter(&path);
+            }
+            user::switch_thread(self.account.as_ref())?;
+            self.shortfall.set_destination(None);
+            fs::create_dir_all(&path).map_err(io_error("create", &path))?;
+            user::open_dir(&path).inspect(|it| self.shortfall.set_destination(Some(it)))
+        })
     }
 
     /// Opens a directory to download into, after switching the calling thread to the job's Unix user.

@@ -16,6 +16,8 @@ use crate::worker::{account::Account, attempt_dir::AttemptDir, driver::checkpoin
 pub const PLAN_FILE: &str = "staging.json";
 /// Name of the subdirectory of an attempt's directory that holds its checkpoints if they have no other location on the host.
 pub const CHECKPOINTS: &str = "checkpoints";
+/// The path under which a container sees checkpoints that are in the attempt's directory.
+const CONTAINER_ROOT: &str = "/drigs-job";
 
 /// What the worker must know to upload an attempt's artifacts and checkpoints. Saved to disk to survive a restart, so fields may be
 /// added but never changed.
@@ -121,8 +123,16 @@ impl Plan {
         if remote.checkpoint_sync {
             let private = dir.path().join(CHECKPOINTS);
             let seen = named.map_or(private.clone(), |it| inside.unwrap_or_default().join(it));
-            let seen: PathBuf = seen.components().collect();
+            let mut seen: PathBuf = seen.components().collect();
             let host = on_host(&seen).unwrap_or_else(|| private.clone());
+            // The attempt's own path changes with each attempt. Native jobs get a constant one from `TaskDir`.
+            if let Some(below) = container.and(seen.strip_prefix(dir.path()).ok()) {
+                if host != private {
+                    let files = format!("{CONTAINER_ROOT}/files");
+                    directories.volumes.insert(text(&dir.files()), files);
+                }
+                seen = Path::new(CONTAINER_ROOT).join(below);
+            }
             // Docker follows links as root, so never mount a path that the job's files can replace.
             if container.is_some() && host == private {
                 directories.volumes.insert(text(&private), text(&seen));

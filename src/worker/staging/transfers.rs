@@ -16,6 +16,7 @@ use tracing::info;
 use super::{
     artifacts,
     cache::Cache,
+    checkpoint,
     client::{Client, Connection},
     download::{Download, Failure, Staged},
     log,
@@ -46,6 +47,7 @@ pub struct Transfers {
     worker: String,
     cache: Arc<Cache>,
     budget: Arc<log::Budget>,
+    checkpoint_budget: u64,
     connection: watch::Sender<Option<Arc<Connection>>>,
     tasks: JoinSet<Option<(AttemptId, Event)>>,
     active: BTreeMap<AttemptId, (AbortHandle, Phase)>,
@@ -83,6 +85,7 @@ impl Transfers {
             worker: config.name.to_string(),
             cache: Cache::new(dir.root(), config.cache_size.0),
             budget: log::Budget::new(config.ephemeral),
+            checkpoint_budget: config.checkpoint_budget.0,
             connection: watch::Sender::new(None),
             tasks: JoinSet::new(),
             active: BTreeMap::new(),
@@ -96,9 +99,11 @@ impl Transfers {
         self.connection.send_replace(connection.map(Arc::new));
     }
 
-    pub fn trim_cache(&self) {
-        let cache = self.cache.clone();
+    /// Trims the cache, and removes the checkpoint directories that no attempt needs.
+    pub fn prune(&self) {
+        let (cache, dir) = (self.cache.clone(), self.dir.clone());
         spawn_blocking(move || cache.trim());
+        spawn_blocking(move || checkpoint::sweep(&dir));
     }
 
     pub fn download(&mut self, assignment: Assignment, account: Option<Account>) {
@@ -111,7 +116,9 @@ impl Transfers {
         self.turns.insert(attempt.task.job, Arc::downgrade(&turn));
         let (dir, cache) = (self.dir.clone(), self.cache.clone());
         let client = self.client(attempt, watch::channel(DOWNLOAD_RETRY).1);
-        let download = Box::pin(Download { assignment, account, dir, client, cache }.run());
+        let checkpoint_budget = self.checkpoint_budget;
+        let download = Download { assignment, account, dir, client, cache, checkpoint_budget };
+        let download = Box::pin(download.run());
         let task = self.tasks.spawn(async move {
             let _turn = if uses_cache { Some(turn.lock().await) } else { None };
             let staged = download.await.map(Box::new);

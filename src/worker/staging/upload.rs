@@ -52,7 +52,8 @@ impl Upload {
         };
         let mut log = log::Uploader::new(self.client.clone(), dir.clone(), self.budget.clone());
         let mut checkpoints =
-            plan.clone().and_then(|it| checkpoint::Uploader::new(self.client.clone(), it, started));
+            checkpoint::Uploader::new(self.client.clone(), plan.clone(), dir.clone(), started)
+                .await;
         let sync = async {
             if let Some(checkpoints) = &mut checkpoints {
                 Box::pin(checkpoints.run(&dir)).await;

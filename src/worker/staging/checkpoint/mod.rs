@@ -1,10 +1,15 @@
-//! `--checkpoint-sync`: uploads a job's newest complete checkpoint, and restores it for the next attempt.
+//! `--checkpoint-sync`: uploads snapshots of a job's checkpoint directory, and restores the last one for the next attempt.
 
-mod formats;
+mod budget;
+mod location;
 mod manifest;
 mod restore;
-mod scan;
 mod select;
+mod send;
 mod upload;
 
-pub use self::{restore::restore, upload::Uploader};
+pub use self::{
+    location::{Setup, TaskDir, sweep},
+    restore::{Enter, restore},
+    upload::Uploader,
+};

@@ -1,131 +1,422 @@
-//! Chooses the entries of a checkpoint directory that together make its newest complete checkpoint. Does no I/O.
-//!
-//! Entries whose names differ only in their step numbers form a *series*, such as `model-100.pt` and `model-200.pt`. A checkpoint
-//! is the newest complete entry of each series.
+//! Decides whether a checkpoint directory can be copied now. A snapshot is the whole directory, without the save in progress.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    time::{Duration, SystemTime},
+};
 
-use super::scan::{Entry, Listing};
+use crate::blob::Dir;
+use crate::worker::checkpoint_dir::{
+    Entry, Integrity, LATEST, Listing, Role,
+    names::{series, step},
+};
 
-/// Words in a checkpoint's file name after which a number identifies a part, such as a shard or rank, and not a training step.
-const PART_WORDS: [&str; 9] =
-    ["fold", "layer", "node", "of", "part", "rank", "seed", "shard", "rng_state"];
+/// Interval between scans of the checkpoint directory. A file that is unchanged between two scans is no longer being written.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Size up to which a side file is copied even while it changes.
+const MAX_STATUS_BYTES: u64 = 1 << 20;
+/// Number of scans after which a larger side file that keeps changing, such as a database, is left out.
+const MAX_BUSY_SCANS: u32 = 30;
 
-/// Chooses which files and directories of a checkpoint directory to upload, and returns them oldest first.
-///
-/// Entries whose names differ only in the training step, such as `model-100.pt` and `model-200.pt`, form a series. From each
-/// series, the newest `depth` complete entries are chosen. Returns nothing while a part of the checkpoint is being rewritten.
-///
-/// `is_complete` receives an entry and its predecessor in the series, and says whether the entry is fully written.
-pub fn select<'a>(
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Writer {
+    Running,
+    Succeeded,
+    /// The job obeyed a stop request before it had to be killed.
+    Stopped,
+    /// The job exited with an error at this time.
+    Failed(SystemTime),
+    /// A signal ended the job at this time.
+    Killed(SystemTime),
+}
+
+/// Follows a checkpoint directory from scan to scan.
+#[derive(Clone, Default)]
+pub struct Watch {
+    /// When the job started. Older files were restored, or submitted with the job.
+    pub started: Option<SystemTime>,
+    pub node: u32,
+    pub is_gang: bool,
+    /// The names of the checkpoints in the cluster's last snapshot, oldest first.
+    pub stored: Vec<String>,
+    /// The last snapshot that this attempt took.
+    pub snapshot: Listing,
+    pub seen: Listing,
+    /// The entries in which a file was open for writing at the last scan.
+    pub open: BTreeSet<String>,
+    /// For how many scans in a row each entry has been open or changing.
+    pub busy: BTreeMap<String, u32>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// The last snapshot is still the newest complete one.
+    Keep,
+    /// The named entry is unfinished, and a snapshot without it would be useless.
+    Wait(String),
+    Take(Listing),
+}
+
+impl Watch {
+    /// Records a scan of `dir`, and decides what to upload.
+    pub fn next(&mut self, dir: &Dir, mut listing: Listing, writer: Writer) -> Decision {
+        // Only rank 0 updates pointers and files such as `model.pt`, so the restored copies of other nodes go out of date.
+        if self.node > 0 {
+            listing.pointers.clear();
+            listing.links.retain(|path, _| path.iter().count() > 1);
+            listing.entries.retain(|it| self.is_written_by_job(it) || it.step().is_some());
+        }
+        let (before, uploaded) = (by_name(&self.seen), by_name(&self.snapshot));
+        let is_changed = |it: &Entry| self.is_written_by_job(it) && !is_in(&uploaded, it);
+        let changed: BTreeSet<&str> =
+            listing.entries.iter().filter(|it| is_changed(it)).map(|it| &*it.name).collect();
+        let open = if changed.is_empty() { BTreeSet::new() } else { listing.being_written() };
+        let is_busy = |it: &&Entry| open.contains(&it.name) || !is_in(&before, it);
+        let count = |it: &Entry| (it.name.clone(), self.busy.get(&it.name).map_or(1, |it| it + 1));
+        let busy = listing.entries.iter().filter(is_busy).map(count).collect();
+        let scan =
+            Scan { watch: self, dir, listing: &listing, before, changed, open: &open, writer };
+        let decision = match scan.unfinished() {
+            Ok(unfinished) => scan.decide(&unfinished),
+            Err(name) => Decision::Wait(name),
+        };
+        (self.seen, self.open, self.busy) = (listing, open, busy);
+        decision
+    }
+
+    /// Records that `snapshot` was uploaded. It includes the checkpoints that the budget left out.
+    pub fn set_uploaded(&mut self, snapshot: Listing) {
+        self.stored = snapshot.checkpoints().map(|it| it.name.clone()).collect();
+        self.snapshot = snapshot;
+    }
+
+    fn is_written_by_job(&self, entry: &Entry) -> bool {
+        Some(entry.modified) >= self.started
+    }
+}
+
+/// Whether a side file is copied as it is, even while it changes.
+pub fn is_status(entry: &Entry) -> bool {
+    entry.role == Role::Side && (entry.size() <= MAX_STATUS_BYTES || entry.name.ends_with(".txt"))
+}
+
+struct Scan<'a> {
+    watch: &'a Watch,
+    dir: &'a Dir,
     listing: &'a Listing,
-    depth: usize,
-    is_complete: &dyn Fn(&Entry, Option<&Entry>) -> bool,
-) -> Vec<&'a Entry> {
-    let mut series = BTreeMap::<String, Vec<&Entry>>::new();
-    for entry in &listing.entries {
-        series.entry(parse(&entry.name).0).or_default().push(entry);
-    }
-    // While `optimizer-200.pt` is incomplete, `model-200.pt` is useless.
-    let mut unfinished = BTreeSet::new();
-    let mut candidates = Vec::new();
-    for entries in series.values() {
-        // A job updates `latest` after it has written the checkpoint.
-        let named = entries.iter().position(|it| Some(&it.name) == listing.latest.as_ref());
-        let mut complete = Vec::new();
-        for index in (0..named.map_or(entries.len(), |index| index + 1)).rev() {
-            if complete.len() > depth {
-                break;
-            } else if is_complete(entries[index], entries[..index].last().copied()) {
-                complete.push(entries[index]);
-            } else {
-                unfinished.extend(step(&entries[index].name));
+    /// The entries of the previous scan.
+    before: BTreeMap<&'a str, &'a Entry>,
+    /// The entries that the job has written since the last snapshot.
+    changed: BTreeSet<&'a str>,
+    open: &'a BTreeSet<String>,
+    writer: Writer,
+}
+
+impl Scan<'_> {
+    /// Returns the entries of the save in progress, or the name of one that cannot be left out.
+    fn unfinished(&self) -> Result<BTreeSet<String>, String> {
+        let Scan { watch, listing, changed, .. } = self;
+        let weights = || listing.checkpoints().filter(|it| it.has_weights());
+        let is_single = !watch.is_gang
+            && weights().map(|it| series(&it.name)).collect::<BTreeSet<_>>().len() <= 1;
+        // A file such as `model.bin` may belong to the same save as `model_2.bin`.
+        let is_in_place = weights().any(|it| it.step().is_none() && changed.contains(&*it.name));
+        let (mut last, mut names, mut steps) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        for entry in &listing.entries {
+            let previous = last.insert(series(&entry.name), entry);
+            if !changed.contains(&*entry.name) || self.is_finished(entry, previous, is_single) {
+                continue;
             }
+            let can_leave_out = match entry.role {
+                Role::Log | Role::Temporary => is_single || !is_in_place,
+                Role::Side => watch.busy.get(&entry.name) >= Some(&MAX_BUSY_SCANS),
+                Role::Checkpoint => {
+                    previous.is_some() && !is_in_place && !watch.stored.contains(&entry.name)
+                }
+            };
+            if !can_leave_out {
+                return Err(entry.name.clone());
+            }
+            names.insert(entry.name.clone());
+            steps.extend(entry.step());
         }
-        candidates.push((entries, complete));
+        // While `optimizer-200.pt` is unfinished, `model-200.pt` is useless.
+        let same_step = listing.checkpoints().filter(|it| {
+            !watch.stored.contains(&it.name) && it.step().is_some_and(|it| steps.contains(&it))
+        });
+        names.extend(same_step.map(|it| it.name.clone()));
+        match listing.pointers.values().find(|it| names.contains(*it)) {
+            Some(target) => Err(target.clone()),
+            None => Ok(names),
+        }
     }
-    let (mut chosen, mut lacking) = (BTreeSet::new(), Vec::new());
-    for (entries, mut complete) in candidates {
-        complete.retain(|it| step(&it.name).is_none_or(|step| !unfinished.contains(&step)));
-        lacking.extend(entries.last().copied().filter(|_| complete.is_empty()));
-        chosen.extend(complete.iter().take(depth).map(|it| it.name.as_str()));
-    }
-    // Beside numbered checkpoints, a status file that keeps changing is left out.
-    let has_steps = chosen.iter().any(|name| step(name).is_some());
-    if lacking.iter().any(|it| !has_steps || it.has_weights() || step(&it.name).is_some()) {
-        return Vec::new();
-    }
-    listing.entries.iter().filter(|it| chosen.contains(it.name.as_str())).collect()
-}
 
-pub fn step(name: &str) -> Option<u64> {
-    parse(name).1
-}
-
-/// Splits a checkpoint's file name into a pattern with `#` for step numbers, and the last such number. For example,
-/// `rank1-step200.pt` gives `("rank1-step#.pt", 200)`.
-pub fn parse(name: &str) -> (String, Option<u64>) {
-    let is_extension = |(_, end): &(&str, &str)| {
-        end.starts_with(char::is_alphabetic) && end.chars().all(char::is_alphanumeric)
-    };
-    let (mut rest, extension) = name.rsplit_once('.').filter(is_extension).unwrap_or((name, ""));
-    let (mut series, mut step) = (String::new(), None);
-    while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
-        let (before, from_digits) = rest.split_at(start);
-        rest = from_digits.trim_start_matches(|c: char| c.is_ascii_digit());
-        let digits = &from_digits[..from_digits.len() - rest.len()];
-        let word = before.trim_end_matches(['-', '_', '=', '.']).to_ascii_lowercase();
-        series.push_str(before);
-        if PART_WORDS.iter().any(|it| word.ends_with(it))
-            || rest.starts_with("-of-")
-            || extension == "distcp"
+    /// `previous` is the entry before `entry` in its series. `is_single` says that all weights are in one series, so that a whole
+    /// file is a whole checkpoint.
+    fn is_finished(&self, entry: &Entry, previous: Option<&Entry>, is_single: bool) -> bool {
+        let Scan { watch, dir, listing, before, writer, .. } = self;
+        let earlier = before.get(&*entry.name).copied();
+        if *writer == Writer::Succeeded
+            || entry.role == Role::Log
+            || (is_status(entry) && earlier.is_none_or(is_status))
         {
-            series.push_str(digits);
-        } else {
-            series.push('#');
-            step = digits.parse().ok();
+            return true;
+        }
+        if self.open.contains(&entry.name) {
+            return false;
+        }
+        let integrity = entry.integrity(dir, watch.node == 0);
+        let is_verified = integrity == Integrity::Complete;
+        let is_named =
+            entry.step().is_some() && listing.pointers.values().any(|it| *it == entry.name);
+        let has_usual_size = || previous.or(earlier).is_some_and(|it| it.size() == entry.size());
+        let is_whole_checkpoint = is_verified
+            && is_single
+            && (previous.is_some() || !entry.is_file() || has_usual_size());
+        let is_unchanged = is_in(before, entry);
+        let is_older = |at: SystemTime| {
+            at.duration_since(entry.modified).is_ok_and(|age| age >= POLL_INTERVAL)
+        };
+        let has_ended = is_whole_checkpoint
+            || match *writer {
+                Writer::Running => is_unchanged || (is_named && previous.is_some()),
+                Writer::Succeeded | Writer::Stopped => true,
+                Writer::Failed(_) if is_verified || is_named => true,
+                Writer::Killed(_) if is_named => true,
+                Writer::Failed(_) | Writer::Killed(_)
+                    if is_unchanged && watch.open.contains(&entry.name) =>
+                {
+                    false
+                }
+                Writer::Failed(at) => is_older(at) || has_usual_size(),
+                Writer::Killed(at) if entry.step().is_some() && is_single => {
+                    is_older(at) || is_verified || has_usual_size()
+                }
+                Writer::Killed(at) => is_older(at),
+            };
+
+        // A restored entry of a gang has the files of all nodes.
+        let previous = previous.filter(|it| !watch.is_gang || watch.is_written_by_job(it));
+        let latest = listing.pointers.get(LATEST);
+        let lacks_files = !is_verified
+            && latest != Some(&entry.name)
+            && previous.is_some_and(|it| entry.is_part_of(it));
+        // A job updates `latest` after it has written the checkpoint.
+        let awaits_latest = latest
+            .is_some_and(|name| series(name) == series(&entry.name) && step(name) < entry.step());
+        // A job may export its model again after a complete save.
+        let is_export = |last: &Path| {
+            entry.name.contains("model.") && self.changed.contains(&*last.to_string_lossy())
+        };
+        let awaits_end =
+            watch.node == 0 && entry.awaited_file(dir).is_some_and(|it| !is_export(&it));
+        let looks_unfinished = integrity == Integrity::Truncated || lacks_files;
+        let has_moved_on =
+            listing.checkpoints().next_back().is_some_and(|it| is_older(it.modified));
+        has_ended && !awaits_latest && !awaits_end && (!looks_unfinished || has_moved_on)
+    }
+
+    fn decide(&self, unfinished: &BTreeSet<String>) -> Decision {
+        let Scan { watch, before, changed, writer, .. } = self;
+        let mut snapshot = self.listing.clone();
+        snapshot.remove(unfinished);
+        let is_changed = |it: &Entry| changed.contains(&*it.name);
+        let has = |name: &String| snapshot.checkpoints().any(|it| it.name == *name);
+        let has_weights = |it: &Listing| it.checkpoints().any(Entry::has_weights);
+        let has_new_checkpoint = snapshot.checkpoints().any(is_changed);
+        // A job that deletes its checkpoint before it writes the next must not empty the stored one.
+        if (!has_new_checkpoint && watch.stored.last().is_some_and(|it| !has(it)))
+            || (has_weights(&watch.snapshot) && !has_weights(&snapshot))
+        {
+            return Decision::Keep;
+        }
+        // Logs and status files that keep changing are uploaded with the next checkpoint, or at the end.
+        let has_other_changes = match writer {
+            Writer::Running => {
+                let is_settled = |it: &Entry| it.role == Role::Side && is_in(before, it);
+                let old = &watch.snapshot;
+                snapshot.entries.iter().any(|it| is_changed(it) && is_settled(it))
+                    || old.checkpoints().any(|it| !has(&it.name))
+                    || (!old.entries.is_empty() && old.links != snapshot.links)
+            }
+            Writer::Succeeded | Writer::Stopped | Writer::Failed(_) | Writer::Killed(_) => {
+                snapshot != watch.snapshot
+                    && snapshot.entries.iter().any(|it| watch.is_written_by_job(it))
+            }
+        };
+        match has_new_checkpoint || has_other_changes {
+            true => Decision::Take(snapshot),
+            false => Decision::Keep,
         }
     }
-    (format!("{series}{rest}.{extension}"), step)
+}
+
+fn by_name(listing: &Listing) -> BTreeMap<&str, &Entry> {
+    listing.entries.iter().map(|it| (it.name.as_str(), it)).collect()
+}
+
+/// Whether `entries` has `entry` with the same files. Logs do not count.
+fn is_in(entries: &BTreeMap<&str, &Entry>, entry: &Entry) -> bool {
+    entries.get(&*entry.name).is_some_and(|it| it.files == entry.files)
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::SystemTime;
+pub(super) mod tests {
+    use std::{fs, io::Write as _};
 
-    use super::{super::scan::Version, *};
+    use super::*;
 
-    /// `names` are in the order of writing. `!` marks an incomplete entry, and `@` the one that `latest` names.
-    fn chosen(names: &str, depth: usize) -> String {
-        let version = Version { inode: 1, size: 1, modified: SystemTime::UNIX_EPOCH };
-        let entry =
-            |name: &str| Entry { name: name.into(), files: [(name.into(), version)].into() };
-        let listing = Listing {
-            entries: names.split(' ').map(|it| entry(it.trim_matches(['!', '@']))).collect(),
-            latest: names.split(' ').find_map(|it| it.strip_prefix('@')).map(str::to_owned),
-            ..Listing::default()
-        };
-        let chosen = select(&listing, depth, &|it, _| !names.contains(&format!("!{}", it.name)));
-        chosen.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(" ")
+    /// The smallest file that counts as a complete ZIP archive, as from `torch.save`.
+    const ZIP: &str = "PK\x03\x04PK\x05\x06\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+
+    pub struct Job {
+        pub root: tempfile::TempDir,
+        watch: Watch,
+        /// The modification time of the next file. It does not depend on the speed of the test.
+        now: SystemTime,
+    }
+
+    impl Job {
+        pub fn new() -> Job {
+            let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1000);
+            Job { root: tempfile::tempdir().unwrap(), watch: Watch::default(), now }
+        }
+
+        pub fn dir(&self) -> Dir {
+            crate::blob::open_dir(self.root.path()).unwrap()
+        }
+
+        pub fn write(&mut self, path: impl AsRef<Path>, text: &str) -> fs::File {
+            let path = self.root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            let mut file = fs::File::create(path).unwrap();
+            file.write_all(text.as_bytes()).unwrap();
+            self.now += Duration::from_millis(1);
+            file.set_modified(self.now).unwrap();
+            file
+        }
+
+        /// Writes the files of one save, a minute after the previous one.
+        pub fn save(&mut self, paths: &str, text: &str) {
+            self.now += Duration::from_secs(60);
+            paths.split(' ').for_each(|path| drop(self.write(path, text)));
+        }
+
+        fn scan(&mut self, writer: Writer) -> String {
+            let dir = self.dir();
+            match self.watch.next(&dir, Listing::read(&dir).unwrap(), writer) {
+                Decision::Keep => String::from("keep"),
+                Decision::Wait(name) => format!("wait for {name}"),
+                Decision::Take(snapshot) => {
+                    let names: Vec<_> = snapshot.entries.iter().map(|it| it.name.clone()).collect();
+                    self.watch.set_uploaded(snapshot);
+                    names.join(" ")
+                }
+            }
+        }
+
+        /// Scans twice, and returns the snapshot or the last decision.
+        fn settle(&mut self) -> String {
+            let (first, second) = (self.scan(Writer::Running), self.scan(Writer::Running));
+            if second == "keep" && !first.starts_with("wait") { first } else { second }
+        }
     }
 
     #[test]
-    fn chooses_the_newest_complete_entry_of_each_series() {
-        for (names, expected) in [
-            ("args.json checkpoint-5 checkpoint-10 !checkpoint-15", "args.json checkpoint-10"),
-            ("model-1.pt optim-1.pt model-2.pt !optim-2.pt", "model-1.pt optim-1.pt"),
-            ("rank0-s1.pt rank1-s1.pt rank0-s2.pt rank1-s2.pt", "rank0-s2.pt rank1-s2.pt"),
-            ("m-1-of-2.bin m-2-of-2.bin", "m-1-of-2.bin m-2-of-2.bin"),
-            ("epoch=1-loss=0.9.ckpt epoch=2-loss=0.45.ckpt", "epoch=2-loss=0.45.ckpt"),
-            ("state-1 state-2 model.ckpt-1 model.ckpt-2", "state-2 model.ckpt-2"),
-            ("global_step1 @global_step2 global_step3", "global_step2"),
-            ("step-1 !progress.txt", "step-1"),
-            ("resnet50.pt !optim.pt", ""),
-            ("args.json !state", ""),
-            ("args.json !step-1", ""),
+    fn a_snapshot_has_every_file() {
+        for files in [
+            "args.json step-1 step-2 .hidden train.log tmpl.txt",
+            "model.bin model_1.bin model_2.bin random_states_0.pkl random_states_1.pkl",
+            "__0_0.distcp __1_0.distcp .metadata",
+            "epoch=1-loss=0.4.ckpt epoch=2-loss=0.9.ckpt last.ckpt",
         ] {
-            assert_eq!(chosen(names, 1), expected, "{names}");
+            let mut job = Job::new();
+            job.save(files, "x");
+            assert_eq!(job.settle(), files);
+            assert_eq!(job.settle(), "keep");
         }
-        assert_eq!(chosen("step-1 step-2 step-3 !step-4", 2), "step-2 step-3");
+    }
+
+    #[test]
+    fn a_save_in_progress_is_left_out() {
+        for (first, second, expected) in [
+            ("a/s_1/model.bin a/s_1/optim.bin", "a/s_2/model.bin", "a/s_1"),
+            ("s-1/__0_0.distcp s-1/.metadata", "s-2/__0_0.distcp s-2/.metadata.tmp", "s-1"),
+            ("checkpoint-5/trainer_state.json", "checkpoint-9/training_args.bin", "checkpoint-5"),
+        ] {
+            let mut job = Job::new();
+            job.save(first, "{}");
+            job.save(second, "{}");
+            assert_eq!(job.settle(), expected);
+            assert_eq!(job.scan(Writer::Stopped), "keep");
+        }
+        let mut job = Job::new();
+        job.save("model-1.pt optim-1.pt model-2.pt", ZIP);
+        job.write("optim-2.pt", &ZIP[..8]);
+        assert_eq!(job.settle(), "model-1.pt optim-1.pt");
+        job.save("step1 step2", "x");
+        job.write("latest", "step1");
+        assert_eq!(job.settle(), "model-1.pt optim-1.pt model-2.pt optim-2.pt step1 latest");
+    }
+
+    #[test]
+    fn files_that_are_rewritten_in_place_are_not_mixed() {
+        let mut job = Job::new();
+        job.save("model.pt optim.pt", ZIP);
+        assert_eq!(job.scan(Writer::Running), "wait for model.pt");
+        assert_eq!(job.scan(Writer::Running), "model.pt optim.pt");
+        job.save("model.pt", ZIP);
+        assert_eq!(job.scan(Writer::Killed(job.now)), "wait for model.pt");
+        let _open = job.write("optim.pt", "");
+        assert_eq!(job.settle(), "wait for optim.pt");
+
+        for (first, last) in
+            [("__0_0.distcp", ".metadata"), ("optimizer.bin", "random_states_0.pkl")]
+        {
+            let mut job = Job::new();
+            job.save(&format!("{first} {last}"), "x");
+            job.settle();
+            job.save(first, "y");
+            assert_eq!(job.settle(), format!("wait for {first}"));
+        }
+    }
+
+    #[test]
+    fn a_file_that_was_open_when_the_job_was_killed_is_unfinished() {
+        let mut job = Job::new();
+        job.write("step-1", "whole");
+        let open = job.write("step-2", "ha");
+        assert_eq!(job.settle(), "step-1");
+        drop(open);
+        assert_eq!(job.scan(Writer::Killed(SystemTime::now())), "keep");
+        assert_eq!(job.scan(Writer::Stopped), "step-1 step-2");
+    }
+
+    #[test]
+    fn logs_and_status_files_neither_delay_nor_cause_a_snapshot() {
+        let mut job = Job::new();
+        job.save("step-1.pt", "x");
+        let mut decisions = Vec::new();
+        for _ in 0..4 {
+            let _open = [job.write("runs/events.out.tfevents.1", "x"), job.write("progress", "x")];
+            decisions.push(job.scan(Writer::Running));
+        }
+        let all = "step-1.pt runs/events.out.tfevents.1 progress";
+        assert_eq!(decisions, ["wait for step-1.pt", all, "keep", "keep"]);
+        assert_eq!(job.scan(Writer::Succeeded), all);
+    }
+
+    #[test]
+    fn deletions_are_mirrored_but_never_lose_the_newest_checkpoint() {
+        let mut job = Job::new();
+        job.save("args.json step-1 step-2", "x");
+        job.settle();
+        job.dir().remove_file("step-1").unwrap();
+        assert_eq!(job.settle(), "args.json step-2");
+        job.dir().remove_file("step-2").unwrap();
+        assert_eq!(job.settle(), "keep");
+        job.save("step-3", "x");
+        assert_eq!(job.settle(), "args.json step-3");
     }
 }

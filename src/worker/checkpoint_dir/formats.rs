@@ -10,10 +10,14 @@ use std::{
 
 use serde::Deserialize;
 
+use super::names::is_weights;
+
 /// The file that Hugging Face's `Trainer` writes last into a checkpoint.
 pub const TRAINER_STATE: &str = "trainer_state.json";
-const WEIGHT_EXTENSIONS: [&str; 10] =
-    ["bin", "ckpt", "distcp", "h5", "keras", "npz", "pkl", "pt", "pth", "safetensors"];
+/// The file that `torch.distributed.checkpoint` writes last, beside the `.distcp` files of all ranks.
+pub const DCP_METADATA: &str = ".metadata";
+/// The file that Accelerate's `save_state` writes after the models and optimizers.
+pub const ACCELERATE_STATE: &str = "random_states_0.pkl";
 /// Size of a ZIP archive's end record without its comment (PKWARE APPNOTE, section 4.3.16).
 const ZIP_END_BYTES: usize = 22;
 const MAX_HEADER_BYTES: u64 = 16 << 20;
@@ -24,11 +28,6 @@ pub enum Integrity {
     /// The file's format does not show whether it was written completely.
     Unknown,
     Complete,
-}
-
-/// Whether the file's extension is typical of saved tensors, such as `.pt` or `.safetensors`.
-pub fn is_weights(path: &Path) -> bool {
-    path.extension().is_some_and(|it| WEIGHT_EXTENSIONS.iter().any(|known| it == *known))
 }
 
 pub fn check(path: &Path, file: &File, size: u64) -> Integrity {
