@@ -378,7 +378,7 @@ job_fields! {
             .list_key("inputs", Kind::TextList, remote::input)
             .write_some(|spec| remote::text_list(&spec.remote().inputs))
             .apply(|spec, input| spec.remote_mut().inputs.push(input));
-        /// Upload complete checkpoints, and restore the newest on the next worker.
+        /// Upload the checkpoint directory after each save, and restore it on the next worker.
         checkpoint_sync: Option<bool> => flag(DATA, "--checkpoint-sync", value::switch)
             .node_key("checkpoint.sync", Kind::Bool, Node::boolean)
             .write_some(|spec| spec.remote().checkpoint_sync.then_some(json!(true)))

@@ -2,7 +2,7 @@
 
 While a cluster exists, the calling thread and everything that it starts are in a private network namespace with the controllers,
 so fixed ports are safe. Each worker has its own network namespace, which drops inbound connections, and its own mount namespace,
-which hides the directories of the client, the controllers and the other workers.
+which hides the directories of the client, the controllers and the other workers, and has its own `/var/tmp`.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 DRIGS = Path(os.environ.get("DRIGS_BIN", Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug/drigs")).resolve()
-# The virtual environment with torch, transformers, openai and jupyterlab that `.ci/extended remote` creates.
+# The virtual environment with the training libraries, openai and jupyterlab that `.ci/extended remote` creates.
 VENV = Path(os.environ.get("DRIGS_TEST_CACHE", ROOT / "target/test-cache")) / "venv"
 TIMEOUT = 180
 CLONE_NEWNET = 0x40000000
@@ -98,7 +98,8 @@ class Worker(Daemon):
     def __init__(self, cluster, number, program, env, inbound):
         super().__init__(cluster, f"worker-{number}", program, env)
         self.host, self.link, gateway = f"10.77.{number}.2", f"worker{number}", f"10.77.{number}.1"
-        mounts = 'mount -t tmpfs -o mode=755 hidden "$0"; mkdir "$1"; mount --no-canonicalize --bind . "$1"; echo ready; exec cat'
+        mounts = 'mount -t tmpfs -o mode=755 hidden "$0"; mkdir "$1"; mount --no-canonicalize --bind . "$1"'
+        mounts += '; mkdir -m 1777 "$1/scratch"; mount --bind "$1/scratch" /var/tmp; echo ready; exec cat'
         command = ["unshare", "--net", "--mount", "sh", "-ec", mounts, cluster.dir, self.dir]
         self.holder = subprocess.Popen(command, cwd=self.dir, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self.holder.stdout.readline() == b"ready\n", "cannot create the worker's namespaces"

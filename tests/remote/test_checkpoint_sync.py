@@ -9,8 +9,9 @@ from cluster import ClusterTest, wait_for
 class CheckpointTest(ClusterTest):
     options = {"controllers": 1, "workers": 0, "run_as": "daemon"}
 
-    def add_worker(self):
-        return self.cluster.add_worker(["--label", f"test={self._testMethodName}"], env={"DRIGS_LOG": "info,drigs::worker::staging=debug"})
+    def add_worker(self, *args):
+        env = {"DRIGS_LOG": "info,drigs::worker::staging=debug"}
+        return self.cluster.add_worker(["--label", f"test={self._testMethodName}", *args], env=env)
 
     def submit(self, *args):
         return self.cluster.submit("--checkpoint-sync", "-l", f"test={self._testMethodName}", *args)
@@ -53,6 +54,37 @@ class CheckpointSync(CheckpointTest):
         self.cluster.wait_for_state(job, "COMPLETED")
         for node in range(2):
             self.assertEqual(self.logs(job, "--node", node), "2.0\n2.1\n")
+
+    def move(self, job, worker):
+        """Lets the first attempt save as its machine terminates, and completes the job on a new one."""
+        self.cluster.wait_for_output(job, "ready")
+        worker.process.send_signal(signal.SIGUSR1)
+        self.add_worker()
+        self.cluster.wait_for_state(job, "COMPLETED")
+
+    def test_the_next_machine_has_the_same_directory_at_the_same_path(self):
+        worker = self.add_worker()
+        script = """cd $DRIGS_CHECKPOINT_DIR
+            if [ $DRIGS_ATTEMPT != 1 ]; then cat "$(cat best)" last/.meta; ls -A; echo $DRIGS_RESTORE_STEP; exit; fi
+            for step in 1 2; do mkdir step-$step; echo $step >step-$step/.meta; done
+            realpath step-1/.meta >best; ln -s $PWD/step-2 last; touch .hidden train-3.log
+            trap exit TERM; echo ready; while :; do sleep 0.1; done"""
+        plain, relative = (self.submit(*flags, "--", "sh", "-c", script) for flags in ([], ["--checkpoint-dir", "saved"]))
+        self.cluster.wait_for_output(relative, "ready")
+        self.move(plain, worker)
+        self.assertEqual(self.logs(plain).split(), "1 2 .hidden best last step-1 step-2 train-3.log 2".split())
+        self.cluster.wait_for_state(relative, "COMPLETED")
+        self.assertRegex(self.logs(relative), r"(?s)^drigs: .* link that led to \S+/files/saved and now leads to.*\n2\n.hidden")
+
+    def test_beyond_the_budget_the_oldest_checkpoints_are_left_out_but_not_the_best(self):
+        worker = self.add_worker("--checkpoint-budget", "1M")
+        script = """cd $DRIGS_CHECKPOINT_DIR; if [ $DRIGS_ATTEMPT != 1 ]; then echo *; exit; fi
+            for step in 1 2 3 4; do mkdir c-$step; truncate -s 300K c-$step/weights; echo "best: $PWD/c-1" >c-$step/state; done
+            trap exit TERM; echo ready; while :; do sleep 0.1; done"""
+        job = self.submit("--", "sh", "-c", script)
+        self.move(job, worker)
+        notice = "drigs: checkpoint sync left out `c-2`, because the directory exceeds the worker's --checkpoint-budget of 1M"
+        self.assertEqual(self.logs(job).splitlines(), [notice, "c-1 c-3 c-4"])
 
     def test_a_lasting_directory_keeps_newer_checkpoints_but_not_torn_ones(self):
         saved = self.add_worker().dir / "saved"
