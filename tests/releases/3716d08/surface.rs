@@ -521,7 +521,7 @@ fields! {
     drigs::state::RegisterWorker { address backends cpus ephemeral epoch gpus labels lease leaves_at memory name topology uuid
         version }
     drigs::state::State { counters jobs keys queues tasks tokens workers }
-    drigs::state::SubmitJob { preferred: Default::default(), key spec user }
+    drigs::state::SubmitJob { key spec user }
     drigs::state::TaskCounts { cancelled completed failed pending queued recovering running scheduled }
     drigs::store::Applied { addresses_ever cluster_id hash members_ever membership position }
     drigs::store::JobQuery { before ids limit name queue states user }
