@@ -80,12 +80,13 @@ fn insufficient_resources() {
               1 worker (d): no GPUs with 10G of VRAM
               1 worker (b): resources available
               gpu-0 on c is quarantined: Xid 79
+              the start time is unknown: it depends on jobs without a time limit (--time)
             5: QUEUED NO_WORKERS
               1 worker (e): drained (new disk)
               1 worker (f): unreachable for 10m
               4 workers (a, b, c, d): only 8G of memory installed, 9G requested
             4.0.1 placed
-            3: QUEUED RESOURCES, 1 ahead, not before 12:40:00
+            3: QUEUED RESOURCES, 1 ahead, starts at 12:40:00
               2 workers (a, b): insufficient GPUs (2 requested, 0 free)
               1 worker (c): insufficient GPUs (2 requested, 1 free, 1 quarantined)
               1 worker (e): drained (new disk)
@@ -137,14 +138,15 @@ fn jobs_ahead_in_the_queue() {
         expect![[r#"
             1.0 -> a
             1.0.1 started
-            3: QUEUED RESERVED, 1 ahead
+            3: QUEUED RESERVED, 1 ahead, not before 13:00:00
               resources on a are reserved for job 2, which is ahead in the queue and starts in 1h at the latest
               1 worker (a): resources available
-            2: QUEUED RESOURCES, not before 13:00:00
+              the start time is unknown: it depends on jobs without a time limit (--time)
+            2: QUEUED RESOURCES, starts at 13:00:00
               1 worker (a): insufficient CPUs (8 requested, 4 free)
               1.0.1 is using 4 CPUs on a; ends in 1h at the latest
             job 2 finished: CANCELLED
-            3: QUEUED PRIORITY, 1 ahead
+            3: QUEUED PRIORITY, 1 ahead, starts at 13:00:00
               the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (a): resources available
             4: QUEUED STARTING
@@ -177,6 +179,7 @@ fn overdue_time_limits() {
             3: QUEUED RESERVED, 1 ahead
               resources on a are reserved for job 2, which is ahead in the queue and starts any moment now
               1 worker (a): resources available
+              the start time is unknown: it depends on jobs without a time limit (--time)
         "#]],
     );
 }
@@ -282,9 +285,11 @@ fn limits_of_queues_and_arrays() {
             1 wait: MAX_RUNNING
             2: QUEUED QUOTA
               queue `night` is using 2 of its quota of 3 GPUs; this job needs 2 more
+              the start time is unknown: it depends on jobs without a time limit (--time)
             3: SCHEDULED MAX_RUNNING
               10 tasks: 2 starting, 8 queued
               the job array is at its concurrency limit of 2 running tasks
+              the start time is unknown: it depends on jobs without a time limit (--time)
               3.0.1 is starting on a, scheduled 0s ago
               3.1.1 is starting on a, scheduled 0s ago
         "#]],
@@ -327,8 +332,10 @@ fn retries_and_lost_attempts() {
             task 1.0 waits again
             1: QUEUED BACKOFF, not before 12:00:00.500
               1.0 failed (EXIT) and will be retried in 500ms
+              the start time is unknown: it depends on jobs without a time limit (--time)
             1.0: QUEUED BACKOFF, not before 12:00:00.500
               1.0 failed (EXIT) and will be retried in 500ms
+              the start time is unknown: it depends on jobs without a time limit (--time)
             2.0.1 placed
             2.0.1 started
             2.1.1 placed
@@ -341,6 +348,7 @@ fn retries_and_lost_attempts() {
               the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (b): unreachable for 5m
               1 worker (a): resources available
+              the start time is unknown: it depends on jobs without a time limit (--time)
               2.0.1 is running on a, started 5m ago
               2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt will be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker forget b`
             2.1: RECOVERING RECOVERING
@@ -349,6 +357,7 @@ fn retries_and_lost_attempts() {
               the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (b): unreachable for 5m
               1 worker (a): resources available
+              the start time is unknown: it depends on jobs without a time limit (--time)
             3: RECOVERING RECOVERING
               3.0.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt is never marked lost automatically, because lost_after is `keep`. To mark it lost now, run `drigs worker forget b`
             1 flaky: STARTING
@@ -361,6 +370,7 @@ fn retries_and_lost_attempts() {
               the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (b): unreachable for 11m
               1 worker (a): resources available
+              the start time is unknown: it depends on jobs without a time limit (--time)
               1 task requeued after a cluster failure
               2.0.1 is running on a, started 11m ago
             2.0.1 ended: NODE_LOST
@@ -410,7 +420,7 @@ fn running_starting_and_finished_tasks() {
             2.2.1 placed
             1: RUNNING
               1.0.1 is running on a, b, started 1m ago, reaches its time limit in 59m
-            2: SCHEDULED RESOURCES, not before 13:00:00
+            2: SCHEDULED RESOURCES, starts at 13:00:00
               10 tasks: 3 starting, 7 queued
               2 workers (a, b): insufficient CPUs (1 requested, 0 free)
               1.0.1 is using 1 CPU on a; ends in 59m at the latest

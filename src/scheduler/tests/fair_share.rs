@@ -28,6 +28,7 @@ fn the_user_with_less_past_usage_goes_first() {
               1.0.1 is using 1 GPU, 1 CPU on a; no time limit
               fair share: `ann` has rank 2 of 2 users in queue `default`, with 100% of the recent usage and a target of 50%; users or queues with waiting jobs and a better fair-share rank: bob
               past usage decays with a half-life of 7d; `drigs share` shows all fair-share ranks
+              the start time is unknown: it depends on jobs without a time limit (--time)
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
             job 1 finished: COMPLETED
@@ -132,6 +133,7 @@ fn queues_are_ranked_before_their_users() {
               fair share: `default` has rank 2 of 2 queues, with 33% of the recent usage and a target of 25%; users or queues with waiting jobs and a better fair-share rank: lab
               fair share: `cy` has rank 1 of 2 users in queue `default`, with 0% of the recent usage and a target of 50%
               past usage decays with a half-life of 7d; `drigs share` shows all fair-share ranks
+              the start time is unknown: it depends on jobs without a time limit (--time)
             2.0.1 ended: SUCCESS
             task 2.0 finished: SUCCESS
             job 2 finished: COMPLETED

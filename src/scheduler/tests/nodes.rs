@@ -27,6 +27,7 @@ fn an_exclusive_job_waits_for_an_idle_worker_and_takes_all_of_it() {
             2: QUEUED RESOURCES
               1 worker (a): the worker runs other jobs, but this job needs exclusive nodes
               1.0.1 is using 1 CPU on a; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
             job 1 finished: COMPLETED
@@ -35,6 +36,7 @@ fn an_exclusive_job_waits_for_an_idle_worker_and_takes_all_of_it() {
             3: QUEUED RESOURCES
               1 worker (a): insufficient CPUs (1 requested, 0 free)
               2.0.1 is using 2 GPUs, 4 CPUs on a; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
         "#]],
     );
 }
@@ -72,6 +74,7 @@ fn all_memory_waits_for_jobs_that_hold_memory() {
             2: QUEUED RESOURCES
               1 worker (a): insufficient memory (the job requests all of the node's memory, 15G free)
               1.0.1 is using 1 CPU on a; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
             job 1 finished: COMPLETED

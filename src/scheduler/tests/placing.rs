@@ -215,6 +215,7 @@ fn a_tainted_worker_accepts_only_jobs_with_the_label() {
               the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (a): tainted, so usable only by jobs with the label taint=interactive
               1 worker (b): resources available
+              the start time is unknown: it depends on jobs without a time limit (--time)
             worker b drains
             4: QUEUED NO_WORKERS, 3 ahead
               1 worker (b): drained (x)

@@ -136,6 +136,7 @@ fn user_gpu_quota_is_enforced() {
             1 wait: QUOTA
             2: QUEUED QUOTA
               user `ann` is using 2 of its quota of 2 GPUs; this job needs 2 more
+              the start time is unknown: it depends on jobs without a time limit (--time)
         "#]],
     );
 }
@@ -317,6 +318,7 @@ fn no_preemption_if_the_victim_would_be_scheduled_first() {
               1 worker (a): insufficient GPUs (2 requested, 0 free)
               1.0.1 is using 1 GPU, 1 CPU on a; no time limit
               2.0.1 is using 1 GPU, 1 CPU on a; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
             preempt 1.0.1
             preempt 2.0.1
             1 wait: RESOURCES
@@ -343,7 +345,7 @@ fn quota_is_reported_behind_an_equivalent_job() {
             feature level 3
             1.0 -> a gpu 0 gpu 1
             1.0.1 started
-            2: QUEUED RESOURCES, not before 13:00:00
+            2: QUEUED RESOURCES, starts at 13:00:00
               1 worker (a): insufficient GPUs (2 requested, 0 free)
               1.0.1 is using 2 GPUs, 1 CPU on a; ends in 1h at the latest
             3: QUEUED QUOTA, 1 ahead
@@ -392,7 +394,7 @@ fn higher_priority_preempts_lower_priority() {
             a reserved for 5 until 12:02:30
             2 wait: RESOURCES
             a reserved for 5 until 12:02:30
-            5: QUEUED RESOURCES, not before 12:02:30
+            5: QUEUED RESOURCES, starts at 12:02:30
               1 worker (a): insufficient GPUs (2 requested, 0 free)
               2.0.1 is using 1 GPU, 1 CPU on a; ends in 30s at the latest
               3.0.1 is using 1 GPU, 1 CPU on a; ends in 30s at the latest
@@ -574,7 +576,7 @@ fn no_preemption_on_workers_that_the_job_cannot_use() {
             1.0 -> a
             2.0 -> b
             2 wait: RESOURCES
-            3: QUEUED RESOURCES
+            3: QUEUED RESOURCES, starts at 14:00:30
               b: reserved for other users (reservation demo: ends in 2h)
               a shuts down in 30m, but the job's time limit is 1h, so the job might not finish there in time
               2 workers (a, b): insufficient CPUs (2 requested, 0 free)
@@ -709,7 +711,7 @@ fn nodes_any_preempts_on_several_workers() {
             2.0 -> b gpu 0 gpu 1 gpu 2 gpu 3
             3.0 -> c gpu 0 gpu 1
             4.0 -> c gpu 2 gpu 3
-            5: QUEUED RESOURCES
+            5: QUEUED RESOURCES, starts at 12:00:30
               the job needs 6 free GPUs on workers in the same network
               3 workers (a, b, c): 0 GPUs free
               1.0.1 is using 4 GPUs, 1 CPU on a; no time limit

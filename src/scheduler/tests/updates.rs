@@ -65,6 +65,7 @@ fn jobs_run_only_on_their_queues_workers_that_they_do_not_exclude() {
               1 worker (a): excluded by the job (--exclude)
               1 worker (c): excluded by the worker list of the job's queue
               1.0.1 is using 1 CPU on b; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
             2: QUEUED INFEASIBLE
               no worker can run this job: every worker is excluded by the job (--exclude) or excluded by the worker list of the job's queue
             3: QUEUED INFEASIBLE
@@ -103,9 +104,11 @@ fn explain_names_each_condition() {
               waiting for task 1.2 to start (dependency type `after`)
               waiting for task 1.1 to finish (afterany)
               waiting for job 1, which has the same name and user, to finish (singleton)
+              the start time is unknown: it depends on jobs without a time limit (--time)
             3: PENDING DEPENDENCY
               3 tasks: 3 pending
               waiting for 3 tasks of job 1 to succeed (aftercorr); each task of this job can start when the task with the same index has succeeded
+              the start time is unknown: it depends on jobs without a time limit (--time)
             1.0 -> a
             2 wait: DEPENDENCY
             1 wait: PRIORITY
@@ -113,12 +116,14 @@ fn explain_names_each_condition() {
             task 1.0 finished: SUCCESS
             3.1: PENDING DEPENDENCY
               waiting for 2 tasks of job 1 to succeed (aftercorr); each task of this job can start when the task with the same index has succeeded
+              the start time is unknown: it depends on jobs without a time limit (--time)
             3.0 -> a
             1 wait: DEPENDENCY
             1 wait: PRIORITY
             3: SCHEDULED DEPENDENCY
               3 tasks: 1 starting, 2 pending
               waiting for 2 tasks of job 1 to succeed (aftercorr); each task of this job can start when the task with the same index has succeeded
+              the start time is unknown: it depends on jobs without a time limit (--time)
               3.0.1 is starting on a, scheduled 0s ago
         "#]],
     );

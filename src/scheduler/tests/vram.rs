@@ -112,6 +112,7 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
               processes outside DRIGS use 15G of VRAM on gpu-1 on a; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
               1.0.1 is using 2 GPUs, 1 CPU on c; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
             5: QUEUED RESOURCES, 3 ahead
               1 worker (c): insufficient GPUs (2 requested, 0 free)
               1 worker (b): insufficient GPUs (2 requested, 0 free, 2 quarantined)
@@ -119,6 +120,7 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
               processes outside DRIGS use 15G of VRAM on gpu-1 on a; --gpu-mem 1G would fit
               2 GPUs on b are quarantined: Xid 79
               1.0.1 is using 2 GPUs, 1 CPU on c; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
         "#]],
     );
     check(
@@ -145,6 +147,7 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
               1 worker (a): insufficient GPUs (1 requested, 0 free)
               the jobs that share gpu-0 on a exceed their VRAM requests by 1G
               1.0.1 is using 1 GPU, 1 CPU on a; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
         "#]],
     );
     let quarantined: String = (0..8)
