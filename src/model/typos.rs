@@ -1,6 +1,8 @@
 //! Warns about sweeps and artifact paths that are valid, but probably not what the user meant.
 
-use crate::model::{JobSpec, Sweep, submit_context::SCRIPT, sweep, text::shorten};
+use crate::model::{
+    JobSpec, Sweep, path_pattern::PathValues, submit_context::SCRIPT, sweep, text::shorten,
+};
 
 /// Returns at most one warning for each kind of mistake.
 pub(crate) fn warnings(spec: &JobSpec) -> Vec<String> {
@@ -14,7 +16,12 @@ pub(crate) fn warnings(spec: &JobSpec) -> Vec<String> {
 fn unknown_placeholder(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
     let arguments = spec.command.iter().filter(|word| !sweep::is_program_text(word));
     let checkpoint_dir = spec.checkpoint.iter().flat_map(|it| &it.dir);
-    let texts = arguments.chain(&spec.remote().artifacts).chain(checkpoint_dir);
+    // These paths have further placeholders, and validation rejects the unknown ones unless their braces are doubled.
+    let (stdio, values) =
+        (&spec.batch().stdio, PathValues { sweep: Some(sweep), ..PathValues::default() });
+    let streams = [&stdio.stdin, &stdio.stdout, &stdio.stderr].into_iter().flatten();
+    let streams = Vec::from_iter(streams.filter_map(|path| values.expand(path).ok()));
+    let texts = arguments.chain(&spec.remote().artifacts).chain(checkpoint_dir).chain(&streams);
     let name = texts.flat_map(|it| placeholders(it)).find(|name| !sweep.0.contains_key(*name))?;
     let known = Vec::from_iter(sweep.0.keys().map(|it| format!("{{{it}}}"))).join(", ");
     Some(format!(
@@ -94,6 +101,10 @@ mod tests {
             check(&job(&["1"], &["run", word]), start);
         }
         let mut spec = job(&["1"], &["run"]);
+        spec.batch.get_or_insert_default().stdio.stdout = Some("{job}-{lr}-{{lr}}.out".into());
+        check(&spec, "");
+        spec.batch.get_or_insert_default().stdio.stderr = Some("{job}-{{LR}}.err".into());
+        check(&spec, "{LR} is not a parameter");
         spec.checkpoint.get_or_insert_default().dir = Some("/ckpt/{rl}".into());
         check(&spec, "{rl} is not a parameter");
         spec.remote_mut().artifacts.push("out/{seed}".into());
