@@ -210,7 +210,7 @@ pub fn job() -> JobView {
         workers: vec!["gpu-1".into()],
         ended: Some(ended()),
         time_limit_ms: Some(4),
-        warnings: vec!["no venv".into()],
+        warnings: Vec::new(),
     }
 }
 
