@@ -38,6 +38,13 @@ class Results(ClusterTest):
             self.assertEqual(os.readlink(self.dir / place / "best.pt"), "e9.pt")
             self.assertEqual(self.drigs("cp", "--from", place, f"{job}:out/best.pt", "-").stdout, "w\n")
 
+    def test_a_link_through_the_checkpoint_directory_stays_inside(self) -> None:
+        script = 'cd "$DRIGS_CHECKPOINT_DIR"; echo w >e9.pt; ln -s "$DRIGS_CHECKPOINT_DIR/e9.pt" best.pt'
+        job = self.finish("COMPLETED", script, "--artifacts", "out", "--checkpoint-sync", "--checkpoint-dir", "out")
+        for place in "store", "worker":
+            self.drigs("cp", "--from", place, f"{job}:out", place)
+            self.assertEqual(os.readlink(self.dir / place / "best.pt"), "e9.pt")
+
     def test_only_the_owner_and_admins_reach_the_results_after_a_typo(self) -> None:
         ann, bob, viewer = self.cluster.token("ann"), self.cluster.token("bob"), self.cluster.token("eve", "viewer")
         job = self.finish("FAILED", "mkdir out; echo w >out/model.pt", "--artifacts", "otu", "--retry", 2, token=ann)

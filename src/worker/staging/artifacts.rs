@@ -25,7 +25,7 @@ struct LinkCheck<'a> {
 /// Adds the artifacts of `plan` to `sink`. Gives the calling thread the rights of the job's user.
 pub fn read(plan: Plan, sink: &mut dyn Sink) -> blob::Result<Walked> {
     user::switch_thread(plan.account.as_ref())?;
-    let dir = WorkingDir::open(&plan.working_dir.unwrap_or_default(), plan.container_dir)?;
+    let dir = WorkingDir::open(&plan.working_dir.unwrap_or_default(), plan.alias)?;
     let mut paths = Vec::new();
     for pattern in &plan.artifacts {
         paths.extend(glob::expand(dir.root(), Path::new(pattern))?);
@@ -114,9 +114,9 @@ mod tests {
 
     fn upload(dir: &Path, pattern: &str) -> (Vec<String>, Walked) {
         let (working_dir, artifacts) = (Some(dir.to_owned()), vec![pattern.to_owned()]);
-        let container_dir = Some("/workspace".into());
+        let alias = Some("/workspace".into());
         let mut paths = Paths(Vec::new());
-        let plan = Plan { working_dir, artifacts, container_dir, ..Plan::default() };
+        let plan = Plan { working_dir, artifacts, alias, ..Plan::default() };
         let walked = read(plan, &mut paths).unwrap();
         (paths.0, walked)
     }

@@ -26,7 +26,7 @@ enum Place {
     /// A directory that the worker created for the attempt. The worker opens it, because the job's user cannot enter `finished/`.
     Private(WorkingDir),
     /// A directory that the job's user chose, and must open. The job ran in `preferred` if it could enter that.
-    Chosen { preferred: Option<PathBuf>, path: PathBuf, container_dir: Option<PathBuf> },
+    Chosen { preferred: Option<PathBuf>, path: PathBuf, alias: Option<PathBuf> },
 }
 
 impl Location {
@@ -58,9 +58,9 @@ impl Location {
         if owner.is_some() && owner != launch.env.get(JOB_USER).map(String::as_str) {
             return Err(gone());
         }
-        let (account, preferred, path, container_dir) = match plan {
-            Some(Plan { account, working_dir: Some(path), container_dir, .. }) => {
-                (account, None, path, container_dir)
+        let (account, preferred, path, alias) = match plan {
+            Some(Plan { account, working_dir: Some(path), alias, .. }) => {
+                (account, None, path, alias)
             }
             Some(_) | None if launch.container.is_some() => {
                 return Err(blob::Error::NotFound(String::from(
@@ -73,12 +73,10 @@ impl Location {
             }
         };
         if path != data_dir.attempt(id).files() {
-            return Ok(Location {
-                account,
-                place: Place::Chosen { preferred, path, container_dir },
-            });
+            return Ok(Location { account, place: Place::Chosen { preferred, path, alias } });
         }
-        let files = WorkingDir { dir: user::open_dir(&dir.files())?, names: vec![path] };
+        let names = alias.into_iter().chain([path]).collect();
+        let files = WorkingDir { dir: user::open_dir(&dir.files())?, names };
         Ok(Location { account, place: Place::Private(files) })
     }
 
@@ -87,9 +85,9 @@ impl Location {
         user::switch_thread(self.account.as_ref())?;
         match self.place {
             Place::Private(dir) => Ok(dir),
-            Place::Chosen { preferred, path, container_dir } => {
+            Place::Chosen { preferred, path, alias } => {
                 let preferred = preferred.filter(|it| it.join(".").is_dir());
-                WorkingDir::open(&preferred.unwrap_or(path), container_dir)
+                WorkingDir::open(&preferred.unwrap_or(path), alias)
             }
         }
     }

@@ -27,9 +27,9 @@ pub struct Plan {
     pub account: Option<Account>,
     /// The host path of the working directory; `None` if it exists only inside a container, or is chosen when the job starts.
     pub working_dir: Option<PathBuf>,
-    /// The working directory's path inside the job's container, if that differs from the host path.
+    /// Another path under which the job sees its working directory: in its container, or as the start of `$DRIGS_CHECKPOINT_DIR`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub container_dir: Option<PathBuf>,
+    pub alias: Option<PathBuf>,
     pub artifacts: Vec<String>,
     /// The host path of the checkpoint directory, if checkpoints are uploaded.
     pub checkpoint_dir: Option<PathBuf>,
@@ -102,7 +102,7 @@ impl Plan {
                 "--artifacts and --input cannot reach a working directory that exists only inside the container; remove --chdir, or mount the directory with --volume",
             ));
         }
-        let container_dir = inside.clone().filter(|it| Some(it) != working_dir.as_ref());
+        let alias = inside.clone().filter(|it| Some(it) != working_dir.as_ref());
         let index = assignment.attempt.task.index;
         let artifacts = match &spec.sweep {
             Some(sweep) => {
@@ -113,7 +113,7 @@ impl Plan {
         let mut plan = Plan {
             account,
             working_dir,
-            container_dir,
+            alias,
             artifacts,
             checkpoint_dir: None,
             node: *node,
@@ -129,6 +129,7 @@ impl Plan {
             if let Some(below) = container.and(seen.strip_prefix(dir.path()).ok()) {
                 if host != private {
                     let files = format!("{CONTAINER_ROOT}/files");
+                    plan.alias = Some(PathBuf::from(&files));
                     directories.volumes.insert(text(&dir.files()), files);
                 }
                 seen = Path::new(CONTAINER_ROOT).join(below);

@@ -12,11 +12,11 @@ pub struct WorkingDir {
 }
 
 impl WorkingDir {
-    /// Opens the host directory `path`, which a container has mounted at `container_dir`. Call it as the job's user.
-    pub fn open(path: &Path, container_dir: Option<PathBuf>) -> blob::Result<WorkingDir> {
+    /// Opens the host directory `path`, which the job also knows as `alias`. Call it as the job's user.
+    pub fn open(path: &Path, alias: Option<PathBuf>) -> blob::Result<WorkingDir> {
         let dir = user::open_dir(path)?;
         // `$PWD` has the first name, and `getcwd` returns the second.
-        let names = [Some(path.to_owned()), path.canonicalize().ok(), container_dir];
+        let names = [Some(path.to_owned()), path.canonicalize().ok(), alias];
         Ok(WorkingDir { dir, names: names.into_iter().flatten().collect() })
     }
 

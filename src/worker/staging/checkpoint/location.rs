@@ -101,6 +101,8 @@ impl TaskDir {
             plan.checkpoint_dir = Some(path.clone());
             path
         } else if dir.is_linked_to(attempt) {
+            let files = attempt.files();
+            plan.alias = files.file_name().map(|name| dir.path.join(ATTEMPT).join(name));
             dir.path.join(ATTEMPT).join(below)
         } else {
             // The link leads to another node of the gang on this machine.
