@@ -233,7 +233,13 @@ fn unified_memory_is_counted_once() {
          plan
          follow
          plan",
-        expect![[""]],
+        expect![[r#"
+            1.0 -> a
+            2 wait: PRIORITY
+            1.0 -> a
+            2 wait: PRIORITY
+            2 wait: RESOURCES
+        "#]],
     );
     check(
         "worker a cpus 32 mem 120G gpus 1xGB10:120G
@@ -242,6 +248,11 @@ fn unified_memory_is_counted_once() {
          follow
          job large mem 41G
          plan",
-        expect![[""]],
+        expect![[r#"
+            2.0 -> a gpu 0
+            1 wait: INFEASIBLE
+            1 wait: RESOURCES
+            1 wait: INFEASIBLE
+        "#]],
     );
 }
