@@ -69,7 +69,8 @@ pub fn hint(path: &Path, notices: &mut Vec<String>) -> Option<String> {
             break;
         }
         let pattern = series(name);
-        let previous = names[index + 1..].iter().copied().find(|it| series(it) == pattern);
+        let previous = step(name)
+            .and_then(|_| names[index + 1..].iter().copied().find(|it| series(it) == pattern));
         let found = inspect(&dir, name, previous);
         match (found.is_checkpoint, found.is_whole) {
             (false, _) => {}

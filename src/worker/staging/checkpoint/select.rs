@@ -355,9 +355,9 @@ pub(super) mod tests {
         job.save("model-1.pt optim-1.pt model-2.pt", ZIP);
         job.write("optim-2.pt", &ZIP[..8]);
         assert_eq!(job.settle(), "model-1.pt optim-1.pt");
-        job.save("step1 step2", "x");
-        job.write("latest", "step1");
-        assert_eq!(job.settle(), "model-1.pt optim-1.pt model-2.pt optim-2.pt step1 latest");
+        job.save("step7 step8", "x");
+        job.write("latest", "step7");
+        assert_eq!(job.settle(), "model-1.pt optim-1.pt model-2.pt optim-2.pt step7 latest");
     }
 
     #[test]
