@@ -81,9 +81,14 @@ impl Connector {
     }
 
     pub fn open(&self, endpoint: &Endpoint) -> GrpcChannel {
+        self.open_resolved(endpoint, None)
+    }
+
+    /// Like [`Self::open`], for an `endpoint` that may be one IP address of `host`. The TLS greeting names `host`.
+    pub(super) fn open_resolved(&self, endpoint: &Endpoint, host: Option<&str>) -> GrpcChannel {
         match self {
             Connector::Tcp | Connector::Encrypted(_) | Connector::Proxied(..) => {
-                boxed(self.adjust(endpoint).connect_with_connector_lazy(self.service()))
+                boxed(self.adjust(endpoint).connect_with_connector_lazy(self.service(host)))
             }
             Connector::Simulated(network) => {
                 let address = endpoint.uri().authority().map_or("", |authority| authority.as_str());
@@ -99,7 +104,7 @@ impl Connector {
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<GrpcChannel, transport::Error> {
         match self {
             Connector::Tcp | Connector::Encrypted(_) | Connector::Proxied(..) => {
-                self.adjust(endpoint).connect_with_connector(self.service()).await.map(boxed)
+                self.adjust(endpoint).connect_with_connector(self.service(None)).await.map(boxed)
             }
             Connector::Simulated(_) => Ok(self.open(endpoint)),
         }
@@ -138,13 +143,15 @@ impl Connector {
 
     fn service(
         &self,
+        host: Option<&str>,
     ) -> impl Service<http::Uri, Response = Socket, Error = io::Error, Future: Send> + Send + use<>
     {
-        let this = self.clone();
-        service_fn(move |uri| this.clone().dial(uri))
+        let (this, host) = (self.clone(), host.map(str::to_owned));
+        service_fn(move |uri| this.clone().dial(uri, host.clone()))
     }
 
-    async fn dial(self, uri: http::Uri) -> io::Result<Socket> {
+    async fn dial(self, uri: http::Uri, host: Option<String>) -> io::Result<Socket> {
+        let host = host.as_deref().or(uri.host()).unwrap_or_default();
         let address = uri.authority().map_or("", |authority| authority.as_str());
         let stream = if let Connector::Proxied(proxy, _) = &self {
             proxy.connect(address).await?
@@ -152,9 +159,7 @@ impl Connector {
             dns::connect(address).await?
         };
         Ok(TokioIo::new(match self.tls() {
-            Some(tls) => Either::Right(Box::new(
-                tls.handshake(stream, uri.host().unwrap_or_default()).await?,
-            )),
+            Some(tls) => Either::Right(Box::new(tls.handshake(stream, host).await?)),
             None => Either::Left(stream),
         }))
     }

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::api::{ApiError, ErrorKind};
+use crate::api::{ApiError, ErrorKind, services::without_port};
 use crate::rpc::{
     client::retry::{Contact, FailedTry, TryError},
     connector::{Connector, GrpcChannel},
@@ -177,8 +177,8 @@ impl Search {
         let endpoint = transport::endpoint(&target).map_err(TryError::Final)?;
         self.opened += 1;
         self.last_response = Arc::default();
-        let stub =
-            Stub::new(self.connector.open(&endpoint)).max_decoding_message_size(MESSAGE_LIMIT);
+        let channel = self.connector.open_resolved(&endpoint, Some(without_port(&self.name)));
+        let stub = Stub::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
         Ok(Connection {
             number: self.opened,
             address,

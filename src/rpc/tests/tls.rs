@@ -120,6 +120,20 @@ async fn the_dialled_name_is_sent_and_the_fixed_name_verified() {
 }
 
 #[tokio::test]
+async fn a_client_sends_the_name_that_it_resolved() {
+    let dir = tempfile::tempdir().unwrap();
+    write_certs(dir.path());
+    let acceptor = TlsAcceptor::from(load(dir.path(), "own").grpc().unwrap());
+    let listener = any_port().await;
+    let address = format!("localhost:{}", listener.local_addr().unwrap().port());
+    let accepting = async { acceptor.accept(listener.accept().await.unwrap().0).await.unwrap() };
+    tokio::select! {
+        server = accepting => assert_eq!(server.get_ref().1.server_name(), Some("localhost")),
+        result = call(&address, Some(load(dir.path(), "own"))) => panic!("no handshake: {result:?}"),
+    }
+}
+
+#[tokio::test]
 async fn the_https_port_rejects_plaintext() {
     let dir = tempfile::tempdir().unwrap();
     write_certs(dir.path());
