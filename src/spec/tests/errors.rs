@@ -184,7 +184,7 @@ fn scripts() {
             request.memory = 8589934592
             time_limit = "86400s"
             ! bin/job.sh:7: `--output` is ignored: submit the script with `drigs slurm sbatch` to apply it
-            ! bin/job.sh:8: `--foo=bar` is ignored: unrecognized option '--foo'; see `sbatch --help`
+            ! bin/job.sh:8: `--foo=bar` is ignored: unrecognized option '--foo'; did you mean '--qos'?
             ! bin/job.sh:8: `--baz` is ignored: unrecognized option '--baz'; did you mean '--bb'?
             ! bin/job.sh:8: `--ntasks` is ignored: submit the script with `drigs slurm sbatch` to apply it
             ! bin/job.sh:8: `--requeue` is ignored: submit the script with `drigs slurm sbatch` to apply it
