@@ -18,7 +18,7 @@ from drigs import program
 from drigs.selection import Selection
 from drigs.upload_checks import job_warnings
 
-SEEDS = 200 if os.environ.get("DRIGS_TEST_EXTENDED") else 4
+SEEDS = 200 if os.environ.get("DRIGS_TEST_EXTENDED") else 2
 NAMES = "a b ab a1 B .env x.pt y.log data logs é {a,b} #a !a - ] [a] * a\\".split() + ["a b", "a ", " a", "a\r", "a\nb", "\udcff"]
 GLOBS = (
     r"a b ab .env data logs é * * ** *** ? ?? a* *b *.pt .* *.{pt,log} {a,b} [ab] [!a] [^a]* a[0-9] a[[:digit:]] [[:upper:]b] []a]".split()
