@@ -93,7 +93,7 @@ fn names_traces_and_errors_are_the_same_as_by_hand() {
     ] {
         project.write("it's a job", text);
         let by_hand = project.run("chmod +x it*; ./it* -c || echo $?");
-        assert_eq!(project.run("job it* -c || echo $?"), by_hand);
+        assert_eq!(project.run("job it* -- -c || echo $?"), by_hand);
     }
 }
 
