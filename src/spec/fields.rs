@@ -412,7 +412,7 @@ job_fields! {
         /// Keep /USER/NAME in the paths of the service's requests, as JupyterLab needs. The job finds it in DRIGS_SERVICE_PREFIX.
         service_keep_prefix: Option<bool> => flag(NETWORK, "--service-keep-prefix", value::switch)
             .node_key("service.keep_prefix", Kind::Bool, Node::boolean)
-            .write_some(|spec| spec.remote().keeps_prefix().then(|| json!(true)))
+            .write_some(|spec| spec.remote().keeps_prefix().then_some(json!(true)))
             .apply(|spec, keep| spec.remote_mut().service.get_or_insert_default().keep_prefix = keep);
     }
 }

@@ -372,7 +372,8 @@ pub(crate) fn spec_level(spec: &JobSpec) -> u32 {
 /// - 13: a job avoids the workers that could not start it, and an attempt that was given up can be reinstated to receive its result.
 ///   The scheduler decides which attempts get a run lease, and a worker that cannot pause one has it removed. The countdown for a
 ///   lost worker survives a change of leader. Workers delete the directories of jobs whose data was deleted.
-/// - 14: see [`EXACT_RESULTS_LEVEL`].
+/// - 14: a command that succeeded is not repeated when its results cannot be stored. Jobs have preferred workers and a warning, and
+///   their name and comment can change. Unified memory is counted once. Services can keep their prefix, and webhooks have formats.
 pub const FEATURE_LEVEL: u32 = 14;
 
 /// First feature level with scheduling policies, quotas, reservations and preemption.

@@ -54,6 +54,7 @@ pub struct SocketPath {
 
 /// An attempt's state according to its directory and the process table.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "boxing `Exit` would change a released type")]
 pub enum Status {
     /// No shim (supervising process) has taken ownership of the attempt yet, but a start may be in progress.
     Unclaimed,

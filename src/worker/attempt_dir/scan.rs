@@ -23,6 +23,7 @@ impl Found {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "boxing `Exit` would change a released type")]
 pub enum FoundState {
     /// The attempt never started. Its directory is marked as cancelled, so a delayed shim (supervisor process) cannot start it.
     NeverStarted,

@@ -49,6 +49,7 @@ const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "boxing `Exit` would change a released type")]
 pub enum Event {
     Started {
         attempt: AttemptId,
