@@ -8,8 +8,8 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use super::chunk_ref::Packed;
 use super::error::{Error, Result};
-use super::format::Packed;
 use crate::model::Bytes;
 
 /// Maximum length of a path or link target in bytes: Linux's `PATH_MAX` without the terminator.

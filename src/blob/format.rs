@@ -16,6 +16,7 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, path::PathBuf};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
+pub(super) use super::chunk_ref::ChunkRef;
 use super::entry::{Entry, Kind, MAX_PATH_LEN};
 use super::error::{Error, Result};
 use crate::api::blob::MAX_CHUNK_SIZE;
@@ -53,24 +54,6 @@ pub struct Summary {
 pub struct Listed {
     pub entry: Entry,
     pub offset: u64,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub struct ChunkRef {
-    pub hash: BlobHash,
-    /// The uncompressed size of a data chunk in bytes. For an index chunk (a list of data chunks), the total size of the listed
-    /// chunks.
-    pub size: u64,
-    /// The chunk's size as stored, in bytes.
-    pub stored: u32,
-}
-
-/// The index chunks that hold exactly one file's contents.
-#[derive(Clone, Debug)]
-pub struct Packed {
-    pub(super) indexes: Vec<ChunkRef>,
-    /// The file's share of [`Summary::stored`].
-    pub(super) stored: u64,
 }
 
 #[derive(Debug)]

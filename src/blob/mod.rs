@@ -8,6 +8,7 @@
 //! connected to the store by bounded channels.
 
 mod archive;
+mod chunk_ref;
 mod copy;
 mod download;
 mod entry;
@@ -34,7 +35,6 @@ pub(crate) use self::download::Download;
 pub(crate) use self::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents, relative_path};
 pub(crate) use self::error::{Error, Result};
 pub(crate) use self::extract::Extractor;
-pub(crate) use self::format::{Packed, Summary};
 pub(crate) use self::links::Root;
 pub(crate) use self::live::serve_files;
 pub(crate) use self::stored::{Artifact, StoredFiles, StoredFilter};
@@ -42,6 +42,7 @@ pub(crate) use self::thread::{blocking_reader, on_thread, run_with, written_stre
 pub(crate) use self::tree::Tree;
 pub(crate) use self::upload::{Progress, append, upload};
 pub(crate) use self::walk::{WalkOptions, Walked, Walker, open_dir, walk};
+pub(crate) use self::{chunk_ref::Packed, format::Summary};
 
 #[cfg(test)]
 mod tests;

@@ -7,9 +7,10 @@ use std::io::Read;
 use bytes::Bytes;
 use fastcdc::v2020::FastCDC;
 
+use super::chunk_ref::Packed;
 use super::entry::{Entry, Sink, Validator, copy_contents};
 use super::error::{Error, Result};
-use super::format::{self, ChunkRef, MAX_INDEX_REFS, Packed, Root, Summary};
+use super::format::{self, ChunkRef, MAX_INDEX_REFS, Root, Summary};
 use crate::api::blob::MAX_CHUNK_SIZE;
 use crate::model::BlobHash;
 

@@ -2,6 +2,7 @@
 //! delivers them. This file handles the API calls that manage destinations (webhooks and mail servers).
 
 mod delivery;
+mod failure;
 mod message;
 mod smtp;
 mod transport;

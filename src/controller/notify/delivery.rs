@@ -12,7 +12,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use super::transport::{Failure, Retry, Transport};
+use super::{
+    failure::{Failure, Retry},
+    transport::Transport,
+};
 use crate::controller::{replica::Replica, secrets::Secrets, term::Term};
 use crate::model::{DeliveryResults, Destination, Millis, Notification, NotifyChange, Timestamp};
 use crate::raft::Raft;

@@ -15,7 +15,7 @@ use lettre::{
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 
-use super::transport::{Failure, Retry};
+use super::failure::{Failure, Retry};
 
 /// Timeout for each reply. A server may take this long to confirm a message (RFC 5321, section 4.5.3.2.6), and sending it again
 /// earlier delivers it twice.

@@ -1,40 +1,22 @@
 //! Sends one notification to a webhook or a mail server. No error quotes the URL, because it is a credential.
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use reqwest::Url;
 
-use super::{message, smtp::MailServer, webhook::Webhook};
+use super::{
+    failure::{Failure, Retry},
+    message,
+    smtp::MailServer,
+    webhook::Webhook,
+};
 use crate::api::{SecretValue, notify::MAX_URL_LEN};
 use crate::controller::secrets::Secrets;
 use crate::model::{Destination, DestinationSettings, Notification, SecretId};
 
-/// Maximum length of a delivery error message, in characters. The message can quote the receiver, and is stored in the
-/// replicated state.
-const MAX_ERROR_LEN: usize = 300;
-
 pub enum Transport {
     Webhook(Webhook),
     Mail { server: Arc<MailServer>, from: String },
-}
-
-/// A failed delivery.
-pub struct Failure {
-    pub message: String,
-    pub retry: Retry,
-    /// The time that the receiver asked to wait before the next request.
-    pub retry_after: Duration,
-}
-
-/// What the sender does after a delivery fails: whether it retries, and which other notifications must wait for that retry.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Retry {
-    /// All notifications for this webhook or mail server wait for the retry.
-    Destination,
-    /// Only notifications to the same mail recipient wait for the retry; other mail continues.
-    Recipient,
-    /// There is no retry, because the receiver has permanently rejected this notification.
-    Never,
 }
 
 /// Returns the secret ID used to encrypt a notification destination's URL. URLs are encrypted like users' secrets, which are
@@ -110,17 +92,6 @@ impl Transport {
                 in_thread(move || server.send(&mail)).await
             }
         }
-    }
-}
-
-impl Failure {
-    pub fn new(message: impl Display, retry: Retry) -> Failure {
-        let message = message::one_line(&message.to_string()).chars().take(MAX_ERROR_LEN).collect();
-        Failure { message, retry, retry_after: Duration::ZERO }
-    }
-
-    pub fn of_destination(message: impl Display) -> Failure {
-        Failure::new(message, Retry::Destination)
     }
 }
 

@@ -10,8 +10,8 @@ use reqwest::{
 };
 
 use super::{
+    failure::{Failure, Retry},
     message,
-    transport::{Failure, Retry},
 };
 use crate::model::{Notification, WebhookFormat};
 
