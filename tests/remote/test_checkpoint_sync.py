@@ -37,7 +37,9 @@ class CheckpointSync(CheckpointTest):
         self.cluster.wait_for_state(job, "COMPLETED")
         worker.destroy()
         for task in range(2):
-            self.assertEqual(self.logs(f"{job}.{task}"), f"task {task}\nstep-7\n")
+            notice, *lines = self.logs(f"{job}.{task}").splitlines()
+            self.assertRegex(notice, f"^drigs: .* link that led to .*/files/saved/{task} and now")
+            self.assertEqual(lines, [f"task {task}", "step-7"])
             self.assertEqual(self.logs(f"{job}.{task}", "--attempt", 1), "ready\n")
 
     def test_a_gang_resumes_from_a_step_with_all_shards(self):
@@ -68,7 +70,7 @@ class CheckpointSync(CheckpointTest):
             if [ $DRIGS_ATTEMPT != 1 ]; then cat "$(cat best)" last/.meta; ls -A; echo $DRIGS_RESTORE_STEP; exit; fi
             for step in 1 2; do mkdir step-$step; echo $step >step-$step/.meta; done
             realpath step-1/.meta >best; ln -s $PWD/step-2 last; touch .hidden train-3.log
-            trap exit TERM; echo ready; while :; do sleep 0.1; done"""
+            trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done"""
         plain, relative = (self.submit(*flags, "--", "sh", "-c", script) for flags in ([], ["--checkpoint-dir", "saved"]))
         self.cluster.wait_for_output(relative, "ready")
         self.move(plain, worker)
@@ -80,7 +82,7 @@ class CheckpointSync(CheckpointTest):
         worker = self.add_worker("--checkpoint-budget", "1M")
         script = """cd $DRIGS_CHECKPOINT_DIR; if [ $DRIGS_ATTEMPT != 1 ]; then echo *; exit; fi
             for step in 1 2 3 4; do mkdir c-$step; truncate -s 300K c-$step/weights; echo "best: $PWD/c-1" >c-$step/state; done
-            trap exit TERM; echo ready; while :; do sleep 0.1; done"""
+            trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done"""
         job = self.submit("--", "sh", "-c", script)
         self.move(job, worker)
         notice = "drigs: checkpoint sync left out `c-2`, because the directory exceeds the worker's --checkpoint-budget of 1M"
