@@ -39,7 +39,8 @@ class Webhook(http.server.ThreadingHTTPServer):
             self.send_header("Retry-After", self.server.retry_after)
             self.send_header("Content-Length", str(len(self.server.body)))
             self.end_headers()
-            self.wfile.write(self.server.body)
+            if self.server.body:
+                self.wfile.write(self.server.body)
 
         def log_message(self, *_):
             pass
