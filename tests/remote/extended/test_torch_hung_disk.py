@@ -69,7 +69,10 @@ class TorchHungDisk(FailoverTest):
             self.wait_for_attempt(2)
             cluster.wait_for_state(job, "COMPLETED")
             self.assertEqual(cluster.drigs("cp", f"{job}:model.pt", "-", text=False).stdout, model)
-            self.assertEqual(cluster.drigs("logs", job).stdout.splitlines(), steps[150:])
+            # Each machine has its data directory on another disk, so the link to the checkpoints has another target.
+            notice, *output = cluster.drigs("logs", job).stdout.splitlines()
+            self.assertIn("the path of the checkpoint directory", notice)
+            self.assertEqual(output, steps[150:])
         wait_for("the paused attempt to be killed", lambda: not has_job_processes(worker))
         wait_for("the worker to recover", lambda: {it["status"] for it in cluster.json("workers")} == {"READY"})
         self.finish(job, [1, 2])
