@@ -39,7 +39,8 @@ fn short_run_writes_a_complete_record() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let dir = root.path().join("run");
     let nemeses = "kill-leader,stop-follower,upgrade-controller,kill-agent,kill-shim";
-    run(&dir, &["--seed", "3", "--length", "14", "--clients", "3", "--nemeses", nemeses]);
+    // The third controller fault begins after about 10 s, and much later on a busy machine.
+    run(&dir, &["--seed", "3", "--length", "40", "--clients", "3", "--nemeses", nemeses]);
 
     let history: Vec<Record> = lines(&dir.join("history.jsonl"));
     assert!(history.is_sorted_by_key(|record| record.at));
