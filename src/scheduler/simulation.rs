@@ -193,8 +193,8 @@ impl<'a> Simulation<'a> {
     }
 }
 
-/// Returns the measured VRAM, with the jobs' usage left out except on shared GPUs. Only there can it exceed the allocations of
-/// running attempts, and each later change of a measurement makes the planner compare all GPUs.
+/// Returns the measured VRAM, with the usage of DRIGS jobs set to zero on GPUs that are not shared. Only a job on a shared GPU can
+/// use more than its allocation. Clearing the rest saves work, because a changed measurement makes the planner compare all GPUs.
 fn vram_of_shares(state: &State, view: &View) -> Arc<BTreeMap<GpuUuid, MeasuredVram>> {
     let parts = state.active_tasks().flat_map(|(_, _, attempt)| &attempt.parts);
     let grants = parts.filter(|part| part.is_live()).flat_map(|part| &part.slice.gpus);

@@ -40,7 +40,7 @@ pub struct Entry {
     /// The entry's path. Bytes that are not UTF-8 appear as U+FFFD.
     pub name: String,
     pub role: Role,
-    /// The entry itself or the files below it, except logs.
+    /// The entry, if it is a file, or else the files in it at any depth. Log files are in `logs` instead.
     pub files: BTreeMap<PathBuf, Version>,
     pub logs: BTreeMap<PathBuf, Version>,
     /// When the last of `files` was modified; without any, the last log or the directory.
@@ -97,7 +97,7 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Lists the paths `pending` and everything below them. Finds no pointers and no side files.
+    /// Lists the paths in `pending` and everything below them. Does not look for `pointers` or side files.
     pub(super) fn read_below(dir: &Dir, mut pending: Vec<PathBuf>) -> io::Result<Listing> {
         pending.retain(|it| !OWN_PREFIXES.iter().any(|own| it.to_string_lossy().starts_with(own)));
         let (mut listing, mut count) = (Listing::default(), 0);

@@ -262,7 +262,7 @@ impl Target {
 /// Passes on the files and directories that the [`Target`] needs.
 struct Filter<'a> {
     target: &'a Target,
-    /// See [`Manifest::entries`].
+    /// The modification times of the checkpoints and side files, from [`Manifest::entries`].
     times: BTreeMap<&'a Path, SystemTime>,
     attributes: std::slice::Iter<'a, (SystemTime, u32)>,
     sink: &'a mut dyn Sink,
