@@ -100,6 +100,20 @@ class WorkerWithStreams(MixedCluster):
         cluster.wait_for_state(job, "COMPLETED")
         self.assertEqual(cluster.drigs("cp", f"{job}:out", "-").stdout, "1\n")
 
+    def test_checkpoints_move_between_old_and_new_workers(self):
+        cluster = self.cluster
+        script = """cd $DRIGS_CHECKPOINT_DIR; [ $DRIGS_ATTEMPT = 1 ] || cat $DRIGS_RESTORE_CHECKPOINT/model latest
+            mkdir step-$DRIGS_ATTEMPT; echo model $DRIGS_ATTEMPT >step-$DRIGS_ATTEMPT/model; echo step-$DRIGS_ATTEMPT >latest; sleep 600"""
+        job = cluster.submit("--checkpoint-sync", "-l", "role=trainer", "--", "sh", "-c", script)
+        for step, program in enumerate([OLD_DRIGS, DRIGS, OLD_DRIGS], start=1):
+            worker = cluster.add_worker(["--label", "role=trainer"], program=program)
+            name = f"step-{step}/model"
+            wait_for(name, lambda name=name: name in str(cluster.json("artifacts", "--checkpoint", job)))
+            self.assertEqual(cluster.drigs("logs", job).stdout, f"model {step - 1}\nstep-{step - 1}\n" if step > 1 else "")
+            cluster.drigs("worker", "drain", worker.name)
+            cluster.drigs("requeue", job)
+        cluster.drigs("cancel", job)
+
 
 class ControllerWithStreams(OldController):
     shell_parent = "drigs-exec"

@@ -88,6 +88,40 @@ class CheckpointSync(CheckpointTest):
         notice = "drigs: checkpoint sync left out `c-2`, because the directory exceeds the worker's --checkpoint-budget of 1M"
         self.assertEqual(self.logs(job).splitlines(), [notice, "c-1 c-3 c-4"])
 
+    def test_an_open_file_of_results_survives_the_loss_of_the_machine(self):
+        worker = self.add_worker()
+        script = """cd $DRIGS_CHECKPOINT_DIR; if [ $DRIGS_ATTEMPT != 1 ]; then head -n 3 done.jsonl; exit; fi
+            for item in $(seq 6000); do echo $item; sleep 0.1; done >done.jsonl"""
+        job = self.submit("--", "sh", "-c", script)
+        wait_for("three lines", lambda: "3\n" in self.cluster.drigs("cp", "--checkpoint", f"{job}:done.jsonl", "-", check=False).stdout)
+        self.cluster.drigs("worker", "drain", worker.name)
+        self.add_worker()
+        self.cluster.drigs("requeue", job)
+        self.cluster.wait_for_state(job, "COMPLETED")
+        self.assertEqual(self.logs(job), "1\n2\n3\n")
+
+    def test_the_path_is_the_same_if_var_tmp_is_on_another_disk(self):
+        worker = self.add_worker()
+        worker.shell("mount -t tmpfs -o size=64K,mode=1777 small /var/tmp")
+        script = """if [ $DRIGS_ATTEMPT != 1 ]; then wc -c <"$(cat $DRIGS_CHECKPOINT_DIR/best)"; exit; fi
+            cd $DRIGS_CHECKPOINT_DIR; head -c 1M /dev/zero >step-1; echo $DRIGS_CHECKPOINT_DIR/step-1 >best
+            trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done"""
+        job = self.submit("--", "sh", "-c", script)
+        self.move(job, worker)
+        self.assertRegex(self.logs(job), r"^drigs: .* link that led to \S+/tasks/\S+ and now leads to /var/tmp/.*\n1048576\n$")
+
+    def test_beyond_the_quota_only_the_newest_checkpoint_is_kept(self):
+        worker = self.add_worker()
+        self.cluster.drigs("storage", "settings", "--user", "ann", "--quota", "4M")
+        script = """cd $DRIGS_CHECKPOINT_DIR; if [ $DRIGS_ATTEMPT != 1 ]; then echo *; exit; fi
+            for step in 1 2 3; do mkdir c-$step; head -c 2M /dev/urandom >c-$step/weights; done
+            trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done"""
+        flags = ["--checkpoint-sync", "-l", f"test={self._testMethodName}"]
+        job = self.cluster.submit(*flags, "--", "sh", "-c", script, token=self.cluster.token("ann"))
+        self.wait_for_checkpoint(job, "c-3/weights")
+        self.move(job, worker)
+        self.assertRegex(self.logs(job), "^drigs: checkpoint sync left out `c-1`, `c-2`, because the cluster has refused .*\nc-3\n$")
+
     def test_a_lasting_directory_keeps_newer_checkpoints_but_not_torn_ones(self):
         saved = self.add_worker().dir / "saved"
         saved.mkdir()

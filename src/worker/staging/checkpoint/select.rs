@@ -55,7 +55,10 @@ pub enum Decision {
     Keep,
     /// The named entry is unfinished, and a snapshot without it would be useless.
     Wait(String),
+    /// A save has ended.
     Take(Listing),
+    /// No save has ended, but something else has changed, such as a log.
+    Refresh(Listing),
 }
 
 impl Watch {
@@ -89,6 +92,12 @@ impl Watch {
     pub fn set_uploaded(&mut self, snapshot: Listing) {
         self.stored = snapshot.checkpoints().map(|it| it.name.clone()).collect();
         self.snapshot = snapshot;
+    }
+
+    /// Whether an earlier version of `entry` is in this attempt's last snapshot, or was restored.
+    fn has_uploaded(&self, entry: &Entry) -> bool {
+        self.snapshot.entries.iter().any(|it| it.name == entry.name)
+            || entry.files.values().any(|it| Some(it.created) < self.started)
     }
 
     fn is_written_by_job(&self, entry: &Entry) -> bool {
@@ -129,7 +138,9 @@ impl Scan<'_> {
                 continue;
             }
             let can_leave_out = match entry.role {
-                Role::Log | Role::Temporary => is_single || !is_in_place,
+                Role::Log | Role::Temporary => {
+                    (is_single || !is_in_place) && !watch.has_uploaded(entry)
+                }
                 Role::Side => watch.busy.get(&entry.name) >= Some(&MAX_BUSY_SCANS),
                 Role::Checkpoint => {
                     previous.is_some() && !is_in_place && !watch.stored.contains(&entry.name)
@@ -218,7 +229,7 @@ impl Scan<'_> {
     }
 
     fn decide(&self, unfinished: &BTreeSet<String>) -> Decision {
-        let Scan { watch, before, changed, writer, .. } = self;
+        let Scan { watch, changed, .. } = self;
         let mut snapshot = self.listing.clone();
         snapshot.remove(unfinished);
         let is_changed = |it: &Entry| changed.contains(&*it.name);
@@ -231,23 +242,11 @@ impl Scan<'_> {
         {
             return Decision::Keep;
         }
-        // Logs and status files that keep changing are uploaded with the next checkpoint, or at the end.
-        let has_other_changes = match writer {
-            Writer::Running => {
-                let is_settled = |it: &Entry| it.role == Role::Side && is_in(before, it);
-                let old = &watch.snapshot;
-                snapshot.entries.iter().any(|it| is_changed(it) && is_settled(it))
-                    || old.checkpoints().any(|it| !has(&it.name))
-                    || (!old.entries.is_empty() && old.links != snapshot.links)
-            }
-            Writer::Succeeded | Writer::Stopped | Writer::Failed(_) | Writer::Killed(_) => {
-                snapshot != watch.snapshot
-                    && snapshot.entries.iter().any(|it| watch.is_written_by_job(it))
-            }
-        };
-        match has_new_checkpoint || has_other_changes {
-            true => Decision::Take(snapshot),
-            false => Decision::Keep,
+        let is_used = snapshot.entries.iter().any(|it| watch.is_written_by_job(it));
+        match (has_new_checkpoint, is_used && snapshot != watch.snapshot) {
+            (true, _) => Decision::Take(snapshot),
+            (false, true) => Decision::Refresh(snapshot),
+            (false, false) => Decision::Keep,
         }
     }
 }
@@ -308,7 +307,7 @@ pub(super) mod tests {
             match self.watch.next(&dir, Listing::read(&dir).unwrap(), writer) {
                 Decision::Keep => String::from("keep"),
                 Decision::Wait(name) => format!("wait for {name}"),
-                Decision::Take(snapshot) => {
+                Decision::Take(snapshot) | Decision::Refresh(snapshot) => {
                     let names: Vec<_> = snapshot.entries.iter().map(|it| it.name.clone()).collect();
                     self.watch.set_uploaded(snapshot);
                     names.join(" ")
@@ -394,17 +393,38 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn logs_and_status_files_neither_delay_nor_cause_a_snapshot() {
+    fn logs_and_status_files_do_not_delay_a_snapshot() {
         let mut job = Job::new();
         job.save("step-1.pt", "x");
         let mut decisions = Vec::new();
-        for _ in 0..4 {
+        for _ in 0..3 {
             let _open = [job.write("runs/events.out.tfevents.1", "x"), job.write("progress", "x")];
             decisions.push(job.scan(Writer::Running));
         }
         let all = "step-1.pt runs/events.out.tfevents.1 progress";
-        assert_eq!(decisions, ["wait for step-1.pt", all, "keep", "keep"]);
-        assert_eq!(job.scan(Writer::Succeeded), all);
+        assert_eq!(decisions, ["wait for step-1.pt", all, all]);
+    }
+
+    #[test]
+    fn every_change_is_uploaded_whatever_the_name() {
+        let names =
+            "done.jsonl state.csv part-1.out tmpl.pt tmp_run/model.pt .state-1 a.log notes x/y.z";
+        for (name, others) in names.split(' ').flat_map(|it| [(it, "args.json"), (it, "step-1.pt")])
+        {
+            let mut job = Job::new();
+            job.save(others, "x");
+            job.settle();
+            for text in ["first", "second"] {
+                job.save(name, text);
+                assert_eq!(job.settle(), format!("{others} {name}"));
+                assert_eq!(job.settle(), "keep");
+            }
+            // No later snapshot lacks the file because it is being written again.
+            let _open = job.write(name, "");
+            job.write("train.log", "x");
+            let decision = job.scan(Writer::Killed(job.now));
+            assert!(decision.contains(name), "{name}: {decision}");
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Watches a job's checkpoint directory, and uploads a snapshot after each save.
+//! Watches a job's checkpoint directory, and uploads a snapshot when it has changed.
 
 use std::{
     collections::BTreeSet,
@@ -35,6 +35,8 @@ use crate::worker::{
 
 /// Maximum pause after an upload. The pause grows with the job's run time, which limits the Raft writes of a job that saves often.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// A [`Decision::Refresh`] also waits this many times as long as the previous upload took.
+const REFRESH_FACTOR: u32 = 10;
 /// How long a save may stay unfinished before a warning is printed in the job's output.
 const WARN_AFTER: Duration = Duration::from_secs(600);
 
@@ -90,11 +92,18 @@ impl Uploader {
     pub async fn run(&mut self, dir: &AttemptDir) {
         let began = Instant::now();
         let (mut good_at, mut has_warned) = (began, false);
+        let mut refresh_at = began;
         loop {
             sleep(POLL_INTERVAL).await;
-            let problem = match self.sync(Writer::Running).await {
+            let scanned_at = Instant::now();
+            let result = self.sync(Writer::Running, scanned_at >= refresh_at).await;
+            let pause = (began.elapsed() / 10).min(MAX_PAUSE);
+            if !matches!(result, Ok(Decision::Keep | Decision::Wait(_))) {
+                refresh_at = Instant::now() + pause.max(scanned_at.elapsed() * REFRESH_FACTOR);
+            }
+            let problem = match result {
                 Ok(Decision::Take(_)) => None,
-                Ok(Decision::Keep) => {
+                Ok(Decision::Keep | Decision::Refresh(_)) => {
                     good_at = Instant::now();
                     continue;
                 }
@@ -116,7 +125,7 @@ impl Uploader {
                 }
                 Some(_) => {}
             }
-            sleep((began.elapsed() / 10).min(MAX_PAUSE)).await;
+            sleep(pause).await;
         }
     }
 
@@ -133,7 +142,7 @@ impl Uploader {
             Some(_) | None => Writer::Killed(at),
         };
         let seen = self.watch.clone();
-        let mut result = self.sync(writer).await;
+        let mut result = self.sync(writer, true).await;
         let may_succeed = match &result {
             Err(blob::Error::Store(error)) => is_incomplete(error) || is_refusal(error),
             Err(blob::Error::Changed(_)) => true,
@@ -141,7 +150,7 @@ impl Uploader {
         };
         if may_succeed {
             self.watch = seen;
-            result = self.sync(writer).await;
+            result = self.sync(writer, true).await;
         }
         if let Some(task_dir) = self.task_dir.take() {
             let (dir, is_uploaded) = (self.dir.clone(), result.is_ok());
@@ -151,7 +160,7 @@ impl Uploader {
     }
 
     /// Scans the checkpoint directory, and uploads a snapshot if it has a new one. Cancel safe.
-    async fn sync(&mut self, writer: Writer) -> blob::Result<Decision> {
+    async fn sync(&mut self, writer: Writer, may_refresh: bool) -> blob::Result<Decision> {
         let (path, mut watch) = (self.path.clone(), self.watch.clone());
         let scan = move || {
             if !path.try_exists().map_err(io_error("open", &path))? {
@@ -164,7 +173,10 @@ impl Uploader {
         };
         let decision;
         (self.watch, decision) = user::run(self.plan.account.as_ref(), scan).await?;
-        if let Decision::Take(snapshot) = &decision {
+        if !may_refresh && matches!(decision, Decision::Refresh(_)) {
+            return Ok(Decision::Keep);
+        }
+        if let Decision::Take(snapshot) | Decision::Refresh(snapshot) = &decision {
             let result = self.upload(snapshot.clone()).await;
             if let Err(blob::Error::Store(error)) = &result {
                 self.was_refused |= is_refusal(error);
