@@ -15,7 +15,8 @@ class EditableInstalls(ClusterTest):
     options = {"controllers": 1, "workers": 1}
 
     def test_the_remedy_of_the_warning_works(self):
-        top = Path(tempfile.mkdtemp(dir=self.cluster.dir))
+        # The worker sees this directory, as on a shared file system.
+        top = Path(self.enterContext(tempfile.TemporaryDirectory()))
         python = top / "venv/bin/python"
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", top / "venv"], check=True)
         # The build backends come from the test environment, so that the installs need no network.
