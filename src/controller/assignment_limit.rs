@@ -68,5 +68,4 @@ fn max_size(order: &Assignment) -> usize {
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs a command")]
 pub(crate) mod tests;
