@@ -97,4 +97,4 @@ class BrokenWorkers(ClusterTest):
         worker.kill()
         cluster.wait_for_state(foreign, "RECOVERING")
         explained = [" ".join(cluster.drigs("explain", job).stdout.split()) for job in (plain, foreign)]
-        self.assertEqual(["fails over sooner" in it for it in explained], [True, False], explained)
+        self.assertEqual(["task fails over after" in it for it in explained], [True, False], explained)

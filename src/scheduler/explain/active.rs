@@ -96,9 +96,11 @@ impl Active<'_> {
                 let contact = countdown.map(|it| it.last_contact);
                 let contact = contact.unwrap_or(last_heartbeat.max(view.leading_since));
                 let at = expected_time(contact + length + view.lease, view.now);
-                let failover = run_lease.map(|it| self.describe_failover(worker, it, countdown));
-                let failover = failover.unwrap_or_default();
-                format!("the attempt will be marked lost {at} (lost_after {length}){failover}")
+                let loss = format!("the attempt will be marked lost {at} (lost_after {length})");
+                match run_lease {
+                    Some(run_lease) => self.describe_failover(worker, run_lease, countdown, &loss),
+                    None => loss,
+                }
             }
         };
         let action = if attempt.stop.is_some() { "stops" } else { "continues" };
@@ -108,38 +110,42 @@ impl Active<'_> {
         ))
     }
 
-    /// Describes what the failover of an attempt with a run lease waits for, in sentences that continue another one.
+    /// Describes the failover of an attempt with a run lease, and the `loss` that happens without one.
     fn describe_failover(
         &self,
         worker: &Worker,
         run_lease: Millis,
         countdown: Option<&Countdown>,
+        loss: &str,
     ) -> String {
         let list = |ids: &BTreeSet<u64>| Vec::from_iter(ids.iter().map(u64::to_string)).join(", ");
         if let Some(Countdown { removed, .. }) = countdown.filter(|it| !it.removed.is_empty()) {
             return format!(
-                ". The task cannot fail over sooner, because these controllers were removed and may still renew its run lease: {}",
+                "{loss}. The task cannot fail over sooner, because these controllers were removed and may still renew its run lease: {}",
                 list(removed)
             );
         }
-        let mut text = format!(
-            ". The task fails over sooner, after {run_lease} without worker contact, if another worker can run it"
-        );
+        let mut rule =
+            format!("after {run_lease} without worker contact, if another worker can run it");
         let renewers: BTreeSet<u64> = worker.renewers.all().collect();
         if !renewers.is_empty() {
-            text += &format!(" and these controllers are reachable: {}", list(&renewers));
+            rule += &format!(" and these controllers are reachable: {}", list(&renewers));
         }
-        let Some(countdown) = countdown else { return text };
-        text + &match countdown.last_renewal {
-            _ if !Destinations::new(self.state, self.view.clone()).can_run(self.id) => {
-                String::from(". No other worker can run it now")
+        let general = format!("the task fails over {rule}");
+        let failover = match countdown {
+            None => general,
+            Some(_) if !Destinations::new(self.state, self.view.clone()).can_run(self.id) => {
+                format!("{general}. No other worker can run it now")
             }
-            Some(at) => {
-                let at = expected_time(at + run_lease + LostAfter::GRACE, self.view.now);
-                format!(". The leader has reached them, and expects to move the task {at}")
+            Some(Countdown { last_renewal: Some(at), .. }) => {
+                let at = expected_time(*at + run_lease + LostAfter::GRACE, self.view.now);
+                format!("the leader expects to move the task {at}. The task fails over {rule}")
             }
-            None => format!(". The leader still waits for: {}", list(&countdown.unfenced)),
-        }
+            Some(Countdown { unfenced, .. }) => {
+                format!("{general}. The leader still waits for: {}", list(unfenced))
+            }
+        };
+        format!("{failover}. Without a failover, {loss}")
     }
 
     /// Describes the job's tasks that were requeued after a cluster failure.
