@@ -33,10 +33,12 @@ pub enum ErrorReason {
     UpgradeNeeded,
     /// Chunks are missing. Uploading the files again fixes that.
     UploadIncomplete,
+    /// The worker that has a task's output is not connected, or does not answer.
+    WorkerUnreachable,
 }
 
 impl ErrorReason {
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Infeasible,
         Self::KeyReused,
         Self::OverQuota,
@@ -44,6 +46,7 @@ impl ErrorReason {
         Self::StillCopying,
         Self::UpgradeNeeded,
         Self::UploadIncomplete,
+        Self::WorkerUnreachable,
     ];
 
     /// Returns the code as gRPC and HTTP send it.
@@ -56,6 +59,7 @@ impl ErrorReason {
             Self::StillCopying => "STILL_COPYING",
             Self::UpgradeNeeded => "UPGRADE_NEEDED",
             Self::UploadIncomplete => "UPLOAD_INCOMPLETE",
+            Self::WorkerUnreachable => "WORKER_UNREACHABLE",
         }
     }
 }

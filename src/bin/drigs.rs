@@ -15,7 +15,7 @@ static ALLOCATOR: role::Allocator = role::Allocator;
 
 /// Subcommands that run a service instead of the client.
 #[derive(Parser)]
-#[command(name = "drigs", version, long_version = drigs::long_version(), disable_help_subcommand = true)]
+#[command(name = "drigs", version, long_version = drigs::long_version(), propagate_version = true, disable_help_subcommand = true)]
 enum Role {
     /// Run a controller
     Controller(ControllerArgs),

@@ -44,6 +44,11 @@ pub fn grouped(client: Command, services: &Command) -> Command {
     client.help_template(text)
 }
 
+/// Makes `--version` after any subcommand print the name `program`. Not for manual pages, which take their file names from it.
+pub fn with_program_name(command: Command, program: &str) -> Command {
+    command.mut_subcommands(|it| with_program_name(it.display_name(program.to_owned()), program))
+}
+
 /// Merges the client commands (such as `submit`) and the service commands (such as `controller`) into one clap command tree.
 pub fn all_commands(mut client: Command, mut services: Command) -> Command {
     // Building first keeps the client's global flags off the services, which do not accept them.

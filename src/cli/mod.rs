@@ -225,7 +225,7 @@ pub fn main(
     if let Some(warning) = warning {
         let _ = writeln!(io::stderr(), "drigs: warning: {}", sanitize(&warning));
     }
-    let matches = client().try_get_matches_from(args);
+    let matches = help::with_program_name(client(), "drigs").try_get_matches_from(args);
     let arguments = match matches.and_then(|mut it| Arguments::from_arg_matches_mut(&mut it)) {
         Ok(arguments) => arguments,
         Err(error) => return report_usage("drigs", &error),
@@ -271,7 +271,9 @@ pub fn parse<P: Parser>(
     program: &str,
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<P, ExitCode> {
-    P::try_parse_from(args).map_err(|error| report_usage(program, &error))
+    let matches = help::with_program_name(P::command(), program).try_get_matches_from(args);
+    let parsed = matches.and_then(|mut it| P::from_arg_matches_mut(&mut it));
+    parsed.map_err(|error| report_usage(program, &error))
 }
 
 /// Prints help or a usage error, and returns the exit code.
@@ -316,8 +318,9 @@ fn run(arguments: Arguments, offline: &dyn Offline) -> Result<(), Failure> {
     let api = &connection.client()?;
     if shows_retries {
         let controllers = connection.controllers();
-        api.on_slow_call(move |left| {
-            let _ = writeln!(io::stderr(), "{}", connect::retry_notice(&controllers, left));
+        api.on_slow_call_with_cause(move |left, cause| {
+            let notice = connect::retry_notice(&controllers, cause, left);
+            let _ = writeln!(io::stderr(), "{}", sanitize(&notice));
         });
     }
     let user = connection.user.clone();

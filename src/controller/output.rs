@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
 
-use crate::api::{ApiError, ErrorKind, LogChunk, LogRequest, LogStream, TargetRef};
+use crate::api::{ApiError, ErrorKind, ErrorReason, LogChunk, LogRequest, LogStream, TargetRef};
 use crate::controller::{
     blobs::Storage, history::History, hub::Sessions, log_tail, replica::store_error,
     stored_log::StoredLog,
@@ -209,6 +209,7 @@ impl OutputReader {
         let unavailable = |what: &str| {
             let name = self.name_of(worker);
             ApiError::new(ErrorKind::Unavailable, format!("worker {name} {what}"))
+                .with_reason(ErrorReason::WorkerUnreachable)
         };
         if !self.sessions.send(worker, ControllerMessage::OpenLog { stream, request }) {
             return Err(unavailable("has the output but is not connected"));

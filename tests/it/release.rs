@@ -169,6 +169,10 @@ fn the_programs_print_their_version_and_feature_level() {
         );
         assert_eq!(print("-V").trim(), format!("drigs {version}"));
     }
+    for command in [&["jobs"][..], &["cluster", "status"], &["worker"], &["lab", "stop"]] {
+        let printed = text(&Command::new(DRIGS).args(command).arg("-V").output().unwrap());
+        assert_eq!(printed.trim(), format!("drigs {version}"), "{command:?}");
+    }
 }
 
 #[test]

@@ -76,6 +76,13 @@ impl TryError {
     }
 }
 
+impl FailedTry {
+    /// Returns the controller's message if the try failed only because a worker is unreachable.
+    pub(super) fn worker_problem(&self) -> Option<&str> {
+        (self.contact.reason() == Some(ErrorReason::WorkerUnreachable)).then_some(&self.reason)
+    }
+}
+
 impl Contact {
     fn is_answer(self) -> bool {
         matches!(self, Contact::Answered(_))
@@ -140,6 +147,9 @@ impl Retries {
     }
 
     fn final_error(&self) -> ApiError {
+        if let Some(cause) = self.tried.iter().find_map(FailedTry::worker_problem) {
+            return ApiError::new(ErrorKind::Unavailable, format!("{cause}; see `drigs workers`"));
+        }
         let reason = self.tried.first().map_or("", |it| &it.reason);
         let agrees = |it: &FailedTry| it.contact.is_answer() && it.reason == reason;
         if self.tried.len() > 1 && self.tried.iter().all(agrees) {

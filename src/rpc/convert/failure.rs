@@ -97,6 +97,7 @@ fn reason_in_old_message(kind: ErrorKind, message: &str) -> Option<ErrorReason> 
         (ErrorKind::Conflict, blob::INCOMPLETE, ErrorReason::UploadIncomplete),
         (ErrorKind::Conflict, "idempotency key", ErrorReason::KeyReused),
         (ErrorKind::Unavailable, blob::COPYING, ErrorReason::StillCopying),
+        (ErrorKind::Unavailable, "has the output but", ErrorReason::WorkerUnreachable),
         (ErrorKind::Invalid, "it could never start", ErrorReason::Infeasible),
     ];
     phrases.into_iter().find(|it| it.0 == kind && message.contains(it.1)).map(|it| it.2)

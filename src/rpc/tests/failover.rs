@@ -118,6 +118,18 @@ async fn a_final_timeout_does_not_hide_an_earlier_error() {
 }
 
 #[tokio::test]
+async fn an_unreachable_worker_is_not_blamed_on_the_controllers() {
+    let reason = crate::api::ErrorReason::WorkerUnreachable;
+    let refusal = ApiError::new(ErrorKind::Unavailable, "worker w is down").with_reason(reason);
+    let fake = Fake { refusal: std::sync::Mutex::new(Some(refusal)), ..Fake::default() };
+    let server = run(Arc::new(fake)).await;
+    let api = client_within(&[&dead_address().await, &server.address], Duration::from_secs(3));
+    let error = api.cluster().await.unwrap_err();
+    assert_eq!(error.message, "worker w is down; see `drigs workers`");
+    assert_eq!((error.kind, error.reason), (ErrorKind::Unavailable, Some(reason)));
+}
+
+#[tokio::test]
 async fn the_error_names_an_unresolved_host() {
     let api = client_within(&["no-such-host.invalid:7070"], Duration::from_millis(100));
     let error = api.cluster().await.unwrap_err();
