@@ -60,13 +60,25 @@ fn number_in(text: &str, noun: &str, min: u32, max: u32) -> Parsed<u32> {
 }
 
 pub fn count(text: &str) -> Parsed<u32> {
+    check_limit(text, "a whole number", u32::MAX.into())?;
     whole_number(text).ok_or_else(|| format!("`{text}` is not a whole number of 0 or more"))
+}
+
+/// Names the limit `max` if `text` is a number that is too large even to be stored. Validation names it for smaller numbers.
+fn check_limit(text: &str, noun: &str, max: u64) -> Parsed<()> {
+    match text.trim().parse::<f64>() {
+        Ok(number) if number.is_finite() && number > f64::from(u32::MAX) => {
+            Err(format!("`{text}` is too large for {noun}; the limit is {max}"))
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 pub fn cpus(text: &str) -> Parsed<MilliCpus> {
     let error = || format!("`{text}` is not a number of CPUs (such as 4 or 0.5)");
     let cores: f64 = text.parse().map_err(|_| error())?;
-    match (0.0..1e9).contains(&cores) {
+    check_limit(text, "a number of CPUs", JobSpec::MAX_CPUS.0 / 1000)?;
+    match (0.0..=f64::from(u32::MAX)).contains(&cores) {
         true => Ok(MilliCpus((cores * 1000.0).round() as u64)),
         false => Err(error()),
     }
@@ -163,6 +175,7 @@ pub fn compute_capability(text: &str) -> Parsed<ComputeCapability> {
 }
 
 pub fn nodes(text: &str) -> Parsed<Nodes> {
+    check_limit(text, "a number of nodes", JobSpec::MAX_NODES.into())?;
     match text {
         "any" => Ok(Nodes::Any),
         _ => whole_number(text)
@@ -182,6 +195,12 @@ pub fn array(text: &str) -> Parsed<Array> {
         None => (text, None),
     };
     let error = || format!("`{text}` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4)");
+    for number in indices.split([',', '-', ':']) {
+        check_limit(number, "a task index", u32::MAX.into()).map_err(|error| {
+            format!("{error}, and an array has at most {} tasks", JobSpec::MAX_TASKS)
+        })?;
+    }
+    check_limit(max.unwrap_or_default(), "a number of tasks", JobSpec::MAX_TASKS)?;
     let max_running = max.map(str::parse).transpose().map_err(|_| error())?;
     let (stepped, ranges) = (IndexSet::count_stepped(indices), JobSpec::MAX_RANGES);
     if stepped > IndexSet::MAX_STEPPED_IN_ARRAY {

@@ -380,6 +380,18 @@ fn flags_for_the_job() {
         "-a 0-9%x",
         expect!["line: --array: `0-9%x` is not an array of tasks (such as 0-99, 1,5,9 or 0-99%4)"],
     );
+    flags(
+        "-a 1,5-99999999999",
+        expect![
+            "line: --array: `99999999999` is too large for a task index; the limit is 4294967295, and an array has at most 1000000 tasks"
+        ],
+    );
+    flags(
+        "-N 99999999999",
+        expect![
+            "line: --nodes: `99999999999` is too large for a number of nodes; the limit is 1024"
+        ],
+    );
     flags("-l zone", expect!["line: --label: `zone` is not NAME=VALUE"]);
     flags("-J 'a\nb'", expect!["--job-name: the job's name contains a line break"]);
     flags(
