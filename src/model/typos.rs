@@ -7,21 +7,31 @@ use crate::model::{
 /// Returns at most one warning for each kind of mistake.
 pub(crate) fn warnings(spec: &JobSpec) -> Vec<String> {
     let of_sweep = |sweep: &Sweep| {
-        [unknown_placeholder(spec, sweep), placeholder_in_code(spec, sweep), split_value(sweep)]
+        [
+            unknown_placeholder(spec, sweep),
+            placeholder_in_code(spec, sweep),
+            placeholder_in_setting(spec, sweep),
+            formatted_placeholder(spec, sweep),
+            split_value(sweep),
+            joined_values(sweep),
+        ]
     };
     let of_sweep = spec.sweep.as_deref().into_iter().flat_map(of_sweep);
-    of_sweep.chain([artifact_list(spec)]).flatten().map(shorten).collect()
+    of_sweep
+        .chain([artifact_list(spec), unexpanded_path(spec), recursive_pattern(spec)])
+        .flatten()
+        .map(shorten)
+        .collect()
 }
 
 fn unknown_placeholder(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
     let arguments = spec.command.iter().filter(|word| !sweep::is_program_text(word));
-    let checkpoint_dir = spec.checkpoint.iter().flat_map(|it| &it.dir);
     // These paths have further placeholders, and validation rejects the unknown ones unless their braces are doubled.
     let (stdio, values) =
         (&spec.batch().stdio, PathValues { sweep: Some(sweep), ..PathValues::default() });
     let streams = [&stdio.stdin, &stdio.stdout, &stdio.stderr].into_iter().flatten();
     let streams = Vec::from_iter(streams.filter_map(|path| values.expand(path).ok()));
-    let texts = arguments.chain(&spec.remote().artifacts).chain(checkpoint_dir).chain(&streams);
+    let texts = arguments.chain(result_paths(spec)).chain(&streams);
     let name = texts.flat_map(|it| placeholders(it)).find(|name| !sweep.0.contains_key(*name))?;
     let known = Vec::from_iter(sweep.0.keys().map(|it| format!("{{{it}}}"))).join(", ");
     Some(format!(
@@ -42,6 +52,36 @@ fn placeholder_in_code(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
     ))
 }
 
+fn placeholder_in_setting(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
+    // The other variables are the submitter's own.
+    let variables = spec.env.iter().filter(|(name, _)| !name.starts_with("DRIGS_"));
+    let variables = variables.map(|(name, value)| (format!("the variable {name}"), value));
+    let directory = spec.working_dir.iter().map(|it| (String::from("the working directory"), it));
+    variables.chain(directory).find_map(|(place, text)| {
+        let (name, _) = sweep.parameters_in(text).next()?;
+        Some(format!(
+            "the sweep placeholder {{{name}}} is not replaced in {place}, so every task gets it literally; set that in a script, from \"${name}\""
+        ))
+    })
+}
+
+fn formatted_placeholder(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
+    let arguments = spec.command.iter().filter(|word| !sweep::is_program_text(word));
+    let mut parts = arguments.chain(result_paths(spec)).flat_map(|it| sweep::parts(it));
+    parts.find_map(|(_, placeholder)| {
+        let typed = placeholder?.0;
+        let (name, _) = sweep.0.get_key_value(typed.split_once(':')?.0)?;
+        Some(format!(
+            "{{{typed}}} is not replaced, because a sweep placeholder takes no format; write {{{name}}}, and the values as they should appear"
+        ))
+    })
+}
+
+/// Returns the paths of the artifacts and the checkpoints.
+fn result_paths(spec: &JobSpec) -> impl Iterator<Item = &String> {
+    spec.remote().artifacts.iter().chain(spec.checkpoint.iter().flat_map(|it| &it.dir))
+}
+
 /// Returns the text between braces in `text` that could name a parameter. That leaves out JSON, `{}` and `a{2}`.
 fn placeholders(text: &str) -> impl Iterator<Item = &str> {
     let is_name = |name: &&str| {
@@ -55,12 +95,61 @@ fn split_value(sweep: &Sweep) -> Option<String> {
     let is_unbalanced = |value: &&String| {
         let count = |c: char| value.matches(c).count();
         let pairs = [('[', ']'), ('(', ')'), ('{', '}')];
-        pairs.into_iter().any(|(open, close)| count(open) != count(close)) || count('"') % 2 == 1
+        let has_open_quote = count('"') % 2 == 1 || value.starts_with('\'') && count('\'') == 1;
+        has_open_quote || pairs.into_iter().any(|(open, close)| count(open) != count(close))
     };
     let (name, value) =
         sweep.0.iter().find_map(|(name, all)| Some((name, all.iter().find(is_unbalanced)?)))?;
     Some(format!(
         r"the value `{value}` of the sweep parameter `{name}` has an unmatched bracket or quote; --sweep splits at every comma, so write a comma within a value as `\,`, as in '{name}=[1\,2],[3\,4]'"
+    ))
+}
+
+/// Finds values that were separated by more than a comma, or by something else.
+fn joined_values(sweep: &Sweep) -> Option<String> {
+    sweep.0.iter().find_map(|(name, all)| {
+        let starts_parameter = |it: &&String| it.contains('=') && !all[0].contains('=');
+        let (value, problem) = if let Some(value) = all.iter().find(|it| it.trim() != it.as_str()) {
+            (value, "starts or ends with a space, which the task gets too; write only a comma between values")
+        } else if let Some(value) = all.iter().find(starts_parameter) {
+            (value, "looks like another parameter; repeat --sweep for each parameter")
+        } else {
+            let value = all.first().filter(|it| all.len() == 1 && is_list_of_numbers(it))?;
+            (value, "is one value, not a list or range; write out each value, with commas between them")
+        };
+        Some(format!("the value `{value}` of the sweep parameter `{name}` {problem}"))
+    })
+}
+
+/// Whether `text` looks like `1 2 3`, `{1..5}`, `0.1:0.5` or `0-4`.
+fn is_list_of_numbers(text: &str) -> bool {
+    let is_number = |it: &str| it.parse::<f64>().is_ok();
+    let is_range = text.split_once('-').is_some_and(|(a, b)| is_number(a) && is_number(b));
+    let words = text.split("..").flat_map(|it| it.split([' ', ';', ':', '[', ']', '{', '}']));
+    let words = Vec::from_iter(words.filter(|it| !it.is_empty()));
+    is_range || words.len() > 1 && words.into_iter().all(is_number)
+}
+
+/// Finds what a shell, Slurm or a sweep would replace in the path of a result.
+fn unexpanded_path(spec: &JobSpec) -> Option<String> {
+    result_paths(spec).find_map(|path| {
+        // With a sweep, `unknown_placeholder` reports the braces.
+        let braces = placeholders(path).next().filter(|_| spec.sweep.is_none());
+        let symbol = ["$", "%j", "%A", "%a", "%x"].into_iter().find(|it| path.contains(it));
+        let symbol = symbol.or(path.starts_with("~/").then_some("~"));
+        let text = braces.map(|it| format!("{{{it}}}")).or(symbol.map(String::from))?;
+        Some(format!(
+            "`{text}` is not expanded in the path `{path}`; only a sweep's {{NAME}} is. Write out the path, or name a directory above it"
+        ))
+    })
+}
+
+fn recursive_pattern(spec: &JobSpec) -> Option<String> {
+    // At the end it makes no difference, because a directory is stored with all its contents.
+    let path =
+        spec.remote().artifacts.iter().find(|it| it.trim_end_matches('/').contains("**/"))?;
+    Some(format!(
+        "--artifacts: `**` in `{path}` matches exactly one directory, like `*`, so files at other depths are not stored; name the directory above it, or give one pattern for each depth"
     ))
 }
 
@@ -124,8 +213,49 @@ mod tests {
     }
 
     #[test]
-    fn a_comma_in_an_artifact_path_is_questioned() {
-        for (path, start) in [("out,logs", "--artifacts: `out,logs`"), ("out/*.pt", "")] {
+    fn values_with_other_separators_are_found() {
+        for (values, odd) in [
+            ("1 2 3", "1 2 3"),
+            ("{1..5}", "{1..5}"),
+            ("0-4", "0-4"),
+            ("0.1:0.5:0.1", "0.1:0.5:0.1"),
+            ("a, b", " b"),
+            ("1,2,bs=3,4", "bs=3"),
+            ("'a,b'", "'a"),
+        ] {
+            let values = Vec::from_iter(values.split(','));
+            check(&job(&values, &["run"]), &format!("the value `{odd}` of"));
+        }
+        for values in ["1e-3", "-1", "2026-01-31", "a b", "1 2,3 4", "k=1,k=2", "0-4,5-9", "../a"] {
+            check(&job(&Vec::from_iter(values.split(',')), &["run"]), "");
+        }
+    }
+
+    #[test]
+    fn placeholders_that_are_not_replaced_are_found() {
+        check(&job(&["1"], &["run", "{lr:.2f}"]), "{lr:.2f} is not replaced");
+        let mut spec = job(&["1"], &["run"]);
+        spec.env.insert("DRIGS_EXPORT_PROMPT".into(), "{lr}".into());
+        check(&spec, "");
+        spec.working_dir = Some("/runs/{lr}".into());
+        check(&spec, "the sweep placeholder {lr} is not replaced in the working directory");
+        spec.env.insert("RUN".into(), "lr-{lr}".into());
+        check(&spec, "the sweep placeholder {lr} is not replaced in the variable RUN");
+    }
+
+    #[test]
+    fn lists_and_variables_in_an_artifact_path_are_questioned() {
+        for (path, start) in [
+            ("out,logs", "--artifacts: `out,logs`"),
+            ("out/{task}", "`{task}` is not expanded"),
+            ("out/$DRIGS_TASK_ID", "`$` is not expanded"),
+            ("slurm-%j.out", "`%j` is not expanded"),
+            ("~/out", "`~` is not expanded"),
+            ("out/**/*.pt", "--artifacts: `**` in"),
+            ("out/**", ""),
+            ("out/*.pt", ""),
+            ("50%/a~", ""),
+        ] {
             let mut spec = JobSpec::default();
             spec.remote_mut().artifacts.push(path.into());
             check(&spec, start);
