@@ -22,6 +22,8 @@ class Selection:
         self.warnings: list[str] = []
         here = Path.cwd()
         named = [(it, it.relative_to(here if it.is_relative_to(here) else it.parent)) for it in map(Path, map(os.path.abspath, paths))]
+        #: The real path and the name of each path that the user gave.
+        self.roots = [(path.resolve(), root) for path, root in named]
         for path, root in named:
             for name, file in self._list(path, root, here).items():
                 earlier = self.files.get(name, file)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from drigs.errors import DrigsError
+from drigs.links import Links
 from drigs.selection import Selection
 
 StrPath = str | os.PathLike[str]
@@ -33,13 +34,15 @@ class Archive:
 
     def __init__(self, paths: Paths) -> None:
         self.selection = Selection(path_list(paths))
-        for message in self.selection.warnings:
+        self._links = Links(self.selection)
+        for message in *self.selection.warnings, *self._links.warnings():
             warnings.warn(message, stacklevel=4)
+        self._links.check()
 
     def __iter__(self) -> Iterator[bytes]:
         for name, path in sorted(self.selection.files.items()):
             try:
-                yield from _member(name, path)
+                yield from _member(name, path, self._links.targets.get(name))
             except OSError as error:
                 # The transport would take an OSError for a network failure, and retry.
                 raise DrigsError(f"cannot read {path}: {error.strerror}") from error
@@ -50,10 +53,10 @@ def path_list(paths: Paths) -> list[str]:
     return [os.fspath(paths)] if isinstance(paths, (str, os.PathLike)) else [os.fspath(path) for path in paths]
 
 
-def _member(name: Path, path: Path) -> Iterator[bytes]:
+def _member(name: Path, path: Path, link: str | None) -> Iterator[bytes]:
     header = tarfile.TarInfo(str(name))
-    if path.is_symlink():
-        header.type, header.linkname = tarfile.SYMTYPE, os.readlink(path)
+    if link is not None:
+        header.type, header.linkname = tarfile.SYMTYPE, link
         yield header.tobuf(tarfile.GNU_FORMAT)
         return
     with path.open("rb") as file:

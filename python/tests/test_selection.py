@@ -15,6 +15,8 @@ from unittest import mock
 
 import local
 from drigs import program
+from drigs.errors import Invalid
+from drigs.links import Links
 from drigs.selection import Selection
 from drigs.upload_checks import job_warnings
 
@@ -88,7 +90,8 @@ class Files(unittest.TestCase):
     def check(self, paths: str, expected: set[str] | str | None, warning: str | None = "", command: str = "true", **env: str) -> None:
         """Checks the files and warnings of both clients. An empty `warning` means none, and None means any."""
         selection = Selection(paths.split())
-        warnings = [*selection.warnings, *job_warnings({"execution": {"entrypoint": command, "env": env}}, selection)]
+        job = {"execution": {"entrypoint": command, "env": env}}
+        warnings = [*selection.warnings, *Links(selection).warnings(), *job_warnings(job, selection)]
         flags = [*(f"--files={it}" for it in paths.split()), *(f"--env={name}={value}" for name, value in env.items())]
         done = self.dry_run("--output=json", *flags, "--", "sh", "-c", command)
         sent = [it["path"] for it in json.loads(done.stdout)["files"]["sent"]]
@@ -171,6 +174,27 @@ class Files(unittest.TestCase):
         for paths in ". data file", "file data .":
             self.check(paths, ".drigsignore data/a data/b file")
             self.assertEqual(Selection(paths.split()).files[Path("file")], self.top / "store/a")
+
+    def test_links_to_uploaded_files_become_relative(self) -> None:
+        write("conf/a src/b ../data/c")
+        here = self.top / "project"
+        links = {"src/a": here / "conf/a", "d": "../data", "up": "../project/conf", "mid": "src/../conf/a", "src/top": here}
+        for name, target in links.items():
+            os.symlink(target, name)
+        expected = {"src/a": "../conf/a", "d": "data", "up": "conf", "mid": "conf/a", "src/top": ".."}
+        self.assertEqual({str(name): it for name, it in Links(Selection([".", "../data"])).targets.items()}, expected)
+        self.check(". ../data", {*links, "conf/a", "src/b", "data/c"})
+
+    def test_all_links_to_files_that_are_not_uploaded_are_named(self) -> None:
+        write({".gitignore": "*.csv", "data/a": "", "data/b.csv": "", "../store/c": ""})
+        os.symlink("data/b.csv", "latest")
+        self.check(".", None, "`latest` is a symbolic link to `data/b.csv`, which is not uploaded")
+        os.symlink(self.top / "project/data", "a")
+        for name in "bcdefg":
+            os.symlink("../store", name)
+        expected = "not uploaded: `a` -> `/.*/data`, `b` -> `../store`, .*`e` -> `../store` and 2 more"
+        self.assertRegex(self.dry_run("--files=.", "--", "true").stderr, expected + ".*add --files a --files b")
+        self.assertRaisesRegex(Invalid, expected, Links(Selection(["."])).check)
 
     def test_an_ignored_file_in_the_command_causes_a_warning(self) -> None:
         write({".gitignore": "data/", "data/train.csv": "", "data/my file": "", "a": ""})

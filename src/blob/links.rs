@@ -81,11 +81,7 @@ impl Root<'_> {
         if let Ok(below) = destination.strip_prefix(&requested.real) {
             destination = requested.path.join(below);
         }
-        let from = path.parent()?;
-        let shared = from.iter().zip(&destination).take_while(|(a, b)| a == b).count();
-        let up = from.iter().skip(shared).map(|_| Component::ParentDir.as_os_str());
-        let target: PathBuf = up.chain(destination.iter().skip(shared)).collect();
-        Some(if target.as_os_str().is_empty() { PathBuf::from(".") } else { target })
+        Some(link_target(path.parent()?, &destination))
     }
 
     /// Makes `path` relative to the directory, and removes `..`. Follows only the links before the last `..`, so the rest of the
@@ -104,6 +100,14 @@ impl Root<'_> {
         let mut names = self.names.iter().filter(|name| name.is_absolute());
         names.find_map(|name| path.strip_prefix(name).ok())
     }
+}
+
+/// Returns the relative target for a link in the directory `from` to `destination`. Both are normalized paths in a transfer.
+pub(crate) fn link_target(from: &Path, destination: &Path) -> PathBuf {
+    let shared = from.iter().zip(destination).take_while(|(a, b)| a == b).count();
+    let up = from.iter().skip(shared).map(|_| Component::ParentDir.as_os_str());
+    let target: PathBuf = up.chain(destination.iter().skip(shared)).collect();
+    if target.as_os_str().is_empty() { PathBuf::from(".") } else { target }
 }
 
 /// Returns the note for a link that a transfer leaves out.

@@ -35,7 +35,7 @@ pub(crate) use self::download::Download;
 pub(crate) use self::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents, relative_path};
 pub(crate) use self::error::{Error, Result};
 pub(crate) use self::extract::Extractor;
-pub(crate) use self::links::Root;
+pub(crate) use self::links::{Root, link_target};
 pub(crate) use self::live::serve_files;
 pub(crate) use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub(crate) use self::thread::{blocking_reader, on_thread, run_with, written_stream};

@@ -177,7 +177,8 @@ impl<'a> Walker<'a> {
         Walked { entries: self.validator.entries, ..self.walked }
     }
 
-    fn add(&mut self, entry: &Entry, contents: &mut dyn io::Read) -> Result<()> {
+    /// Adds one entry as it is given, without reading the file system.
+    pub(crate) fn add(&mut self, entry: &Entry, contents: &mut dyn io::Read) -> Result<()> {
         self.validator.check(entry)?;
         self.sink.add(entry, contents)
     }

@@ -47,8 +47,16 @@ pub fn pack_if_small(selection: &Selection) -> Result<Option<Files>, String> {
     // Identical files must give an identical hash.
     archive.mode(tar::HeaderMode::Deterministic);
     archive.follow_symlinks(false);
-    for (name, Selected { path, .. }) in &selection.files {
-        match archive.append_path_with_name(path, name) {
+    for (name, Selected { path, link, .. }) in &selection.files {
+        let appended = match link {
+            Some(target) => path.symlink_metadata().and_then(|metadata| {
+                let mut header = tar::Header::new_gnu();
+                header.set_metadata_in_mode(&metadata, tar::HeaderMode::Deterministic);
+                archive.append_link(&mut header, name, target)
+            }),
+            None => archive.append_path_with_name(path, name),
+        };
+        match appended {
             Err(error) if is_full(&error) => return Ok(None),
             appended => appended.map_err(|error| read_error(path, &error))?,
         }

@@ -67,11 +67,20 @@ class Files(ClusterTest):
         submit = ["submit", "--files", ".", "--", "true"]
         self.assertIn("does not exist", self.error("submit", "--files", "none", "--", "true"))
         (self.dir / "outside").symlink_to("../client")
-        self.assertRegex(self.drigs(*submit).stderr, "warning: .*`outside` -> `../client` points outside the directory")
+        self.assertRegex(self.drigs(*submit).stderr, "warning: .*not uploaded: `outside` -> `../client`")
         (self.dir / "data").write_bytes(os.urandom(5 << 20))
-        self.assertIn("points outside the directory", self.error(*submit))
+        self.assertIn("lead to files that are not uploaded", self.error(*submit))
         os.truncate(self.dir / "data", 3 << 30)
         self.assertRegex(self.error(*submit), r"the limit is 2G.*Largest files: data \(3G\)")
+
+    def test_an_absolute_link_leads_to_the_uploaded_copy(self):
+        (self.dir / "model").touch()
+        (self.dir / "latest").symlink_to(self.dir / "model")
+        run = ["run", "--files", ".", "--", "readlink", "latest"]
+        self.assertEqual(self.drigs(*run).stdout, "model\n")
+        # This link makes the files travel inside the job.
+        (self.dir / "outside").symlink_to("../client")
+        self.assertEqual(self.drigs(*run).stdout, "model\n")
 
     def test_files_that_the_job_will_not_get_cause_a_warning(self):
         subprocess.run(["sh", "-ec", "mkdir a b here; touch a/x b/x here/model; ln -s model here/latest"], cwd=self.dir, check=True)
@@ -90,7 +99,7 @@ class Files(ClusterTest):
         (self.dir / ".gitignore").write_text(".env\nlogs/\n")
         warnings = self.drigs("submit", "--dry-run", "--files", ".", "--", "true").stderr
         self.assertRegex(warnings, "left out the virtual environment `.venv`")
-        self.assertIn("points outside the directory", self.error("submit", "--files", ".venv", "--", "true"))
+        self.assertIn("lead to files that are not uploaded", self.error("submit", "--files", ".venv", "--", "true"))
         (self.dir / ".gitignore").rename(self.dir / ".drigsignore")
         self.assertEqual(self.drigs("run", "--files", ".", "--", "ls", "-A").stdout.split(), [".drigsignore", "main.py"])
         self.assertEqual(self.drigs("run", "--files", "logs", "--", "ls", "logs").stdout, "a\n")

@@ -4,11 +4,12 @@
 //! the job spec, which every version of the controller and worker accepts.
 
 mod editable;
+mod links;
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    fs,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -17,9 +18,7 @@ use crate::api::{
     SubmitRequest,
     blob::{Scope, is_full},
 };
-use crate::blob::{
-    self, Entry, Kind, Limits, Progress, Sink, Validator, WalkOptions, Walked, Walker,
-};
+use crate::blob::{self, Limits, Progress, Sink, Validator, WalkOptions, Walked, Walker};
 use crate::cli::{Failure, Session, progress};
 use crate::model::{BlobHash, Bytes, Capabilities, Files, JobSpec, Remote, TreeRef};
 use crate::spec::{
@@ -66,9 +65,8 @@ impl Upload {
         let mut selection = Selection::new(&paths, &directory).map_err(|it| span.error(it))?;
         let mut warnings = std::mem::take(&mut selection.warnings);
         warnings.truncate(MAX_WARNINGS);
-        let links = selection.files.iter().filter(|(_, file)| file.is_link);
-        let broken = links.filter_map(|(name, file)| broken_link(name, file, &selection));
-        warnings.extend(broken.take(MAX_WARNINGS));
+        links::redirect(&mut selection, &paths);
+        warnings.extend(links::broken(&selection).take(MAX_WARNINGS));
         let size = selection.size();
         Ok(Some(Upload { selection: Arc::new(selection), directory, size, span, warnings }))
     }
@@ -217,18 +215,34 @@ impl Upload {
     /// Checks that the paths and symbolic links to upload are allowed, without reading any file's contents.
     fn validate(&self) -> Result<(), String> {
         let mut validator = Validator::default();
-        self.selection.files.iter().try_for_each(|(name, file)| {
-            validator.check(&to_entry(name, file)).map_err(|error| {
-                let hint = match file.is_link && file.path.exists() {
-                    true => format!(
-                        " To upload the link's target, add --files {}.",
-                        self.typed(name, &file.path)
-                    ),
-                    false => String::new(),
-                };
-                format!("{error}.{hint} To leave a path out of the upload, list it in .drigsignore")
-            })
+        let mut entries = self.selection.files.iter().map(|(name, it)| links::to_entry(name, it));
+        let problem = self.describe_external_links().or_else(|| {
+            entries.find_map(|entry| validator.check(&entry).err()).map(|error| error.to_string())
+        });
+        problem.map_or(Ok(()), |problem| {
+            Err(format!("{problem}. To leave a path out of the upload, list it in .drigsignore"))
         })
+    }
+
+    fn describe_external_links(&self) -> Option<String> {
+        let all = Vec::from_iter(links::external(&self.selection));
+        let listed = all.chunks(MAX_WARNINGS).next()?;
+        let names = listed.iter().filter_map(|(name, file)| {
+            Some(format!("`{}` -> `{}`", name.display(), file.link.as_ref()?.display()))
+        });
+        let names = Vec::from_iter(names).join(", ");
+        let mut text = format!("symbolic links lead to files that are not uploaded: {names}");
+        if all.len() > listed.len() {
+            text += &format!(" and {} more", all.len() - listed.len());
+        }
+        let existing = listed.iter().filter(|(_, file)| file.path.exists());
+        let flags = String::from_iter(
+            existing.map(|(name, file)| format!(" --files {}", self.typed(name, &file.path))),
+        );
+        if !flags.is_empty() {
+            text += &format!(". To upload their targets, add{flags}");
+        }
+        Some(text)
     }
 
     /// Returns a warning if `word` is the name of something that exists here and is left out. The job's own results do not count.
@@ -306,27 +320,6 @@ fn possible_paths(argument: &str) -> impl Iterator<Item = &str> {
     [argument].into_iter().chain(value).chain(argument.split(['\'', '"'])).chain(words)
 }
 
-fn to_entry(name: &Path, file: &Selected) -> Entry {
-    let kind = match fs::read_link(&file.path) {
-        Ok(target) => Kind::Symlink { target },
-        Err(_) => Kind::File { size: file.size.0, executable: false },
-    };
-    Entry { path: name.to_owned(), kind }
-}
-
-/// Returns a warning if `file` is a symbolic link whose target exists on this machine but is not part of the upload.
-fn broken_link(name: &Path, file: &Selected, selection: &Selection) -> Option<String> {
-    let target = to_entry(name, file).link_destination().ok()??;
-    let is_uploaded = target.ancestors().any(|path| selection.files.contains_key(path))
-        || selection.contains(&target);
-    (!is_uploaded && file.path.exists()).then(|| {
-        let (name, target) = (name.display(), target.display());
-        format!(
-            "`{name}` is a symbolic link to `{target}`, which is not uploaded; add it to --files"
-        )
-    })
-}
-
 fn read(
     files: &BTreeMap<PathBuf, Selected>,
     limit: Bytes,
@@ -334,7 +327,11 @@ fn read(
 ) -> blob::Result<Walked> {
     let options = WalkOptions { limits: Limits::with_size(limit.0), require_unchanged: false };
     let mut walker = Walker::new(options, sink);
-    for (name, Selected { path, .. }) in files {
+    for (name, file @ Selected { path, link, .. }) in files {
+        if link.is_some() {
+            walker.add(&links::to_entry(name, file), &mut io::empty())?;
+            continue;
+        }
         let parent = blob::open_dir(path.parent().unwrap_or(path))?;
         walker.visit(&parent, Path::new(path.file_name().unwrap_or_default()), name)?;
     }

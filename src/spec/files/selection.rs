@@ -33,7 +33,8 @@ pub struct Selected {
     /// The path on this machine, with a canonical parent.
     pub path: PathBuf,
     pub size: Bytes,
-    pub is_link: bool,
+    /// The target that a symbolic link gets in the job's working directory.
+    pub link: Option<PathBuf>,
 }
 
 /// A file or directory that is not uploaded.
@@ -117,7 +118,7 @@ impl Selection {
         let metadata = fs::metadata(&real).map_err(|error| read_error(path, &error))?;
         let mut found = Selection::default();
         if !metadata.is_dir() {
-            found.add_file(real, name.to_owned(), &metadata);
+            found.add_file(real, name.to_owned(), &metadata)?;
             return Ok(found);
         }
         let mut own = Patterns::default();
@@ -189,7 +190,7 @@ impl Selection {
                     let rules = rules.enter(&path, &mut self.warnings)?;
                     pending.push((path, name, rules, own.clone()));
                 } else {
-                    self.add_file(path, name, &metadata);
+                    self.add_file(path, name, &metadata)?;
                 }
             }
             if self.files.len() + pending.len() > MAX_FILES {
@@ -202,20 +203,27 @@ impl Selection {
         Ok(())
     }
 
-    fn add_file(&mut self, path: PathBuf, name: PathBuf, metadata: &fs::Metadata) {
+    fn add_file(
+        &mut self,
+        path: PathBuf,
+        name: PathBuf,
+        metadata: &fs::Metadata,
+    ) -> Result<(), String> {
         if is_special(metadata) {
             self.left_out.insert(name, LeftOut { path, reason: Reason::SpecialFile });
         } else {
-            let (size, is_link) = (Bytes(metadata.len()), metadata.is_symlink());
-            self.files.insert(name, Selected { path, size, is_link });
+            let link = metadata.is_symlink().then(|| fs::read_link(&path)).transpose();
+            let link = link.map_err(|error| read_error(&path, &error))?;
+            self.files.insert(name, Selected { path, size: Bytes(metadata.len()), link });
         }
+        Ok(())
     }
 
     /// Where one path that the user gave lies inside another, lets the inner one decide.
     fn resolve_overlaps(&mut self) {
         for root in &self.roots {
             for name in root.ancestors() {
-                let is_link = self.files.get(name).is_some_and(|it| it.is_link);
+                let is_link = self.files.get(name).is_some_and(|it| it.link.is_some());
                 if is_link
                     && self.files.remove(name).is_some()
                     && !self.roots.iter().any(|it| it == name)
