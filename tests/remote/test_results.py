@@ -31,6 +31,7 @@ class Results(ClusterTest):
         self.assertEqual(self.task(job)["attempt"], 1)
         note = "skipped the symbolic link `out/debug.log` -> `/var/log/debug.log`"
         self.assertIn(note, self.task(job)["ended"]["message"])
+        self.assertIn(note, self.drigs("wait", job).stderr)
         self.assertIn(f"drigs: artifacts: {note}", self.drigs("logs", job).stdout)
         for place in "store", "worker":
             self.drigs("cp", "--from", place, f"{job}:out", place)
@@ -67,6 +68,8 @@ class Results(ClusterTest):
         kept = [self.cluster.workers[0].data / f"finished/{job}.{task}.1" for task in range(3)]
         wait_for("the attempts to be archived", lambda: all(it.exists() for it in kept))
         self.assertIn("points outside the directory", self.error("cp", f"{job}.0:up", "-"))
+        self.assertRegex(self.error("cp", f"{job}.0:none", "-"), "^drigs: `none` does not exist")
+        self.assertIn("has no task 3", self.error("cp", f"{job}.3:id", "-"))
         (kept[0] / "files/private").touch(0o600)
         self.assertIn("ermission denied", self.error("cp", f"{job}.0:private", "-"))
         shutil.rmtree(kept[1])

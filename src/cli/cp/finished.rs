@@ -42,10 +42,14 @@ impl Attempts {
     /// Lists the attempts of `target`. There are none once the job's record is deleted.
     pub async fn find(target: TargetRef, session: &Session<'_>) -> Result<Attempts, Failure> {
         let (job, index) = (target.job(), target.index());
-        let is_array = match session.api.job(job, session.consistency).await {
+        let detail = match session.api.job(job, session.consistency).await {
             Err(error) if error.kind == ErrorKind::NotFound => return Ok(Attempts::default()),
-            detail => detail?.job.is_array && index.is_none(),
+            detail => detail?,
         };
+        if let Some(index) = index.filter(|it| !detail.spec.indices().contains(*it)) {
+            return Err(Failure::not_found(format!("job {job} has no task {index}")));
+        }
+        let is_array = detail.job.is_array && index.is_none();
         let states = vec![TaskState::Completed, TaskState::Failed, TaskState::Cancelled];
         let mut filter = TaskFilter { job, index, states, limit: MAX_PAGE_SIZE, after: None };
         let mut latest = BTreeMap::new();
@@ -121,7 +125,7 @@ impl Finished<'_> {
         let is_fallback = absent.is_some();
         let not_found = move |cause: String| {
             Error::NotFound(match absent {
-                Some(absent) => format!("{absent}. Its worker cannot supply the path: {cause}"),
+                Some(absent) => format!("{cause}. There is no stored copy: {absent}"),
                 None => cause,
             })
         };

@@ -320,7 +320,13 @@ impl Runner {
         match event {
             staging::Event::Downloaded(staged) => _ = self.staged.insert(attempt, staged),
             staging::Event::DownloadFailed(failure) => self.fail_start(attempt, failure),
-            staging::Event::Uploaded(outcome) => self.attempts.finish(attempt, outcome),
+            staging::Event::Uploaded(outcome) => {
+                // Only `inspect` shows the message of a success, which says what was not stored.
+                if let (EndReason::Success, Some(message)) = (outcome.reason, &outcome.message) {
+                    self.attempts.add_warning(attempt, message);
+                }
+                self.attempts.finish(attempt, outcome);
+            }
         }
     }
 
