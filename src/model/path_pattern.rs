@@ -56,6 +56,14 @@ impl PathValues<'_> {
         })
     }
 
+    /// Returns the directories of the file `pattern` whose paths have the job's id, outermost first.
+    pub fn job_directories(&self, pattern: &str) -> Vec<String> {
+        let other_job = PathValues { job: self.job ^ 1, number: self.number ^ 1, ..*self };
+        let directories = pattern.match_indices('/').map(|(at, _)| &pattern[..at]);
+        let of_job = directories.filter(|it| self.expand(it) != other_job.expand(it));
+        of_job.filter_map(|it| self.expand(it).ok()).collect()
+    }
+
     fn push(&self, placeholder: &str, path: &mut String) -> Option<()> {
         let (name, width) = placeholder.split_once(':').unwrap_or((placeholder, "0"));
         let width = width.parse().ok().filter(|width: &usize| *width <= MAX_WIDTH)?;
@@ -90,6 +98,17 @@ mod tests {
             ("{{job}}{{{job}}}", "{job}{12}"),
         ] {
             assert_eq!(VALUES.expand(pattern).as_deref(), Ok(path));
+        }
+    }
+
+    #[test]
+    fn directories_with_the_id_of_the_job_are_found() {
+        for (pattern, expected) in [
+            ("/logs/{job}_{task}/a/out", "/logs/12_3 /logs/12_3/a"),
+            ("{worker}/{number:3}/out", "w7/014"),
+            ("{task}/{{job}}/12/{job}.out", ""),
+        ] {
+            assert_eq!(VALUES.job_directories(pattern).join(" "), expected);
         }
     }
 

@@ -189,6 +189,7 @@ pub fn stdio_files(
     let expand = |path: &Option<String>| path.as_deref().map(|it| values.expand(it)).transpose();
     let elsewhere = PathValues { node: node + 1, worker: "", ..values };
     let mut outputs = files.stdout.iter().chain(&files.stderr);
+    let new_dirs = outputs.clone().flat_map(|path| values.job_directories(path)).collect();
     let is_shared = launch.steps.is_none()
         && *nodes > 1
         && outputs.any(|path| values.expand(path) == elsewhere.expand(path));
@@ -212,7 +213,7 @@ pub fn stdio_files(
                 .collect()
         }
     };
-    Ok(Some(Box::new(JobStdio { files, dirs, account: work.account.clone(), is_shared })))
+    Ok(Some(Box::new(JobStdio { files, dirs, account: work.account.clone(), is_shared, new_dirs })))
 }
 
 /// Whether all users have the execute permission on `path` and on every directory above it.

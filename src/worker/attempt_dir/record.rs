@@ -105,6 +105,10 @@ pub struct JobStdio {
     pub account: Option<Account>,
     /// Whether an output file may already have the output of another node or rank of the job, and so must not be truncated.
     pub is_shared: bool,
+    /// The directories of the output files to create, outermost first. Their paths have the job's id, so the submitter can create
+    /// them only after the submission, when the job may already be starting.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) new_dirs: Vec<String>,
 }
 
 /// One process of a distributed job.

@@ -6,11 +6,12 @@
 
 use std::{
     collections::VecDeque,
-    fs::{File, OpenOptions},
+    fs::{self, File, OpenOptions},
     io::{self, ErrorKind, Read as _, Write as _},
     net::Shutdown,
     os::fd::AsFd as _,
     os::unix::{fs::OpenOptionsExt as _, net::UnixStream},
+    path::Path,
     time::{Duration, Instant},
 };
 
@@ -258,6 +259,13 @@ fn enter(stdio: &JobStdio) -> Result<(), String> {
 
 /// Opens an output file. Writes always append, so that processes that share the file do not overwrite each other's output.
 fn create(path: &str, stdio: &JobStdio) -> io::Result<File> {
+    for dir in stdio.new_dirs.iter().filter(|dir| Path::new(path).starts_with(dir)) {
+        if let Err(error) = fs::create_dir(dir)
+            && error.kind() != ErrorKind::AlreadyExists
+        {
+            return Err(error);
+        }
+    }
     let truncates = !stdio.files.append && !stdio.is_shared;
     let truncate = if truncates { libc::O_TRUNC } else { 0 };
     OpenOptions::new().append(true).create(true).custom_flags(truncate | libc::O_NOCTTY).open(path)
