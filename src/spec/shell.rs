@@ -172,6 +172,7 @@ struct Document {
 struct Reader {
     commands: Vec<Command>,
     variables: BTreeMap<String, String>,
+    arrays: BTreeMap<String, Vec<String>>,
     depth: usize,
     /// What is left of [`MAX_EXPANSION`].
     budget: usize,
@@ -182,13 +183,15 @@ impl Reader {
     fn read_commands(&mut self, input: &mut Input<'_>, end: Option<char>) {
         let (mut command, mut documents) = (Command::default(), Vec::new());
         let (mut open_parentheses, mut is_pattern) = (0_usize, false);
+        // The `NAME=` or `NAME+=` of the array whose elements are being read. They also count as a command, which may be run.
+        let mut array = None::<String>;
         loop {
             input.take_while(|letter| letter.is_whitespace() && letter != '\n');
             let Some(letter) = input.rest.chars().next() else { break };
             if command.words.is_empty() {
                 command.line = input.line;
             }
-            if input.skip("\\\n") {
+            if input.skip("\\\n") || (array.is_some() && input.skip("\n")) {
                 continue;
             }
             match letter {
@@ -204,6 +207,11 @@ impl Reader {
                 ';' | '&' | '|' | '(' | ')' | '\n' => {
                     is_pattern |= input.rest.starts_with(";;");
                     input.take(1);
+                    if let Some(target) = array.take() {
+                        self.assign_array(&target, &command.words);
+                    }
+                    let last = command.words.last().filter(|it| it.text.ends_with('='));
+                    array = last.filter(|_| letter == '(').map(|word| word.text.clone());
                     self.finish(std::mem::take(&mut command));
                     match letter {
                         '(' => open_parentheses += 1,
@@ -233,8 +241,33 @@ impl Reader {
         self.finish(command);
     }
 
-    /// Reads one word. Returns several if it has an unquoted variable whose value has spaces.
+    fn assign_array(&mut self, target: &str, words: &[Word]) {
+        let Some((name, _)) = assignment(target) else { return };
+        let elements = self.arrays.entry(name.to_owned()).or_default();
+        if !target.ends_with("+=") {
+            elements.clear();
+        }
+        elements.extend(words.iter().map(|word| word.text.clone()));
+    }
+
+    /// Reads `"${NAME[@]}"`, with or without the quotes, if the array is known and has elements.
+    fn read_array(&mut self, input: &mut Input<'_>) -> Option<Vec<Word>> {
+        let quote = if input.rest.starts_with('"') { "\"" } else { "" };
+        let inner = input.rest[quote.len()..].strip_prefix("${")?;
+        let (name, after) = inner.split_at(inner.find(|letter| !is_name_part(letter))?);
+        let after = after.strip_prefix("[@]}")?.strip_prefix(quote)?;
+        let elements = self.arrays.get(name).filter(|it| !it.is_empty() && self.budget > 0)?;
+        let size = elements.iter().map(|it| it.len() + size_of::<Word>()).sum();
+        self.budget = self.budget.saturating_sub(size);
+        input.take(input.rest.len() - after.len());
+        Some(elements.iter().map(|it| Word::quoted(it)).collect())
+    }
+
+    /// Reads one word. Returns several if it is an array, or has an unquoted variable whose value has spaces.
     fn read_word(&mut self, input: &mut Input<'_>, end: Option<char>) -> Vec<Word> {
+        if let Some(elements) = self.read_array(input) {
+            return elements;
+        }
         let (mut words, mut word) = (Vec::new(), Word::default());
         let is_end = |it: char| it.is_whitespace() || ";&|()<>".contains(it) || Some(it) == end;
         while !input.rest.starts_with(is_end)
@@ -366,11 +399,15 @@ impl Reader {
     fn finish(&mut self, command: Command) {
         if ["", "declare", "export", "local", "readonly"].contains(&command.program()) {
             let has_srun = |value: &str| value.split_whitespace().any(|it| file_name(it) == "srun");
-            for (name, value) in command.words.iter().filter_map(|word| assignment(&word.text)) {
-                // Either assignment may be the one that runs, as in the branches of an `if`.
-                if has_srun(value)
+            for Word { text, .. } in &command.words {
+                let Some((name, value)) = assignment(text) else { continue };
+                if text[name.len()..].starts_with('+') {
+                    let unknown = || String::from("$");
+                    self.variables.entry(name.to_owned()).or_insert_with(unknown).push_str(value);
+                } else if has_srun(value)
                     || !self.variables.get(name).is_some_and(|it| it.len() < 4096 && has_srun(it))
                 {
+                    // Either assignment may be the one that runs, as in the branches of an `if`, so a value with `srun` stays.
                     self.variables.insert(name.to_owned(), value.to_owned());
                 }
             }
@@ -411,11 +448,12 @@ fn string(line: usize, text: &str) -> Command {
     Command { line, words: [":", text].map(Word::quoted).into() }
 }
 
-/// Splits a word of the form `NAME=VALUE`.
+/// Splits a word of the form `NAME=VALUE` or `NAME+=VALUE`.
 fn assignment(word: &str) -> Option<(&str, &str)> {
     // The limit keeps the time for a long word with many variables linear.
     let length = word.chars().take(256).take_while(|it| is_name_part(*it)).count();
-    Some((&word[..length], word[length..].strip_prefix('=')?)).filter(|_| length > 0)
+    let (name, rest) = word.split_at(length);
+    Some((name, rest.strip_prefix("+=").or(rest.strip_prefix('='))?)).filter(|_| length > 0)
 }
 
 fn is_name_part(letter: char) -> bool {
@@ -519,9 +557,20 @@ mod tests {
     }
 
     #[test]
+    fn arguments_have_the_elements_of_known_arrays() {
+        let text = "A=(x)\nA=(\n -J 'a b' # c\n -l\n)\nA+=(-n$N); E=()\nsrun \"${A[@]}\" ${E[@]} \"${B[@]}\"";
+        let commands = Commands::parse(text);
+        let call = commands.iter().find(|it| it.program() == "srun").unwrap();
+        assert_eq!((call.line, call.args().join("|").as_str()), (7, "-J|a b|-l|-n$|$|$"));
+    }
+
+    #[test]
     fn nesting_and_expansion_are_bounded() {
         let doubling = format!("A=aa;{}", "A=$A$A;".repeat(100));
-        for text in ["$(".repeat(50_000), "eval ".repeat(20_000), "\"`(".repeat(30_000), doubling] {
+        let arrays = format!("A=(a);{}", "A+=(${A[@]});".repeat(100));
+        for text in
+            ["$(".repeat(50_000), "eval ".repeat(20_000), "\"`(".repeat(30_000), doubling, arrays]
+        {
             let commands =
                 Commands::parse(&format!("srun x\nB='eval $B;eval $B'; eval $B\n{text}"));
             assert_eq!(commands.first_call("srun"), Some(1));

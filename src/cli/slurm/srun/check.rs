@@ -24,7 +24,14 @@ pub fn check_launch(options: &Options, command: &[String]) -> Result<(), Failure
     }
 }
 
-/// Returns a warning for each `srun` command of a script that will be refused. `image` is the job's container image, and `place`
+/// Returns a warning if Slurm would split `command` into the components of a heterogeneous step.
+pub fn command_warning(command: &[String]) -> Option<&'static str> {
+    command.iter().any(|word| word == ":").then_some(
+        "`:` and the words after it are passed to the command, because heterogeneous steps are not supported; start one srun for each component",
+    )
+}
+
+/// Returns a warning for each `srun` command of a script that will be refused or run differently. `image` is the job's container image, and `place`
 /// names a line of the script. Values that are known only when the script runs are not checked.
 pub fn script_warnings(
     text: &str,
@@ -34,8 +41,13 @@ pub fn script_warnings(
     let commands = Commands::parse(text);
     let calls = commands.iter().filter(|command| command.program() == "srun");
     let warnings = calls.filter_map(|call| {
-        let reason = check_call(&call.args(), image).err()?.message.replace('\n', "; ");
-        let warning = format!("this `srun` will fail when the job runs: {reason}");
+        let args = call.args();
+        let warning = match check_call(&args, image) {
+            Ok(()) => command_warning(&args)?.to_owned(),
+            Err(Failure { message, .. }) => {
+                format!("this `srun` will fail when the job runs: {}", message.replace('\n', "; "))
+            }
+        };
         Some(Span::new(place(call.line)).error(warning).to_string())
     });
     warnings.take(MAX_WARNINGS).collect()
@@ -81,6 +93,8 @@ mod tests {
         for (text, expected) in [
             ("srun -n2 \\\n --mpi pmix a", "--mpi=pmix is not supported"),
             ("ARGS='-l --mpi=pmi2'; time srun $ARGS a", "--mpi=pmi2 is not supported"),
+            ("A=(-l); A+=(--mpi pmix); srun \"${A[@]}\" a", "--mpi=pmix is not supported"),
+            ("A=-l; A+=' --mpi=pmix'; srun $A a", "--mpi=pmix is not supported"),
             ("srun -n$N --multi-prog conf", "--multi-prog is not supported"),
             ("srun --task-prolog=$FILE a", "--task-prolog is not supported"),
             (
@@ -102,6 +116,7 @@ mod tests {
             );
         }
         assert!(warnings("srun --container-image=b x", Some("a")).contains("single step"));
+        assert!(warnings("srun -n1 a : -n2 b", None).starts_with("1: `:` and the words after it"));
     }
 
     #[test]
@@ -112,6 +127,7 @@ mod tests {
             "srun --$OPTION a",
             "srun --container-image=a x; srun --container-image=$IMAGE x",
             "# srun --mpi=pmix a\necho 'a; srun --mpi=pmix a'",
+            "M=--mpi=no; M+=ne; srun $M a",
             "command -v srun",
         ] {
             assert_eq!(warnings(text, Some("a")), "", "{text}");

@@ -27,7 +27,7 @@ use self::stdio::Stdio;
 use crate::api::exec::StepRequest;
 use crate::api::step::{Event, Instruction, MAX_TASKS_PER_NODE, usable_cpus};
 use crate::cli::slurm::allocation::{ABANDON_AFTER, Allocation, immediate, note, unexpected};
-use crate::cli::slurm::context::{Context, print, variable};
+use crate::cli::slurm::context::{Context, print, variable, warn};
 use crate::cli::slurm::guard::{Cleanup, Guard};
 use crate::cli::slurm::job::Work;
 use crate::cli::slurm::options::{Opt, Options, Program};
@@ -58,6 +58,9 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let options = options.over(Options::from_environment(Program::Srun, &variable));
     options.check_support()?;
     check::check_launch(&options, &command)?;
+    if let Some(warning) = check::command_warning(&command) {
+        warn("srun", warning);
+    }
     if options.text(Opt::Mpi) == Some("list") {
         return print("MPI plugin types are...\n\tnone\n");
     }
