@@ -73,8 +73,9 @@ async fn gpus_of(tasks: &[TaskView], session: &Session<'_>) -> Result<Vec<GpuVie
 
 /// Returns the (label, value) rows of `drigs inspect` for a job's node requirements, output files and annotations. The value is
 /// empty for a setting that the job does not use.
-fn batch_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
+fn batch_settings(spec: &JobSpec) -> [(&'static str, String); 8] {
     let batch = spec.batch();
+    let tmp_disk = Some(batch.nodes.tmp_disk()).filter(|size| size.0 > 0);
     let options = [
         (batch.steps.is_some(), "the command runs on the first node and starts steps with `srun`"),
         (batch.nodes.exclusive, "exclusive nodes"),
@@ -87,6 +88,7 @@ fn batch_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
         ("Batch", Vec::from_iter(options).join(", ")),
         ("Requires", joined(batch.nodes.required.iter())),
         ("Features", batch.nodes.features_text()),
+        ("Tmp disk", tmp_disk.map(|size| format!("at least {size}")).unwrap_or_default()),
         ("Input file", batch.stdio.stdin.clone().unwrap_or_default()),
         ("Output file", batch.stdio.stdout.clone().unwrap_or_default()),
         ("Error file", batch.stdio.stderr.clone().unwrap_or_default()),

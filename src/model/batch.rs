@@ -142,9 +142,19 @@ impl NodeRequirements {
         }
     }
 
-    /// Formats the alternative sets of features, as in `a100&nvlink|h100`.
+    /// Returns the size of the temporary disk that each worker must have, or 0.
+    pub(crate) fn tmp_disk(&self) -> Bytes {
+        let of_set = |set: &Features| set.all.iter().filter_map(|it| tmp_disk::minimum(it)).max();
+        self.features.iter().map(of_set).min().flatten().unwrap_or_default()
+    }
+
+    /// Formats the alternative sets of features, as in `a100&nvlink|h100`, without the size of the temporary disk.
     pub fn features_text(&self) -> String {
-        let text = |set: &Features| Vec::from_iter(set.all.iter().map(String::as_str)).join("&");
+        let size = Some(self.tmp_disk());
+        let text = |set: &Features| {
+            let named = set.all.iter().filter(|it| tmp_disk::minimum(it) != size);
+            Vec::from_iter(named.map(String::as_str)).join("&")
+        };
         Vec::from_iter(self.features.iter().map(text)).join("|")
     }
 }

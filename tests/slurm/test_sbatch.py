@@ -140,6 +140,12 @@ class Sbatch(ScriptTest):
         self.assertEqual(self.cluster.drigs("logs", job).stdout, "out\n")
         self.assertIn("missing/out", self.cluster.refused("sbatch", "-W", "-o", "missing/out", "--wrap", "true"))
 
+    def test_an_output_directory_that_is_named_after_the_job_is_created(self) -> None:
+        job = self.cluster.sbatch("-W", "-a", "0-1", "-o", "%A/%a/out", "-e", "run-%j/err", script="echo out; echo err >&2")
+        files = [f"{job}/0/out", f"{job}/1/out", f"run-{job}/err", f"run-{job + 1}/err"]
+        self.assertEqual(list(map(self.cluster.read, files)), ["out\n", "out\n", "err\n", "err\n"])
+        self.assertIn("cannot open the output file", self.cluster.refused("sbatch", "-W", "-o", "missing/%j/out", "--wrap", "true"))
+
     def test_a_partition_list_takes_the_first_queue_that_can_run_the_job(self):
         self.cluster.drigs("queue-set", "small", "--workers", "worker-1", "--max-time", "10m")
         for args, expected in [([], "small"), (["-N2"], "default"), (["-t", "11"], "default")]:
@@ -183,8 +189,9 @@ class Sbatch(ScriptTest):
     def test_bad_input_is_refused_by_name_and_submits_nothing(self):
         submitted = self.cluster.json("status")["jobs_submitted"]
         for args, message in [
-            (["--tmp=900T"], "no worker has the features tmp-disk>="),
-            (["--tmp=much"], "--tmp: `much`"),
+            (["--tmp=900T"], "900T of temporary disk space requested, but the largest worker has "),
+            (["--tmp=1M", "-C", "a|b"], "no worker has both the features a|b and 1M of temporary disk space"),
+            (["--tmp=much"], "--tmp: `much` is invalid: expected an amount of temporary disk space"),
             (["--gres=gpu:1,nvme:100"], "the resource `nvme` is not supported"),
             (["-m", "plane=2"], "--distribution: `plane=2` is not supported: use block or cyclic"),
             (["-d", "afterok:1?afterok:2"], "use `,` to wait for all"),
@@ -241,6 +248,11 @@ class Submit(ScriptTest):
         done = self.cluster.drigs("submit", "--parsable", "--wait", *flags, self.write(text), **options)
         job = int(done.stdout)
         return (job, self.cluster.drigs("logs", job).stdout, "".join(line for line in done.stderr.splitlines() if "warning" in line))
+
+    def test_the_ignored_one_of_two_exclusive_options_is_a_warning(self) -> None:
+        warnings = self.finished("#SBATCH -c1 --cpus-per-gpu=2 --mem=1G --mem-per-cpu=2G\ntrue")[2]
+        self.assertIn("--cpus-per-gpu is ignored, because the script also has --cpus-per-task", warnings)
+        self.assertIn("--mem-per-cpu is ignored, because the script also has --mem", warnings)
 
     def test_resources_follow_slurms_arithmetic_and_flags_override_them(self):
         for body in ["true", "srun true"]:

@@ -167,14 +167,22 @@ impl SlurmScript<'_> {
         };
         let (cpus_from_option, memory_from_option) =
             (is_from("cpus", Opt::CpusPerTask), is_from("memory", Opt::Mem));
+        for (is_used, option, other) in [
+            (cpus_from_option, Opt::CpusPerTask, Opt::CpusPerGpu),
+            (memory_from_option, Opt::Mem, Opt::MemPerCpu),
+            (memory_from_option, Opt::Mem, Opt::MemPerGpu),
+        ] {
+            if is_used && options.has(other) {
+                let (place, name) = (options.place(other), option.name());
+                warnings.push(format!("{place} is ignored, because the script also has --{name}"));
+                options.remove(other);
+            }
+        }
         if cpus_from_option && options.count(Opt::CpusPerTask).is_ok() {
             given.cpus = None;
-            options.remove(Opt::CpusPerGpu);
         }
         if memory_from_option && given.memory.is_some_and(|size| size.0 == 0) {
             given.memory = None;
-            options.remove(Opt::MemPerCpu);
-            options.remove(Opt::MemPerGpu);
         }
         // A single node name has become a label, which only a job with one node can satisfy.
         if let Some(name) = options.text(Opt::NodeList).filter(|it| !it.contains([',', '['])) {
@@ -377,7 +385,7 @@ async fn drop_unmet_tmp(
             if workers.iter().any(|worker| tmp_disk::of_worker(&worker.labels) >= size) {
                 return Ok(None);
             }
-            format!("{}: no worker reports {size} of temporary disk", options.place(Opt::Tmp))
+            format!("{}: no worker reports {size} of temporary disk space", options.place(Opt::Tmp))
         }
         Err(failure) if failure.kind.is_none() => failure.message,
         Err(failure) => return Err(failure),

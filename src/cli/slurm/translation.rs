@@ -293,7 +293,12 @@ impl Translation {
 
 /// Returns the minimum size of each node's temporary disk that `--tmp` gives, or `None` if there is no minimum.
 pub async fn tmp_disk(api: &dyn Api, options: &Options) -> Result<Option<Bytes>, Failure> {
-    let size = options.parse(Opt::Tmp, resources::memory)?.filter(|size| size.0 > 0);
+    let parse = |text: &str| {
+        resources::memory(text).map_err(|_| {
+            format!("`{text}` is invalid: expected an amount of temporary disk space (such as 512M or 200G)")
+        })
+    };
+    let size = options.parse(Opt::Tmp, parse)?.filter(|size| size.0 > 0);
     if size.is_some() && api.cluster().await?.feature_level < TMP_DISK_LEVEL {
         let place = options.place(Opt::Tmp);
         return Err(Failure::failed(format!(

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::obstacle::{describe_gpus, ineligibility};
 use crate::{
-    model::{Gpu, GpuRequest, JobSpec, Layout, Request, UserName, Worker, WorkerName, counted},
+    model::{
+        Gpu, GpuRequest, JobSpec, Layout, NodeRequirements, Request, UserName, Worker, WorkerName,
+        counted, tmp_disk,
+    },
     scheduler::{
         capacity::{Capacity, eligible_gpus},
         class::JobClass,
@@ -187,17 +190,24 @@ fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
         );
     }
     if !workers.iter().any(|it| class.requirements.has_features(&it.labels)) {
-        let features = class.requirements.features_text();
-        if features.contains(crate::model::tmp_disk::LABEL) {
-            return format!(
-                "no worker has the features {features}; `drigs workers` shows each worker's temporary disk in the label `tmp-disk`"
-            );
-        }
-        return format!(
-            "no worker has the features {features}; a feature is the key or value of a worker's `--label`"
-        );
+        return unmet_features(&workers, &class.requirements);
     }
     let labels: Vec<String> =
         class.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     format!("no eligible worker is labelled {}, as the job requires", labels.join(", "))
+}
+
+fn unmet_features(workers: &[&Worker], requirements: &NodeRequirements) -> String {
+    let (features, size) = (requirements.features_text(), requirements.tmp_disk());
+    let largest = workers.iter().map(|it| tmp_disk::of_worker(&it.labels)).max();
+    if let Some(largest) = largest.filter(|largest| *largest < size) {
+        return format!(
+            "{size} of temporary disk space requested, but the largest worker has {largest}; lower --tmp"
+        );
+    }
+    let missing = match size.0 {
+        0 => format!("the features {features}"),
+        _ => format!("both the features {features} and {size} of temporary disk space"),
+    };
+    format!("no worker has {missing}; a feature is the key or value of a worker's `--label`")
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::format::names;
 use crate::{
-    model::{Layout, Link, Mode, Request, Worker, WorkerId, counted},
+    model::{Layout, Link, Mode, Request, Worker, WorkerId, counted, tmp_disk},
     scheduler::{
         View,
         capacity::{Capacity, eligible_gpus},
@@ -67,6 +67,10 @@ pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String>
         return Some(format!("missing label {key}={value}"));
     }
     if !class.requirements.has_features(&worker.labels) {
+        let (size, wanted) = (tmp_disk::of_worker(&worker.labels), class.requirements.tmp_disk());
+        if size < wanted {
+            return Some(format!("only {size} of temporary disk space, {wanted} requested"));
+        }
         return Some(format!(
             "the worker's labels do not match the required features {}",
             class.requirements.features_text()

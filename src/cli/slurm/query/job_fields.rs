@@ -9,7 +9,7 @@ use super::units::{cpu_time, long_duration, short_duration, time};
 use crate::cli::slurm::{context::CLUSTER_NAME, hostlist};
 use crate::model::{
     Bytes, Condition, JobSpec, Millis, Timestamp, WorkerName, path_pattern::PathValues,
-    submit_context, tmp_disk,
+    submit_context,
 };
 
 #[rustfmt::skip]
@@ -194,18 +194,12 @@ pub fn gres(row: &Row) -> Option<String> {
 }
 
 pub fn features(spec: &JobSpec) -> Option<String> {
-    let sets = spec.batch().nodes.features.iter();
-    let sets = sets.map(|set| {
-        let named = set.all.iter().filter(|feature| tmp_disk::minimum(feature).is_none());
-        Vec::from_iter(named.map(String::as_str)).join("&")
-    });
-    non_empty(sets.collect::<Vec<_>>().join("|"))
+    non_empty(spec.batch().nodes.features_text())
 }
 
 /// Returns the value of the job's `--tmp`, or 0.
 pub fn min_tmp_disk(row: &Row) -> Bytes {
-    let features = row.spec().batch().nodes.features.iter().flat_map(|set| &set.all);
-    features.filter_map(|feature| tmp_disk::minimum(feature)).min().unwrap_or_default()
+    row.spec().batch().nodes.tmp_disk()
 }
 
 pub fn names<'a>(workers: impl IntoIterator<Item = &'a WorkerName>) -> String {
