@@ -179,11 +179,11 @@ impl GlobalArgs {
     }
 }
 
-/// Formats the notice shown on a terminal while a request is being retried. Without a `cause`, the controllers are the cause.
-pub fn retry_notice(controllers: &str, cause: Option<&str>, left: Duration) -> String {
+/// Formats the notice shown on a terminal while a request is being retried. It names no cause, because a controller may itself be
+/// waiting for a leader or a worker.
+pub fn retry_notice(controllers: &str, left: Duration) -> String {
     let left = Millis::from_secs(left.as_secs_f64().round() as u64);
-    let cause = cause.map_or_else(|| format!("no response from {controllers}"), String::from);
-    format!("drigs: {cause}; retrying for another {left}")
+    format!("drigs: the request to {controllers} has no result yet; retrying for another {left}")
 }
 
 impl Config {
@@ -242,12 +242,7 @@ mod tests {
 
     #[test]
     fn retry_notice_names_controllers_and_remaining_time() {
-        expect!["drigs: no response from a:7070, b:7070; retrying for another 8s"]
-            .assert_eq(&retry_notice("a:7070, b:7070", None, Duration::from_millis(7998)));
-        expect!["drigs: worker w is down; retrying for another 8s"].assert_eq(&retry_notice(
-            "a:7070",
-            Some("worker w is down"),
-            Duration::from_secs(8),
-        ));
+        expect!["drigs: the request to a:7070, b:7070 has no result yet; retrying for another 8s"]
+            .assert_eq(&retry_notice("a:7070, b:7070", Duration::from_millis(7998)));
     }
 }

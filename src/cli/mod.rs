@@ -318,9 +318,8 @@ fn run(arguments: Arguments, offline: &dyn Offline) -> Result<(), Failure> {
     let api = &connection.client()?;
     if shows_retries {
         let controllers = connection.controllers();
-        api.on_slow_call_with_cause(move |left, cause| {
-            let notice = connect::retry_notice(&controllers, cause, left);
-            let _ = writeln!(io::stderr(), "{}", sanitize(&notice));
+        api.on_slow_call(move |left| {
+            let _ = writeln!(io::stderr(), "{}", connect::retry_notice(&controllers, left));
         });
     }
     let user = connection.user.clone();

@@ -98,14 +98,6 @@ impl Client {
     /// Registers a callback for the first time that an API call gets no response for two seconds. The callback runs only once, and
     /// receives the time left until that call's deadline.
     pub fn on_slow_call(&self, callback: impl FnOnce(Duration) + Send + 'static) {
-        self.on_slow_call_with_cause(|left, _| callback(left));
-    }
-
-    /// Like [`Client::on_slow_call`]. The callback also receives the cause, if the controllers answer and a worker does not.
-    pub(crate) fn on_slow_call_with_cause(
-        &self,
-        callback: impl FnOnce(Duration, Option<&str>) + Send + 'static,
-    ) {
         *self.sender.listener() = Some(Box::new(callback));
     }
 }

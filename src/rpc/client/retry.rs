@@ -78,7 +78,7 @@ impl TryError {
 
 impl FailedTry {
     /// Returns the controller's message if the try failed only because a worker is unreachable.
-    pub(super) fn worker_problem(&self) -> Option<&str> {
+    fn worker_problem(&self) -> Option<&str> {
         (self.contact.reason() == Some(ErrorReason::WorkerUnreachable)).then_some(&self.reason)
     }
 }

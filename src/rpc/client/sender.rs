@@ -2,7 +2,7 @@
 //! is the same for all of them.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -37,9 +37,8 @@ pub(super) struct Sender {
     pub(super) listener: Mutex<Option<Listener>>,
 }
 
-/// A callback that reports a slow call. Its arguments are the time left until the call's deadline, and the cause if that is a
-/// worker instead of the controllers.
-type Listener = Box<dyn FnOnce(Duration, Option<&str>) + Send>;
+/// A callback that reports a slow call. Its argument is the time left until the call's deadline.
+type Listener = Box<dyn FnOnce(Duration) + Send>;
 
 /// The body of a gRPC response, as a stream of protobuf messages that are not decoded yet.
 pub(super) type Frames = BoxStream<'static, Result<Bytes, Status>>;
@@ -126,20 +125,13 @@ impl Sender {
         call: &Outgoing,
         retries: &mut Retries,
     ) -> Result<(Connection, Frames), ApiError> {
-        let (end, worker_problem) = (retries.end(), OnceLock::new());
+        let end = retries.end();
         let sending = async {
             loop {
                 match self.send_hedged(call, retries).await {
                     Ok(response) => return Ok(response),
                     Err(failure) if self.forwarding => return Err(failure.into_error()),
-                    Err(failure) => {
-                        if let TryError::Unavailable(tried) = &failure
-                            && let Some(cause) = tried.worker_problem()
-                        {
-                            worker_problem.get_or_init(|| cause.to_owned());
-                        }
-                        retries.back_off(failure).await?;
-                    }
+                    Err(failure) => retries.back_off(failure).await?,
                 }
             }
         };
@@ -153,7 +145,7 @@ impl Sender {
             if end.left() >= NOTICE_DELAY / 2
                 && let Some(listener) = self.listener().take()
             {
-                listener(end.left(), worker_problem.get().map(String::as_str));
+                listener(end.left());
             }
         }
         sending.await
