@@ -31,8 +31,8 @@ pub fn command_warning(command: &[String]) -> Option<&'static str> {
     )
 }
 
-/// Returns a warning for each `srun` command of a script that will be refused or run differently. `image` is the job's container image, and `place`
-/// names a line of the script. Values that are known only when the script runs are not checked.
+/// Returns a warning for each `srun` command of a script that will be refused or run differently. `image` is the job's container
+/// image, and `place` names a line of the script. Values that are known only when the script runs are not checked.
 pub fn script_warnings(
     text: &str,
     image: Option<&str>,
