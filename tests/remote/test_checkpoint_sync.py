@@ -113,14 +113,18 @@ class CheckpointSync(CheckpointTest):
     def test_beyond_the_quota_only_the_newest_checkpoint_is_kept(self):
         worker = self.add_worker()
         self.cluster.drigs("storage", "settings", "--user", "ann", "--quota", "4M")
+        # Random bytes would sometimes contain a shorter name, which keeps that checkpoint.
         script = """cd $DRIGS_CHECKPOINT_DIR; if [ $DRIGS_ATTEMPT != 1 ]; then echo *; exit; fi
-            for step in 1 2 3; do mkdir c-$step; head -c 2M /dev/urandom >c-$step/weights; done
+            for path in .drigs-new/epoch-1 .drigs-new/epoch-2 .drigs-new/epoch-3; do
+                mkdir -p $path; head -c 2M /dev/urandom >$path/weights
+            done; mv .drigs-new/* .; rmdir .drigs-new
             trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done"""
         flags = ["--checkpoint-sync", "-l", f"test={self._testMethodName}"]
         job = self.cluster.submit(*flags, "--", "sh", "-c", script, token=self.cluster.token("ann"))
-        self.wait_for_checkpoint(job, "c-3/weights")
+        self.wait_for_checkpoint(job, "epoch-3/weights")
         self.move(job, worker)
-        self.assertRegex(self.logs(job), "^drigs: checkpoint sync left out `c-1`, `c-2`, because the cluster has refused .*\nc-3\n$")
+        notice = "drigs: checkpoint sync left out `epoch-1`, `epoch-2`, because the cluster has refused"
+        self.assertRegex(self.logs(job), f"^{notice} .*\nepoch-3\n$")
 
     def test_a_lasting_directory_keeps_newer_checkpoints_but_not_torn_ones(self):
         saved = self.add_worker().dir / "saved"
