@@ -95,7 +95,7 @@ pub struct Launch {
 }
 
 /// The files on the worker for a job's standard streams.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStdio {
     /// The files that the user chose for the job's stdin, stdout and stderr, with the placeholders in their paths expanded.
     pub files: StdioFiles,
@@ -108,7 +108,7 @@ pub struct JobStdio {
     /// The directories of the output files to create, outermost first. Their paths have the job's id, so the submitter can create
     /// them only after the submission, when the job may already be starting.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) new_dirs: Vec<String>,
+    pub new_dirs: Vec<String>,
 }
 
 /// One process of a distributed job.
