@@ -142,7 +142,7 @@ impl NodeRequirements {
         }
     }
 
-    /// Returns the size of the temporary disk that each worker must have, or 0.
+    /// Returns the temporary disk space that the job requires on each worker (Slurm's `--tmp`), or 0 if it requires none.
     pub(crate) fn tmp_disk(&self) -> Bytes {
         let of_set = |set: &Features| set.all.iter().filter_map(|it| tmp_disk::minimum(it)).max();
         self.features.iter().map(of_set).min().flatten().unwrap_or_default()

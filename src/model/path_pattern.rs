@@ -56,7 +56,8 @@ impl PathValues<'_> {
         })
     }
 
-    /// Returns the directories of the file `pattern` whose paths have the job's id, outermost first.
+    /// Returns the parent directories of `pattern` whose paths contain the job's id, expanded and outermost first. For
+    /// `logs/{job}/a/out`, those are `logs/12` and `logs/12/a`.
     pub fn job_directories(&self, pattern: &str) -> Vec<String> {
         let other_job = PathValues { job: self.job ^ 1, number: self.number ^ 1, ..*self };
         let directories = pattern.match_indices('/').map(|(at, _)| &pattern[..at]);

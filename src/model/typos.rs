@@ -77,7 +77,7 @@ fn formatted_placeholder(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
     })
 }
 
-/// Returns the paths of the artifacts and the checkpoints.
+/// Returns the job's `--artifacts` paths and its `--checkpoint-dir`.
 fn result_paths(spec: &JobSpec) -> impl Iterator<Item = &String> {
     spec.remote().artifacts.iter().chain(spec.checkpoint.iter().flat_map(|it| &it.dir))
 }
@@ -105,7 +105,7 @@ fn split_value(sweep: &Sweep) -> Option<String> {
     ))
 }
 
-/// Finds values that were separated by more than a comma, or by something else.
+/// Returns a warning if sweep values seem to have a wrong separator, as in `1, 2`, `0-4` or `1,2,bs=3`.
 fn joined_values(sweep: &Sweep) -> Option<String> {
     sweep.0.iter().find_map(|(name, all)| {
         let starts_parameter = |it: &&String| it.contains('=') && !all[0].contains('=');
@@ -130,7 +130,7 @@ fn is_list_of_numbers(text: &str) -> bool {
     is_range || words.len() > 1 && words.into_iter().all(is_number)
 }
 
-/// Finds what a shell, Slurm or a sweep would replace in the path of a result.
+/// Returns a warning if an artifact or checkpoint path has a variable or placeholder that DRIGS does not expand, such as `$HOME`.
 fn unexpanded_path(spec: &JobSpec) -> Option<String> {
     result_paths(spec).find_map(|path| {
         // With a sweep, `unknown_placeholder` reports the braces.

@@ -321,7 +321,7 @@ impl Runner {
             staging::Event::Downloaded(staged) => _ = self.staged.insert(attempt, staged),
             staging::Event::DownloadFailed(failure) => self.fail_start(attempt, failure),
             staging::Event::Uploaded(outcome) => {
-                // Only `inspect` shows the message of a success, which says what was not stored.
+                // A successful attempt's message lists what was not stored. As a warning, it also appears outside `inspect`.
                 if let (EndReason::Success, Some(message)) = (outcome.reason, &outcome.message) {
                     self.attempts.add_warning(attempt, message);
                 }

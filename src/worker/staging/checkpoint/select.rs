@@ -55,9 +55,9 @@ pub enum Decision {
     Keep,
     /// The named entry is unfinished, and a snapshot without it would be useless.
     Wait(String),
-    /// A save has ended.
+    /// The job has finished writing a checkpoint. Upload these files now.
     Take(Listing),
-    /// No save has ended, but something else has changed, such as a log.
+    /// There is no new checkpoint, but other files have changed, such as a log. Uploads of these changes are rate-limited.
     Refresh(Listing),
 }
 

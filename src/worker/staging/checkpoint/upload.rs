@@ -1,4 +1,4 @@
-//! Watches a job's checkpoint directory, and uploads a snapshot when it has changed.
+//! Watches a job's checkpoint directory, and uploads a snapshot whenever its contents have changed.
 
 use std::{
     collections::BTreeSet,
@@ -35,7 +35,7 @@ use crate::worker::{
 
 /// Maximum pause after an upload. The pause grows with the job's run time, which limits the Raft writes of a job that saves often.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// A [`Decision::Refresh`] also waits this many times as long as the previous upload took.
+/// Minimum interval before the upload of a [`Decision::Refresh`], as a multiple of the previous upload's duration.
 const REFRESH_FACTOR: u32 = 10;
 /// How long a save may stay unfinished before a warning is printed in the job's output.
 const WARN_AFTER: Duration = Duration::from_secs(600);
