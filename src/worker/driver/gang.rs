@@ -3,10 +3,12 @@
 
 use std::{
     collections::BTreeMap,
-    io::ErrorKind,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+    io::{self, ErrorKind},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
 };
+
+use tokio::net::TcpSocket;
 
 use super::env::env_var;
 use crate::{
@@ -174,10 +176,19 @@ impl Gang {
             SocketAddr::from((Ipv6Addr::UNSPECIFIED, self.master.port)),
         ];
         let is_taken = |address: &SocketAddr| {
-            TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+            probe(*address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
         };
         self.first_rank == 0 && wildcards.iter().any(is_taken)
     }
+}
+
+/// Binds `address` as a server would, but does not listen. Ranks on other workers may already be connecting: they retry after a
+/// refusal, but fail if a listener accepts their connection and then closes.
+fn probe(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
 }
 
 /// Splits a distributed job's command line into two parts: `torchrun` with its options, and the user's command. The first part is
@@ -220,6 +231,8 @@ pub fn obstacle(assignment: &Assignment, gang: Option<&Gang>) -> Option<Ending> 
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::net::{TcpListener, TcpStream};
+
     use super::*;
     use crate::model::{JobId, TaskId};
 
@@ -281,5 +294,17 @@ pub(super) mod tests {
         gang.first_rank = 0;
         drop(listener);
         assert!(!gang.is_port_taken());
+    }
+
+    #[test]
+    fn the_port_check_refuses_early_ranks_and_does_not_take_the_port() {
+        let checking = probe((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+        let port = checking.local_addr().unwrap().port();
+        let early_rank = TcpStream::connect((Ipv4Addr::LOCALHOST, port));
+        assert_eq!(early_rank.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        // A child process that is starting holds a copy of the socket until it calls `exec`.
+        let master = Master { address: String::new(), port };
+        assert!(!Gang { master, first_rank: 0, ..gang(Start::Ranks) }.is_port_taken());
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("rank 0 can listen");
     }
 }
