@@ -277,19 +277,17 @@ fn master(state: &State, id: AttemptId, attempt: &Attempt) -> Option<Master> {
     })
 }
 
-/// Chooses the rendezvous port of a distributed job, on which its nodes connect to the worker that runs rank 0. The port is below
-/// the ephemeral range and `torchrun`'s default. Concurrent jobs rarely get the same port, even across clusters on one machine. If
-/// they do, the retry uses another port.
+/// Chooses a distributed job's port from [`Master::PORTS`]. Concurrent jobs rarely get the same port, even across clusters on one
+/// machine. If they do, the retry uses another port.
 fn master_port(AttemptId { task, number }: AttemptId, first: &Worker) -> u16 {
-    const FIRST: u64 = 20_000;
-    const COUNT: u64 = 9_400;
+    const COUNT: u64 = (Master::PORTS.end - Master::PORTS.start) as u64;
     let steps = [
         first.uuid.as_u64_pair().0 % COUNT,
         task.job.0 % COUNT * 211,
         u64::from(task.index),
         u64::from(number) * 3_571,
     ];
-    u16::try_from(FIRST + steps.iter().sum::<u64>() % COUNT).expect("the port is below 29400")
+    Master::PORTS.start + (steps.iter().sum::<u64>() % COUNT) as u16
 }
 
 fn lost_after(requested: Option<LostAfter>, worker: &Worker) -> LostAfter {

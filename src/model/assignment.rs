@@ -74,6 +74,11 @@ pub struct Master {
     pub port: u16,
 }
 
+impl Master {
+    /// The ports that DRIGS chooses from. They are below the kernel's ephemeral range and `torchrun`'s default.
+    pub(crate) const PORTS: std::ops::Range<u16> = 20_000..29_400;
+}
+
 /// A worker's status report for one attempt (run of a task). The worker keeps sending the report to the leader until the leader
 /// removes the attempt from the worker's assignments.
 #[derive(Clone, Debug, PartialEq, Eq)]

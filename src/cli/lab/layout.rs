@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::lab::LabArgs;
+use crate::{cli::lab::LabArgs, model::Master};
 
 /// The local test cluster's configuration, saved as `lab.json` for `drigs lab start`, `stop` and `status`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -170,9 +170,9 @@ fn pick_ports(count: usize) -> anyhow::Result<Vec<Endpoints>> {
 }
 
 /// Binds a free loopback port for a controller. Prefers ports below the kernel's ephemeral range, so that no outgoing connection
-/// takes the port while the controller is restarting.
+/// takes the port while the controller is restarting, and below the ports that DRIGS gives to distributed jobs and services.
 fn bind() -> anyhow::Result<TcpListener> {
-    let below = first_ephemeral_port().max(FIRST_PORT + 1);
+    let below = first_ephemeral_port().clamp(FIRST_PORT + 1, Master::PORTS.start);
     (0..MAX_BIND_TRIES)
         .find_map(|_| {
             let port = rand::random_range(FIRST_PORT..below);
@@ -188,4 +188,17 @@ fn first_ephemeral_port() -> u16 {
         .ok()
         .and_then(|range| range.split_whitespace().next()?.parse().ok())
         .unwrap_or(32_768)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lab_takes_no_port_that_a_job_may_be_given() {
+        for _ in 0..100 {
+            let port = bind().unwrap().local_addr().unwrap().port();
+            assert!(port < 20_000, "{port}");
+        }
+    }
 }
