@@ -85,8 +85,12 @@ fn attempts(file: &Path) -> Vec<(String, usize)> {
     each.iter().map(|(attempt, _)| ((*attempt).clone(), count(attempt))).collect()
 }
 
-fn expected_attempts(job: JobId, counts: &[usize]) -> Vec<(String, usize)> {
-    (1..).zip(counts).map(|(number, count)| (format!("{job}.0.{number}"), *count)).collect()
+/// Asserts how many ranks joined each attempt of `job`.
+#[track_caller]
+fn check_attempts(lab: &Lab, job: JobId, file: &Path, counts: &[usize]) {
+    let expected = (1..).zip(counts).map(|(number, count)| (format!("{job}.0.{number}"), *count));
+    let events = || lab.run_ok(&["inspect", &job.to_string()]) + &lab.run_ok(&["events"]);
+    assert_eq!(attempts(file), expected.collect::<Vec<_>>(), "{}", events());
 }
 
 #[test]
@@ -100,7 +104,7 @@ fn report_47_ranks_get_their_numbers_and_rendezvous() {
     let places: Vec<_> =
         all.iter().map(|it| (it.rank, it.local_rank, it.local_world_size, it.node)).collect();
     assert_eq!(places, [(0, 0, 2, 0), (1, 1, 2, 0), (2, 0, 2, 1), (3, 1, 2, 1)]);
-    assert_eq!(attempts(&file), expected_attempts(job, &[4]));
+    check_attempts(&lab, job, &file, &[4]);
 
     let id = job.to_string();
     let printed = |rank: u32| format!("rank {rank} has met the others\n");
@@ -125,7 +129,7 @@ if first: time.sleep(1000)";
     again.retry.max = 1;
     let job = lab.submit(again);
     lab.wait_for_state(job, TaskState::Completed);
-    assert_eq!(attempts(&file), expected_attempts(job, &[4, 4]));
+    check_attempts(&lab, job, &file, &[4, 4]);
 
     let once = lab.submit(spec);
     lab.wait_for_state(once, TaskState::Failed);
@@ -146,7 +150,7 @@ fn a_lost_machine_moves_the_gang() {
     let lost = lab.task(job, 0).worker_names[1].clone();
     kill_machine(&mut lab, &lost);
     lab.wait_for_state(job, TaskState::Completed);
-    assert_eq!(attempts(&file), expected_attempts(job, &[4, 4]));
+    check_attempts(&lab, job, &file, &[4, 4]);
     assert!(!lab.task(job, 0).worker_names.contains(&lost));
 }
 
@@ -166,7 +170,7 @@ fn a_gang_survives_leader_failover() {
     lab.kill(&format!("controller-{second}"));
     std::fs::write(&release, "").expect("the file is writable");
     lab.wait_for_state(job, TaskState::Completed);
-    assert_eq!(attempts(&file), expected_attempts(job, &[4]));
+    check_attempts(&lab, job, &file, &[4]);
 }
 
 #[test]
