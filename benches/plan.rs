@@ -8,9 +8,10 @@ use drigs::{
         Array, AttemptId, Backend, Bytes, EndReason, Ending, Epoch, Gpu, GpuHealth, GpuUuid,
         IndexSet, JobId, JobSpec, MilliCpus, Millis, Placement, Timestamp, WorkerId,
     },
-    scheduler::{Planner, View, explain_with},
+    scheduler::{Planner, View},
     state::{Command, RegisterWorker, State, SubmitJob},
 };
+use drigs_core::scheduler::explain_with;
 use uuid::Uuid;
 
 fn main() {

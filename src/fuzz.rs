@@ -3,11 +3,11 @@
 use bytes::BytesMut;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::api::exec::Frame;
-use crate::api::step::{Channel, Event, Instruction};
-use crate::cli::slurm::fuzz as slurm;
-use crate::model::{IndexSet, Timestamp, text};
-use crate::spec::{self, Draft, SubmitContext};
+use drigs_cli::fuzz_slurm as slurm;
+use drigs_client::api::exec::Frame;
+use drigs_client::api::step::{Channel, Event, Instruction};
+use drigs_client::spec::{self, Draft, SubmitContext};
+use drigs_core::model::{IndexSet, Timestamp, text};
 
 pub fn job_file(input: &[u8]) {
     let Ok(text) = text::decode(input) else { return };
@@ -40,7 +40,7 @@ pub fn host_list(input: &[u8]) {
 }
 
 pub fn tree(input: &[u8]) {
-    crate::blob::fuzz::tree(input);
+    drigs_client::blob::fuzz::tree(input);
 }
 
 pub fn exec_frames(input: &[u8]) {

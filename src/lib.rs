@@ -1,45 +1,27 @@
 //! DRIGS: a lightweight, highly available scheduler for GPU work.
 //!
-//! The replicated state is one value, [`state::State`], changed only by commands that every controller applies in log order.
-//! Decisions are pure functions in [`scheduler`] and the two `reconcile` modules; the other modules do the I/O around them.
-//! `docs/ARCHITECTURE.md` describes the design.
+//! This crate is the only stable Rust API of DRIGS. Connect with [`rpc::client::Client`], call the methods of [`api::Api`], and
+//! describe jobs with [`model::JobSpec`]. The crates that it is built from are internal.
 
-#[macro_use]
-mod compat;
+/// Re-exports items under their released names: `deprecated_aliases! { path::NewName as OldName }`.
+macro_rules! deprecated_aliases {
+    ($($new:path as $old:ident),* $(,)?) => {$(
+        #[doc(hidden)]
+        #[deprecated = concat!("use `", stringify!($new), "`")]
+        pub use $new as $old;
+    )*};
+}
 
-// The pure core: no I/O, clock, randomness or async. clippy.toml lists the disallowed calls.
-#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod model;
-#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod replay;
-#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod scheduler;
-#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod state;
-
-// Modules that do I/O.
-pub mod api;
-pub mod blob;
-pub mod blocking;
-pub mod cli;
-pub mod controller;
-mod doctor;
+mod exports;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-pub mod raft;
-pub mod rest;
+#[doc(hidden)]
 pub mod role;
-pub mod rpc;
-pub mod spec;
-pub mod store;
-pub mod telemetry;
-pub mod worker;
 
-deprecated_aliases! { blocking as hands }
+pub use self::exports::{
+    api, blob, blocking, cli, controller, model, raft, replay, rest, rpc, scheduler, spec, state,
+    store, telemetry, worker,
+};
+pub use drigs_core::long_version;
 
-/// Returns what `--version` prints after the program's name, such as `0.4.0 (feature level 14)`.
-pub fn long_version() -> &'static str {
-    static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    let version = env!("CARGO_PKG_VERSION");
-    TEXT.get_or_init(|| format!("{version} (feature level {})", state::FEATURE_LEVEL))
-}
+deprecated_aliases! { crate::blocking as hands }

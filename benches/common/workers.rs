@@ -231,7 +231,7 @@ impl Worker {
                         }
                         ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } | ControllerMessage::DeletedJobs(_) => {}
                         ControllerMessage::CheckPaths(query) => {
-                            let report = drigs::rpc::session::PathReport { id: query.id, missing: Some(Default::default()) };
+                            let report = drigs_client::rpc::session::PathReport { id: query.id, missing: Some(Default::default()) };
                             ensure!(outbound.send(WorkerMessage::Paths(report)).await.is_ok(), "the connection to the controller was closed");
                         }
                         ControllerMessage::Welcome(update) => self.controllers = update.controllers,

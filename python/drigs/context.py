@@ -1,4 +1,4 @@
-"""The submitter's umask and environment, as the reserved variables that `src/model/submit_context.rs` defines."""
+"""The submitter's umask and environment, as the reserved variables that `src/core/model/jobs/submit_context.rs` defines."""
 
 from __future__ import annotations
 

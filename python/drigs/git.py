@@ -1,4 +1,4 @@
-"""Decides which files Git ignores, as `src/spec/files/git.rs` does. All paths are canonical."""
+"""Decides which files Git ignores, as `src/client/spec/files/git.rs` does. All paths are canonical."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads ignore files, which have the syntax of `.gitignore`, as `src/spec/files/patterns.rs` does."""
+"""Reads ignore files, which have the syntax of `.gitignore`, as `src/client/spec/files/patterns.rs` does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds out where the symbolic links of an upload lead, as `src/cli/submit/files/links.rs` does."""
+"""Finds out where the symbolic links of an upload lead, as `src/cli/job/submit/files/links.rs` does."""
 
 from __future__ import annotations
 

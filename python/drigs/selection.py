@@ -1,4 +1,4 @@
-"""Selects the files of an upload, as `src/spec/files/selection.rs` does, but always leaves out virtual environments."""
+"""Selects the files of an upload, as `src/client/spec/files/selection.rs` does, but always leaves out virtual environments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Warns about files that a job will not get or not use, as `src/cli/submit/files.rs` and `files/editable.rs` do."""
+"""Warns about files that a job will not get or not use, as `src/cli/job/submit/files.rs` and `files/editable.rs` do."""
 
 from __future__ import annotations
 

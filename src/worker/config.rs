@@ -11,22 +11,22 @@ use std::{
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 
-use crate::model::{Bytes, MilliCpus, Millis, Timestamp, WorkerName, tmp_disk, topology::Topology};
-use crate::rpc::{
+use crate::{
+    attempt_dir::{Hooks, Retention},
+    driver::gpu_env::GpuIds,
+    gpu::{Inventory, guard},
+    system::{account::RunAs, clock, machine},
+};
+use drigs_client::rpc::{
     connector::Connector,
     join::{self, Audience, JoinString},
     proxy::Proxy,
     secret::Secret,
     tls::{self, Tls},
 };
-use crate::telemetry::LogFormat;
-use crate::worker::{
-    account::RunAs,
-    attempt_dir::{Hooks, Retention},
-    clock,
-    driver::gpu_env::GpuIds,
-    gpu::{Inventory, guard},
-    machine,
+use drigs_client::telemetry::LogFormat;
+use drigs_core::model::{
+    Bytes, MilliCpus, Millis, Timestamp, WorkerName, tmp_disk, topology::Topology,
 };
 
 const DATA_DIR: &str = "drigs-data/worker";
@@ -288,7 +288,7 @@ fn read_stdin() -> anyhow::Result<String> {
         true => input.read_until(b'\n', &mut bytes)?,
         false => input.read_to_end(&mut bytes)?,
     };
-    crate::model::text::decode(&bytes).map_err(|error| anyhow!("it {error}"))
+    drigs_core::model::text::decode(&bytes).map_err(|error| anyhow!("it {error}"))
 }
 
 /// Returns the absolute path of a prolog or epilog program, because these run in a different working directory.

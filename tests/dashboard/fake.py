@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-PAGE = Path(__file__).parents[2] / "src/rest/dashboard"
+PAGE = Path(__file__).parents[2] / "src/controller/rest/dashboard"
 TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 GIB = 2**30
 STATES = ["PENDING", "QUEUED", "SCHEDULED", "RUNNING", "RECOVERING", "COMPLETED", "FAILED", "CANCELLED"]

@@ -139,7 +139,7 @@ class Lab(unittest.TestCase):
         with urllib.request.urlopen(request, timeout=30) as answer:
             there = set(re.findall(r"^# TYPE (\w+)", answer.read().decode(), re.M))
         # These are only there where a driver tells them.
-        there |= {f"drigs_gpu_{name}" for name in re.findall(r'\bgauge\(\s*"(\w+)"', (ROOT / "src/controller/metrics.rs").read_text())}
+        there |= {f"drigs_gpu_{name}" for name in re.findall(r'\bgauge\(\s*"(\w+)"', (ROOT / "src/controller/monitoring/metrics.rs").read_text())}
         asked = "".join((ROOT / "deploy" / file).read_text() for file in ("prometheus/drigs.rules.yml", "grafana/drigs.json"))
         names = {re.sub("_(total|bucket)$", "", name) if name not in there else name for name in re.findall(r"\bdrigs_\w+", asked)}
         self.assertLessEqual(names, there)

@@ -1,47 +1,9 @@
-//! Checks of the source code: layering, purity and file size.
+//! Checks of the source code: the use of libraries, purity and file size.
 
 use std::{
     fs,
     path::{Path, PathBuf},
 };
-
-/// Each top-level module of `src/` and the modules that it may import. Tests and deprecated aliases are exempt.
-const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
-    ("model", &[]),
-    ("state", &["model"]),
-    ("scheduler", &["model", "state"]),
-    ("replay", &["model", "state", "scheduler"]),
-    ("blocking", &[]),
-    ("spec", &["model"]),
-    ("api", &["model", "state"]),
-    ("blob", &["model", "api"]),
-    ("rpc", &["model", "state", "api"]),
-    ("store", &["model", "state", "blocking"]),
-    ("raft", &["model", "state", "blocking", "api", "rpc", "store"]),
-    ("rest", &["model", "spec", "api", "blob", "rpc"]),
-    (
-        "controller",
-        &[
-            "model",
-            "state",
-            "scheduler",
-            "blocking",
-            "api",
-            "blob",
-            "rpc",
-            "store",
-            "raft",
-            "rest",
-            "telemetry",
-        ],
-    ),
-    ("worker", &["model", "api", "blob", "rpc", "telemetry"]),
-    ("doctor", &["model", "api", "rpc", "worker"]),
-    ("cli", &["doctor", "model", "spec", "replay", "api", "blob", "rpc", "telemetry"]),
-    ("fuzz", &["model", "spec", "api", "blob", "cli"]),
-    ("telemetry", &[]),
-    ("role", &["controller", "worker", "api", "rpc", "model", "telemetry"]),
-];
 
 /// Paths that only some modules may use. Raft peers exchange generated messages, so `raft` may use `proto`.
 const ONLY_IN: &[(&str, &[&str])] =
@@ -49,40 +11,15 @@ const ONLY_IN: &[(&str, &[&str])] =
 
 /// Modules and files that must not contain async code.
 const PURE: &[&str] = &[
-    "model/",
-    "state/",
-    "scheduler/",
-    "replay/",
-    "controller/reconcile.rs",
-    "controller/lease.rs",
-    "controller/failover.rs",
-    "worker/reconcile.rs",
+    "core/",
+    "controller/leadership/reconcile.rs",
+    "controller/workers/lease.rs",
+    "controller/workers/readings.rs",
+    "controller/workers/failover.rs",
+    "worker/agent/reconcile.rs",
 ];
 
 const MAX_LINES: usize = 800;
-
-#[test]
-fn modules_import_only_their_allowed_layers() {
-    let mut violations = Vec::new();
-    for source in sources("src").iter().filter(|source| !source.is_test()) {
-        let module = source.module();
-        let Some((_, allowed)) = ALLOWED_IMPORTS.iter().find(|(name, _)| *name == module) else {
-            if !matches!(module, "lib" | "bin" | "compat") {
-                violations
-                    .push(format!("{}: {module} is missing from ALLOWED_IMPORTS", source.path));
-            }
-            continue;
-        };
-        for (line, named) in crate_paths(&without_aliases(source.code())) {
-            let is_module = ALLOWED_IMPORTS.iter().any(|(name, _)| *name == named);
-            if is_module && named != module && !allowed.contains(&named.as_str()) {
-                violations
-                    .push(format!("{}:{line}: {module} must not import {named}", source.path));
-            }
-        }
-    }
-    report(&violations);
-}
 
 #[test]
 fn library_types_stay_in_their_modules() {
@@ -104,6 +41,9 @@ fn library_types_stay_in_their_modules() {
 fn pure_modules_have_no_async_code() {
     let mut violations = Vec::new();
     let sources = sources("src");
+    for pure in PURE {
+        assert!(sources.iter().any(|it| it.below_src().starts_with(pure)), "{pure} has moved");
+    }
     let pure = |source: &&Source| PURE.iter().any(|pure| source.below_src().starts_with(pure));
     for source in sources.iter().filter(pure) {
         for (line, text) in (1..).zip(source.code().lines()) {
@@ -156,14 +96,10 @@ impl Source {
         self.path.strip_prefix("src/").unwrap_or(&self.path)
     }
 
+    /// Returns the top-level module within the crate.
     fn module(&self) -> &str {
-        let first = self.below_src().split('/').next().unwrap_or_default();
+        let first = self.below_src().split('/').nth(1).unwrap_or_default();
         first.strip_suffix(".rs").unwrap_or(first)
-    }
-
-    fn is_test(&self) -> bool {
-        let mut parts = self.below_src().split('/');
-        parts.any(|part| matches!(part, "tests" | "tests.rs" | "testing"))
     }
 
     /// Returns the source without comments and without the test module at its end.
@@ -172,53 +108,6 @@ impl Source {
         let lines = self.text[..end].lines();
         lines.map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
     }
-}
-
-/// Removes every `deprecated_aliases! { … }` and keeps the line numbers. A released path may point into any layer.
-fn without_aliases(mut code: String) -> String {
-    while let Some(start) = code.find("deprecated_aliases! {") {
-        let end = start + code[start..].find('}').expect("a closing brace");
-        let newlines: String = code[start..end].matches('\n').collect();
-        code.replace_range(start..=end, &newlines);
-    }
-    code
-}
-
-/// Every `crate::name`, also within `crate::{…}`, with its line.
-fn crate_paths(code: &str) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
-    for (at, _) in code.match_indices("crate::") {
-        if code[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_') {
-            continue;
-        }
-        let line = code[..at].lines().count().max(1);
-        let rest = &code[at + "crate::".len()..];
-        match rest.strip_prefix('{') {
-            None => found.push((line, name_at(rest))),
-            Some(list) => found.extend(names_in(list).into_iter().map(|name| (line, name))),
-        }
-    }
-    found
-}
-
-/// The first names of the paths in a braced list.
-fn names_in(list: &str) -> Vec<String> {
-    let mut names = Vec::new();
-    let (mut depth, mut fresh) = (0, true);
-    for (at, c) in list.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth == 0 => break,
-            '}' => depth -= 1,
-            ',' if depth == 0 => fresh = true,
-            _ if depth == 0 && fresh && c.is_alphabetic() => {
-                names.push(name_at(&list[at..]));
-                fresh = false;
-            }
-            _ => {}
-        }
-    }
-    names
 }
 
 fn name_at(text: &str) -> String {
@@ -236,8 +125,8 @@ fn has_word(text: &str, word: &str) -> bool {
 fn the_docker_image_is_built_from_every_member() {
     let read = |name| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(name)).unwrap();
     let (manifest, ignored) = (read("Cargo.toml"), read(".dockerignore"));
-    let members = manifest.lines().find_map(|line| line.strip_prefix("members = ")).unwrap();
-    let members = members.split('"').skip(1).step_by(2).filter(|member| *member != ".");
+    let members = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
+    let members = members.split('"').skip(1).step_by(2);
     for member in members {
         let folder = member.split('/').next().unwrap();
         let is_there = ignored.lines().any(|line| line.strip_prefix('!') == Some(folder));

@@ -10,13 +10,13 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use tokio::sync::watch;
 
-use crate::api::{Api, Consistency, LogRequest, SubmitRequest, TaskFilter, TaskView};
-use crate::cli::lab::{layout::Layout, processes::Processes};
-use crate::model::{
+use crate::lab::{layout::Layout, processes::Processes};
+use drigs_client::api::{Api, Consistency, LogRequest, SubmitRequest, TaskFilter, TaskView};
+use drigs_client::rpc::client::Client;
+use drigs_core::model::{
     Array, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, Request, TaskId, TaskState,
     UserName,
 };
-use crate::rpc::client::Client;
 use futures::StreamExt;
 
 const ARRAY_TASKS: u32 = 40;

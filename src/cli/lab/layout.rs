@@ -11,7 +11,8 @@ use std::{
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::{cli::lab::LabArgs, model::Master};
+use crate::lab::LabArgs;
+use drigs_core::model::Master;
 
 /// The local test cluster's configuration, saved as `lab.json` for `drigs lab start`, `stop` and `status`.
 #[derive(Clone, Debug, Serialize, Deserialize)]

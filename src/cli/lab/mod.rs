@@ -26,12 +26,13 @@ use self::{
     layout::Layout,
     processes::{Processes, controller_name},
 };
-use crate::api::{Api, ApiError, Consistency, WorkerView};
-use crate::model::{Capabilities, counted};
-use crate::rpc::{
+use drigs_client::api::{Api, ApiError, Consistency, WorkerView};
+use drigs_client::rpc::{
     client::{Client, ClientConfig},
     tls,
 };
+use drigs_core::level::REMOTE_LEVEL;
+use drigs_core::model::{Capabilities, counted};
 
 /// Maximum time for the local test cluster to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -121,8 +122,7 @@ async fn has_started(client: &Client, workers: usize) -> Result<bool, ApiError> 
     let is_ready = |worker: &&WorkerView| {
         matches!(worker.status.as_str(), "READY" | "UNWELL")
             && worker.confinement.is_some()
-            && (cluster.feature_level < Capabilities::FIRST_LEVEL
-                || worker.capabilities != Capabilities::NONE)
+            && (cluster.feature_level < REMOTE_LEVEL || worker.capabilities != Capabilities::NONE)
     };
     Ok(Some(cluster.feature_level) >= supported
         && joined.iter().filter(is_ready).count() >= workers)

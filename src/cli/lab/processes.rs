@@ -13,7 +13,7 @@ use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::lab::layout::{Endpoints, Layout};
+use crate::lab::layout::{Endpoints, Layout};
 
 /// The controller and worker processes that this run of `drigs lab` started.
 pub struct Processes {

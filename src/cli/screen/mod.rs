@@ -1,16 +1,19 @@
 //! Output formatting for stdout and stderr.
 
 mod csv;
+pub(crate) mod progress;
+pub(crate) mod table;
 mod time;
+pub(crate) mod watch;
 
 use std::{fmt, io::Write};
 
 use serde::Serialize;
 
-use crate::api::json;
-use crate::cli::Failure;
-use crate::model::{Millis, Timestamp};
-use crate::telemetry::sanitize::{sanitize, sanitize_with_colours};
+use crate::Failure;
+use drigs_client::api::json;
+use drigs_client::telemetry::sanitize::{sanitize, sanitize_with_colours};
+use drigs_core::model::{Millis, Timestamp};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {

@@ -2,7 +2,7 @@
 
 use jiff::tz::TimeZone;
 
-use crate::model::Timestamp;
+use drigs_core::model::Timestamp;
 
 /// Formats a timestamp for a table. Omits the date if it is today, and the year if it is the current one.
 pub fn short(at: Timestamp, now: Timestamp, zone: &TimeZone) -> String {

@@ -6,18 +6,18 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use crate::api::exec::StepRequest;
-use crate::api::step::{Event, Instruction, Start, Task};
-use crate::api::{Api as _, Consistency, JobAction, JobDetail, TargetRef};
-use crate::cli::running::{Progress, progress};
-use crate::cli::slurm::context::Context;
-use crate::cli::slurm::guard::{Cleanup, Guard};
-use crate::cli::slurm::options::{Opt, Options};
-use crate::cli::slurm::{hold, job, nodes, variables};
-use crate::cli::{Failure, step::Step};
-use crate::model::submit_context::Variables;
-use crate::model::{AllocatedNode, AttemptId, JobId, JobSpec, Millis, TaskState};
-use crate::telemetry::{print_stderr, sanitize::sanitize};
+use crate::attach::running::{Progress, progress};
+use crate::slurm::context::Context;
+use crate::slurm::guard::{Cleanup, Guard};
+use crate::slurm::options::{Opt, Options};
+use crate::slurm::{hold, job, nodes, variables};
+use crate::{Failure, attach::step::Step};
+use drigs_client::api::exec::StepRequest;
+use drigs_client::api::step::{Event, Instruction, Start, Task};
+use drigs_client::api::{Api as _, Consistency, JobAction, JobDetail, TargetRef};
+use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
+use drigs_core::model::submit_context::Variables;
+use drigs_core::model::{AllocatedNode, AttemptId, JobId, JobSpec, Millis, TaskState};
 
 /// How long `srun` may stay disconnected before the worker kills its step. Applies only if `srun` runs outside the job, and only
 /// while the cluster is available.

@@ -1,6 +1,6 @@
 //! Parses the expression of `--constraint` into alternative sets of node features.
 
-use crate::model::Features;
+use drigs_core::model::Features;
 
 const MAX_LENGTH: usize = 1024;
 const MAX_ALTERNATIVES: usize = 64;
@@ -72,7 +72,7 @@ fn operand(rest: &mut &str) -> Option<Vec<Features>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::NodeRequirements;
+    use drigs_core::model::NodeRequirements;
 
     #[test]
     fn expressions_become_alternatives() {

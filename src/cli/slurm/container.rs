@@ -1,9 +1,9 @@
 //! Translates the `--container-…` options of Slurm's Pyxis plugin.
 
-use crate::cli::Failure;
-use crate::cli::slurm::context::variable;
-use crate::cli::slurm::options::{Opt, Options};
-use crate::spec::{self, Draft};
+use crate::Failure;
+use crate::slurm::context::variable;
+use crate::slurm::options::{Opt, Options};
+use drigs_client::spec::{self, Draft};
 
 /// Sets the job's image, mounts and working directory. Relative host paths count from `directory`. Returns warnings.
 pub fn translate(

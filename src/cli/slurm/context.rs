@@ -2,11 +2,11 @@
 
 use std::io::{self, Write as _};
 
-use crate::cli::connect::{Connection, GlobalArgs};
-use crate::cli::{Failure, code, outage::RetryingClient};
-use crate::model::{Timestamp, UserName};
-use crate::rpc::client::Client;
-use crate::telemetry::{print_stderr, sanitize::sanitize};
+use crate::context::connect::{Connection, GlobalArgs};
+use crate::{Failure, attach::outage::RetryingClient, code};
+use drigs_client::rpc::client::Client;
+use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
+use drigs_core::model::{Timestamp, UserName};
 
 /// The cluster's name in `SLURM_CLUSTER_NAME` and in the output of commands.
 pub const CLUSTER_NAME: &str = "drigs";
@@ -63,7 +63,7 @@ pub fn now() -> Timestamp {
 /// The file is unreadable or larger than 1 MiB.
 pub fn read_file(path: &str) -> Result<String, String> {
     use std::io::Read as _;
-    let (mut text, limit) = (String::new(), crate::spec::MAX_TEXT);
+    let (mut text, limit) = (String::new(), drigs_client::spec::MAX_TEXT);
     std::fs::File::open(path)
         .and_then(|file| file.take(limit as u64 + 1).read_to_string(&mut text))
         .map_err(|error| format!("cannot read `{path}`: {error}"))?;

@@ -2,11 +2,11 @@
 
 use std::{env, fs, io::Read as _};
 
-use crate::cli::Failure;
-use crate::cli::slurm::options::{Opt, Options, Program};
-use crate::cli::slurm::{variables, wrapper};
-use crate::model::JobSpec;
-use crate::model::submit_context::{self, CONDA_PREFIX, Export, VIRTUAL_ENV, Variables};
+use crate::Failure;
+use crate::slurm::options::{Opt, Options, Program};
+use crate::slurm::{variables, wrapper};
+use drigs_core::model::JobSpec;
+use drigs_core::model::submit_context::{self, CONDA_PREFIX, Export, VIRTUAL_ENV, Variables};
 
 /// Variables that select the submitter's GPUs. The worker sets them for the job's own GPUs.
 const GPU_VARIABLES: [&str; 3] =

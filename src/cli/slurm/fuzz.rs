@@ -4,7 +4,7 @@ use super::options::{Opt, Options, Program};
 use super::pattern::{self, BatchNames};
 use super::resources::Demand;
 use super::{constraint, container, hostlist, script, srun, timing};
-use crate::spec::{self, Draft};
+use drigs_client::spec::{self, Draft};
 
 /// Reads a script as `drigs submit --script-mode drigs` does.
 pub fn draft(text: &str) -> Option<Draft> {

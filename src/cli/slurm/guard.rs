@@ -11,11 +11,11 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use crate::api::{Api as _, ErrorKind, JobAction, TargetRef, exec::StepRequest};
-use crate::cli::outage::{MAX_OUTAGE, RETRY_INTERVAL};
-use crate::cli::slurm::context::Context;
-use crate::cli::{Failure, step::Step};
-use crate::model::{AttemptId, JobId};
+use crate::attach::outage::{MAX_OUTAGE, RETRY_INTERVAL};
+use crate::slurm::context::Context;
+use crate::{Failure, attach::step::Step};
+use drigs_client::api::{Api as _, ErrorKind, JobAction, TargetRef, exec::StepRequest};
+use drigs_core::model::{AttemptId, JobId};
 
 /// The subcommand of `drigs slurm` that the child process runs.
 pub const COMMAND: &str = "guard";

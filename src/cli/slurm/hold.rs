@@ -16,7 +16,7 @@ use rustix::{
     io::Errno,
 };
 
-use crate::cli::{Failure, outage::MAX_OUTAGE};
+use crate::{Failure, attach::outage::MAX_OUTAGE};
 
 /// The `drigs slurm` subcommand that keeps an allocation of `salloc` or `srun` alive. Its first argument selects a mode.
 pub const COMMAND: &str = "hold";

@@ -2,8 +2,8 @@
 
 use std::{fmt, str::FromStr};
 
-use crate::api::{Api, ApiError, Consistency, ErrorKind, JobDetail, JobFilter};
-use crate::model::{IndexSet, JobId, ParseIdError};
+use drigs_client::api::{Api, ApiError, Consistency, ErrorKind, JobDetail, JobFilter};
+use drigs_core::model::{IndexSet, JobId, ParseIdError};
 
 /// A job id as a user writes it.
 #[derive(Clone, Debug, PartialEq, Eq)]

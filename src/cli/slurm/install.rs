@@ -8,8 +8,8 @@ use std::{
 
 use clap::Args;
 
-use crate::cli::{Failure, slurm::context::print};
-use crate::telemetry::print_stderr;
+use crate::{Failure, slurm::context::print};
+use drigs_client::telemetry::print_stderr;
 
 /// The Slurm commands that DRIGS implements.
 pub const COMMANDS: [&str; 8] =

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-use crate::api::{Api, ApiError, Consistency, ErrorKind, GpuView, QueueView, WorkerView};
-use crate::cli::Failure;
-use crate::cli::slurm::nodes::{self, Node};
-use crate::cli::slurm::resources::{Demand, Shape};
-use crate::model::{MilliCpus, NodeRequirements, QueueName, UserName, WorkerName};
-use crate::spec::Draft;
+use crate::Failure;
+use crate::slurm::nodes::{self, Node};
+use crate::slurm::resources::{Demand, Shape};
+use drigs_client::api::{Api, ApiError, Consistency, ErrorKind, GpuView, QueueView, WorkerView};
+use drigs_client::spec::Draft;
+use drigs_core::model::{MilliCpus, NodeRequirements, QueueName, UserName, WorkerName};
 
 /// The cluster's workers and queues.
 #[derive(Default)]

@@ -1,14 +1,14 @@
 //! Submits the job that the options of `sbatch`, `srun` or `salloc` describe.
 
-use crate::api::{Api as _, ApiError, ErrorKind, ErrorReason, SubmitRequest, new_key};
-use crate::cli::Failure;
-use crate::cli::slurm::context::{Context, now, warn};
-use crate::cli::slurm::options::{Opt, Options, Program};
-use crate::cli::slurm::translation::{Submitter, Translation};
-use crate::cli::submit::context::capture;
-use crate::model::{JobId, JobSpec, counted, submit_context::SCRIPT};
-use crate::spec::{Draft, SubmitContext};
-use crate::telemetry::print_stderr;
+use crate::Failure;
+use crate::job::submit::context::capture;
+use crate::slurm::context::{Context, now, warn};
+use crate::slurm::options::{Opt, Options, Program};
+use crate::slurm::translation::{Submitter, Translation};
+use drigs_client::api::{Api as _, ApiError, ErrorKind, ErrorReason, SubmitRequest, new_key};
+use drigs_client::spec::{Draft, SubmitContext};
+use drigs_client::telemetry::print_stderr;
+use drigs_core::model::{JobId, JobSpec, counted, submit_context::SCRIPT};
 
 /// What a job runs on its first node.
 pub struct Work {

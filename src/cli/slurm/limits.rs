@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::Failure;
-use crate::cli::slurm::context::warn;
-use crate::cli::slurm::options::{Opt, Options};
+use crate::Failure;
+use crate::slurm::context::warn;
+use crate::slurm::options::{Opt, Options};
 
 const RESOURCES: [(&str, Resource); 10] = [
     ("AS", Resource::As),
@@ -86,7 +86,7 @@ fn parse_names(list: &str) -> Result<Vec<String>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::slurm::options::Program;
+    use crate::slurm::options::Program;
 
     fn selected(flag: Option<&str>, is_in_job: bool) -> Result<Vec<String>, Failure> {
         let args = Vec::from_iter(flag.map(str::to_owned));

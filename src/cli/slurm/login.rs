@@ -15,9 +15,9 @@ use std::{
 
 use rustix::fs::{Access, access};
 
-use crate::cli::slurm::context::variable;
-use crate::model::submit_context::bash::{Bash, bash_env};
-use crate::model::submit_context::script::ScriptCommand;
+use crate::slurm::context::variable;
+use drigs_core::model::submit_context::bash::{Bash, bash_env};
+use drigs_core::model::submit_context::script::ScriptCommand;
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of bytes that the kernel reads of a `#!` line.

@@ -6,8 +6,8 @@ mod constraint;
 mod container;
 mod context;
 mod export;
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
+#[cfg(any(feature = "testing", fuzzing))]
+pub mod fuzz;
 mod guard;
 mod hold;
 mod hostlist;
@@ -37,8 +37,8 @@ use std::{ffi::OsString, path::Path, process::ExitCode};
 
 use clap::{Args, Subcommand};
 
-use crate::cli::{Failure, code};
-use crate::telemetry::{print_stderr, sanitize::sanitize};
+use crate::{Failure, code};
+use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
 
 /// The subcommands of `drigs slurm` that only workers and the other commands run.
 const INTERNAL: [&str; 4] =

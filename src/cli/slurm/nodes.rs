@@ -13,8 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::api::WorkerView;
-use crate::model::{AllocatedNode, WorkerId, WorkerName};
+use drigs_client::api::WorkerView;
+use drigs_core::model::{AllocatedNode, WorkerId, WorkerName};
 
 /// Time limit for all DNS lookups of one command. A worker whose name is not resolved by then is shown by its address.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);

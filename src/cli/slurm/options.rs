@@ -2,15 +2,15 @@
 
 use std::{collections::BTreeMap, fmt::Display};
 
-use crate::cli::Failure;
-use crate::cli::slurm::context::{VERSION, print, warn};
-use crate::model::text::whole_number;
-use crate::spec::Span;
-use crate::spec::sbatch::directives::{self, Directive};
-use crate::spec::sbatch::getopt::{self, Setting};
-use crate::spec::sbatch::{Definition, Mode, Support, Value};
+use crate::Failure;
+use crate::slurm::context::{VERSION, print, warn};
+use drigs_client::spec::Span;
+use drigs_client::spec::sbatch::directives::{self, Directive};
+use drigs_client::spec::sbatch::getopt::{self, Setting};
+use drigs_client::spec::sbatch::{Definition, Mode, Support, Value};
+use drigs_core::model::text::whole_number;
 
-pub use crate::spec::sbatch::{Opt, Program};
+pub use drigs_client::spec::sbatch::{Opt, Program};
 
 /// The exit code of Slurm's commands for an invalid option.
 pub const INVALID_OPTION: u8 = 255;

@@ -34,7 +34,7 @@ pub fn expand(pattern: &str, field: &dyn Fn(char) -> Option<Field>) -> String {
 }
 
 /// Converts a Slurm file name pattern such as `%j.out` to a DRIGS path template such as `{job}.out`, which the worker expands when
-/// the job starts. See [`StdioFiles`](crate::model::StdioFiles).
+/// the job starts. See [`StdioFiles`](drigs_core::model::StdioFiles).
 pub fn to_stdio_path(pattern: &str, names: &BatchNames<'_>) -> String {
     replace(pattern, &escape, &|letter, width| {
         let id =
@@ -55,7 +55,7 @@ pub fn to_stdio_path(pattern: &str, names: &BatchNames<'_>) -> String {
     })
 }
 
-/// Escapes text for a path in [`StdioFiles`](crate::model::StdioFiles).
+/// Escapes text for a path in [`StdioFiles`](drigs_core::model::StdioFiles).
 pub fn escape(text: &str) -> String {
     text.replace('{', "{{").replace('}', "}}")
 }

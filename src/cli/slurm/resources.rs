@@ -4,9 +4,9 @@
 
 use std::ops::RangeInclusive;
 
-use crate::cli::Failure;
-use crate::cli::slurm::options::{Opt, Options};
-use crate::model::{Bytes, JobSpec};
+use crate::Failure;
+use crate::slurm::options::{Opt, Options};
+use drigs_core::model::{Bytes, JobSpec};
 
 /// The resources that the options ask for, before the number of nodes is chosen.
 #[derive(Clone, Debug, Default)]
@@ -263,7 +263,7 @@ fn check_alternatives(options: &Options, group: &[Opt]) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::slurm::options::Program;
+    use crate::slurm::options::Program;
 
     /// Describes the possible node counts, and the shape for the smallest.
     fn describe(line: &str) -> Result<String, Failure> {

@@ -10,14 +10,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use uuid::Uuid;
 
-use crate::api::exec::StepRequest;
-use crate::cli::slurm::allocation::{ABANDON_AFTER, Allocation, JobFacts, note};
-use crate::cli::slurm::context::{Context, variable};
-use crate::cli::slurm::job::Work;
-use crate::cli::slurm::options::{Opt, Options, Program};
-use crate::cli::slurm::variables::is_descriptive;
-use crate::cli::{Failure, signals::Signals, step::Step};
-use crate::model::submit_context::Variables;
+use crate::slurm::allocation::{ABANDON_AFTER, Allocation, JobFacts, note};
+use crate::slurm::context::{Context, variable};
+use crate::slurm::job::Work;
+use crate::slurm::options::{Opt, Options, Program};
+use crate::slurm::variables::is_descriptive;
+use crate::{Failure, attach::step::Step, context::signals::Signals};
+use drigs_client::api::exec::StepRequest;
+use drigs_core::model::submit_context::Variables;
 
 pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let (options, mut command) = Options::from_args(Program::Salloc, &args)?;
@@ -28,7 +28,7 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     options.check_support()?;
     let default_signal = if io::stdin().is_terminal() { SIGHUP } else { SIGTERM };
     let kill_signal =
-        options.parse(Opt::KillCommand, crate::spec::signal)?.unwrap_or(default_signal);
+        options.parse(Opt::KillCommand, drigs_client::spec::signal)?.unwrap_or(default_signal);
     if command.is_empty() {
         command.push(variable("SHELL").unwrap_or_else(|| "/bin/sh".to_owned()));
     }

@@ -9,18 +9,18 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-use crate::api::{Api, Consistency, EndingView, ErrorKind, JobView, TaskFilter};
-use crate::cli::slurm::context::{Context, print, variable, warn};
-use crate::cli::slurm::job::{self, Work};
-use crate::cli::slurm::options::{Opt, Options, Program};
-use crate::cli::slurm::{container, srun};
-use crate::cli::submit::{context::script_path, read_text};
-use crate::cli::{Failure, code, outage::MAX_OUTAGE};
-use crate::model::submit_context::STDIN_SCRIPT;
-use crate::model::submit_context::script::{ScriptCommand, normalize};
-use crate::model::{Bytes, JobId, JobSpec, TaskState};
-use crate::spec::{drigs_directive, sbatch::directives::header};
-use crate::telemetry::{print_stderr, sanitize::sanitize};
+use crate::job::submit::{context::script_path, read_text};
+use crate::slurm::context::{Context, print, variable, warn};
+use crate::slurm::job::{self, Work};
+use crate::slurm::options::{Opt, Options, Program};
+use crate::slurm::{container, srun};
+use crate::{Failure, attach::outage::MAX_OUTAGE, code};
+use drigs_client::api::{Api, Consistency, EndingView, ErrorKind, JobView, TaskFilter};
+use drigs_client::spec::{drigs_directive, sbatch::directives::header};
+use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
+use drigs_core::model::submit_context::STDIN_SCRIPT;
+use drigs_core::model::submit_context::script::{ScriptCommand, normalize};
+use drigs_core::model::{Bytes, JobId, JobSpec, TaskState};
 
 /// Timeout of one long poll for the job's end.
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,24 +4,22 @@
 //! options that have a DRIGS flag, and this module adds the others. Unless `--script-mode` chooses, a script is in `Mode::Sbatch` if
 //! it calls `srun`, or if its tasks need several nodes and it has no `--nodes`.
 
-use crate::api::Consistency;
-use crate::cli::Failure;
-use crate::cli::slurm::context::variable;
-use crate::cli::slurm::options::{Opt, Options, Program, Source};
-use crate::cli::slurm::resources::{self, Demand};
-use crate::cli::slurm::translation::{self, Submitter, Translation};
-use crate::cli::slurm::{constraint, login, srun, timing};
-use crate::model::submit_context::Export;
-use crate::model::submit_context::script::{ScriptCommand, normalize};
-use crate::model::{
+use crate::Failure;
+use crate::slurm::context::variable;
+use crate::slurm::options::{Opt, Options, Program, Source};
+use crate::slurm::resources::{self, Demand};
+use crate::slurm::translation::{self, Submitter, Translation};
+use crate::slurm::{constraint, login, srun, timing};
+use drigs_client::api::Consistency;
+use drigs_client::spec::sbatch::directives::{self, Directive};
+use drigs_client::spec::sbatch::{Mode, flags, getopt::Setting};
+use drigs_client::spec::{self, Draft, Nodes, Span, shell::Commands};
+use drigs_core::level::BATCH_LEVEL;
+use drigs_core::model::submit_context::Export;
+use drigs_core::model::submit_context::script::{ScriptCommand, normalize};
+use drigs_core::model::{
     Backend, Capabilities, JobSpec, NodeRequirements, StdioFiles, is_default, tmp_disk,
 };
-use crate::spec::sbatch::directives::{self, Directive};
-use crate::spec::sbatch::{Mode, flags, getopt::Setting};
-use crate::spec::{self, Draft, Nodes, Span, shell::Commands};
-
-/// The feature level (the version that all controllers support) from which a cluster stores a job's batch settings.
-const BATCH_LEVEL: u32 = 11;
 
 /// The `#SBATCH` options that matter only to `sbatch` or `srun`, and so do not apply to a script that runs as an ordinary DRIGS
 /// job.

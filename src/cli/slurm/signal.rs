@@ -3,10 +3,10 @@
 use bytes::BytesMut;
 use futures::{StreamExt as _, stream};
 
-use crate::api::exec::{ExecRequest, Frame, SignalRequest};
-use crate::api::stream::{StreamRequest, StreamTarget};
-use crate::api::{Api, ApiError, Consistency, ErrorKind};
-use crate::model::AttemptId;
+use drigs_client::api::exec::{ExecRequest, Frame, SignalRequest};
+use drigs_client::api::stream::{StreamRequest, StreamTarget};
+use drigs_client::api::{Api, ApiError, Consistency, ErrorKind};
+use drigs_core::model::AttemptId;
 
 /// Maximum number of nodes that are contacted at the same time.
 const CONCURRENT_NODES: usize = 16;

@@ -14,7 +14,7 @@ use futures::{StreamExt as _, stream};
 use rustix::process::{Pid, Signal, getppid, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::model::JobSpec;
+use drigs_core::model::JobSpec;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

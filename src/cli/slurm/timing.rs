@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::api::{Api, Consistency, ErrorKind, JobFilter};
-use crate::cli::Failure;
-use crate::cli::slurm::ids::JobRef;
-use crate::cli::slurm::options::{Opt, Options};
-use crate::model::{Dependencies, JobId, JobSpec, Millis, Notice};
-use crate::spec::{self, Begin};
+use crate::Failure;
+use crate::slurm::ids::JobRef;
+use crate::slurm::options::{Opt, Options};
+use drigs_client::api::{Api, Consistency, ErrorKind, JobFilter};
+use drigs_client::spec::{self, Begin};
+use drigs_core::model::{Dependencies, JobId, JobSpec, Millis, Notice};
 
 const MINUTE: Millis = Millis::from_secs(60);
 

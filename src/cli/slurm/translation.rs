@@ -1,22 +1,20 @@
 //! Translates the options of `sbatch`, `srun` and `salloc` into job settings.
 
-use crate::api::{Api, Consistency};
-use crate::cli::Failure;
-use crate::cli::slurm::context::{CLUSTER_NAME, read_file};
-use crate::cli::slurm::inventory::{Inventory, Needs};
-use crate::cli::slurm::limits::Limits;
-use crate::cli::slurm::options::{Opt, Options, Program};
-use crate::cli::slurm::pattern::{self, BatchNames};
-use crate::cli::slurm::resources::{self, Demand, Memory, Shape};
-use crate::cli::slurm::{constraint, container, export, hostlist, timing, variables, wrapper};
-use crate::model::{
+use crate::Failure;
+use crate::slurm::context::{CLUSTER_NAME, read_file};
+use crate::slurm::inventory::{Inventory, Needs};
+use crate::slurm::limits::Limits;
+use crate::slurm::options::{Opt, Options, Program};
+use crate::slurm::pattern::{self, BatchNames};
+use crate::slurm::resources::{self, Demand, Memory, Shape};
+use crate::slurm::{constraint, container, export, hostlist, timing, variables, wrapper};
+use drigs_client::api::{Api, Consistency};
+use drigs_client::spec::{self, Begin, Draft, Nodes, Span, sbatch::getopt::Setting};
+use drigs_core::level::TMP_DISK;
+use drigs_core::model::{
     Batch, Bytes, JobSpec, MAX_LISTED_WORKERS, MilliCpus, StdioFiles, Steps, UserName, WorkerName,
     is_default,
 };
-use crate::spec::{self, Begin, Draft, Nodes, Span, sbatch::getopt::Setting};
-
-/// The feature level from which the scheduler compares a job's `--tmp` with its workers.
-const TMP_DISK_LEVEL: u32 = 14;
 
 /// The Slurm options, such as `--comment`, that are saved as job annotations named after the option.
 const ANNOTATIONS: [Opt; 5] = [Opt::Account, Opt::Comment, Opt::Wckey, Opt::Qos, Opt::Reservation];
@@ -106,7 +104,7 @@ impl Translation {
             let mut exported = export::select(&self.options, submitter.token)?;
             exported.env.append(&mut self.draft.env);
             self.draft.env = exported.env;
-            self.draft.export = Some(crate::model::submit_context::Export::None);
+            self.draft.export = Some(drigs_core::model::submit_context::Export::None);
             words.extend(exported.login.filter(|_| self.draft.container.image.is_none()));
         }
         let wrapper = words.into_iter().chain(["--"]).map(str::to_owned).collect();
@@ -299,7 +297,7 @@ pub async fn tmp_disk(api: &dyn Api, options: &Options) -> Result<Option<Bytes>,
         })
     };
     let size = options.parse(Opt::Tmp, parse)?.filter(|size| size.0 > 0);
-    if size.is_some() && api.cluster().await?.feature_level < TMP_DISK_LEVEL {
+    if size.is_some() && api.cluster().await?.feature_level < TMP_DISK {
         let place = options.place(Opt::Tmp);
         return Err(Failure::failed(format!(
             "{place} works only after all controllers are upgraded"

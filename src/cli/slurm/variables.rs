@@ -2,10 +2,10 @@
 //!
 //! The variables that repeat an option are stored in the job at submission. The others are computed when the job starts.
 
-use crate::cli::slurm::context::CLUSTER_NAME;
-use crate::cli::slurm::options::{Opt, Options, Program};
-use crate::cli::slurm::{hostlist, resources};
-use crate::model::{AllocatedNode, JobId, JobSpec, submit_context::SUBMIT_DIR};
+use crate::slurm::context::CLUSTER_NAME;
+use crate::slurm::options::{Opt, Options, Program};
+use crate::slurm::{hostlist, resources};
+use drigs_core::model::{AllocatedNode, JobId, JobSpec, submit_context::SUBMIT_DIR};
 
 /// The `SLURM_*` variables that give a job the value of a submit option, each with its option. They are set only if the option is
 /// given.
@@ -176,7 +176,7 @@ fn owned(set: Vec<(&str, String)>) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Bytes, MilliCpus, WorkerId};
+    use drigs_core::model::{Bytes, MilliCpus, WorkerId};
 
     #[test]
     fn tasks_are_spread_evenly() {

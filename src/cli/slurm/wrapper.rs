@@ -15,14 +15,14 @@ use std::{
 use rustix::fs::{Access, access};
 use rustix::process::{getgid, getpriority_process, getuid};
 
-use crate::cli::Failure;
-use crate::cli::slurm::context::{variable, warn};
-use crate::cli::slurm::limits::Limits;
-use crate::cli::slurm::nodes::{self, Node};
-use crate::cli::slurm::variables::{self, Placement};
-use crate::cli::slurm::{install, login, supervise};
-use crate::model::{AllocatedNode, AttemptId};
-use crate::rpc::account::current_user;
+use crate::Failure;
+use crate::slurm::context::{variable, warn};
+use crate::slurm::limits::Limits;
+use crate::slurm::nodes::{self, Node};
+use crate::slurm::variables::{self, Placement};
+use crate::slurm::{install, login, supervise};
+use drigs_client::rpc::account::current_user;
+use drigs_core::model::{AllocatedNode, AttemptId};
 
 /// The subcommand of `drigs slurm` that starts a job's command.
 pub const JOB_WRAPPER: &str = "job-wrapper";

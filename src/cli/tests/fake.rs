@@ -9,7 +9,8 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future, stream};
 
-use crate::api::{
+use crate::{Format, Screen, Session};
+use drigs_client::api::{
     ActRequest, Acted, Answer, Api, ApiError, BackupStream, ClusterView, Consistency, EndingView,
     ErrorKind, EventCursor, EventFilter, EventPage, EventView, GpuView, JobDetail, JobFilter,
     JobPage, JobView, LogChunk, LogRequest, LogStream, MemberAction, MemberView, Printed,
@@ -20,8 +21,8 @@ use crate::api::{
         BackupView, LostMember, Offline, RecoveredView, RestoreRequest, RestoredView, SurvivorView,
     },
 };
-use crate::cli::{Format, Screen, Session};
-use crate::model::{
+use drigs_client::doctor::{Check, Doctor, Scope};
+use drigs_core::model::{
     AttemptId, Bytes, Capabilities, ComputeCapability, EndReason, Explanation, Grant, Isolation,
     JobId, JobSpec, MilliCpus, Millis, Queue, Role, RuleChange, Rules, TaskState, Timestamp,
     TokenChange, TokenName, Usage, UserName, WaitReason,
@@ -97,10 +98,24 @@ pub fn with_session<T>(
         user,
         consistency,
         offline: &FakeFiles,
+        doctor: &NoGpus,
         remote: None,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(command(session))
+}
+
+/// A machine without GPUs, on which no check applies.
+struct NoGpus;
+
+impl Doctor for NoGpus {
+    fn run<'a>(&self, _: Scope<'a>) -> futures::future::LocalBoxFuture<'a, Vec<Check>> {
+        Box::pin(async { Vec::new() })
+    }
+
+    fn describe_gpus(&self) -> futures::future::LocalBoxFuture<'static, Vec<String>> {
+        Box::pin(async { vec![String::from("none")] })
+    }
 }
 
 fn before(seconds: u64) -> Timestamp {
@@ -261,13 +276,13 @@ impl Api for Fake {
         let mut spec = JobSpec {
             command: ["python", "train.py", "--name", "a b"].map(String::from).into(),
             env: BTreeMap::from([("HF_HOME".to_owned(), "/data".to_owned())]),
-            time_limit: job.time_limit_ms.map(crate::model::Millis),
+            time_limit: job.time_limit_ms.map(drigs_core::model::Millis),
             ..JobSpec::default()
         };
         spec.request.gpus.count = job.gpus_per_node;
         spec.array = job.is_array.then(|| {
-            let indices = crate::model::IndexSet::from_range(0, 99);
-            Box::new(crate::model::Array { indices, max_running: Some(4) })
+            let indices = drigs_core::model::IndexSet::from_range(0, 99);
+            Box::new(drigs_core::model::Array { indices, max_running: Some(4) })
         });
         let task_list = if job.is_array { vec![task(3, TaskState::Running)] } else { Vec::new() };
         let detail =
@@ -324,7 +339,7 @@ impl Api for Fake {
                 ],
                 ahead: Some(2),
                 earliest_start: Some(Timestamp(NOW.0 + 600_000)),
-                start_basis: Some(crate::model::StartBasis::TimeLimits),
+                start_basis: Some(drigs_core::model::StartBasis::TimeLimits),
             },
         )
     }

@@ -3,7 +3,7 @@
 use std::io;
 
 use super::*;
-use crate::api::{Api as _, Consistency};
+use drigs_client::api::{Api as _, Consistency};
 
 #[test]
 fn worker_and_gpu_commands() {
@@ -389,7 +389,7 @@ fn cluster_policy_and_queue_commands() {
 
 #[test]
 fn broken_pipe_exits_with_zero() {
-    let failure = crate::cli::Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
+    let failure = crate::Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
     assert_eq!((failure.code, failure.message.as_str()), (0, ""));
 }
 
@@ -656,6 +656,6 @@ async fn worker_reason_starts_with_the_standard_state() {
         ("DRAINED", Some("fans"), "fans"),
     ] {
         (worker.status, worker.reason) = (status.to_owned(), reason.map(str::to_owned));
-        assert_eq!(crate::cli::workers::reason(&worker), expected);
+        assert_eq!(crate::monitor::workers::reason(&worker), expected);
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::{Command, CommandFactory as _, Parser as _};
 
-use crate::cli::{Arguments, help};
+use crate::{Arguments, setup::help};
 
 #[test]
 fn argument_definitions_are_consistent() {

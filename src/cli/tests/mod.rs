@@ -13,15 +13,15 @@ use expect_test::{Expect, expect};
 
 use self::fake::{Fake, task, with_session};
 use super::{Arguments, dispatch};
-use crate::api::{ClusterView, EndingView, ErrorKind, TaskView};
-use crate::model::TaskState;
+use drigs_client::api::{ClusterView, EndingView, ErrorKind, TaskView};
+use drigs_core::model::TaskState;
 
 /// Runs a command line. Returns its stdout, its stderr (prefixed with `!`) and its exit code if it failed.
 fn run_on(fake: &Fake, line: &str) -> String {
     let words = shlex::split(&format!("drigs {line}")).unwrap();
     let arguments = match Arguments::try_parse_from(words) {
         Ok(arguments) => arguments,
-        Err(error) => return format!("usage: {}\n", crate::spec::one_line_error(&error)),
+        Err(error) => return format!("usage: {}\n", drigs_client::spec::one_line_error(&error)),
     };
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let result = with_session(fake, &mut out, &mut err, async |mut session| {

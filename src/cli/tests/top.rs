@@ -8,8 +8,8 @@ use futures::stream;
 use ratatui::{Terminal, backend::TestBackend};
 
 use super::fake::{Fake, with_session};
-use crate::api::ErrorKind;
-use crate::cli::top;
+use crate::monitor::top;
+use drigs_client::api::ErrorKind;
 
 /// Returns the contents of a 100-column terminal after pressing `keys`, followed by the job actions requested.
 fn screen_after(fake: &Fake, keys: &str) -> String {

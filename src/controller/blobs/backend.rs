@@ -18,10 +18,10 @@ use object_store::{
 };
 
 use super::{config::Bucket, directory::Directory};
-use crate::api::{ApiError, ErrorKind, blob::MAX_CHUNK_SIZE};
-use crate::controller::replica::unavailable;
-use crate::model::BlobHash;
+use crate::calls::replica::unavailable;
 use crate::store::backup_blobs::Namespace;
+use drigs_client::api::{ApiError, ErrorKind, blob::MAX_CHUNK_SIZE};
+use drigs_core::model::BlobHash;
 
 /// Identifies a chunk by its owner's namespace and the hash of its content.
 pub type Key = (Namespace, BlobHash);

@@ -5,16 +5,16 @@ use std::{collections::BTreeSet, fs::File, io, io::Write, path::Path, sync::Arc}
 use futures::{StreamExt as _, stream};
 
 use super::walk::{self, CONCURRENT_READS};
-use crate::api::{
-    ApiError, ErrorKind,
-    blob::{ChunkStore, Scope, no_such_chunk},
-    offline::ChunkSource,
-};
-use crate::model::{BlobHash, UserName};
 use crate::store::{
     backup,
     backup_blobs::{DIRECTORY, Namespace, Writer},
 };
+use drigs_client::api::{
+    ApiError, ErrorKind,
+    blob::{ChunkStore, Scope, no_such_chunk},
+    offline::ChunkSource,
+};
+use drigs_core::model::{BlobHash, UserName};
 
 /// Writes the state backup file `state` to `out`, followed by the chunks of job data that it refers to. Returns the number of
 /// stored directory trees that are incomplete because a chunk is lost.

@@ -10,7 +10,7 @@ use object_store::{
     path::Path,
 };
 
-use crate::model::{Bytes, Millis};
+use drigs_core::model::{Bytes, Millis};
 
 const HEADING: &str = "Job data";
 const DISK: &str = "disk";

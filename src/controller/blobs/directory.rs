@@ -8,7 +8,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use crate::model::Bytes;
+use drigs_core::model::Bytes;
 
 /// The directory that holds a controller's chunks.
 pub struct Directory {

@@ -8,8 +8,8 @@ use std::{
 };
 
 use super::backend::{Key, Object};
-use crate::api::blob::ChunkHold;
 use crate::store::backup_blobs::Namespace;
+use drigs_client::api::blob::ChunkHold;
 
 /// The result of garbage collection's mark phase: the chunks that the cluster state refers to.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::walk::Root;
-use crate::model::BlobHash;
+use drigs_core::model::BlobHash;
 
 /// The hashes in one index chunk. Similar trees have most index chunks in common, and share their memory here.
 type Batch = Arc<[BlobHash]>;

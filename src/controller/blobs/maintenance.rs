@@ -22,13 +22,13 @@ use super::{
     repository::{Purpose, Repository},
     walk::{self, CONCURRENT_READS, Root},
 };
-use crate::api::{
+use crate::calls::replica::unavailable;
+use crate::store::backup_blobs::Namespace;
+use drigs_client::api::{
     ApiError, ErrorKind,
     blob::{MAX_BATCH_CHUNKS, MAX_PAUSE, StorageStatus},
 };
-use crate::controller::replica::unavailable;
-use crate::model::{BlobHash, Bytes, JobId, UserName};
-use crate::store::backup_blobs::Namespace;
+use drigs_core::model::{BlobHash, Bytes, JobId, UserName};
 
 /// A handle for triggering and pausing this controller's garbage collection and chunk repair, and for reading their status.
 pub struct Maintenance {

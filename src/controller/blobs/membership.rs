@@ -16,12 +16,12 @@ use super::{
     verify,
     walk::{self, Root},
 };
-use crate::api::{
+use crate::calls::replica::unavailable;
+use crate::raft::NodeId;
+use drigs_client::api::{
     ApiError, ErrorKind, MemberAction,
     blob::{ChunkHold, is_incomplete, still_copying},
 };
-use crate::controller::replica::unavailable;
-use crate::raft::NodeId;
 
 /// Tracks the background copy of job data that precedes a Raft membership change. The copy continues between the client's retries
 /// of that change.

@@ -17,13 +17,13 @@ use super::{
     peers::Peers,
     repository::{Options, Purpose, Repository},
 };
-use crate::api::{
+use crate::calls::replica::unavailable;
+use crate::store::backup_blobs::{self, Namespace};
+use drigs_client::api::{
     Answer, ApiError, ErrorKind,
     blob::{ChunkHold, Operation, Response, is_full, no_such_chunk},
 };
-use crate::controller::replica::unavailable;
-use crate::model::{BlobHash, UserName};
-use crate::store::backup_blobs::{self, Namespace};
+use drigs_core::model::{BlobHash, UserName};
 
 pub struct Node {
     pub peers: Arc<Peers>,

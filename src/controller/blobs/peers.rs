@@ -4,15 +4,16 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{sync::RwLock, time::timeout};
 
-use crate::api::{
+use crate::calls::replica::{Replica, unavailable};
+use crate::raft::NodeId;
+use drigs_client::api::{
     ApiError,
     blob::{Operation, PeerRequest, Response, unexpected_response, unsupported},
 };
-use crate::controller::replica::{Replica, unavailable};
-use crate::model::BlobChange;
-use crate::raft::NodeId;
-use crate::rpc::blob::PeerClient;
-use crate::state::{Command, REMOTE_LEVEL};
+use drigs_client::rpc::blob::PeerClient;
+use drigs_core::level::REMOTE_LEVEL;
+use drigs_core::model::BlobChange;
+use drigs_core::state::Command;
 
 pub struct Peers {
     pub replica: Replica,

@@ -11,13 +11,13 @@ use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, timeout_at};
 
 use super::node::Node;
-use crate::api::{
+use crate::calls::replica::unavailable;
+use crate::raft::NodeId;
+use drigs_client::api::{
     Answer, ApiError, ErrorKind,
     blob::{ChunkHold, Operation, Response, no_such_chunk, unexpected_response},
 };
-use crate::controller::replica::unavailable;
-use crate::model::{BlobHash, UserName};
-use crate::raft::NodeId;
+use drigs_core::model::{BlobHash, UserName};
 
 /// Reads and writes one user's chunks on a set of controllers. A chunk is durable when a majority of the set stores it.
 #[derive(Clone)]

@@ -20,13 +20,13 @@ use super::{
     index::{Condition, Expiry, Index, Marks, footprint},
     metrics::StorageMetrics,
 };
-use crate::api::{
+use crate::calls::replica::unavailable;
+use crate::store::backup_blobs::Namespace;
+use drigs_client::api::{
     ApiError,
     blob::{ChunkHold, full},
 };
-use crate::controller::replica::unavailable;
-use crate::model::{BlobHash, Bytes, UserName};
-use crate::store::backup_blobs::Namespace;
+use drigs_core::model::{BlobHash, Bytes, UserName};
 
 pub struct Repository {
     backend: Backend,

@@ -18,21 +18,25 @@ use super::{
     verify::{SubmissionVerifier, Verified, verify},
     walk,
 };
-use crate::api::{
+use crate::raft::NodeId;
+use crate::{
+    auth::principal::Principal,
+    calls::replica::{Replica, invalid, unavailable},
+};
+use drigs_client::api::{
     Answer, ApiError, ErrorKind, MemberAction,
     blob::{
         Blobs, ChunkHold, ChunkStore, Commit, MAX_BATCH_BYTES, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE,
         Operation, PeerRequest, Request, Response, Scope, StorageStatus, unsupported,
     },
 };
-use crate::controller::{
-    principal::Principal,
-    replica::{Replica, invalid, unavailable},
+use drigs_client::rpc::{
+    account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer,
 };
-use crate::model::{AttemptId, BlobChange, BlobCommit, Epoch, Role, TreeRef, UserName, WorkerId};
-use crate::raft::NodeId;
-use crate::rpc::{account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer};
-use crate::state::{Command, State};
+use drigs_core::model::{
+    AttemptId, BlobChange, BlobCommit, Epoch, Role, TreeRef, UserName, WorkerId,
+};
+use drigs_core::state::{Command, State};
 
 /// A controller's blob storage. The default value, which simulations use, fails every request as unsupported.
 #[derive(Clone, Default)]
@@ -313,8 +317,8 @@ impl Service {
         }
     }
 
-    /// Checks that an attempt (run of a task) is assigned to the given worker. Returns the worker's ID, the worker's epoch (a
-    /// counter that increases when it reboots, for example), and the user who owns the job.
+    /// Checks that an attempt is assigned to the given worker. Returns the worker's ID, the worker's
+    /// [epoch](drigs_core::model::Epoch), and the user who owns the job.
     async fn assignment(
         &self,
         worker: Uuid,

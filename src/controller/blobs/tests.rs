@@ -15,12 +15,12 @@ use super::{
     index::{Expiry, Marks, REFUSED_GRACE},
     repository::{Options, Purpose, Repository},
 };
-use crate::api::{
+use crate::store::backup_blobs::Namespace;
+use drigs_client::api::{
     ApiError,
     blob::{ChunkHold, is_full},
 };
-use crate::model::{BlobHash, Bytes};
-use crate::store::backup_blobs::Namespace;
+use drigs_core::model::{BlobHash, Bytes};
 
 const GRACE: Duration = Duration::from_secs(3600);
 

@@ -15,13 +15,13 @@ use super::{
     quorum::{self, Quorum},
     walk::{self, CONCURRENT_READS, Root},
 };
-use crate::api::{
+use drigs_client::api::{
     Answer, ApiError, ErrorKind,
     blob::{ChunkHold, ChunkStore, MAX_BATCH_CHUNKS, incomplete},
 };
-use crate::blob::Tree;
-use crate::model::{BlobHash, Bytes, TreeRef, UserName};
-use crate::state::Rejection;
+use drigs_client::blob::Tree;
+use drigs_core::model::{BlobHash, Bytes, TreeRef, UserName};
+use drigs_core::state::Rejection;
 
 /// Proof that an uploaded directory tree is stored durably. Keep it until the Raft command that records the upload has been
 /// proposed.

@@ -6,13 +6,13 @@ use std::{future::ready, sync::Arc};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
 
-use crate::api::{
+use drigs_client::api::{
     Answer, ApiError, ErrorKind,
     blob::{Blobs, ChunkStore, Request, Response, Scope},
 };
-use crate::blob::Tree;
-use crate::model::{BlobHash, UserName};
-use crate::state::State;
+use drigs_client::blob::Tree;
+use drigs_core::model::{BlobHash, UserName};
+use drigs_core::state::State;
 
 /// Identifies a stored directory tree by its owner and the hash of its root chunk.
 pub type Root = (UserName, BlobHash);

@@ -7,8 +7,8 @@ use clap::Args;
 use tokio::net::TcpListener;
 use tracing::warn;
 
-use crate::api::services::without_port;
-use crate::controller::port::Port;
+use crate::daemon::port::Port;
+use drigs_client::api::services::without_port;
 
 /// Flags of the service gateway.
 #[derive(Args, Clone, Debug, Default)]

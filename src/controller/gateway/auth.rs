@@ -9,11 +9,11 @@ use super::{
     registry::{Registry, Service},
     sessions::Sessions,
 };
-use crate::api::{Answer, ApiError, ErrorKind, services::without_port};
-use crate::controller::{admission::Admission, principal::Principal};
-use crate::model::{Role, UserName};
+use crate::auth::{admission::Admission, principal::Principal};
 use crate::rest::{self, GatewaySignIn, Problem, ServiceSession};
-use crate::rpc::{admit::Credentials, auth::reword_for_http};
+use drigs_client::api::{Answer, ApiError, ErrorKind, services::without_port};
+use drigs_client::rpc::{admit::Credentials, auth::reword_for_http};
+use drigs_core::model::{Role, UserName};
 
 /// The action name under which requests to services appear in permission errors and audit records.
 pub const ACTION: &str = "call services";

@@ -25,10 +25,10 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
-use crate::api::stream::{Duplex, StreamRequest, StreamTarget};
-use crate::api::{ApiError, ErrorKind};
-use crate::controller::{relay::Relay, replica::unavailable};
-use crate::model::AttemptId;
+use crate::{calls::replica::unavailable, workers::relay::Relay};
+use drigs_client::api::stream::{Duplex, StreamRequest, StreamTarget};
+use drigs_client::api::{ApiError, ErrorKind};
+use drigs_core::model::AttemptId;
 
 /// Maximum number of concurrent requests and WebSockets from one gateway to one task.
 pub const MAX_REQUESTS: usize = 256;

@@ -20,10 +20,10 @@ use super::{
     endpoint::{ResponseBody, SendError},
     headers::{self, PublicUrl},
 };
-use crate::api::{ApiError, ErrorKind};
-use crate::controller::principal::Principal;
+use crate::auth::principal::Principal;
 use crate::rest::Problem;
-use crate::rpc::peer::Peer;
+use drigs_client::api::{ApiError, ErrorKind};
+use drigs_client::rpc::peer::Peer;
 
 /// How long the gateway holds a request while none of the service's tasks is ready. Each controller checks readiness separately, so
 /// another one may already have told the client that the service is ready. The wait is long enough for this controller's next

@@ -13,12 +13,12 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::endpoint::{Endpoint, Target};
-use crate::api::services::{ServiceList, ServiceView, path_prefix};
-use crate::api::{ApiError, ErrorKind};
-use crate::controller::relay::Relay;
-use crate::model::{AttemptId, Job, JobId, PartStatus, UserName};
 use crate::raft::Raft;
-use crate::state::State;
+use crate::workers::relay::Relay;
+use drigs_client::api::services::{ServiceList, ServiceView, path_prefix};
+use drigs_client::api::{ApiError, ErrorKind};
+use drigs_core::model::{AttemptId, Job, JobId, PartStatus, UserName};
+use drigs_core::state::State;
 
 /// Minimum time between two scans of the cluster state for services.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);

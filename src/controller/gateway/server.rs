@@ -21,7 +21,7 @@ use super::{
     auth::Authenticator,
     proxy::{Proxy, Tunnel},
 };
-use crate::rpc::{peer::Peer, server::maybe_tls::MaybeTlsStream, tls::Tls};
+use drigs_client::rpc::{peer::Peer, server::maybe_tls::MaybeTlsStream, tls::Tls};
 
 /// Maximum number of open client connections. Further clients wait in the listen queue.
 const MAX_CONNECTIONS: usize = 4096;

@@ -16,9 +16,9 @@ use axum::http::HeaderMap;
 use tokio::time::Instant;
 
 use super::headers::{SESSION_COOKIE_PREFIX, cookies};
-use crate::api::{ApiError, ErrorKind, services::percent_encode};
-use crate::controller::principal::Principal;
-use crate::model::UserName;
+use crate::auth::principal::Principal;
+use drigs_client::api::{ApiError, ErrorKind, services::percent_encode};
+use drigs_core::model::UserName;
 
 const LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Maximum number of sessions of one user. A further session replaces the oldest.

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tracing::info;
 
 use super::{address::default_url, auth::Authenticator, server, sessions::Sessions};
-use crate::controller::{config::Config, services::ControllerServices};
+use crate::daemon::{config::Config, services::ControllerServices};
 use crate::rest::GatewaySignIn;
 
 /// A running gateway. Dropping it closes its port and all of its connections.

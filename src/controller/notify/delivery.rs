@@ -1,6 +1,6 @@
-//! Delivers the notifications in the outbox, a queue in the replicated state. Runs on the leader. Each destination (webhook or mail
-//! server) has its own task, so a slow receiver delays only its own notifications. A notification leaves the outbox only once its
-//! delivery is committed, so a new leader may send it again.
+//! Delivers the notifications in the outbox, a queue in the replicated state. Runs on the leader. Each
+//! [destination](drigs_core::model::Destination) has its own task, so a slow receiver delays only its own notifications. A
+//! notification leaves the outbox only once its delivery is committed, so a new leader may send it again.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -16,10 +16,12 @@ use super::{
     failure::{Failure, Retry},
     transport::Transport,
 };
-use crate::controller::{replica::Replica, secrets::Secrets, term::Term};
-use crate::model::{DeliveryResults, Destination, Millis, Notification, NotifyChange, Timestamp};
 use crate::raft::Raft;
-use crate::state::Command;
+use crate::{calls::replica::Replica, leadership::term::Term, secrets::Secrets};
+use drigs_core::model::{
+    DeliveryResults, Destination, Millis, Notification, NotifyChange, Timestamp,
+};
+use drigs_core::state::Command;
 
 /// Interval at which the leader looks for new notifications and for jobs near their time limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -9,8 +9,8 @@ use lettre::message::{
 };
 use serde_json::{Value, json};
 
-use crate::api::json;
-use crate::model::{
+use drigs_client::api::json;
+use drigs_core::model::{
     Ending, FailureSummary, JobSummary, Notification, NotificationEvent, TaskState, WebhookFormat,
     counted, mail_domain,
 };
@@ -175,7 +175,7 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::model::{EndReason, JobId, Millis, Timestamp};
+    use drigs_core::model::{EndReason, JobId, Millis, Timestamp};
 
     fn job(name: &str) -> JobSummary {
         let (user, queue) = ("ann".into(), "default".into());

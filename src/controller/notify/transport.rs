@@ -10,9 +10,9 @@ use super::{
     smtp::MailServer,
     webhook::Webhook,
 };
-use crate::api::{SecretValue, notify::MAX_URL_LEN};
-use crate::controller::secrets::Secrets;
-use crate::model::{Destination, DestinationSettings, Notification, SecretId};
+use crate::secrets::Secrets;
+use drigs_client::api::{SecretValue, notify::MAX_URL_LEN};
+use drigs_core::model::{Destination, DestinationSettings, Notification, SecretId};
 
 pub enum Transport {
     Webhook(Webhook),

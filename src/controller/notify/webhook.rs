@@ -13,7 +13,7 @@ use super::{
     failure::{Failure, Retry},
     message,
 };
-use crate::model::{Notification, WebhookFormat};
+use drigs_core::model::{Notification, WebhookFormat};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest `Retry-After` that is obeyed in full.

@@ -6,10 +6,11 @@ use tokio::sync::Mutex;
 use tracing::{info, warn};
 
 use super::{key::Key, keyring::Keyring};
-use crate::api::{ApiError, ErrorKind};
-use crate::controller::replica::{Replica, unavailable};
-use crate::model::SecretChange;
-use crate::state::{Command, REMOTE_LEVEL, State};
+use crate::calls::replica::{Replica, unavailable};
+use drigs_client::api::{ApiError, ErrorKind};
+use drigs_core::level::REMOTE_LEVEL;
+use drigs_core::model::SecretChange;
+use drigs_core::state::{Command, State};
 
 #[derive(Clone, Debug)]
 pub struct KeyInstaller {

@@ -7,10 +7,10 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::{key::Key, keyring::Keyring};
-use crate::api::{ApiError, ErrorKind};
-use crate::controller::{attempts, replica::unavailable};
-use crate::model::{AttemptId, Grant, Role, Timestamp, UserName};
-use crate::state::State;
+use crate::calls::{attempts, replica::unavailable};
+use drigs_client::api::{ApiError, ErrorKind};
+use drigs_core::model::{AttemptId, Grant, Role, Timestamp, UserName};
+use drigs_core::state::State;
 
 const PREFIX: &str = "drigsjob_";
 
@@ -24,7 +24,7 @@ pub struct JobIdentity {
     /// submitted with its owner's token and the owner no longer has any valid token.
     pub role: Role,
     /// Whether the job's token becomes read-only while its owner has no valid token. Jobs that this job submits inherit the
-    /// setting. See [`needs_owner_token`](crate::model::Batch::needs_owner_token).
+    /// setting. See [`needs_owner_token`](drigs_core::model::Batch::needs_owner_token).
     pub needs_owner_token: bool,
 }
 

@@ -14,8 +14,8 @@ use ring::{
 };
 use zeroize::Zeroizing;
 
-use crate::api::SecretValue;
-use crate::model::{SecretId, text};
+use drigs_client::api::SecretValue;
+use drigs_core::model::{SecretId, text};
 
 const KEY_LEN: usize = 32;
 const MAX_FILE_LEN: u64 = 1024;

@@ -6,10 +6,10 @@ use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tracing::{info, warn};
 
 use super::key::Key;
-use crate::api::{ApiError, ErrorKind};
-use crate::controller::replica::unavailable;
+use crate::calls::replica::unavailable;
 use crate::raft::{Member, NodeId, Raft};
-use crate::rpc::{connector::Connector, dialer::Dialer, secret_service};
+use drigs_client::api::{ApiError, ErrorKind};
+use drigs_client::rpc::{connector::Connector, dialer::Dialer, secret_service};
 
 /// The subdirectory of the data directory that holds the keys. Replaced keys stay there, because older backups need them.
 const DIRECTORY: &str = "secret-keys";

@@ -1,13 +1,16 @@
 //! Gives decrypted secrets and the job's access token to the worker that runs a job, and the encryption key to other controllers.
 
 use super::{installer::KeyInstaller, job_tokens::Claim, key::Key, keyring::Keyring};
-use crate::api::{ApiError, ErrorKind, SecretValue};
-use crate::controller::{admission::Admission, principal::Principal, replica::invalid};
-use crate::model::{AttemptId, SecretId};
-use crate::rpc::{
+use crate::{
+    auth::{admission::Admission, principal::Principal},
+    calls::replica::invalid,
+};
+use drigs_client::api::{ApiError, ErrorKind, SecretValue};
+use drigs_client::rpc::{
     admit::Credentials,
     secret_service::{JOB_TOKEN, SecretHandler, SecretValues},
 };
+use drigs_core::model::{AttemptId, SecretId};
 
 pub struct SecretService {
     pub keyring: Keyring,

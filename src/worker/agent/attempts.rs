@@ -1,16 +1,17 @@
-//! The worker's in-memory table of attempts (runs of a task): those that the leader has assigned to this worker, and those that the
-//! worker has begun to run.
+//! The worker's in-memory table of attempts: those that the leader has assigned to this worker, and those that the worker has begun
+//! to run.
 
 use std::collections::BTreeMap;
 
 use super::tails::TailLimiter;
-use crate::model::{Assignment, AttemptId, AttemptReport, EndReason, Ending, Epoch, Millis, Phase};
-use crate::worker::{
+use crate::{
+    agent::reconcile::{Action, Capacity, Local, reconcile},
     attempt_dir::{Found, FoundState, Held, Launch, outcome_now},
-    clock::BootTime,
     gpu::guard::Tenant,
-    process::Process,
-    reconcile::{Action, Capacity, Local, reconcile},
+    system::{clock::BootTime, process::Process},
+};
+use drigs_core::model::{
+    Assignment, AttemptId, AttemptReport, EndReason, Ending, Epoch, Millis, Phase,
 };
 
 #[derive(Default)]
@@ -180,7 +181,7 @@ impl Attempts {
         })
     }
 
-    /// Returns the reports for [`Hello::owed`](crate::rpc::session::Hello::owed). `epoch` is the worker's current one.
+    /// Returns the reports for [`Hello::owed`](drigs_client::rpc::session::Hello::owed). `epoch` is the worker's current one.
     pub fn owed(&self, epoch: Epoch) -> Vec<AttemptReport> {
         let is_owed = |report: &AttemptReport| match &report.phase {
             Phase::Uploading(it) | Phase::Ended(it) if it.is_own_result() => true,
@@ -264,7 +265,7 @@ impl Attempts {
         }
     }
 
-    /// Returns the value of [`Report::warnings`](crate::rpc::session::Report::warnings). An attempt counts once it is reported.
+    /// Returns the value of [`Report::warnings`](drigs_client::rpc::session::Report::warnings). An attempt counts once it is reported.
     pub fn warnings(&self) -> Vec<(AttemptId, String)> {
         let reported = self.entries.iter().filter(|(_, it)| it.running || it.outcome.is_some());
         let mut all =
@@ -323,7 +324,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::rpc::tests::samples;
+    use drigs_client::rpc::samples;
 
     #[test]
     fn results_are_batched_until_half_of_the_queue_has_finished() {

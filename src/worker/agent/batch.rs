@@ -8,24 +8,25 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::model::{
-    Assignment, StdioFiles, Steps,
-    path_pattern::PathValues,
-    submit_context::{SCRIPT, SUBMIT_DIR},
-};
-use crate::rpc::{connector::Connector, tls::Tls};
-use crate::worker::{
+use crate::{
     attempt_dir::{DataDir, JobStdio, Launch},
     driver::{
         Work,
         env::env_var,
         steps::{self, JobLabel, ProgramFile, RuntimeDir, StepSettings, StepSetup},
     },
+    launcher::standby,
     staging::host_path,
-    standby,
+};
+use drigs_client::rpc::{connector::Connector, tls::Tls};
+use drigs_core::model::{
+    Assignment, StdioFiles, Steps,
+    path_pattern::PathValues,
+    submit_context::{SCRIPT, SUBMIT_DIR},
 };
 
-/// Gives a job what it needs to start steps (as with `srun`): the `drigs` executable, a temporary directory and cluster access.
+/// Gives a job what it needs to start [steps](drigs_core::model::Steps): the `drigs` executable, a temporary directory and cluster
+/// access.
 pub struct StepPreparer {
     data: DataDir,
     connector: Connector,
@@ -58,8 +59,8 @@ impl StepPreparer {
         }
     }
 
-    /// Adds to the job description `work` what the job needs to start steps (as with `srun`), such as the `drigs` executable and
-    /// the addresses of the `controllers`.
+    /// Adds to the job description `work` what the job needs to start [steps](drigs_core::model::Steps), such as the `drigs`
+    /// executable and the addresses of the `controllers`.
     ///
     /// # Errors
     /// The cluster's CA certificate cannot be read.

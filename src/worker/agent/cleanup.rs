@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
 
-use crate::model::{IndexSet, Millis};
-use crate::worker::attempt_dir::{self, DataDir, Retention};
-use crate::worker::{cgroup::Groups, clock::BootTime, sweep};
+use crate::attempt_dir::{self, DataDir, Retention};
+use crate::{cgroup::Groups, cleanup::sweep, system::clock::BootTime};
+use drigs_core::model::{IndexSet, Millis};
 
 #[derive(Default)]
 pub struct Cleaner {

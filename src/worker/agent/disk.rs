@@ -10,7 +10,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use crate::worker::attempt_dir::{DataDir, free_space, is_full};
+use crate::attempt_dir::{DataDir, free_space, is_full};
 
 /// The result of the latest check, with the cause of a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]

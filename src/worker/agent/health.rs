@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::model::AttemptId;
+use drigs_core::model::AttemptId;
 
 #[derive(Default)]
 pub struct Health {

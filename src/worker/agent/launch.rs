@@ -7,10 +7,7 @@ use super::{
     health::Health,
     startup::find_cgroups,
 };
-use crate::api::services::path_prefix;
-use crate::model::{Assignment, Backend, EndReason, Ending, Files, LostAfter, Millis};
-use crate::worker::{
-    account::{Account, Accounts, Refusal},
+use crate::{
     attempt_dir::{DataDir, Launch, outcome_now},
     cgroup::Groups,
     config::Config,
@@ -25,7 +22,10 @@ use crate::worker::{
     },
     gpu::{Gpus, guard::Mode},
     staging::Staged,
+    system::account::{Account, Accounts, Refusal},
 };
+use drigs_client::api::services::path_prefix;
+use drigs_core::model::{Assignment, Backend, EndReason, Ending, Files, LostAfter, Millis};
 
 pub struct LaunchBuilder {
     pub docker: docker::Monitor,

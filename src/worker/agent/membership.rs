@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use tracing::warn;
 
-use crate::model::lineage::{Relation, relation};
-use crate::model::{AssignmentStamp, RenewalGrant};
-use crate::worker::identity::Identity;
+use crate::connection::identity::Identity;
+use drigs_core::model::lineage::{Relation, relation};
+use drigs_core::model::{AssignmentStamp, RenewalGrant};
 
 pub struct Membership {
     data_dir: PathBuf,

@@ -1,5 +1,5 @@
-//! Keeps jobs running while the worker cannot reach a leader. Jobs are frozen when the worker's run lease (its time-limited
-//! permission to run them) expires, so this module asks the other controllers to renew it.
+//! Keeps jobs running while the worker cannot reach a leader. Jobs are frozen when the worker's
+//! [run lease](drigs_core::model::RunLease) expires, so this module asks the other controllers to renew it.
 
 use std::{io, time::Duration};
 
@@ -9,22 +9,24 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
 use super::disk::Disk;
-use crate::model::{Millis, Recipient, RunLease};
-use crate::rpc::{dialer::Dialer, failover};
-use crate::worker::{
+use crate::{
     attempt_dir::DataDir,
-    clock::BootTime,
-    contact::{Contact, last_contact},
-    identity::Identity,
+    connection::{
+        contact::{Contact, last_contact},
+        identity::Identity,
+    },
+    system::clock::BootTime,
 };
+use drigs_client::rpc::{dialer::Dialer, failover};
+use drigs_core::model::{Millis, Recipient, RunLease};
 
-/// Owns the background task that renews the worker's run lease (its time-limited permission to run jobs).
+/// Owns the background task that renews the worker's [run lease](drigs_core::model::RunLease).
 pub struct Renewal {
     identity: watch::Sender<Identity>,
     _task: AbortOnDropHandle<()>,
 }
 
-/// Time without contact with any controller after which the worker asks to renew its run lease (its permission to run jobs). The
+/// Time without contact with any controller after which the worker asks to renew its [run lease](drigs_core::model::RunLease). The
 /// shortest run lease is 22.5 s.
 const RENEW_AFTER: Millis = Millis::from_secs(4);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,7 +81,8 @@ async fn run(
     }
 }
 
-/// Asks, in parallel, every controller that may renew the worker's run lease (its permission to run jobs). Returns whether one did.
+/// Asks, in parallel, every controller that may renew the worker's [run lease](drigs_core::model::RunLease). Returns whether one
+/// did.
 async fn renew_with_any(dialer: &Dialer, identity: &Identity) -> bool {
     let Some(cluster_id) = &identity.cluster_id else { return false };
     let lease = RunLease { worker: identity.uuid, version: identity.renewal.version };

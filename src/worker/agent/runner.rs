@@ -1,5 +1,5 @@
-//! Starts and stops attempts (runs of a task) on this worker, following the leader's assignments and local events such as job
-//! exits. Does not talk to the controllers.
+//! Starts and stops attempts on this worker, following the leader's assignments and local events such as job exits. Does not talk
+//! to the controllers.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -18,29 +18,30 @@ use super::{
     termination::Termination,
     time_limits,
 };
-use crate::model::{
-    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, LostAfter,
-    Millis, StopReason,
-};
-use crate::rpc::session::Report;
-use crate::worker::{
+use crate::{
+    agent::reconcile::{Action, Capacity, StopCause},
     attempt_dir::{DataDir, Ended, Exit, Found, FoundState, Intent, Launch, outcome_now},
     cgroup,
-    clock::BootTime,
     config::Config,
-    contact::{Contact, last_renewal},
+    connection::{
+        contact::{Contact, last_renewal},
+        identity::Identity,
+    },
     driver::{docker, secrets::SecretEnv},
     gpu::{
         GpuSnapshot, Gpus, ReportedGpus,
         guard::Verdict,
         idle::{IdleGuard, Observation},
     },
-    identity::Identity,
-    logind, machine,
     metrics::Recorder,
-    reconcile::{Action, Capacity, StopCause},
     staging::{self, Failure, Staged, Transfers, needs_staging},
     supervisor::{Event, Events, Supervisor},
+    system::{clock::BootTime, logind, machine},
+};
+use drigs_client::rpc::session::Report;
+use drigs_core::model::{
+    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, LostAfter,
+    Millis, StopReason,
 };
 
 pub struct Runner {

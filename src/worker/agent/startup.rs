@@ -4,11 +4,11 @@ use std::{path::PathBuf, sync::Arc};
 
 use tracing::warn;
 
-use crate::worker::{
+use crate::{
     attempt_dir::{DataDir, Found, FoundState},
     cgroup::{Group, Groups},
-    identity,
-    orphans::{self, Proof},
+    cleanup::orphans::{self, Proof},
+    connection::identity,
 };
 
 /// Ensures that no job is still running from the data directory `root`, before a worker with a new identity uses it.

@@ -1,10 +1,8 @@
 //! Rate-limits log tails: the last lines of an attempt's output, which are stored in the Raft log with its result. To keep that log
 //! small, most tails are dropped when thousands of tasks finish at once.
 
-use crate::{
-    model::{EndReason, Ending, Millis},
-    worker::{clock::BootTime, token_bucket::TokenBucket},
-};
+use crate::system::{clock::BootTime, token_bucket::TokenBucket};
+use drigs_core::model::{EndReason, Ending, Millis};
 
 /// Rate limiter for the last lines of output that are sent with each attempt's result. Failed and successful attempts have separate
 /// limits, so that successes cannot crowd out failures.
@@ -34,7 +32,7 @@ impl TailLimiter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Bytes, Tail, Timestamp};
+    use drigs_core::model::{Bytes, Tail, Timestamp};
 
     #[test]
     fn successes_do_not_use_up_the_quota_of_failures() {

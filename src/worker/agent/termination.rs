@@ -7,9 +7,9 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-use crate::model::Millis;
-use crate::worker::clock::{BootTime, wall_clock};
-use crate::worker::config::Config;
+use crate::config::Config;
+use crate::system::clock::{BootTime, wall_clock};
+use drigs_core::model::Millis;
 
 /// Watches for a termination notice from SIGUSR1, `--notice-file` or `--lifetime`.
 pub struct Termination {

@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use tracing::warn;
 
 use super::attempts::Attempts;
-use crate::worker::{
+use crate::{
     attempt_dir::DataDir,
-    control::{self, ToShim},
+    shim::control::{self, ToShim},
 };
 
 /// Writes each changed time limit to its attempt's directory. The job's supervisor process (shim) reads it there every second, and

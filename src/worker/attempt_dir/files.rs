@@ -6,7 +6,8 @@ use std::{
     path::Path,
 };
 
-use crate::{model::Files, worker::account::Account};
+use crate::system::account::Account;
+use drigs_core::model::Files;
 
 pub const FILES: &str = "files";
 

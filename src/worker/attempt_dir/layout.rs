@@ -1,4 +1,4 @@
-//! Reads and writes the files in the worker's data directory, which has a subdirectory for each attempt (run of a task).
+//! Reads and writes the files in the worker's data directory, which has a subdirectory for each attempt.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
@@ -15,16 +15,16 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::files::{self, FILES, JobFiles};
 use super::{Claim, Ended, Exit, Intent, Launch, Prepared, Tree};
-use crate::model::{AttemptId, Millis};
-use crate::worker::clock::{BootTime, wall_clock};
-use crate::worker::{orphans, process::Process};
+use crate::system::clock::{BootTime, wall_clock};
+use crate::{cleanup::orphans, system::process::Process};
+use drigs_core::model::{AttemptId, Millis};
 
 const OUTPUT: &str = "output";
 const TIME_LIMIT: &str = "time_limit.json";
 const PRIOR_CPU_TIME: &str = "prior_cpu_time.json";
 const PROBE_BYTES: usize = 1 << 18;
-/// Time allowed for a job's supervising process (shim) to create `shim.json` in a new attempt's directory, which normally takes
-/// milliseconds. If the file is still missing after that, it may have been deleted, so the worker searches `/proc` for the job.
+/// Time allowed for a job's shim to create `shim.json` in a new attempt's directory, which normally takes milliseconds. If the file
+/// is still missing after that, it may have been deleted, so the worker searches `/proc` for the job.
 const CLAIM_DELAY: Millis = Millis::from_secs(5);
 
 #[derive(Clone, Debug)]
@@ -56,16 +56,16 @@ pub struct SocketPath {
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "boxing `Exit` would change a released type")]
 pub enum Status {
-    /// No shim (supervising process) has taken ownership of the attempt yet, but a start may be in progress.
+    /// No shim has taken ownership of the attempt yet, but a start may be in progress.
     Unclaimed,
-    /// The worker cancelled the attempt before a shim (supervising process) took ownership of it, so it can never start.
+    /// The worker cancelled the attempt before a shim took ownership of it, so it can never start.
     Void,
-    /// The attempt's shim (supervising process) is alive. `main` is the job's main process, once it has started.
+    /// The attempt's shim is alive. `main` is the job's main process, once it has started.
     Running {
         shim: Process,
         main: Option<Process>,
     },
-    /// The attempt's shim (supervising process) died without recording a final result.
+    /// The attempt's shim died without recording a final result.
     SupervisorLost {
         main: Option<Process>,
     },
@@ -468,8 +468,8 @@ impl AttemptDir {
         }
     }
 
-    /// Prevents the attempt from ever starting. A shim (supervising process) starts the job only if it is the first to create
-    /// `shim.json`, so this creates the file before it can. Returns `false` if the file exists.
+    /// Prevents the attempt from ever starting. A shim starts the job only if it is the first to create `shim.json`, so this
+    /// creates the file before it can. Returns `false` if the file exists.
     pub fn void(&self, boot_id: &str) -> io::Result<bool> {
         let claim = Claim { boot_id: boot_id.to_owned(), shim: None };
         match self.claim(&claim) {
@@ -488,8 +488,8 @@ impl AttemptDir {
         }
     }
 
-    /// Writes the attempt's final result to `exit.json` in place of its shim (supervising process), which is no longer alive. Keeps
-    /// any exit status that the shim already recorded.
+    /// Writes the attempt's final result to `exit.json` in place of its shim, which is no longer alive. Keeps any exit status that
+    /// the shim already recorded.
     pub fn conclude(&self, ended: Ended, survivors: Vec<i32>) -> io::Result<Exit> {
         if let Some(steps) = self.prepared().ok().and_then(|prepared| prepared.launch.steps) {
             // Leftover temporary files must not prevent recording the result.

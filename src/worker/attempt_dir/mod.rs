@@ -1,5 +1,5 @@
-//! The on-disk state of attempts (runs of a task). These files are the source of truth, because each of the worker's processes can
-//! crash at any time: the agent (main process), the shims (one supervisor per attempt) and the launcher, which forks the shims.
+//! The on-disk state of attempts. These files are the source of truth, because each of the worker's processes can crash at any
+//! time: the agent, the shims and the launcher, which forks the shims.
 //!
 //! ```text
 //! DIR/                      the worker's data directory (0700)
@@ -56,8 +56,6 @@ pub(crate) use self::{
     record::outcome_now,
     retention::{KEEP, delete_jobs, free_space, remove as remove_tree, retry_with_space},
 };
-
-deprecated_aliases! { JobFiles as Brought }
 
 #[cfg(test)]
 mod tests;

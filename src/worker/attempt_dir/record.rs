@@ -10,25 +10,25 @@ use serde::{Deserialize, Serialize};
 
 use super::files::{FILES, JobFiles};
 use crate::{
-    model::{
-        AttemptId, Bytes, EndReason, Ending, Epoch, GpuUuid, MilliCpus, Millis, StdioFiles, Tail,
-        Timestamp,
-    },
-    worker::{
+    cgroup::Group,
+    driver::{checkpoints::Checkpoints, docker::Contained, steps::StepSettings},
+    output::symptom::{Finding, Symptom},
+    system::{
         account::Account,
-        cgroup::Group,
         clock::{BootTime, wall_clock},
-        driver::{checkpoints::Checkpoints, docker::Contained, steps::StepSettings},
         process::Process,
-        symptom::{Finding, Symptom},
     },
+};
+use drigs_core::model::{
+    AttemptId, Bytes, EndReason, Ending, Epoch, GpuUuid, MilliCpus, Millis, StdioFiles, Tail,
+    Timestamp,
 };
 
 /// Maximum number of ranks whose exit status a distributed job's failure message lists, besides the rank that failed.
 const MAX_RANKS_LISTED: usize = 16;
 const OOM_KILLED: &str = "the kernel's OOM killer killed a process of the job";
 
-/// The command, environment and limits of one attempt: everything that its shim (supervising process) needs to run it.
+/// The command, environment and limits of one attempt: everything that its shim needs to run it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launch {
     #[serde(with = "as_text")]
@@ -83,8 +83,7 @@ pub struct Launch {
     #[serde(default, skip_serializing_if = "Hooks::is_empty")]
     pub hooks: Hooks,
     pub held: Held,
-    /// The settings for running steps (commands started inside the job, as with `srun`). Present on every node of a job that uses
-    /// them.
+    /// The settings for running [steps](drigs_core::model::Steps). Present on every node of a job that uses them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steps: Option<StepSettings>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -157,8 +156,8 @@ pub struct Prepared {
     pub launch: Launch,
 }
 
-/// Records which shim (supervising process) has the right to start an attempt, so that the attempt starts at most once. Stored as
-/// the first line of `shim.json`; the second line is the job's main [`Process`].
+/// Records which shim has the right to start an attempt, so that the attempt starts at most once. Stored as the first line of
+/// `shim.json`; the second line is the job's main [`Process`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Claim {
     pub boot_id: String,
@@ -238,7 +237,7 @@ pub enum Ended {
     NeverStarted,
     /// The main process survived repeated SIGKILLs, because it is blocked in the kernel.
     Stuck,
-    /// The attempt's shim (supervising process) died. The job's processes were killed, and their exit status is unknown.
+    /// The attempt's shim died. The job's processes were killed, and their exit status is unknown.
     SupervisorLost,
     /// The machine rebooted during the attempt.
     Rebooted,
@@ -307,7 +306,7 @@ impl Portion {
 }
 
 impl Launch {
-    /// Whether this node only stands by to run the job's steps (as started by `srun`), while the job's command runs on another
+    /// Whether this node only stands by to run the job's [steps](drigs_core::model::Steps), while the job's command runs on another
     /// node.
     pub fn is_standby(&self) -> bool {
         self.steps.as_ref().is_some_and(|steps| steps.is_standby)
@@ -500,7 +499,7 @@ impl fmt::Debug for Launch {
 mod as_text {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    use crate::model::AttemptId;
+    use drigs_core::model::AttemptId;
 
     pub fn serialize<S: Serializer>(id: &AttemptId, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(id)

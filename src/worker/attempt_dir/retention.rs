@@ -11,7 +11,7 @@ use rustix::fs::statvfs;
 use tracing::{info, warn};
 
 use super::{DataDir, files::FILES, is_full};
-use crate::model::{AttemptId, IndexSet};
+use drigs_core::model::{AttemptId, IndexSet};
 
 /// Limits on the number, size and age of the finished attempts whose output a worker keeps. The newest are kept.
 #[derive(Clone, Copy, Debug)]

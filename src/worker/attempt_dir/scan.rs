@@ -3,7 +3,8 @@
 use std::{fs, io};
 
 use super::{AttemptDir, DataDir, Ended, Exit, Launch, Status, layout::with_path};
-use crate::{model::AttemptId, worker::process::Process};
+use crate::system::process::Process;
+use drigs_core::model::AttemptId;
 
 /// An attempt whose directory the worker finds on disk at startup.
 #[derive(Clone, Debug)]
@@ -25,22 +26,21 @@ impl Found {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "boxing `Exit` would change a released type")]
 pub enum FoundState {
-    /// The attempt never started. Its directory is marked as cancelled, so a delayed shim (supervisor process) cannot start it.
+    /// The attempt never started. Its directory is marked as cancelled, so a delayed shim cannot start it.
     NeverStarted,
     Running {
         shim: Process,
         main: Option<Process>,
     },
-    /// The attempt's shim (supervisor process) died. The job's remaining processes are being killed, and a later event reports the
-    /// result.
+    /// The attempt's shim died. The job's remaining processes are being killed, and a later event reports the result.
     SupervisorLost {
         main: Option<Process>,
     },
     Ended(Exit),
 }
 
-/// Returns all attempts in the worker's `attempts/` directory. Cancels any attempt that no shim (supervisor process) has taken
-/// ownership of yet, so that it cannot start unnoticed after the scan.
+/// Returns all attempts in the worker's `attempts/` directory. Cancels any attempt that no shim has taken ownership of yet, so that
+/// it cannot start unnoticed after the scan.
 pub fn scan(dir: &DataDir, boot_id: &str) -> io::Result<Vec<Found>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir.attempts())? {

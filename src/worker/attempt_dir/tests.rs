@@ -5,8 +5,11 @@ use expect_test::expect;
 use tempfile::TempDir;
 
 use super::*;
-use crate::model::{AttemptId, EndReason, JobId, Millis, TaskId, Timestamp};
-use crate::worker::{clock::BootTime, process::Process, symptom};
+use crate::{
+    output::symptom,
+    system::{clock::BootTime, process::Process},
+};
+use drigs_core::model::{AttemptId, EndReason, JobId, Millis, TaskId, Timestamp};
 
 const BOOT: &str = "this-boot";
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use super::{Group, Kind, ParentCgroup, bpf, group};
-use crate::model::{AttemptId, Bytes, MilliCpus};
+use drigs_core::model::{AttemptId, Bytes, MilliCpus};
 
 /// Major device number of `/dev/nvidia*`.
 pub const NVIDIA_MAJOR: u8 = 195;

@@ -1,4 +1,4 @@
-//! Creates, freezes, kills and removes the cgroup of one attempt (run of a task).
+//! Creates, freezes, kills and removes the cgroup of one attempt.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use std::{
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
-use crate::worker::process::Process;
+use crate::system::process::Process;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {

@@ -36,12 +36,10 @@ pub use self::{
 };
 use self::{devices::DeviceFilter, group::PROBE};
 use crate::{
-    model::{AttemptId, Bytes, Isolation, MilliCpus},
-    worker::{
-        attempt_dir::{DataDir, Held, Launch},
-        machine,
-    },
+    attempt_dir::{DataDir, Held, Launch},
+    system::machine,
 };
+use drigs_core::model::{AttemptId, Bytes, Isolation, MilliCpus};
 
 /// Creates and removes the cgroups of this worker's attempts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -335,5 +333,3 @@ fn verify_kill(group: &Group, child: &mut Child) -> io::Result<()> {
     }
     Ok(())
 }
-
-deprecated_aliases! { CgroupHandle as Door, ParentCgroup as Place, candidate_parents as places }

@@ -10,7 +10,7 @@ use super::{
     Group, Kind,
     group::{MEMORY_AND_SWAP_LIMIT, SWAP_MAX},
 };
-use crate::model::{Bytes, MilliCpus};
+use drigs_core::model::{Bytes, MilliCpus};
 
 /// A cgroup below which child cgroups can be created, and the controllers that it offers.
 #[derive(Clone, Debug, PartialEq, Eq)]

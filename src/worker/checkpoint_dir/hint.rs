@@ -10,7 +10,7 @@ use std::{
 use super::formats::{ACCELERATE_STATE, Integrity};
 use super::names::{is_last, is_log, is_temporary, is_weights, series, step};
 use super::scan::{Entry, LATEST, Listing, Role, read_pointer};
-use crate::blob::{self, Dir};
+use drigs_client::blob::{self, Dir};
 
 /// A file such as `last.pt` that is written this soon after a numbered checkpoint is a copy of it. The numbered one is preferred,
 /// because it gives the job its step.

@@ -13,7 +13,7 @@ use cap_std::fs::{MetadataExt as _, OpenOptions, OpenOptionsExt as _};
 
 use super::formats::{self, ACCELERATE_STATE, DCP_METADATA, Integrity, TRAINER_STATE};
 use super::names::{self, has_extension, is_log, is_weights};
-use crate::blob::Dir;
+use drigs_client::blob::Dir;
 
 /// Name of the link or text file with which a job names the checkpoint to restore (DeepSpeed's convention).
 pub const LATEST: &str = "latest";

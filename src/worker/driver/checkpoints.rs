@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 use serde::{Deserialize, Serialize};
 
 use super::env::env_var;
-use crate::model::{Assignment, Millis, Notice};
-use crate::worker::checkpoint_dir::hint;
+use crate::checkpoint_dir::hint;
+use drigs_core::model::{Assignment, Millis, Notice};
 
 /// A job's checkpoint settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

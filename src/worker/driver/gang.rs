@@ -12,12 +12,10 @@ use tokio::net::TcpSocket;
 
 use super::env::env_var;
 use crate::{
-    model::{Assignment, AttemptId, Backend, EndReason, Ending, Launcher, Master},
-    worker::{
-        attempt_dir::{Portion, Rank, outcome_now},
-        machine::interface_with,
-    },
+    attempt_dir::{Portion, Rank, outcome_now},
+    system::machine::interface_with,
 };
+use drigs_core::model::{Assignment, AttemptId, Backend, EndReason, Ending, Launcher, Master};
 
 /// One worker's view of a distributed (gang-scheduled) job: its node index, its ranks and the rendezvous address.
 #[derive(Clone, Debug)]
@@ -234,7 +232,7 @@ pub(super) mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::model::{JobId, TaskId};
+    use drigs_core::model::{JobId, TaskId};
 
     pub fn gang(start: Start) -> Gang {
         Gang {

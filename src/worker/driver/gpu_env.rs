@@ -1,10 +1,8 @@
 //! The environment variables that tell a job which GPUs it has.
 
 use super::{Work, env::env_var};
-use crate::{
-    model::GpuUuid,
-    worker::gpu::{GpuSnapshot, guard},
-};
+use crate::gpu::{GpuSnapshot, guard};
+use drigs_core::model::GpuUuid;
 
 /// How `CUDA_VISIBLE_DEVICES` identifies GPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -86,7 +84,7 @@ mod tests {
         Visibility::{AllGpus, OwnGpus},
         *,
     };
-    use crate::model::{Bytes, Gpu, GpuHealth};
+    use drigs_core::model::{Bytes, Gpu, GpuHealth};
 
     #[test]
     fn indices_are_those_that_cuda_uses_inside_the_job() {

@@ -12,16 +12,14 @@ pub mod steps;
 use std::collections::BTreeMap;
 
 use self::{checkpoints::Checkpoints, gang::Gang, steps::StepSetup};
-use crate::{
-    model::{AttemptId, Bytes, Epoch, Files, MilliCpus, Millis},
-    worker::account::Account,
-};
+use crate::system::account::Account;
+use drigs_core::model::{AttemptId, Bytes, Epoch, Files, MilliCpus, Millis};
 
 /// Describes what one worker runs for an attempt, whether natively or in a container: command, environment, resources and limits.
 #[derive(Clone, Debug)]
 pub struct Work {
     pub attempt: AttemptId,
-    /// The worker's epoch (a counter that increases with each reboot) when the attempt was assigned.
+    /// The worker's [epoch](drigs_core::model::Epoch) when the attempt was assigned.
     pub epoch: Epoch,
     pub worker: String,
     /// The job's submitter, if known.
@@ -47,7 +45,8 @@ pub struct Work {
     pub files: Option<Files>,
     /// This worker's node index, ranks and rendezvous settings, if the job is distributed.
     pub gang: Option<Gang>,
-    /// The command prefix, environment variables and mounts that let the job start steps (as with `srun`), if it uses them.
+    /// The command prefix, environment variables and mounts that let the job start [steps](drigs_core::model::Steps), if it uses
+    /// them.
     pub steps: Option<StepSetup>,
 }
 

@@ -9,15 +9,13 @@ pub use super::env::is_inherited;
 use super::env::{JOB_USER, LIBRARY_PATH, SERVICE_PORT, SERVICE_PREFIX, env_var, is_proxy};
 use super::{Work, checkpoints::Checkpoints, gang::Gang, gpu_env};
 use crate::{
-    model::{
-        GpuUuid, TaskId,
-        submit_context::{self, RESOLVED_AT_START, SUBMIT_DIR},
-    },
-    worker::{
-        account::Account,
-        attempt_dir::{Held, Hooks, JobFiles, Launch},
-        orphans::NONCE,
-    },
+    attempt_dir::{Held, Hooks, JobFiles, Launch},
+    cleanup::orphans::NONCE,
+    system::account::Account,
+};
+use drigs_core::model::{
+    GpuUuid, TaskId,
+    submit_context::{self, RESOLVED_AT_START, SUBMIT_DIR},
 };
 
 /// The umask of prolog and epilog programs, and of jobs that were submitted without one.
@@ -127,7 +125,8 @@ fn environment(
 }
 
 /// Returns a job's default environment variables, such as `OMP_NUM_THREADS`, which the user can override. They are not used for a
-/// job that starts steps (as with `srun`), because the number of processes that share the CPUs differs from step to step.
+/// job that starts [steps](drigs_core::model::Steps), because the number of processes that share the CPUs differs from step to
+/// step.
 fn defaults(work: &Work) -> Vec<(String, String)> {
     let processes = work.gang.as_ref().map_or(1, |gang| u64::from(gang.ranks.max(1)));
     let threads = (work.cpus.0 / 1000 / processes).max(1);
@@ -184,10 +183,8 @@ fn slurm(work: &Work) -> Vec<(String, String)> {
 #[cfg(test)]
 pub mod testing {
     use super::*;
-    use crate::{
-        model::{AttemptId, Bytes, Epoch, JobId, MilliCpus, Millis, TaskId},
-        worker::driver::Limits,
-    };
+    use crate::driver::Limits;
+    use drigs_core::model::{AttemptId, Bytes, Epoch, JobId, MilliCpus, Millis, TaskId};
 
     pub fn account() -> Account {
         Account {
@@ -240,10 +237,8 @@ mod tests {
         testing::{account, work},
         *,
     };
-    use crate::{
-        model::{Bytes, MilliCpus},
-        worker::driver::gang::{Start, tests::gang},
-    };
+    use crate::driver::gang::{Start, tests::gang};
+    use drigs_core::model::{Bytes, MilliCpus};
 
     fn check(work: &Work, inherited: &[(&str, &str)], expected: Expect) {
         let inherited =

@@ -11,8 +11,8 @@ use std::{
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::env::affects_client;
-use crate::model::submit_context::Variables;
-use crate::worker::attempt_dir::Launch;
+use crate::attempt_dir::Launch;
+use drigs_core::model::submit_context::Variables;
 
 /// Prefixes of the environment variables that identify a job and select its GPUs. A secret may not have such a name.
 const RESERVED: [&str; 3] = ["DRIGS_", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];

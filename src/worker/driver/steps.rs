@@ -19,7 +19,7 @@ use std::{
 use rustix::fs::{AtFlags, CWD, linkat};
 use serde::{Deserialize, Serialize};
 
-use crate::worker::account::Account;
+use crate::system::account::Account;
 
 /// The variable that holds the job's access token.
 pub const TOKEN: &str = "DRIGS_TOKEN";
@@ -36,7 +36,7 @@ pub const CLIENT: &str = "client";
 pub const PROGRAM: &str = "client/drigs";
 pub const CA: &str = "client/ca.pem";
 
-/// The additions to a job's command, environment and container mounts that let it start steps (as with `srun`).
+/// The additions to a job's command, environment and container mounts that let it start [steps](drigs_core::model::Steps).
 #[derive(Clone, Debug)]
 pub struct StepSetup {
     /// A wrapper program and its arguments, which are put in front of the job's command.
@@ -47,7 +47,7 @@ pub struct StepSetup {
     pub settings: StepSettings,
 }
 
-/// The settings with which a job's supervising process (shim) runs the job's steps (commands started inside it, as with `srun`).
+/// The settings with which a job's shim runs the job's [steps](drigs_core::model::Steps).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepSettings {
     /// The number of words in the command line that precede the job's own command.
@@ -66,7 +66,7 @@ pub struct StepSettings {
 /// How messages in a batch script's output name the job and its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobLabel {
-    /// The task's [own job id](crate::model::JobSpec::task_number).
+    /// The task's [own job id](drigs_core::model::JobSpec::task_number).
     pub number: u64,
     pub worker: String,
 }

@@ -6,10 +6,8 @@ use super::{
     fault_history::{Fault, FaultHistory},
     guard::Tenant,
 };
-use crate::{
-    model::{AttemptId, EndReason, Ending, Millis},
-    worker::{attempt_dir::Exit, clock::BootTime, symptom::Symptom},
-};
+use crate::{attempt_dir::Exit, output::symptom::Symptom, system::clock::BootTime};
+use drigs_core::model::{AttemptId, EndReason, Ending, Millis};
 
 #[derive(Debug, Default)]
 pub struct PendingFailures(Vec<Failure>);
@@ -116,10 +114,8 @@ mod tests {
         },
         *,
     };
-    use crate::{
-        model::{Bytes, Gpu, GpuHealth, GpuUuid, Timestamp},
-        worker::{attempt_dir::Ended, symptom::Finding},
-    };
+    use crate::{attempt_dir::Ended, output::symptom::Finding};
+    use drigs_core::model::{Bytes, Gpu, GpuHealth, GpuUuid, Timestamp};
 
     /// Returns job 1's outcome after a series of one-second polls of GPU `a`. Each step is a reading, `lost`, `silent` (the
     /// driver hangs), `removed`, or `exits` (the job ends).

@@ -8,10 +8,8 @@ use super::{
     guard::{Reading, Tenant},
     nvml,
 };
-use crate::{
-    model::{AttemptId, Bytes, GpuHealth, Millis},
-    worker::clock::BootTime,
-};
+use crate::system::clock::BootTime;
+use drigs_core::model::{AttemptId, Bytes, GpuHealth, Millis};
 
 /// The GPU faults and VRAM pressure seen during each running attempt.
 #[derive(Debug, Default)]

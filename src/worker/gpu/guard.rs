@@ -8,10 +8,8 @@ use std::{
 
 use super::snapshot::{Owner, Trace};
 pub use super::snapshot::{Reading, User};
-use crate::{
-    model::{AttemptId, Bytes, GpuGrant, GpuUuid},
-    worker::process::Process,
-};
+use crate::system::process::Process;
+use drigs_core::model::{AttemptId, Bytes, GpuGrant, GpuUuid};
 
 /// The action taken when a job exceeds its VRAM share, or uses a GPU that is not allocated to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

@@ -4,10 +4,8 @@
 use std::{collections::BTreeMap, mem};
 
 use super::guard::Verdict;
-use crate::{
-    model::{AttemptId, IdleGpuRule, Millis},
-    worker::clock::BootTime,
-};
+use crate::system::clock::BootTime;
+use drigs_core::model::{AttemptId, IdleGpuRule, Millis};
 
 /// Tracks for how long each attempt's GPUs have been idle.
 #[derive(Debug, Default)]

@@ -2,7 +2,7 @@
 //! the VRAM that the attempt uses, so they get no jobs until it ends.
 
 use super::GpuSnapshot;
-use crate::model::{AttemptId, GpuHealth, GpuUuid};
+use drigs_core::model::{AttemptId, GpuHealth, GpuUuid};
 
 /// Marks a card's new MIG instances as unschedulable while an attempt still runs on its previous MIG layout. `held` lists the
 /// GPUs of all running attempts.

@@ -32,10 +32,8 @@ use self::{
     unclaimed::Unclaimed,
 };
 pub use self::{reported::ReportedGpus, snapshot::GpuSnapshot};
-use crate::{
-    model::{AttemptId, Ending, Gpu, GpuGrant, GpuUsage, GpuUuid, VramGuard},
-    worker::attempt_dir::Exit,
-};
+use crate::attempt_dir::Exit;
+use drigs_core::model::{AttemptId, Ending, Gpu, GpuGrant, GpuUsage, GpuUuid, VramGuard};
 
 /// The source of a worker's GPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -212,5 +210,3 @@ impl FromStr for Inventory {
         }
     }
 }
-
-deprecated_aliases! { GpuSnapshot as Sight, ReportedGpus as Told }

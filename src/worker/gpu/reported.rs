@@ -1,7 +1,7 @@
 //! Tracks the GPU inventory that the worker has reported to the controllers.
 
 use super::GpuSnapshot;
-use crate::model::{Gpu, GpuHealth};
+use drigs_core::model::{Gpu, GpuHealth};
 
 /// Tracks which GPUs this worker has reported in its current session with the leader.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail, ensure};
 use serde::Deserialize;
 use uuid::Uuid;
 
-use crate::model::{Bytes, ComputeCapability, Gpu, GpuHealth, GpuUuid};
+use drigs_core::model::{Bytes, ComputeCapability, Gpu, GpuHealth, GpuUuid};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Simulated {

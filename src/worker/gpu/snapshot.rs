@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    model::{Bytes, Gpu, GpuGrant, GpuUsage, GpuUuid, topology::Topology},
-    worker::{clock::BootTime, process::Process},
-};
+use crate::system::{clock::BootTime, process::Process};
+use drigs_core::model::{Bytes, Gpu, GpuGrant, GpuUsage, GpuUuid, topology::Topology};
 
 /// The inventory, health and usage of the worker's GPUs at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,7 +61,7 @@ pub struct Reading {
     pub used: Bytes,
     pub free: Bytes,
     pub users: Vec<User>,
-    /// VRAM used by a desktop session; see [`GpuUsage::desktop`](crate::model::GpuUsage::desktop).
+    /// VRAM used by a desktop session; see [`GpuUsage::desktop`](drigs_core::model::GpuUsage::desktop).
     pub desktop: Bytes,
     /// Used VRAM with no known owner: it belongs neither to a running job nor to a listed process outside DRIGS.
     pub unclaimed: Bytes,
@@ -101,7 +99,7 @@ pub enum Owner {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trace {
     Nonce(String),
-    /// Identifies a GPU process's attempt by the supervising process (shim) among its ancestors. Used if the program has
-    /// overwritten the environment variable that normally identifies the attempt.
+    /// Identifies a GPU process's attempt by the shim among its ancestors. Used if the program has overwritten the environment
+    /// variable that normally identifies the attempt.
     Shim(Process),
 }

@@ -7,7 +7,7 @@ use super::{
     guard::{Reading, Tenant},
     nvml::Owner,
 };
-use crate::model::{Bytes, GpuUuid};
+use drigs_core::model::{Bytes, GpuUuid};
 
 /// Estimates, for each GPU, the VRAM that is in use but has no known owner.
 #[derive(Debug, Default)]

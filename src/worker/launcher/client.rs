@@ -1,4 +1,4 @@
-//! The agent's client for the launcher, a helper process that forks a supervising process (shim) for each attempt.
+//! The agent's client for the launcher, a helper process that forks a shim for each attempt.
 
 use std::{
     fs::{File, OpenOptions},
@@ -21,10 +21,8 @@ use tokio::{
 };
 
 use super::{ARGUMENT, SOCKET, build_id, descriptors};
-use crate::{
-    model::AttemptId,
-    worker::{attempt_dir::DataDir, driver::secrets::SecretEnv},
-};
+use crate::{attempt_dir::DataDir, driver::secrets::SecretEnv};
+use drigs_core::model::AttemptId;
 
 /// Timeout of the handshake with the launcher, the helper process that starts jobs. After a worker restart, the launcher answers
 /// only once it has handled all requests from before the restart.
@@ -33,7 +31,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG: &str = "launcher.log";
 const LOG_LIMIT: u64 = 1 << 20;
 
-/// Connects to the launcher (the helper process that starts a worker's jobs), and starts it if necessary.
+/// Connects to the launcher, and starts it if necessary.
 #[derive(Clone, Debug)]
 pub struct Launcher {
     dir: DataDir,
@@ -48,7 +46,7 @@ pub struct Client {
     requests: OwnedWriteHalf,
 }
 
-/// The launcher's reply to a request to start an attempt: the pid of its supervising process (shim), or the `fork` error.
+/// The launcher's reply to a request to start an attempt: the pid of its shim, or the `fork` error.
 #[derive(Debug)]
 pub struct Reply {
     pub attempt: AttemptId,
@@ -130,8 +128,8 @@ impl Launcher {
 }
 
 impl Client {
-    /// Asks the launcher process to fork a shim (supervising process) for each attempt. After an error, some of the requests may
-    /// still have been delivered.
+    /// Asks the launcher process to fork a shim for each attempt. After an error, some of the requests may still have been
+    /// delivered.
     pub async fn start(&mut self, attempts: &[(AttemptId, Option<SecretEnv>)]) -> io::Result<()> {
         let mut lines = String::new();
         for (attempt, secrets) in attempts {

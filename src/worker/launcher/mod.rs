@@ -9,6 +9,7 @@
 pub(super) mod client;
 pub(super) mod descriptors;
 pub(super) mod pool;
+pub(crate) mod standby;
 
 use std::{
     collections::VecDeque,
@@ -34,15 +35,15 @@ use rustix::{
 
 use self::pool::{Membership, Pool};
 use crate::{
-    model::AttemptId,
-    telemetry::print_stderr,
-    worker::{
-        attempt_dir::DataDir,
+    attempt_dir::DataDir,
+    shim,
+    system::{
         clock::boot_id,
-        shim,
         sys::{self, Fork, SingleThreaded},
     },
 };
+use drigs_client::telemetry::print_stderr;
+use drigs_core::model::AttemptId;
 
 const ARGUMENT: &str = "__launcher";
 const SOCKET: &str = "launcher.sock";

@@ -1,5 +1,5 @@
-//! Reuse of shims (supervising processes) among the tasks of an array. For a task of a few milliseconds, forking a shim, faulting
-//! in its pages and tearing it down cost more than the task itself.
+//! Reuse of shims among the tasks of an array. For a task of a few milliseconds, forking a shim, faulting in its pages and tearing
+//! it down cost more than the task itself.
 //!
 //! The launcher has a socket to each shim that may be reused. The shim sends one byte when it is idle, and closes the socket if it
 //! cannot be reused. The launcher sends an idle shim the id of its next attempt.
@@ -16,10 +16,8 @@ use std::{
 
 use rustix::process::Pid;
 
-use crate::{
-    model::{AttemptId, JobId},
-    worker::sys,
-};
+use crate::system::sys;
+use drigs_core::model::{AttemptId, JobId};
 
 /// Maximum number of sockets to shims. Further shims exit after one attempt.
 const MAX_SHIMS: usize = 128;

@@ -16,14 +16,16 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use self::recording::{FIRST_STEP, Recording};
-use crate::model::{AttemptId, Bytes, Metrics, Millis};
-use crate::worker::{
+use crate::{
     attempt_dir::{DataDir, Exit, Found, FoundState, Launch},
-    clock::BootTime,
     driver::docker::Contained,
     gpu::{GpuSnapshot, guard::Tenant},
-    process::{Process, Stat},
+    system::{
+        clock::BootTime,
+        process::{Process, Stat},
+    },
 };
+use drigs_core::model::{AttemptId, Bytes, Metrics, Millis};
 
 /// Records the resource usage of each attempt on this worker, until the attempt's result is reported.
 pub struct Recorder {
@@ -37,7 +39,7 @@ struct Entries(Arc<Mutex<BTreeMap<AttemptId, Entry>>>);
 struct Entry {
     recording: Recording,
     container: Option<Contained>,
-    /// The root of the job's process tree: its supervising process (shim), or the first process of its container.
+    /// The root of the job's process tree: its shim, or the first process of its container.
     root: Option<Process>,
     is_running: bool,
     /// When this attempt's metrics were last sent to the leader, and how many samples they had then.

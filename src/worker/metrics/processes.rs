@@ -2,12 +2,14 @@
 
 use std::fs;
 
-use crate::model::{Bytes, Millis};
-use crate::worker::{
+use crate::{
     driver::docker::Contained,
-    process::{Process, Stat, descendants},
-    sys,
+    system::{
+        process::{Process, Stat, descendants},
+        sys,
+    },
 };
+use drigs_core::model::{Bytes, Millis};
 
 /// The CPU and memory usage of a job's processes at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

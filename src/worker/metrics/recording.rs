@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::processes::ProcessUsage;
-use crate::model::{Bytes, Metrics, MetricsSummary, Millis, Sample, Series};
-use crate::worker::clock::BootTime;
+use crate::system::clock::BootTime;
+use drigs_core::model::{Bytes, Metrics, MetricsSummary, Millis, Sample, Series};
 
 /// A time series of an attempt's resource usage, in intervals of equal length. When there are too many intervals, neighbours are
 /// merged and the length doubles.

@@ -8,8 +8,8 @@ use std::{
 
 use serde::Deserialize;
 
-use crate::model::submit_context::{CONDA_PREFIX, VIRTUAL_ENV, Variables};
-use crate::worker::{driver::env::SHELL_PATH, sys::error_text};
+use crate::{driver::env::SHELL_PATH, system::sys::error_text};
+use drigs_core::model::submit_context::{CONDA_PREFIX, VIRTUAL_ENV, Variables};
 
 /// A shell command that sources the activation scripts of conda packages and prints the resulting environment.
 const RUN_CONDA_HOOKS: &str = r#"for hook in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do [ -r "$hook" ] && . "$hook" >&2; done; exec /usr/bin/env -0 -u SHLVL -u _"#;

@@ -11,7 +11,7 @@ use super::{mask::Masker, stdio::OutputFile};
 /// a user can request.
 const MAX_READ_BYTES: u64 = 1 << 20;
 
-/// Reads a job's stdout, its stderr, or both from one pipe, in the job's supervising process (shim).
+/// Reads a job's stdout, its stderr, or both from one pipe, in the job's shim.
 #[derive(Debug)]
 pub struct Capture {
     /// The non-blocking read end of the pipe.

@@ -20,18 +20,18 @@ use super::{
     watchdog::Watchdog,
 };
 use crate::{
-    model::{AttemptId, submit_context::Variables},
-    worker::{
-        attempt_dir::{Claim, DataDir, Launch, StopCause, Stopped},
+    attempt_dir::{Claim, DataDir, Launch, StopCause, Stopped},
+    cleanup::orphans::SHIM_NAME,
+    driver::secrets::SecretEnv,
+    launcher::pool::Membership,
+    shim::control::notify_agent,
+    system::{
         clock::BootTime,
-        control::notify_agent,
-        driver::secrets::SecretEnv,
-        launcher::pool::Membership,
-        orphans::SHIM_NAME,
         process::Process,
         sys::{self, SingleThreaded},
     },
 };
+use drigs_core::model::{AttemptId, submit_context::Variables};
 
 /// The signals that are ignored by the launcher, the parent process of all watchdogs. Ignoring SIGCHLD makes the kernel reap them.
 pub const LAUNCHER_IGNORES: [Signal; 3] = [Signal::HUP, Signal::PIPE, Signal::CHILD];

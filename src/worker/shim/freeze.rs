@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use rustix::process::Signal;
 
 use super::scope::Scope;
-use crate::worker::{
+use crate::{
     cgroup::Group,
-    clock::BootTime,
-    process::{Process, Stat},
-    sys,
+    system::{
+        clock::BootTime,
+        process::{Process, Stat},
+        sys,
+    },
 };
 
 #[derive(Debug, Default)]

@@ -1,5 +1,5 @@
 //! Runs the prolog and epilog hooks, which administrators use for health checks, mounts and cleanup. Hooks are children of the
-//! job's supervising process (shim), so a crash of the worker daemon does not affect them.
+//! job's shim, so a crash of the worker daemon does not affect them.
 
 use std::{
     collections::BTreeMap,
@@ -15,13 +15,15 @@ use super::{
     start::{self, StartError},
     tree,
 };
-use crate::model::{Millis, submit_context::RESOLVED_AT_START};
-use crate::worker::{
+use crate::{
     attempt_dir::{AttemptDir, Ended, Exit, Launch, Stopped},
-    clock::{BootTime, wall_clock},
     driver::{gpu_env, native::DEFAULT_UMASK, steps},
-    sys::{self, Reaped, SingleThreaded, WaitStatus},
+    system::{
+        clock::{BootTime, wall_clock},
+        sys::{self, Reaped, SingleThreaded, WaitStatus},
+    },
 };
+use drigs_core::model::{Millis, submit_context::RESOLVED_AT_START};
 
 /// The reason why a hook did not succeed.
 #[derive(Debug)]

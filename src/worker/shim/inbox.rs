@@ -2,12 +2,12 @@
 
 use std::os::fd::{AsFd as _, BorrowedFd};
 
-use crate::model::Millis;
-use crate::worker::{
+use crate::{
     attempt_dir::{AttemptDir, DataDir, Intent},
-    contact::ContactTimes,
-    control::{self, ToShim},
+    connection::contact::ContactTimes,
+    shim::control::{self, ToShim},
 };
+use drigs_core::model::Millis;
 
 pub struct Inbox {
     data: DataDir,

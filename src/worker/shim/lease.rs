@@ -6,8 +6,8 @@ use super::{
     scope::Scope,
     watchdog::{Watch, Watchdog},
 };
-use crate::model::{LostAfter, Millis};
-use crate::worker::{attempt_dir::Launch, clock::BootTime, contact::ContactTimes};
+use crate::{attempt_dir::Launch, connection::contact::ContactTimes, system::clock::BootTime};
+use drigs_core::model::{LostAfter, Millis};
 
 pub struct Lease {
     watchdog: Rc<Watchdog>,

@@ -25,20 +25,22 @@ use super::{
     tree,
 };
 use crate::{
-    model::{Bytes, StdioFiles, Tail},
-    worker::{
-        attempt_dir::{AttemptDir, Ended, JobStdio, Launch, RankEnd},
-        clock::BootTime,
-        driver::{
-            docker::{Cause, RunFailure},
-            env::INTERACTIVE,
-        },
-        process::Process,
+    attempt_dir::{AttemptDir, Ended, JobStdio, Launch, RankEnd},
+    driver::{
+        docker::{Cause, RunFailure},
+        env::INTERACTIVE,
+    },
+    output::{
         symptom::{self, Finding},
-        sys::{self, SingleThreaded, WaitStatus},
         tail,
     },
+    system::{
+        clock::BootTime,
+        process::Process,
+        sys::{self, SingleThreaded, WaitStatus},
+    },
 };
+use drigs_core::model::{Bytes, StdioFiles, Tail};
 
 #[derive(Debug, Default)]
 pub struct Members {

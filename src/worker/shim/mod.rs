@@ -4,6 +4,7 @@
 
 pub(super) mod activate;
 mod capture;
+pub(crate) mod control;
 mod entry;
 pub(super) mod exec;
 mod freeze;
@@ -32,4 +33,4 @@ mod watchdog;
 
 pub use self::entry::run;
 pub(super) use self::entry::{LAUNCHER_IGNORES, serve};
-pub use super::orphans::SHIM_NAME as NAME;
+pub use super::cleanup::orphans::SHIM_NAME as NAME;

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::model::Millis;
-use crate::worker::{clock::BootTime, process::read_kernel_file};
+use crate::system::{clock::BootTime, process::read_kernel_file};
+use drigs_core::model::Millis;
 
 /// Tracks the OOM kill counter from the start of a job.
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! Writes and reads a job's output file. The job prints to a pipe, which its supervising process (the shim) copies to the file.
+//! Writes and reads a job's output file. The job prints to a pipe, which its shim copies to the file.
 //!
 //! When the file exceeds its size limit, the shim frees the disk blocks of the oldest part ("punches a hole"), so offsets never
 //! change. Before the first hole, the beginning of the output is saved as `output.head`.
@@ -22,12 +22,10 @@ use rustix::{
 
 use super::{capture::Capture, mask::Masker, pipe, stdio::OutputFile, times::Times};
 use crate::{
-    model::Bytes,
-    worker::{
-        attempt_dir::{AttemptDir, Exit, create_private},
-        clock::BootTime,
-    },
+    attempt_dir::{AttemptDir, Exit, create_private},
+    system::clock::BootTime,
 };
+use drigs_core::model::Bytes;
 
 /// Maximum interval between checks of a job's limits, such as its output size.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -383,10 +381,8 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::{
-        model::{AttemptId, JobId, TaskId},
-        worker::attempt_dir::DataDir,
-    };
+    use crate::attempt_dir::DataDir;
+    use drigs_core::model::{AttemptId, JobId, TaskId};
 
     const BLOCK: usize = 4096;
     const LIMIT: u64 = 8 * BLOCK as u64;

@@ -1,4 +1,4 @@
-//! Decides whether a shim (supervising process) may supervise another task of its array after the current one.
+//! Decides whether a shim may supervise another task of its array after the current one.
 //!
 //! The agent signals and measures a shim by its pid, so the pid must never stand for two attempts at once. A shim is therefore
 //! reused only if it has not announced its attempt's start to the agent, and was not asked to stop the attempt.
@@ -8,13 +8,11 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use crate::{
-    model::{AttemptId, Millis},
-    worker::{
-        attempt_dir::Launch,
-        launcher::pool::Membership,
-        sys::{self, Reaped},
-    },
+    attempt_dir::Launch,
+    launcher::pool::Membership,
+    system::sys::{self, Reaped},
 };
+use drigs_core::model::{AttemptId, Millis};
 
 /// How long a shim that may be reused waits before it announces its attempt's start. An attempt that ends sooner reports only its
 /// end.

@@ -5,11 +5,11 @@ use std::{fs, path::PathBuf, time::Duration};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
-use crate::worker::{
+use crate::{
     attempt_dir::Launch,
     cgroup::Group,
-    orphans::NONCE,
-    process::{self, Process, Stat},
+    cleanup::orphans::NONCE,
+    system::process::{self, Process, Stat},
 };
 
 /// What identifies a job's processes: they descend from its shim, or are in its cgroup or its container.

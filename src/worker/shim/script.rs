@@ -15,7 +15,8 @@ use std::{
 
 use rustix::process::geteuid;
 
-use crate::model::{
+use crate::{attempt_dir::Launch, driver::gang};
+use drigs_core::model::{
     JobSpec,
     submit_context::{
         SCRIPT, STDIN_SCRIPT, SUBMIT_DIR,
@@ -23,7 +24,6 @@ use crate::model::{
         script::{ScriptCommand, normalize},
     },
 };
-use crate::worker::{attempt_dir::Launch, driver::gang};
 
 /// Python code that runs a copy of a submitted script, while the script sees a different path as its own. The code adds no names to
 /// `__main__` and, from Python 3.11 on, does not appear in tracebacks.

@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 
-use crate::model::Millis;
-use crate::worker::{attempt_dir::Exit, sys};
+use crate::{attempt_dir::Exit, system::sys};
+use drigs_core::model::Millis;
 
 const SHORT_WINDOW: Millis = Millis(500);
 const LONG_WINDOW: Millis = Millis::from_secs(2);

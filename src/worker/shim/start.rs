@@ -22,21 +22,23 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 
 use super::{activate::activate, script::Script};
-use crate::api::exec::{EXEC_FAILED, ExitStatus};
-use crate::model::{Job, submit_context::SCRIPT};
-use crate::telemetry::print_stderr;
-use crate::worker::{
-    account::Account,
+use crate::{
     attempt_dir::{Ended, Exit, Launch},
     cgroup::{CgroupHandle, Group},
-    clock::wall_clock,
     driver::{
         checkpoints::{self, Checkpoints},
         env::SHELL_PATH,
     },
-    process::Process,
-    sys::{self, Fork, SingleThreaded, error_text},
+    system::{
+        account::Account,
+        clock::wall_clock,
+        process::Process,
+        sys::{self, Fork, SingleThreaded, error_text},
+    },
 };
+use drigs_client::api::exec::{EXEC_FAILED, ExitStatus};
+use drigs_client::telemetry::print_stderr;
+use drigs_core::model::{Job, submit_context::SCRIPT};
 
 /// Maximum wait for the job's `exec`, which a hung file system can delay. After that, the shim supervises the process without
 /// knowing whether `exec` succeeded.

@@ -1,8 +1,8 @@
 //! Connects a job's stdin, stdout and stderr to files that the user chose.
 //!
-//! A helper process that runs as the job's user opens and writes each file. The job's supervising process (shim) thus never opens a
-//! user's path with its own privileges, and never waits for a slow file system. The shim sends the output to the helper through a
-//! socket. The helper answers with an empty line once the file is open, and with one line for each problem.
+//! A helper process that runs as the job's user opens and writes each file. The job's shim thus never opens a user's path with its
+//! own privileges, and never waits for a slow file system. The shim sends the output to the helper through a socket. The helper
+//! answers with an empty line once the file is open, and with one line for each problem.
 
 use std::{
     collections::VecDeque,
@@ -23,11 +23,13 @@ use rustix::{
 };
 
 use super::start::{StartError, switch_user};
-use crate::worker::{
+use crate::{
     attempt_dir::JobStdio,
     launcher::descriptors,
-    process::Process,
-    sys::{self, Fork, SingleThreaded, error_text},
+    system::{
+        process::Process,
+        sys::{self, Fork, SingleThreaded, error_text},
+    },
 };
 
 /// Maximum wait for a file to open. A job then starts without knowing whether its output file can be opened.
@@ -204,8 +206,8 @@ impl Helper {
     /// Forks a helper process that runs the closure `main` as the job's user, in the job's working directory. The helper reports
     /// any error as a line of text on its socket.
     ///
-    /// It is forked as a sibling of the job's supervising process (shim). A child would count as one of the job's processes, and so
-    /// would delay the job's end and be killed with the job.
+    /// It is forked as a sibling of the job's shim. A child would count as one of the job's processes, and so would delay the job's
+    /// end and be killed with the job.
     fn start(
         proof: &SingleThreaded,
         stdio: &JobStdio,

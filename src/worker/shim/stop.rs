@@ -1,6 +1,7 @@
 //! The escalation from a stop signal to SIGKILL. Does no I/O: the caller passes the time and sends the signals.
 
-use crate::{model::Millis, worker::clock::BootTime};
+use crate::system::clock::BootTime;
+use drigs_core::model::Millis;
 
 /// Maximum time between the stop signal and SIGKILL for a job's processes that outlive its main process.
 const LEFTOVERS_GRACE: Millis = Millis::from_secs(2);

@@ -32,22 +32,21 @@ use super::{
     watchdog::Watchdog,
 };
 use crate::{
-    model::{Millis, Timestamp, submit_context::Variables},
-    telemetry::print_stderr,
-    worker::{
-        attempt_dir::{
-            AttemptDir, DataDir, Ended, Exit, Launch, StopCause, Stopped, Tree, Unsynced,
-            write_line,
-        },
-        cgroup::Group,
+    attempt_dir::{
+        AttemptDir, DataDir, Ended, Exit, Launch, StopCause, Stopped, Tree, Unsynced, write_line,
+    },
+    cgroup::Group,
+    cleanup::orphans,
+    driver::secrets,
+    output::symptom::{Finding, Symptom},
+    shim::control::{AGENT_SOCKET, ToAgent, notify_agent},
+    system::{
         clock::{BootTime, wall_clock},
-        control::{AGENT_SOCKET, ToAgent, notify_agent},
-        driver::secrets,
-        orphans,
-        symptom::{Finding, Symptom},
         sys::{self, Reaped, SingleThreaded, Usage},
     },
 };
+use drigs_client::telemetry::print_stderr;
+use drigs_core::model::{Millis, Timestamp, submit_context::Variables};
 
 /// How long the other ranks may keep running after one rank fails. The first rank to exit may only have noticed a peer's crash,
 /// so this gives that peer time to exit with its own error.

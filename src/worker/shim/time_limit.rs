@@ -1,7 +1,7 @@
 //! The time limit of a running attempt, which `drigs update` can change, and the checkpoint signal that precedes it.
 
-use crate::model::Millis;
-use crate::worker::attempt_dir::Launch;
+use crate::attempt_dir::Launch;
+use drigs_core::model::Millis;
 
 /// Updates the time limit in `launch`, if `drigs update` has set a `new` one. `elapsed` is the attempt's run time.
 ///

@@ -8,13 +8,11 @@ use std::{
 };
 
 use crate::{
-    api::Printed,
-    model::{Millis, Timestamp},
-    worker::{
-        attempt_dir::create_private,
-        clock::{BootTime, wall_clock},
-    },
+    attempt_dir::create_private,
+    system::clock::{BootTime, wall_clock},
 };
+use drigs_client::api::Printed;
+use drigs_core::model::{Millis, Timestamp};
 
 /// One timestamp in a job's output: the job had printed `end` bytes by the time `at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

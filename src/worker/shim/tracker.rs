@@ -9,14 +9,16 @@ use rustix::{
 };
 
 use super::scope::Scope;
-use crate::model::Millis;
-use crate::worker::{
+use crate::{
     attempt_dir::Launch,
     cgroup::Group,
-    clock::BootTime,
-    process::Stat,
-    sys::{KillOnDeath, KillTarget},
+    system::{
+        clock::BootTime,
+        process::Stat,
+        sys::{KillOnDeath, KillTarget},
+    },
 };
+use drigs_core::model::Millis;
 
 pub struct Tracker {
     scope: Scope,

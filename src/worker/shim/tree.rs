@@ -3,7 +3,7 @@
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::worker::process::{Process, Stat, descendants};
+use crate::system::process::{Process, Stat, descendants};
 
 /// Maximum number of passes over a job's process tree when killing it. Processes can fork during a pass, so passes repeat until
 /// no new process appears. Any that remain, as with a fork bomb, are handled when the kill is retried.

@@ -22,11 +22,11 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 
 use super::{freeze::Freezer, scope::Scope, start};
-use crate::model::Millis;
-use crate::worker::{
+use crate::system::{
     clock::BootTime,
     sys::{self, Fork, Reaped, SingleThreaded},
 };
+use drigs_core::model::Millis;
 
 /// The shim's connection to its watchdog.
 #[derive(Debug)]

@@ -7,8 +7,8 @@ use std::{
 };
 
 use super::{glob, plan::Plan, user, working_dir::WorkingDir};
-use crate::blob::{self, Entry, Sink, WalkOptions, Walked};
-use crate::model::{EndReason, Ending};
+use drigs_client::blob::{self, Entry, Sink, WalkOptions, Walked};
+use drigs_core::model::{EndReason, Ending};
 
 /// Maximum number of problems or notes that an outcome's message lists.
 const MAX_LISTED: usize = 3;
@@ -101,7 +101,7 @@ mod tests {
     use std::{fs, os::unix::fs::symlink};
 
     use super::*;
-    use crate::model::Timestamp;
+    use drigs_core::model::Timestamp;
 
     struct Paths(Vec<String>);
 

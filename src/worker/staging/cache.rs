@@ -15,12 +15,12 @@ use bytes::Bytes;
 use rustix::fs::statvfs;
 use tokio::task::spawn_blocking;
 
-use crate::api::{
+use crate::attempt_dir::create_private;
+use drigs_client::api::{
     Answer,
     blob::{ChunkStore, MAX_CHUNK_SIZE},
 };
-use crate::model::BlobHash;
-use crate::worker::attempt_dir::create_private;
+use drigs_core::model::BlobHash;
 
 /// The cache may use at most 1/N of the available disk space, where N is this value. Space that the cache already uses counts as
 /// available.
@@ -146,7 +146,7 @@ fn read_verified(path: &Path, hash: BlobHash) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::blob::MemoryStore;
+    use drigs_client::api::blob::MemoryStore;
 
     #[tokio::test]
     async fn chunks_are_private_verified_and_bounded() {

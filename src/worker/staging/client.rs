@@ -10,14 +10,14 @@ use tokio::{
 use tracing::debug;
 use uuid::Uuid;
 
-use crate::api::{
+use crate::system::clock::BootTime;
+use drigs_client::api::{
     Answer, ApiError, ErrorKind, SecretValue,
     blob::{Blobs, ChunkStore, Commit, Scope},
 };
-use crate::blob;
-use crate::model::{AttemptId, BlobHash, BlobKind, Downloads};
-use crate::rpc::{self, dialer::Dialer};
-use crate::worker::clock::BootTime;
+use drigs_client::blob;
+use drigs_client::rpc::{self, dialer::Dialer};
+use drigs_core::model::{AttemptId, BlobHash, BlobKind, Downloads};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);

@@ -27,14 +27,16 @@ use super::{
     space::Shortfall,
     user::{self, io_error},
 };
-use crate::api::{ErrorKind, blob::ChunkStore};
-use crate::blob::{self, Dir, Extractor, Limits, Tree};
-use crate::model::{Assignment, Bytes, Downloads, InputTree, TreeRef, submit_context::SUBMIT_DIR};
-use crate::rpc::{dialer::Dialer, secret_service::JOB_TOKEN};
-use crate::worker::{
-    account::Account,
+use crate::{
     attempt_dir::{self, AttemptDir, DataDir, create_private},
     driver::{secrets::SecretEnv, steps},
+    system::account::Account,
+};
+use drigs_client::api::{ErrorKind, blob::ChunkStore};
+use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
+use drigs_client::rpc::{dialer::Dialer, secret_service::JOB_TOKEN};
+use drigs_core::model::{
+    Assignment, Bytes, Downloads, InputTree, TreeRef, submit_context::SUBMIT_DIR,
 };
 
 /// Maximum wait for a directory that may be on a hung network file system.
@@ -49,7 +51,8 @@ pub struct Staged {
     pub plan: Plan,
     pub directories: Directories,
     pub secrets: Option<SecretEnv>,
-    /// The controller addresses that the job uses to start steps (as with `srun`). Empty for a job that does not use steps.
+    /// The controller addresses that the job uses to start [steps](drigs_core::model::Steps). Empty for a job that does not use
+    /// steps.
     pub controllers: Vec<String>,
     /// Messages for the job's output about the restored snapshot.
     pub checkpoint_notices: Vec<String>,

@@ -9,10 +9,10 @@ use super::{
     user::{self, io_error},
     working_dir::WorkingDir,
 };
-use crate::api::{ApiError, stream::Duplex};
-use crate::blob;
-use crate::model::AttemptId;
-use crate::worker::{account::Account, attempt_dir::DataDir, driver::env::JOB_USER};
+use crate::{attempt_dir::DataDir, driver::env::JOB_USER, system::account::Account};
+use drigs_client::api::{ApiError, stream::Duplex};
+use drigs_client::blob;
+use drigs_core::model::AttemptId;
 
 const FRAME_BYTES: usize = 256 << 10;
 

@@ -7,8 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::blob::{self, Root};
-use crate::worker::sys::matches_pattern;
+use crate::system::sys::matches_pattern;
+use drigs_client::blob::{self, Root};
 
 const MAX_MATCHES: usize = 100_000;
 

@@ -18,18 +18,20 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::{client::Client, user::io_error};
-use crate::api::{ApiError, ErrorKind, blob::is_full};
-use crate::blob::{
+use crate::{
+    attempt_dir::AttemptDir,
+    shim::{output, times},
+    system::{
+        clock::{BootTime, wall_clock},
+        token_bucket::TokenBucket,
+    },
+};
+use drigs_client::api::{ApiError, ErrorKind, blob::is_full};
+use drigs_client::blob::{
     self, Summary,
     log::{self, Header, Record},
 };
-use crate::model::{BlobKind, Millis};
-use crate::worker::{
-    attempt_dir::AttemptDir,
-    clock::{BootTime, wall_clock},
-    shim::{output, times},
-    token_bucket::TokenBucket,
-};
+use drigs_core::model::{BlobKind, Millis};
 
 /// Time from a job's start to the first upload of its output. Later uploads are this far apart, or a tenth of the job's run time if
 /// that is longer.

@@ -9,7 +9,7 @@ use std::{
 use cap_std::fs::{OpenOptions, OpenOptionsExt as _};
 
 use super::user::io_error;
-use crate::blob::{self, Dir, Entry, Kind, Sink};
+use drigs_client::blob::{self, Dir, Entry, Kind, Sink};
 
 #[derive(Clone, Debug, Default)]
 pub struct MergeRules {

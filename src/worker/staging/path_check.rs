@@ -12,9 +12,9 @@ use tokio::{
 };
 
 use super::user;
-use crate::model::{HostPaths, MissingPaths, UserName};
-use crate::rpc::session::{PathQuery, PathReport, WorkerMessage};
-use crate::worker::{account::Accounts, config::Config, shim::activate::check_usable};
+use crate::{config::Config, shim::activate::check_usable, system::account::Accounts};
+use drigs_client::rpc::session::{PathQuery, PathReport, WorkerMessage};
+use drigs_core::model::{HostPaths, MissingPaths, UserName};
 
 /// Limits the threads that a hung file system can block.
 static THREADS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(64)));

@@ -10,8 +10,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::glob;
-use crate::model::{Assignment, JobSpec, submit_context::SUBMIT_DIR};
-use crate::worker::{account::Account, attempt_dir::AttemptDir, driver::checkpoints::Checkpoints};
+use crate::{attempt_dir::AttemptDir, driver::checkpoints::Checkpoints, system::account::Account};
+use drigs_core::model::{Assignment, JobSpec, submit_context::SUBMIT_DIR};
 
 pub const PLAN_FILE: &str = "staging.json";
 /// Name of the subdirectory of an attempt's directory that holds its checkpoints if they have no other location on the host.

@@ -8,8 +8,8 @@ use std::{
 
 use rustix::fs::{Dev, fstat, fstatvfs, stat};
 
-use crate::blob::{self, Dir};
-use crate::model::Bytes;
+use drigs_client::blob::{self, Dir};
+use drigs_core::model::Bytes;
 
 /// Records where a download is writing, and how much space it lacked there.
 #[derive(Default)]

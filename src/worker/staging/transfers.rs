@@ -23,12 +23,12 @@ use super::{
     plan::Plan,
     upload::{UPLOADED, Upload},
 };
-use crate::model::{Assignment, AttemptId, EndReason, Ending, JobId};
-use crate::worker::{
-    account::Account,
+use crate::{
     attempt_dir::{DataDir, KEEP, create_private},
     config::Config,
+    system::account::Account,
 };
+use drigs_core::model::{Assignment, AttemptId, EndReason, Ending, JobId};
 
 /// How long the download of a job's input data is retried while the cluster's file store is failing. Giving up early is cheap,
 /// because the job has not started yet and its task is simply scheduled again.

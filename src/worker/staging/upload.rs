@@ -12,10 +12,10 @@ use super::{
     log,
     plan::Plan,
 };
-use crate::api::blob::is_incomplete;
-use crate::blob::{self, Progress, Sink, Walked};
-use crate::model::{BlobKind, EndReason, Ending};
-use crate::worker::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
+use crate::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
+use drigs_client::api::blob::is_incomplete;
+use drigs_client::blob::{self, Progress, Sink, Walked};
+use drigs_core::model::{BlobKind, EndReason, Ending};
 
 /// Name of an empty marker file in the attempt's directory, which is created once all artifacts are uploaded.
 pub const UPLOADED: &str = "uploaded";

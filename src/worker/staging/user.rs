@@ -10,8 +10,8 @@ use rustix::{
     thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},
 };
 
-use crate::blob::{self, Dir};
-use crate::worker::account::Account;
+use crate::system::account::Account;
+use drigs_client::blob::{self, Dir};
 
 /// Runs blocking `work` on a new thread with the rights of `account`.
 pub async fn run<T: Send + 'static>(

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::user;
-use crate::blob::{self, Dir, Root};
+use drigs_client::blob::{self, Dir, Root};
 
 /// The owner of what a [`Root`] borrows.
 pub struct WorkingDir {

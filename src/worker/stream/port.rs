@@ -18,14 +18,16 @@ use std::{
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::sockets::{OpenSockets, PortTable};
-use crate::api::{ApiError, ErrorKind};
-use crate::rpc::peer::socket_table::Socket;
-use crate::worker::{
-    account::Account,
+use crate::{
     attempt_dir::Launch,
     driver::docker::Contained,
-    process::{Process, Stat, descendants},
+    system::{
+        account::Account,
+        process::{Process, Stat, descendants},
+    },
 };
+use drigs_client::api::{ApiError, ErrorKind};
+use drigs_client::rpc::peer::socket_table::Socket;
 
 /// Decides which sockets belong to an attempt.
 enum Owner {

@@ -10,8 +10,8 @@ use std::{
 
 use rustix::thread::{Gid, Uid, set_thread_res_gid, set_thread_res_uid};
 
-use crate::rpc::peer::socket_table::{self, Socket};
-use crate::worker::{account::Account, process::Process};
+use crate::system::{account::Account, process::Process};
+use drigs_client::rpc::peer::socket_table::{self, Socket};
 
 /// The TCP sockets of one network namespace that have a given local port.
 pub struct PortTable(Vec<Socket>);

@@ -5,16 +5,16 @@ use std::time::Duration;
 use tokio::{net::TcpStream, sync::Semaphore, time::timeout};
 
 use super::port;
-use crate::api::{
+use crate::{
+    attempt_dir::{AttemptDir, DataDir},
+    staging::files_stream::Location,
+    stream::exec,
+};
+use drigs_client::api::{
     ApiError, ErrorKind,
     stream::{Duplex, StreamRequest, StreamTarget, api_error},
 };
-use crate::rpc::stream::ForwardedSocket;
-use crate::worker::{
-    attempt_dir::{AttemptDir, DataDir},
-    exec,
-    staging::files_stream::Location,
-};
+use drigs_client::rpc::stream::ForwardedSocket;
 
 /// What a client's stream connects to in an attempt: a TCP port, a new process or files.
 pub enum Target {

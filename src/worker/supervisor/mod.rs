@@ -25,22 +25,22 @@ use tokio::{
 pub use self::watcher::Event;
 use self::watcher::{Command, Watcher};
 use crate::{
-    model::AttemptId,
-    worker::{
-        attempt_dir::{
-            DataDir, Ended, Exit, Found, Intent, Launch, Status, StopCause, Stopped,
-            retry_with_space, scan,
-        },
+    attempt_dir::{
+        DataDir, Ended, Exit, Found, Intent, Launch, Status, StopCause, Stopped, retry_with_space,
+        scan,
+    },
+    driver::secrets::SecretEnv,
+    launcher::client::Launcher,
+    shim::control::{self, ToShim},
+    system::{
         clock::{boot_id, wall_clock},
-        control::{self, ToShim},
-        driver::secrets::SecretEnv,
-        launcher::client::Launcher,
         process::Stat,
     },
 };
+use drigs_core::model::AttemptId;
 
 /// Capacity of the queue of requests to the background task that watches attempts. Requests pile up only while that task waits for
-/// the launcher (the helper process that starts jobs) to come up.
+/// the launcher to come up.
 const COMMAND_CAPACITY: usize = 64;
 
 #[derive(Debug)]
@@ -144,7 +144,7 @@ impl Supervisor {
     /// Requests that an attempt stop. A repeated request can shorten the grace period, but not extend it.
     ///
     /// # Errors
-    /// The attempt is not on this worker, or the request cannot be delivered to its supervising process (shim).
+    /// The attempt is not on this worker, or the request cannot be delivered to its shim.
     pub async fn stop(&self, attempt: AttemptId, intent: Intent) -> Result<(), Error> {
         let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
         blocking(move || Ok(stop(&dir, &boot_id, attempt, &intent))).await??;

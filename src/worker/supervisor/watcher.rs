@@ -1,5 +1,5 @@
-//! Tracks unfinished attempts. Checks an attempt's status when its supervising process (shim) sends a notification, and every
-//! second in case a notification is lost.
+//! Tracks unfinished attempts. Checks an attempt's status when its shim sends a notification, and every second in case a
+//! notification is lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque, btree_map::Entry},
@@ -18,28 +18,24 @@ use tokio::{
 use tracing::{error, info, warn};
 
 use crate::{
-    model::AttemptId,
-    worker::{
-        attempt_dir::{AttemptDir, DataDir, Ended, Exit, Launch, Prepared, Status},
-        clock::wall_clock,
-        control::{self, ToAgent},
-        driver::secrets::SecretEnv,
-        launcher::client::{Client, Launcher, Reply},
-        orphans::{self, Proof},
-        process::Process,
-    },
+    attempt_dir::{AttemptDir, DataDir, Ended, Exit, Launch, Prepared, Status},
+    cleanup::orphans::{self, Proof},
+    driver::secrets::SecretEnv,
+    launcher::client::{Client, Launcher, Reply},
+    shim::control::{self, ToAgent},
+    system::{clock::wall_clock, process::Process},
 };
+use drigs_core::model::AttemptId;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of requests to start an attempt that the launcher (the helper process that starts jobs) has not answered yet.
-/// With more, the socket buffers could fill in both directions, blocking both sides.
+/// Maximum number of requests to start an attempt that the launcher has not answered yet. With more, the socket buffers could fill
+/// in both directions, blocking both sides.
 const MAX_IN_FLIGHT: usize = 256;
 /// Maximum number of state-change notifications from supervising processes (shims) that are handled in one batch.
 const MAX_HINTS: usize = 256;
-/// An attempt's start is cancelled if no shim (supervising process) has taken ownership of it within this time.
+/// An attempt's start is cancelled if no shim has taken ownership of it within this time.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
-/// The launcher (the helper process that starts jobs) is considered hung, and is replaced, if it does not reply within this time.
-/// A reply normally takes under 1 ms.
+/// The launcher is considered hung, and is replaced, if it does not reply within this time. A reply normally takes under 1 ms.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times in a row the job launcher process may fail before the attempts that wait to start are reported as failed.
 const MAX_LAUNCHER_FAILURES: u32 = 3;
@@ -61,8 +57,7 @@ pub enum Event {
         attempt: AttemptId,
         exit: Exit,
     },
-    /// The attempt's supervising process (shim) was killed. The agent is killing the job's remaining processes, and an `Ended`
-    /// event follows.
+    /// The attempt's shim was killed. The agent is killing the job's remaining processes, and an `Ended` event follows.
     ShimLost {
         attempt: AttemptId,
     },
@@ -106,14 +101,14 @@ pub struct Watcher {
 #[derive(Debug)]
 struct Watched {
     launch: LaunchState,
-    /// The job's secrets, kept in memory until its supervising process (shim) has been forked and has received them.
+    /// The job's secrets, kept in memory until its shim has been forked and has received them.
     secrets: Option<SecretEnv>,
     start_reported: bool,
     unpausable_reported: bool,
     cleanup: Cleanup,
 }
 
-/// Progress in killing an attempt's leftover processes and recording its result, after its supervising process (shim) died.
+/// Progress in killing an attempt's leftover processes and recording its result, after its shim died.
 #[derive(Clone, Copy, Debug)]
 enum Cleanup {
     None,
@@ -248,8 +243,7 @@ impl Watcher {
         self.attempts.values().filter(is_requested).count()
     }
 
-    /// Asks the launcher (the helper process that starts jobs) to start the waiting attempts, up to the limit on unanswered
-    /// requests.
+    /// Asks the launcher to start the waiting attempts, up to the limit on unanswered requests.
     async fn send_requests(&mut self) {
         if self.pending.is_empty() {
             return;
@@ -276,7 +270,7 @@ impl Watcher {
     }
 
     /// Disconnects from the job launcher process, and queues its unanswered start requests to be sent again. This cannot start a
-    /// job twice: a second supervising process (shim) sees that the attempt already has one, and exits.
+    /// job twice: a second shim sees that the attempt already has one, and exits.
     fn disconnect(&mut self) {
         self.client = None;
         for (attempt, watched) in &mut self.attempts {
@@ -389,7 +383,7 @@ impl Watcher {
     }
 
     /// Gives up on starting an attempt, and reports the failure as the worker's fault instead of the job's. Does nothing if the
-    /// attempt already has a supervising process (shim).
+    /// attempt already has a shim.
     async fn fail_start(&mut self, attempt: AttemptId, message: String) {
         let (dir, boot_id) = (self.dir.attempt(attempt), self.boot_id.clone());
         match spawn_blocking(move || dir.void(&boot_id)).await.map_err(io::Error::from).flatten() {
@@ -461,8 +455,8 @@ impl Watched {
     }
 }
 
-/// Sends SIGCONT to an attempt's supervising process (shim) if it was suspended, probably by its own job. While suspended, it
-/// enforces no limits or stop requests.
+/// Sends SIGCONT to an attempt's shim if it was suspended, probably by its own job. While suspended, it enforces no limits or stop
+/// requests.
 fn resume(attempt: AttemptId, shim: Process) {
     if shim.is_stopped() {
         warn!(%attempt, pid = shim.pid, "the attempt's supervising process (shim) was suspended; sending SIGCONT");
@@ -472,9 +466,8 @@ fn resume(attempt: AttemptId, shim: Process) {
     }
 }
 
-/// Kills the processes of an attempt whose supervising process (shim) died, and records the result. Normally the attempt's
-/// `launch.json` says how to find them. If it is unreadable, they are found by their recorded pids and by the output files that
-/// they have open.
+/// Kills the processes of an attempt whose shim died, and records the result. Normally the attempt's `launch.json` says how to find
+/// them. If it is unreadable, they are found by their recorded pids and by the output files that they have open.
 fn cleanup(dir: &AttemptDir, main: Option<Process>) -> io::Result<Exit> {
     let prepared = dir.prepared().inspect_err(|error| {
         warn!(path = %dir.path().display(), %error, "cannot read the attempt's launch.json; finding its processes by recorded pids and open output files instead");
@@ -505,7 +498,7 @@ fn conclude(dir: &AttemptDir, ended: Ended, survivors: Vec<i32>) -> io::Result<E
     }
 }
 
-/// Waits for the next reply from the launcher (the helper process that starts jobs). Without a connection to it, waits forever.
+/// Waits for the next reply from the launcher. Without a connection to it, waits forever.
 async fn next_reply(client: &mut Option<Client>) -> io::Result<Reply> {
     match client {
         Some(client) => client.next_reply().await,
@@ -513,8 +506,8 @@ async fn next_reply(client: &mut Option<Client>) -> io::Result<Reply> {
     }
 }
 
-/// Waits until a supervising process (shim) reports that its attempt has changed, then reads further reports that are already
-/// queued. Ignores malformed messages.
+/// Waits until a shim reports that its attempt has changed, then reads further reports that are already queued. Ignores malformed
+/// messages.
 async fn receive_hints(
     socket: &UnixDatagram,
     buffer: &mut [u8],

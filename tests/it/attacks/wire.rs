@@ -72,8 +72,10 @@ pub async fn send_raw(to: SocketAddr, request: &[u8]) -> Reply {
 /// Returns the protobuf descriptors that `build.rs` wrote.
 pub fn descriptors() -> DescriptorPool {
     static POOL: OnceLock<DescriptorPool> = OnceLock::new();
-    let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/calls.bin"));
-    POOL.get_or_init(|| DescriptorPool::decode(&bytes[..]).expect("valid descriptors")).clone()
+    POOL.get_or_init(|| {
+        DescriptorPool::decode(drigs_client::rpc::DESCRIPTORS).expect("valid descriptors")
+    })
+    .clone()
 }
 
 impl Call {

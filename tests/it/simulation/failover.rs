@@ -7,7 +7,8 @@ use drigs::controller::reconcile;
 use drigs::model::{
     AttemptId, Millis, RuleChange, RunLease, Setting, Silence, Timestamp, WorkerId,
 };
-use drigs::state::{Batch, Command, FEATURE_LEVEL, WORKER_FAULTS_LEVEL};
+use drigs::state::{Batch, Command, FEATURE_LEVEL};
+use drigs_core::level::WORKER_FAULTS_LEVEL;
 
 use super::cluster::Origin;
 use super::planted::Plant;

@@ -1,6 +1,14 @@
 //! Skip reporting and sweep sizes for all tests in the workspace.
 
-use std::{env, fs::File, io::Write as _};
+use std::{env, fs::File, io::Write as _, path::Path};
+
+/// Returns the top directory of the repository.
+pub fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("this crate is in tests/support")
+}
 
 /// Reports that the current test, or a part of it, cannot run on this machine. Call it on the test's own thread.
 ///

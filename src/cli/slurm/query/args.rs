@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::error::{ContextKind, ErrorKind as ClapError};
 use clap::{ArgAction, Args, Parser};
 
-use crate::api::{ApiError, ErrorKind};
-use crate::cli::slurm::context::{CLUSTER_NAME, VERSION, print};
-use crate::cli::{Failure, code};
-use crate::spec;
-use crate::telemetry::{print_stderr, sanitize::sanitize};
+use crate::slurm::context::{CLUSTER_NAME, VERSION, print};
+use crate::{Failure, code};
+use drigs_client::api::{ApiError, ErrorKind};
+use drigs_client::spec;
+use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
 
 pub const INVALID_JOB: &str = "Invalid job id specified";
 

@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use super::jobs::{Resources, whole_cpus};
-use crate::api::{Api as _, ApiError, Consistency, GpuView, QueueView, WorkerView};
-use crate::cli::slurm::{
+use crate::slurm::{
     context::Context,
     hostlist,
     nodes::{self, Node},
 };
-use crate::model::{Bytes, QueueName, tmp_disk};
+use drigs_client::api::{Api as _, ApiError, Consistency, GpuView, QueueView, WorkerView};
+use drigs_core::model::{Bytes, QueueName, tmp_disk};
 
 pub struct Cluster {
     /// The default partition, followed by the others in the order of their names.

@@ -2,8 +2,8 @@
 
 use std::{cmp::Ordering, iter};
 
-use crate::cli::Failure;
-use crate::telemetry::sanitize::sanitize;
+use crate::Failure;
+use drigs_client::telemetry::sanitize::sanitize;
 
 /// A column that a report such as `squeue` can show: its names, its header, and how to get its value from a row of type `R`.
 pub struct Field<R> {

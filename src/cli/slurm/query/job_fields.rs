@@ -6,8 +6,8 @@ use super::format::Field;
 use super::jobs::{Resources, Row, whole_cpus};
 use super::state::JobState;
 use super::units::{cpu_time, long_duration, short_duration, time};
-use crate::cli::slurm::{context::CLUSTER_NAME, hostlist};
-use crate::model::{
+use crate::slurm::{context::CLUSTER_NAME, hostlist};
+use drigs_core::model::{
     Bytes, Condition, JobSpec, Millis, Timestamp, WorkerName, path_pattern::PathValues,
     submit_context,
 };

@@ -10,16 +10,16 @@ use nix::unistd::{Group, Uid, User};
 
 use super::state::{JobState, reason_code};
 use super::units::Unit;
-use crate::api::records::{JobRecord, RecordFilter, TaskRecord, TaskStart};
-use crate::api::{Api as _, ApiError, Consistency, MAX_PAGE_SIZE};
-use crate::cli::Failure;
-use crate::cli::slurm::{
+use crate::Failure;
+use crate::slurm::{
     context::Context,
     hostlist,
     ids::JobRef,
     nodes::{self, Node},
 };
-use crate::model::{
+use drigs_client::api::records::{JobRecord, RecordFilter, TaskRecord, TaskStart};
+use drigs_client::api::{Api as _, ApiError, Consistency, MAX_PAGE_SIZE};
+use drigs_core::model::{
     Bytes, IndexSet, JobId, JobSpec, MetricsSummary, MilliCpus, Millis, Timestamp, WaitReason,
     WorkerId,
 };
@@ -143,12 +143,13 @@ pub fn parse_ids(lists: &[String]) -> Result<Vec<JobRef>, Failure> {
     let sets = lists
         .iter()
         .flat_map(|list| list.split(|c: char| "_[]%.".contains(c) || c.is_whitespace()));
-    if sets.map(crate::model::IndexSet::count_stepped).sum::<u64>() > MAX_STEPPED {
+    if sets.map(drigs_core::model::IndexSet::count_stepped).sum::<u64>() > MAX_STEPPED {
         return Err(Failure::failed(format!(
             "the job ids have more than {MAX_STEPPED} indices in ranges with a step; use several commands"
         )));
     }
-    let invalid = |error: crate::model::ParseIdError| format!("Invalid job id: {}", error.text);
+    let invalid =
+        |error: drigs_core::model::ParseIdError| format!("Invalid job id: {}", error.text);
     let lists = lists.iter().map(|list| JobRef::parse_list(list).map_err(invalid));
     Ok(lists.collect::<Result<Vec<_>, _>>().map_err(Failure::failed)?.concat())
 }

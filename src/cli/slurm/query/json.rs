@@ -10,8 +10,8 @@ use super::job_fields::{self as fields, accounted_state};
 use super::jobs::{Resources, Row, whole_cpus};
 use super::node_fields::{NodeGroup, complete_state, free_memory};
 use super::state::JobState;
-use crate::cli::slurm::context::{CLUSTER_NAME, VERSION};
-use crate::model::{Millis, Timestamp};
+use crate::slurm::context::{CLUSTER_NAME, VERSION};
+use drigs_core::model::{Millis, Timestamp};
 
 /// Returns the output of `squeue`.
 pub fn queue(rows: &[Row]) -> String {

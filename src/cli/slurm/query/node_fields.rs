@@ -5,8 +5,8 @@ use std::rc::Rc;
 use super::cluster::{NodeInfo, NodeState, is_default};
 use super::format::Field;
 use super::units::short_duration;
-use crate::api::QueueView;
-use crate::cli::slurm::hostlist;
+use crate::slurm::hostlist;
+use drigs_client::api::QueueView;
 
 /// One line of `sinfo`: nodes that have the same values in the line's fields.
 pub struct NodeGroup {

@@ -11,11 +11,11 @@ use super::job_fields::{ACCOUNTING, accounted_state};
 use super::jobs::{self, Query, Row};
 use super::state::JobState;
 use super::units::{Unit, ZONE, parse_time};
-use crate::api::metrics::{MAX_ATTEMPTS, MetricsFilter};
-use crate::api::{Api as _, ApiError, Consistency};
-use crate::cli::Failure;
-use crate::cli::slurm::context::{Context, now, print, variable};
-use crate::model::{AttemptId, TaskId, Timestamp, UsageTotal};
+use crate::Failure;
+use crate::slurm::context::{Context, now, print, variable};
+use drigs_client::api::metrics::{MAX_ATTEMPTS, MetricsFilter};
+use drigs_client::api::{Api as _, ApiError, Consistency};
+use drigs_core::model::{AttemptId, TaskId, Timestamp, UsageTotal};
 
 const DEFAULT_FORMAT: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const BRIEF_FORMAT: &str = "JobID,State,ExitCode";

@@ -6,14 +6,14 @@ use futures::{StreamExt as _, stream};
 use super::args::{self, CommonArgs, INVALID_JOB};
 use super::jobs::{self, Query, Row};
 use super::state::JobState;
-use crate::api::{Api as _, ApiError, ErrorKind, JobAction, TargetRef};
-use crate::cli::slurm::context::Context;
-use crate::cli::slurm::ids::JobRef;
-use crate::cli::slurm::signal::{self, Target};
-use crate::cli::{Failure, code};
-use crate::model::{AttemptId, TaskId, TaskState};
-use crate::spec;
-use crate::telemetry::{print_stderr, sanitize::sanitize};
+use crate::slurm::context::Context;
+use crate::slurm::ids::JobRef;
+use crate::slurm::signal::{self, Target};
+use crate::{Failure, code};
+use drigs_client::api::{Api as _, ApiError, ErrorKind, JobAction, TargetRef};
+use drigs_client::spec;
+use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
+use drigs_core::model::{AttemptId, TaskId, TaskState};
 
 const CONCURRENT_CALLS: usize = 32;
 

@@ -8,16 +8,17 @@ use super::jobs::{self, MIN_JOB_AGE, Query, Row};
 use super::show;
 use super::state::JobState;
 use super::units::ZONE;
-use crate::api::{
+use crate::slurm::context::{Context, now, print, variable, warn};
+use crate::slurm::{hostlist, ids::JobRef};
+use crate::{Failure, code};
+use drigs_client::api::{
     Api as _, ApiError, Consistency, ErrorKind, GpuView, JobAction, TargetRef, UpdateRequest,
     WorkerAction, new_key,
 };
-use crate::cli::slurm::context::{Context, now, print, variable, warn};
-use crate::cli::slurm::{hostlist, ids::JobRef};
-use crate::cli::{Failure, code};
-use crate::model::submit_context::{REDACTED, SCRIPT, script::ScriptCommand};
-use crate::model::{IndexSet, JobId, JobSpec, JobUpdate, Millis, TaskId, Timestamp};
-use crate::spec::{self, SubmitContext, Syntax, UpdateDraft};
+use drigs_client::spec::{self, SubmitContext, Syntax, UpdateDraft};
+use drigs_core::level::JOB_RENAMING;
+use drigs_core::model::submit_context::{REDACTED, SCRIPT, script::ScriptCommand};
+use drigs_core::model::{IndexSet, JobId, JobSpec, JobUpdate, Millis, TaskId, Timestamp};
 
 const COMMANDS: &str = "\
 Commands:
@@ -36,8 +37,6 @@ Commands:
   write batch_script ID [FILE]
                               Save a job's script; `-` prints it [default: slurm-ID.sh]
   ping";
-/// The first feature level at which a job's name and comment can be changed.
-const RENAME_LEVEL: u32 = 14;
 
 /// Show and change jobs, nodes and partitions
 #[derive(Debug, Parser)]
@@ -188,7 +187,7 @@ fn expand(list: &str) -> Result<Vec<String>, Failure> {
 /// file.
 fn compress(list: &str, sorted: bool) -> Result<String, Failure> {
     let mut names = match list.starts_with('/') {
-        true => expand(&crate::cli::slurm::context::read_file(list).map_err(Failure::failed)?)?,
+        true => expand(&crate::slurm::context::read_file(list).map_err(Failure::failed)?)?,
         false => expand(list)?,
     };
     if sorted {
@@ -455,7 +454,7 @@ async fn update_jobs(ids: String, settings: &[(String, String)]) -> Result<(), F
     let update = update.map_err(|error| Failure::new(code::FAILED, error.to_string()))?;
     let update = JobUpdate { name, comment, ..update };
     // An older controller would ignore the fields that it does not know.
-    if update.changes_description() && context.client.cluster().await?.feature_level < RENAME_LEVEL
+    if update.changes_description() && context.client.cluster().await?.feature_level < JOB_RENAMING
     {
         return Err(Failure::failed(
             "this cluster cannot change a job's name or comment yet; upgrade all controllers",

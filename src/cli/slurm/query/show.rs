@@ -8,10 +8,10 @@ use super::job_fields::{self as field, limit, non_empty, or_null};
 use super::jobs::{MIN_JOB_AGE, Resources, Row, whole_cpus};
 use super::node_fields::{complete_state, cpu_load, free_memory};
 use super::units::{Unit, long_duration, time};
-use crate::api::{GpuView, QueueView};
-use crate::cli::slurm::context::{CLUSTER_NAME, VERSION, now};
-use crate::cli::slurm::hostlist;
-use crate::model::{AttemptId, IndexSet, JobSpec, TaskId, WorkerId};
+use crate::slurm::context::{CLUSTER_NAME, VERSION, now};
+use crate::slurm::hostlist;
+use drigs_client::api::{GpuView, QueueView};
+use drigs_core::model::{AttemptId, IndexSet, JobSpec, TaskId, WorkerId};
 
 /// Joins the lines of a record. With `oneliner`, the record is one line.
 pub fn record(lines: Vec<String>, oneliner: bool) -> String {

@@ -12,10 +12,10 @@ use super::cluster::{Cluster, NodeInfo, NodeState};
 use super::format::{Format, Order};
 use super::node_fields::{FIELDS, MINIMUMS, NodeGroup, PARTITION, TOTALS};
 use super::units::date_line;
-use crate::api::QueueView;
-use crate::cli::Failure;
-use crate::cli::slurm::context::{Context, now, variable};
-use crate::cli::slurm::hostlist;
+use crate::Failure;
+use crate::slurm::context::{Context, now, variable};
+use crate::slurm::hostlist;
+use drigs_client::api::QueueView;
 
 /// List partitions and nodes
 #[derive(Debug, Parser)]

@@ -8,9 +8,9 @@ use super::job_fields::QUEUE;
 use super::jobs::{self, MIN_JOB_AGE, Query, Row};
 use super::state::JobState;
 use super::units::{Unit, date_line};
-use crate::cli::Failure;
-use crate::cli::slurm::context::{Context, now, variable};
-use crate::model::{StartBasis, Timestamp};
+use crate::Failure;
+use crate::slurm::context::{Context, now, variable};
+use drigs_core::model::{StartBasis, Timestamp};
 
 const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";

@@ -1,7 +1,7 @@
 //! Slurm's job states and reason codes, and how the states of tasks map to them.
 
-use crate::api::records::TaskRecord;
-use crate::model::{EndReason, TaskState, WaitReason};
+use drigs_client::api::records::TaskRecord;
+use drigs_core::model::{EndReason, TaskState, WaitReason};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobState {

@@ -4,9 +4,9 @@ use std::sync::LazyLock;
 
 use jiff::{civil, tz::TimeZone};
 
-use crate::cli::slurm::context::variable;
-use crate::model::{Bytes, Millis, Timestamp};
-use crate::spec::{self, Begin};
+use crate::slurm::context::variable;
+use drigs_client::spec::{self, Begin};
+use drigs_core::model::{Bytes, Millis, Timestamp};
 
 pub static ZONE: LazyLock<TimeZone> = LazyLock::new(TimeZone::system);
 static TIME_FORMAT: LazyLock<String> = LazyLock::new(|| {

@@ -1,10 +1,10 @@
 //! The checks of `srun` that need no job, which `sbatch` also applies to the `srun` commands in a script.
 
 use super::{relay::Rules, request};
-use crate::cli::Failure;
-use crate::cli::slurm::container;
-use crate::cli::slurm::options::{Opt, Options, Program};
-use crate::spec::{Span, shell::Commands};
+use crate::Failure;
+use crate::slurm::container;
+use crate::slurm::options::{Opt, Options, Program};
+use drigs_client::spec::{Span, shell::Commands};
 
 /// Maximum number of warnings about one script.
 const MAX_WARNINGS: usize = 10;

@@ -1,16 +1,16 @@
 //! The running job in which `srun` starts its step, and the environment that the step's tasks get.
 
 use super::task::is_node_specific;
-use crate::api::{Api as _, Consistency, TargetRef};
-use crate::cli::running::{Progress, progress};
-use crate::cli::slurm::allocation::{JobFacts, host_names};
-use crate::cli::slurm::context::{Context, variable};
-use crate::cli::slurm::ids::JobRef;
-use crate::cli::slurm::options::{Opt, Options};
-use crate::cli::slurm::{container, variables::is_descriptive};
-use crate::cli::{Failure, step::Step};
-use crate::model::submit_context::Variables;
-use crate::model::{AllocatedNode, AttemptId, TaskId, TaskState};
+use crate::attach::running::{Progress, progress};
+use crate::slurm::allocation::{JobFacts, host_names};
+use crate::slurm::context::{Context, variable};
+use crate::slurm::ids::JobRef;
+use crate::slurm::options::{Opt, Options};
+use crate::slurm::{container, variables::is_descriptive};
+use crate::{Failure, attach::step::Step};
+use drigs_client::api::{Api as _, Consistency, TargetRef};
+use drigs_core::model::submit_context::Variables;
+use drigs_core::model::{AllocatedNode, AttemptId, TaskId, TaskState};
 
 /// Environment variables that a nested `srun` must not pass on, because they describe the enclosing step and the new step may not
 /// overwrite them.

@@ -9,13 +9,13 @@ use super::layout::Part;
 use super::request::{Binding, is_given};
 use super::stdio::Stdio;
 use super::task::{self, Settings};
-use crate::api::step::{Start, Task};
-use crate::cli::Failure;
-use crate::cli::slurm::limits::Limits;
-use crate::cli::slurm::options::{Opt, Options};
-use crate::cli::slurm::pattern::{Field, NO_ARRAY_INDEX};
-use crate::cli::slurm::{hostlist, variables::repeated};
-use crate::model::submit_context::Variables;
+use crate::Failure;
+use crate::slurm::limits::Limits;
+use crate::slurm::options::{Opt, Options};
+use crate::slurm::pattern::{Field, NO_ARRAY_INDEX};
+use crate::slurm::{hostlist, variables::repeated};
+use drigs_client::api::step::{Start, Task};
+use drigs_core::model::submit_context::Variables;
 
 /// The `srun` options whose values are passed to the tasks as environment variables, each with the name of its variable.
 const OPTION_VARIABLES: [(Opt, &str); 4] = [

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use crate::api::step::{MAX_TASKS_PER_NODE, Share};
+use drigs_client::api::step::{MAX_TASKS_PER_NODE, Share};
 
 /// What a step asks for. Nodes are given by their position in the job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

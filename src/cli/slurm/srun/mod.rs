@@ -24,15 +24,15 @@ use self::layout::{Capacity, Gpus, Part, Request};
 use self::relay::{NodeStart, Rules};
 use self::request::Binding;
 use self::stdio::Stdio;
-use crate::api::exec::StepRequest;
-use crate::api::step::{Event, Instruction, MAX_TASKS_PER_NODE, usable_cpus};
-use crate::cli::slurm::allocation::{ABANDON_AFTER, Allocation, immediate, note, unexpected};
-use crate::cli::slurm::context::{Context, print, variable, warn};
-use crate::cli::slurm::guard::{Cleanup, Guard};
-use crate::cli::slurm::job::Work;
-use crate::cli::slurm::options::{Opt, Options, Program};
-use crate::cli::{Failure, signals::Signals, step::Step};
-use crate::model::AttemptId;
+use crate::slurm::allocation::{ABANDON_AFTER, Allocation, immediate, note, unexpected};
+use crate::slurm::context::{Context, print, variable, warn};
+use crate::slurm::guard::{Cleanup, Guard};
+use crate::slurm::job::Work;
+use crate::slurm::options::{Opt, Options, Program};
+use crate::{Failure, attach::step::Step, context::signals::Signals};
+use drigs_client::api::exec::StepRequest;
+use drigs_client::api::step::{Event, Instruction, MAX_TASKS_PER_NODE, usable_cpus};
+use drigs_core::model::AttemptId;
 
 /// The options that `srun` applies to the job that it allocates, and therefore not to its step.
 const JOB_OPTIONS: [Opt; 12] = [

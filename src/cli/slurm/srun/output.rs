@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, fs::File, io, os::fd::AsFd as _, sync::Arc};
 
 use bytes::Bytes;
 
-use crate::api::step::OutputStream;
-use crate::cli::console::write_all;
+use crate::attach::console::write_all;
+use drigs_client::api::step::OutputStream;
 
 /// A line that is longer than this is written in pieces.
 const MAX_LINE_BYTES: usize = 64 << 10;

@@ -15,16 +15,16 @@ use tokio::{
 };
 
 use super::output::{Item, Printer};
-use crate::api::exec::Terminal;
-use crate::api::step::{Event, INPUT_WINDOW, Instruction, Start};
-use crate::cli::console::{RawMode, local_terminal, read_stdin};
-use crate::cli::signals::{Signals, killed_by};
-use crate::cli::slurm::options::{Opt, Options};
-use crate::cli::slurm::timing;
-use crate::cli::step::{Step, Update};
-use crate::cli::{Failure, code};
-use crate::model::text::whole_number;
-use crate::telemetry::sanitize::sanitize;
+use crate::attach::console::{RawMode, local_terminal, read_stdin};
+use crate::attach::step::{Step, Update};
+use crate::context::signals::{Signals, killed_by};
+use crate::slurm::options::{Opt, Options};
+use crate::slurm::timing;
+use crate::{Failure, code};
+use drigs_client::api::exec::Terminal;
+use drigs_client::api::step::{Event, INPUT_WINDOW, Instruction, Start};
+use drigs_client::telemetry::sanitize::sanitize;
+use drigs_core::model::text::whole_number;
 
 /// Maximum number of items that are queued for the thread that prints.
 const BACKLOG: usize = 16;

@@ -3,11 +3,11 @@
 //! Options that `srun` inherits from the job's variables describe the whole job. They give way to options on the command line.
 
 use super::layout::{Gpus, Request};
-use crate::cli::Failure;
-use crate::cli::slurm::nodes::{self, Node};
-use crate::cli::slurm::options::{Opt, Options, Source};
-use crate::cli::slurm::{hostlist, resources};
-use crate::model::{AllocatedNode, text::whole_number};
+use crate::Failure;
+use crate::slurm::nodes::{self, Node};
+use crate::slurm::options::{Opt, Options, Source};
+use crate::slurm::{hostlist, resources};
+use drigs_core::model::{AllocatedNode, text::whole_number};
 
 /// Which of the step's GPUs on a node each task sees.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -219,7 +219,7 @@ fn find_nodes(
     let Some(text) = options.text(option) else { return Ok(Vec::new()) };
     let failed = |message: String| Failure::failed(format!("{}: {message}", options.place(option)));
     let list = match option == Opt::NodeFile || text.contains('/') {
-        true => crate::cli::slurm::context::read_file(text).map_err(failed)?,
+        true => crate::slurm::context::read_file(text).map_err(failed)?,
         false => text.to_owned(),
     };
     let nodes: Vec<Node> = nodes.iter().map(Node::from).collect();
@@ -250,10 +250,10 @@ fn empty_host_list(options: &Options, option: Opt) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::step::Share;
-    use crate::cli::slurm::options::Program;
-    use crate::cli::slurm::srun::layout::Capacity;
-    use crate::model::{Bytes, MilliCpus, WorkerId};
+    use crate::slurm::options::Program;
+    use crate::slurm::srun::layout::Capacity;
+    use drigs_client::api::step::Share;
+    use drigs_core::model::{Bytes, MilliCpus, WorkerId};
 
     /// Places a step in a job with 4 CPUs and 2 GPUs on each of the nodes `n0`, `n1` and `n2`. Describes each part as the node, its
     /// CPUs, and each task with its GPUs.

@@ -11,11 +11,11 @@ use std::{
 
 use super::output::Printer;
 use super::task::{OutputFile, Settings, open_output};
-use crate::api::step::{OutputStream, Task};
-use crate::cli::slurm::options::{Opt, Options};
-use crate::cli::slurm::pattern::{self, Field};
-use crate::cli::{Failure, console::local_terminal};
-use crate::model::text::whole_number;
+use crate::slurm::options::{Opt, Options};
+use crate::slurm::pattern::{self, Field};
+use crate::{Failure, attach::console::local_terminal};
+use drigs_client::api::step::{OutputStream, Task};
+use drigs_core::model::text::whole_number;
 
 /// Where the stdin, stdout and stderr of a step's tasks are connected: to `srun` or to files.
 pub struct Stdio {

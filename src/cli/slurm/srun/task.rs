@@ -18,11 +18,11 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::api::step::{LOCAL_SOCKET, PRIVATE_PREFIX};
-use crate::cli::Failure;
-use crate::cli::slurm::context::{variable, warn};
-use crate::cli::slurm::{limits::Limits, wrapper};
-use crate::model::submit_context::Variables;
+use crate::Failure;
+use crate::slurm::context::{variable, warn};
+use crate::slurm::{limits::Limits, wrapper};
+use drigs_client::api::step::{LOCAL_SOCKET, PRIVATE_PREFIX};
+use drigs_core::model::submit_context::Variables;
 
 /// The subcommand of `drigs slurm` that runs a task.
 pub const COMMAND: &str = "task";

@@ -5,7 +5,7 @@ use std::{io, process::Command, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::failure::{Cause, RunFailure};
-use crate::worker::tool;
+use crate::system::tool;
 
 /// A handle for inspecting and removing an attempt's Docker container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,9 +3,9 @@
 use rustix::process::Signal;
 
 use super::container::Contained;
-use crate::api::{exec::ExecRequest, step::PRIVATE_PREFIX};
-use crate::model::submit_context::Variables;
-use crate::worker::process::{Process, Stat, descendants};
+use crate::system::process::{Process, Stat, descendants};
+use drigs_client::api::{exec::ExecRequest, step::PRIVATE_PREFIX};
+use drigs_core::model::submit_context::Variables;
 
 /// The Docker flag that sets the keys for detaching from a container to a sequence that nobody types. Detaching cannot be turned
 /// off, and the default sequence begins with Ctrl-P, so Docker would withhold that key from the user's shell.

@@ -11,9 +11,9 @@ use rustix::process::{getegid, geteuid};
 use tracing::{info, warn};
 
 use super::container::{COMMAND_TIMEOUT, Contained, daemon_version, run};
-use crate::model::{Bytes, Container, Pull};
-use crate::worker::driver::{Work, checkpoints::RESTORE, env::affects_client, native};
-use crate::worker::{attempt_dir::Launch, tool::on_path};
+use crate::driver::{Work, checkpoints::RESTORE, env::affects_client, native};
+use crate::{attempt_dir::Launch, system::tool::on_path};
+use drigs_core::model::{Bytes, Container, Pull};
 
 /// A usable Docker installation on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -312,9 +312,9 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::model::Files;
-    use crate::worker::driver::gang::{Start, tests::gang};
-    use crate::worker::driver::native::testing::{account, work};
+    use crate::driver::gang::{Start, tests::gang};
+    use crate::driver::native::testing::{account, work};
+    use drigs_core::model::Files;
 
     fn docker() -> Docker {
         let (client, agent_user) = (vec!["docker".to_owned()], "drigs".to_owned());

@@ -1,10 +1,10 @@
 //! Adapts the script and environment captured at submission to a job that runs in a container, where host paths are not valid.
 
-use crate::model::submit_context::{self, SCRIPT, SUBMIT_DIR, Variables, script::ScriptCommand};
-use crate::worker::driver::env::{
-    SERVICE_PORT, SERVICE_PREFIX, affects_client, is_inherited, is_proxy,
+use crate::driver::env::{SERVICE_PORT, SERVICE_PREFIX, affects_client, is_inherited, is_proxy};
+use crate::{driver::Work, shim::script::original_path};
+use drigs_core::model::submit_context::{
+    self, SCRIPT, SUBMIT_DIR, Variables, script::ScriptCommand,
 };
-use crate::worker::{driver::Work, shim::script::original_path};
 
 /// Shell code that starts a submitted script inside a container. It runs the original file if the container has it with the same
 /// text, and otherwise a temporary copy. Minimal images have no `/tmp`, but every container has its own `/dev/shm`.
@@ -73,8 +73,8 @@ mod tests {
     use std::{fs, process::Command};
 
     use super::*;
-    use crate::worker::driver::env::env_var;
-    use crate::worker::driver::native::{launch_in_container, testing::work};
+    use crate::driver::env::env_var;
+    use crate::driver::native::{launch_in_container, testing::work};
 
     fn variables(pairs: &[(&str, &str)]) -> Variables {
         pairs.iter().map(|(name, value)| env_var((name, (*value).to_owned()))).collect()

@@ -9,7 +9,7 @@ use super::{
     reader::{Card, Links},
     xid::{self, Remedy},
 };
-use crate::model::{Bytes, Gpu, GpuHealth, GpuUuid, Millis, Timestamp, topology::Topology};
+use drigs_core::model::{Bytes, Gpu, GpuHealth, GpuUuid, Millis, Timestamp, topology::Topology};
 
 /// All GPUs seen since the machine booted, with their health. Cards cannot be unplugged from a running machine, so none is
 /// forgotten. The worker stores this on disk, so the GPUs stay known while the driver hangs.

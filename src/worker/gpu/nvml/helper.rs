@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::reader::{Cards, Reader, Unavailable};
-use crate::worker::sys;
+use crate::system::sys;
 
 pub const DRIVER_TIMEOUT: &str = "the NVIDIA driver is not responding";
 const ARGUMENT: &str = "__nvml";

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs};
 
 use super::{Owner, owner::Owners, reader::Card};
-use crate::model::{Bytes, Gpu, GpuUuid};
+use drigs_core::model::{Bytes, Gpu, GpuUuid};
 
 /// Tracks suspected VRAM leaks for each physical GPU, by UUID.
 #[derive(Debug, Default)]

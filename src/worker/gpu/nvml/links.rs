@@ -1,7 +1,7 @@
 //! Derives the GPU topology, as `nvidia-smi topo -m` shows it, from NVML's link data.
 
 use super::reader::Links;
-use crate::model::topology::Topology;
+use drigs_core::model::topology::Topology;
 
 /// A GPU and its known links to other devices.
 #[derive(Clone, Copy, Debug)]

@@ -45,12 +45,10 @@ use super::{
     guard::{Reading, User},
 };
 use crate::{
-    model::{Bytes, GpuHealth, GpuUsage, GpuUuid},
-    worker::{
-        attempt_dir::create_private,
-        clock::{self, BootTime},
-    },
+    attempt_dir::create_private,
+    system::clock::{self, BootTime},
 };
+use drigs_core::model::{Bytes, GpuHealth, GpuUsage, GpuUuid};
 
 /// Polls the NVIDIA driver, and publishes the GPUs' inventory, health and usage after each poll.
 #[derive(Debug)]
@@ -426,7 +424,3 @@ impl HealthFile {
 
 #[cfg(test)]
 mod tests;
-
-deprecated_aliases! {
-    DRIVER_TIMEOUT as SILENT, ForeignProcess as Stranger, foreign_processes as strangers
-}

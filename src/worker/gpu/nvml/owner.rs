@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use crate::worker::{
+use crate::{
+    cleanup::orphans,
     gpu::snapshot::{Owner, Trace},
-    orphans,
-    process::Stat,
     shim,
+    system::process::Stat,
 };
 
 /// Uses `/proc` to find which job a GPU process belongs to.

@@ -23,10 +23,8 @@ use super::{
     raw::{self, Holder},
     xid,
 };
-use crate::{
-    model::{ComputeCapability, Gpu, topology::Link},
-    worker::{cgroup::NVIDIA_MAJOR, machine},
-};
+use crate::{cgroup::NVIDIA_MAJOR, system::machine};
+use drigs_core::model::{ComputeCapability, Gpu, topology::Link};
 
 /// The queries that a GPU vendor's driver must answer; only NVIDIA's is implemented. Polling and health tracking do not depend on
 /// the vendor. Errors are messages for users.

@@ -10,7 +10,7 @@ use super::{
     reader::{Cards as _, Reader},
     *,
 };
-use crate::model::{GpuHealth, Millis, Timestamp};
+use drigs_core::model::{GpuHealth, Millis, Timestamp};
 
 /// A machine with a mock driver that is controlled by `state.json`.
 struct Machine {
@@ -321,7 +321,7 @@ fn report_37_unified_memory_gpus_report_host_memory() {
     let gpu = json!({ "uuid": "a", "name": "NVIDIA GB10", "memory": null });
     let mut machine = Machine::new(json!({ "gpus": [gpu] }));
     machine.poll();
-    assert_eq!(machine.tracker.gpus()[0].memory, crate::worker::machine::memory().unwrap());
+    assert_eq!(machine.tracker.gpus()[0].memory, crate::system::machine::memory().unwrap());
 }
 
 #[test]

@@ -21,14 +21,16 @@ use rustix::{
 };
 
 use super::connection::{READ_BYTES, if_ready};
-use crate::api::exec::{ExecRequest, ExitStatus, Frame, STDIN_WINDOW, Terminal};
-use crate::worker::{
+use crate::{
     attempt_dir::Launch,
     driver::docker::ExecProcesses,
-    shim::start::{self, Main, StartError, Stdio},
-    shim::tree,
-    sys::{self, Reaped, SingleThreaded, WaitStatus},
+    shim::{
+        start::{self, Main, StartError, Stdio},
+        tree,
+    },
+    system::sys::{self, Reaped, SingleThreaded, WaitStatus},
 };
+use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, STDIN_WINDOW, Terminal};
 
 /// Ctrl-D, which ends the input of a terminal.
 const END_OF_INPUT: u8 = 4;

@@ -14,8 +14,8 @@ use rustix::{
     process::getuid,
 };
 
-use crate::api::exec::{ExecRequest, Frame};
-use crate::worker::sys;
+use crate::system::sys;
+use drigs_client::api::exec::{ExecRequest, Frame};
 
 pub const READ_BYTES: usize = 64 << 10;
 /// Amount of unsent output at which the command's pipes are no longer read, which pauses the command.

@@ -1,4 +1,4 @@
-//! Accepts `drigs exec` requests in a job's supervising process (shim). For each, forks a session process that runs the command.
+//! Accepts `drigs exec` requests in a job's shim. For each, forks a session process that runs the command.
 
 use std::{
     io::{self, Write as _},
@@ -15,15 +15,14 @@ use super::{
     session::{JOB_ENDED, Session, detach},
     step::signal_steps,
 };
-use crate::api::exec::{ExecRequest, ExitStatus, Frame, SignalRequest};
-use crate::model::submit_context::{SCRIPT, Variables};
-use crate::worker::{
+use crate::{
     attempt_dir::{AttemptDir, Launch},
     driver::docker::{Contained, ExecProcesses},
-    process::Process,
     shim::start,
-    sys::SingleThreaded,
+    system::{process::Process, sys::SingleThreaded},
 };
+use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, SignalRequest};
+use drigs_core::model::submit_context::{SCRIPT, Variables};
 
 /// Name of the Unix socket in an attempt's directory to which the worker daemon sends `drigs exec` requests.
 pub const EXEC_SOCKET: &str = "exec.sock";

@@ -1,8 +1,8 @@
 //! Runs the commands of `drigs exec` and `drigs shell`, and the tasks of steps, inside a job.
 //!
-//! The job's supervising process (shim) forks one *session* process per command. The session starts the command in the same way as
-//! the job, and relays its input and output over a Unix socket to the agent. A slow client therefore never delays the shim, and
-//! every command is a descendant of the shim, which accounts for it and ends it with the job.
+//! The job's shim forks one *session* process per command. The session starts the command in the same way as the job, and relays
+//! its input and output over a Unix socket to the agent. A slow client therefore never delays the shim, and every command is a
+//! descendant of the shim, which accounts for it and ends it with the job.
 
 mod command;
 mod connection;

@@ -17,8 +17,8 @@ use super::{
     command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes},
     connection::{Connection, accept},
 };
-use crate::api::exec::{ExecRequest, ExitStatus, Frame, RECONNECT_TIMEOUT};
-use crate::worker::{shim::tree, sys};
+use crate::{shim::tree, system::sys};
+use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, RECONNECT_TIMEOUT};
 
 /// Time between asking a command to exit and killing it.
 pub const KILL_AFTER: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ pub struct Session {
 }
 
 /// Sets up a newly forked process that will serve one `drigs exec` or `drigs shell` command. Closes the file descriptors inherited
-/// from the job's supervising process (shim), but returns a copy of `socket`, which stays open.
+/// from the job's shim, but returns a copy of `socket`, which stays open.
 pub fn detach(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     sys::duplicate_onto(socket, 0)?;
     sys::close_from(3);

@@ -14,14 +14,14 @@ use super::{
     command::Command,
     session::{Session, detach},
 };
-use crate::api::exec::{ATTACH_TIMEOUT, EXEC_FAILED, ExitStatus, RECONNECT_TIMEOUT};
-use crate::telemetry::print_stderr;
-use crate::worker::{
+use crate::{
     attempt_dir::{AttemptDir, Launch},
     driver::docker::stdio_flags,
     shim::start::{self, Main, StartError},
-    sys::{self, SingleThreaded},
+    system::sys::{self, SingleThreaded},
 };
+use drigs_client::api::exec::{ATTACH_TIMEOUT, EXEC_FAILED, ExitStatus, RECONNECT_TIMEOUT};
+use drigs_client::telemetry::print_stderr;
 
 /// Name of the Unix socket in an attempt's directory through which the worker daemon attaches `drigs shell` to the job's terminal.
 pub const ATTACH_SOCKET: &str = "attach.sock";

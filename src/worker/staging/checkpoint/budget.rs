@@ -7,8 +7,8 @@ use std::{
 };
 
 use super::select::POLL_INTERVAL;
-use crate::blob::Dir;
-use crate::worker::checkpoint_dir::{Entry, Listing, names::series, open};
+use crate::checkpoint_dir::{Entry, Listing, names::series, open};
+use drigs_client::blob::Dir;
 
 /// How much of each file is searched for the names of other checkpoints. `torch.save` writes all but the tensors first.
 const SEARCHED_BYTES: u64 = 16 << 20;

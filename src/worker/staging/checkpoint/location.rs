@@ -12,11 +12,9 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::manifest::Location;
-use crate::model::TaskId;
-use crate::worker::attempt_dir::{
-    self, AttemptDir, DataDir, KEEP, allow_traversal, create_private,
-};
-use crate::worker::staging::plan::{CHECKPOINTS, Directories, Plan};
+use crate::attempt_dir::{self, AttemptDir, DataDir, KEEP, allow_traversal, create_private};
+use crate::staging::plan::{CHECKPOINTS, Directories, Plan};
+use drigs_core::model::TaskId;
 
 /// A directory that every machine has, and every worker can write to.
 const SHARED_ROOT: &str = "/var/tmp";

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, ffi::OsString, path::Path, time::SystemTime};
 use futures::TryStreamExt as _;
 use serde::{Deserialize, Serialize};
 
-use crate::blob::{self, Entry, Kind, Sink, Tree};
-use crate::model::is_default;
-use crate::worker::checkpoint_dir::names::step;
+use crate::checkpoint_dir::names::step;
+use drigs_client::blob::{self, Entry, Kind, Sink, Tree};
+use drigs_core::model::is_default;
 
 pub const FILE: &str = ".drigs-checkpoint.json";
 const MAX_BYTES: u64 = 32 << 20;

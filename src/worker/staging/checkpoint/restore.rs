@@ -14,11 +14,11 @@ use super::{
     location::Setup,
     manifest::{self, Location, Manifest},
 };
-use crate::api::blob::ChunkStore;
-use crate::blob::{self, Dir, Entry, Extractor, Kind, Limits, Sink, Tree};
-use crate::model::TreeRef;
-use crate::worker::checkpoint_dir::{self, Integrity, LATEST, Listing, names::step, open};
-use crate::worker::staging::user::io_error;
+use crate::checkpoint_dir::{self, Integrity, LATEST, Listing, names::step, open};
+use crate::staging::user::io_error;
+use drigs_client::api::blob::ChunkStore;
+use drigs_client::blob::{self, Dir, Entry, Extractor, Kind, Limits, Sink, Tree};
+use drigs_core::model::TreeRef;
 
 /// The longest timer tick of a Linux kernel, which limits the precision of file modification times.
 const CLOCK_TICK: Duration = Duration::from_millis(10);

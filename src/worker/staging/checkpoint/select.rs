@@ -6,11 +6,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::blob::Dir;
-use crate::worker::checkpoint_dir::{
+use crate::checkpoint_dir::{
     Entry, Integrity, LATEST, Listing, Role,
     names::{series, step},
 };
+use drigs_client::blob::Dir;
 
 /// Interval between scans of the checkpoint directory. A file that is unchanged between two scans is no longer being written.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -283,7 +283,7 @@ pub(super) mod tests {
         }
 
         pub fn dir(&self) -> Dir {
-            crate::blob::open_dir(self.root.path()).unwrap()
+            drigs_client::blob::open_dir(self.root.path()).unwrap()
         }
 
         pub fn write(&mut self, path: impl AsRef<Path>, text: &str) -> fs::File {

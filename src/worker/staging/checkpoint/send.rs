@@ -7,8 +7,8 @@ use std::{
 };
 
 use super::{manifest::Manifest, select::is_status};
-use crate::blob::{self, Dir, Kind, Packed, Sink};
-use crate::worker::checkpoint_dir::{Entry, LATEST, Listing, Role, Version, open, read_pointer};
+use crate::checkpoint_dir::{Entry, LATEST, Listing, Role, Version, open, read_pointer};
+use drigs_client::blob::{self, Dir, Kind, Packed, Sink};
 
 /// Size from which an unchanged file is not read again for the next snapshot. Each such file adds two references to the upload's
 /// root chunk, whose size is limited.

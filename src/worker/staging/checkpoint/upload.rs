@@ -20,18 +20,18 @@ use super::{
     select::{Decision, POLL_INTERVAL, Watch, Writer},
     send::{Chunks, send},
 };
-use crate::api::{ApiError, ErrorKind, blob::is_incomplete};
-use crate::blob::{self, Progress, Sink};
-use crate::model::{BlobKind, Bytes, EndReason, Ending};
-use crate::worker::staging::{
+use crate::staging::{
     client::Client,
     plan::Plan,
     user::{self, io_error},
 };
-use crate::worker::{
+use crate::{
     attempt_dir::AttemptDir,
     checkpoint_dir::{Listing, Role},
 };
+use drigs_client::api::{ApiError, ErrorKind, blob::is_incomplete};
+use drigs_client::blob::{self, Progress, Sink};
+use drigs_core::model::{BlobKind, Bytes, EndReason, Ending};
 
 /// Maximum pause after an upload. The pause grows with the job's run time, which limits the Raft writes of a job that saves often.
 const MAX_PAUSE: Duration = Duration::from_secs(30);

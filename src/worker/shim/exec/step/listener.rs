@@ -1,4 +1,4 @@
-//! Accepts requests for new steps in a job's supervising process (shim), and forks a process for each step.
+//! Accepts requests for new steps in a job's shim, and forks a process for each step.
 
 use std::{
     io::Write as _,
@@ -14,15 +14,19 @@ use super::{
     session::{self, Job},
     sockets::{NEW_STEP_SOCKET, signal_steps},
 };
-use crate::api::exec::{ExitStatus, Frame, SignalRequest};
-use crate::api::step::LOCAL_SOCKET;
-use crate::worker::{
+use crate::{
     attempt_dir::{AttemptDir, DataDir, Launch},
-    process::Process,
-    shim::exec::{connection::accept, session::JOB_ENDED},
-    shim::{start, tree},
-    sys::{self, SingleThreaded},
+    shim::{
+        exec::{connection::accept, session::JOB_ENDED},
+        start, tree,
+    },
+    system::{
+        process::Process,
+        sys::{self, SingleThreaded},
+    },
 };
+use drigs_client::api::exec::{ExitStatus, Frame, SignalRequest};
+use drigs_client::api::step::LOCAL_SOCKET;
 
 /// Maximum number of running and waiting steps of one attempt on one worker. Clients of further steps retry.
 const MAX_STEPS: usize = 512;

@@ -10,9 +10,9 @@ use std::{
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
-use crate::api::step::{Event, Share, usable_cpus};
-use crate::model::AllocatedNode;
-use crate::worker::{attempt_dir::AttemptDir, process::Process};
+use crate::{attempt_dir::AttemptDir, system::process::Process};
+use drigs_client::api::step::{Event, Share, usable_cpus};
+use drigs_core::model::AllocatedNode;
 
 const FILE: &str = "steps.json";
 /// The signal that tells a waiting step that resources were released.

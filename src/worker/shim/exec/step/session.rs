@@ -15,18 +15,24 @@ use rustix::{
 };
 
 use super::{reservations, sockets::socket_name, tasks::Tasks};
-use crate::api::exec::{Frame, SignalRequest};
-use crate::api::step::{Channel, Event, Instruction, Start};
-use crate::model::{AllocatedNode, Millis};
-use crate::worker::{
+use crate::{
     attempt_dir::{AttemptDir, DataDir, Launch},
-    clock::BootTime,
-    contact,
-    shim::exec::connection::{Connection, accept},
-    shim::exec::session::{FLUSH_TIMEOUT, JOB_ENDED, KILL_AFTER, detach},
-    shim::start,
-    sys::{self, SingleThreaded},
+    connection::contact,
+    shim::{
+        exec::{
+            connection::{Connection, accept},
+            session::{FLUSH_TIMEOUT, JOB_ENDED, KILL_AFTER, detach},
+        },
+        start,
+    },
+    system::{
+        clock::BootTime,
+        sys::{self, SingleThreaded},
+    },
 };
+use drigs_client::api::exec::{Frame, SignalRequest};
+use drigs_client::api::step::{Channel, Event, Instruction, Start};
+use drigs_core::model::{AllocatedNode, Millis};
 
 /// Amount of unacknowledged output at which the tasks' pipes are no longer read, which pauses tasks that keep writing.
 const MAX_BUFFERED_OUTPUT: usize = 8 << 20;
@@ -93,7 +99,7 @@ enum End {
     Aborted,
 }
 
-/// Serves a new step until it ends. Call it in a child of the job's supervising process (shim).
+/// Serves a new step until it ends. Call it in a child of the job's shim.
 pub fn serve(
     proof: &SingleThreaded,
     socket: &UnixStream,

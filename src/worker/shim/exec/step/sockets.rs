@@ -4,8 +4,8 @@ use std::{fs, io::Write as _, os::unix::net::UnixStream};
 
 use uuid::Uuid;
 
-use crate::api::exec::{ExecRequest, Frame, SignalRequest};
-use crate::worker::attempt_dir::AttemptDir;
+use crate::attempt_dir::AttemptDir;
+use drigs_client::api::exec::{ExecRequest, Frame, SignalRequest};
 
 /// Name of the Unix socket in an attempt's directory to which the worker daemon sends requests for new steps.
 pub const NEW_STEP_SOCKET: &str = "steps.sock";

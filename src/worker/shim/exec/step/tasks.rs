@@ -8,16 +8,18 @@ use std::{
 use bytes::Bytes;
 use rustix::{event::PollFd, process::Signal};
 
-use crate::api::exec::{ExecRequest, ExitStatus};
-use crate::api::step::{Event, INPUT_WINDOW, MAX_TASKS_PER_NODE, OutputStream, Start, Task};
-use crate::model::submit_context::SCRIPT;
-use crate::worker::{
+use crate::{
     attempt_dir::Launch,
     driver::docker::ExecProcesses,
-    shim::exec::command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes},
-    shim::tree,
-    sys::{self, Reaped, SingleThreaded, WaitStatus},
+    shim::{
+        exec::command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes},
+        tree,
+    },
+    system::sys::{self, Reaped, SingleThreaded, WaitStatus},
 };
+use drigs_client::api::exec::{ExecRequest, ExitStatus};
+use drigs_client::api::step::{Event, INPUT_WINDOW, MAX_TASKS_PER_NODE, OutputStream, Start, Task};
+use drigs_core::model::submit_context::SCRIPT;
 
 /// The signals that are sent to a task's whole process group, as a terminal would send them. Other signals are sent only to the
 /// task's main process, because they would kill child processes that have no handler for them.

@@ -4,9 +4,9 @@ use super::{
     super::{select::tests::Job, send::send},
     *,
 };
-use crate::api::blob::MemoryStore;
-use crate::blob::Progress;
-use crate::model::Bytes;
+use drigs_client::api::blob::MemoryStore;
+use drigs_client::blob::Progress;
+use drigs_core::model::Bytes;
 
 type Store = Arc<dyn ChunkStore>;
 

@@ -1,0 +1,7 @@
+//! Commands that administer a cluster.
+
+pub(crate) mod cluster;
+pub(crate) mod notify;
+pub(crate) mod settings;
+pub(crate) mod storage;
+pub(crate) mod token;

@@ -1,0 +1,67 @@
+//! `drigs settings`: cluster-wide privacy and failover settings.
+
+use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
+
+use crate::{Failure, Session, Table};
+use drigs_client::api::ErrorKind;
+use drigs_client::spec;
+use drigs_core::model::{Millis, RuleChange, Setting};
+
+#[derive(Args, Clone, Debug)]
+pub struct SettingsArgs {
+    #[command(subcommand)]
+    action: Option<SettingsAction>,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum SettingsAction {
+    /// Change cluster settings
+    Set(Changes),
+}
+
+#[derive(Args, Clone, Debug)]
+#[group(required = true, multiple = true)]
+struct Changes {
+    /// Show a job's environment, command and output only to its owner and to admins
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
+    private_jobs: Option<bool>,
+    /// Move jobs off a dead machine within this time (30s to 1h), or `off`. Jobs pause after three quarters of it without
+    /// contact with any controller. Applies to jobs that start from now on
+    #[arg(long, value_name = "TIME|off", value_parser = failover)]
+    failover: Option<Setting>,
+}
+
+pub async fn run(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    if let Some(SettingsAction::Set(Changes { private_jobs, failover })) = args.action {
+        for setting in failover.into_iter().chain(private_jobs.map(Setting::PrivateJobs)) {
+            match session.api.change_rules(RuleChange::Set(setting)).await {
+                // An older controller cannot decode the request.
+                Err(error) if error.kind == ErrorKind::Invalid => {
+                    return Err(Failure::failed(
+                        "this cluster does not support the setting, because a controller is too old: upgrade all controllers",
+                    ));
+                }
+                result => result?,
+            }
+        }
+    }
+    let settings = session.api.rules(session.consistency).await?.settings;
+    let failover = settings.failover.map_or(String::from("off"), |timeout| timeout.to_string());
+    let shown = serde_json::json!({ "private_jobs": settings.private_jobs, "failover": failover });
+    session.screen.show(&shown, |screen| {
+        Table::new(&[settings.private_jobs])
+            .column("PRIVATE JOBS", |it| it.to_string())
+            .column("FAILOVER", |_| failover.clone())
+            .draw(screen)
+    })
+}
+
+fn failover(text: &str) -> Result<Setting, String> {
+    let timeout: Option<Millis> = match text.eq_ignore_ascii_case("off") {
+        true => None,
+        false => Some(spec::seconds(text).map_err(|error| error.to_string())?),
+    };
+    let setting = Setting::Failover { timeout };
+    RuleChange::Set(setting.clone()).check().map_err(|error| error.to_string())?;
+    Ok(setting)
+}

@@ -1,0 +1,214 @@
+//! `drigs token`: manages the access tokens of users and workers.
+
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::json;
+
+use crate::{Failure, Screen, Session, Table, context::connect::usage_error};
+use drigs_client::api::TokenView;
+use drigs_client::rpc::{
+    join::{self, Audience, JoinString},
+    pinned_ca::fingerprint,
+};
+use drigs_core::model::{Grant, Millis, Role, TokenChange, TokenHash, TokenName, UserName};
+
+#[derive(Args, Clone, Debug)]
+pub struct TokenArgs {
+    #[command(subcommand)]
+    action: TokenAction,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum TokenAction {
+    /// Create a user token or a worker join token; it is printed only once
+    Create(CreateArgs),
+    /// List tokens
+    List,
+    /// Revoke tokens
+    Revoke {
+        /// Token names, as shown by `drigs token list`
+        #[arg(required = true)]
+        names: Vec<String>,
+    },
+}
+
+#[derive(Args, Clone, Debug)]
+struct CreateArgs {
+    /// User that the token authenticates, and that owns the jobs submitted with it
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Role that the token grants
+    #[arg(long, value_enum, default_value_t = TokenRole::User)]
+    role: TokenRole,
+    /// Lifetime, such as 12h or 30d [default: unlimited; 1h for --role worker]
+    #[arg(long, value_name = "TIME", visible_alias = "ttl", value_parser = lifetime)]
+    expires: Option<Millis>,
+    /// Maximum number of workers that can join with the token [default: unlimited]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    uses: Option<u32>,
+    /// Token name [default: generated]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Controller addresses to put in the join string, such as public ones, comma-separated [default: those that this client
+    /// and the controllers use]
+    #[arg(long = "address", value_name = "HOST:PORT", value_delimiter = ',', value_parser = join::parse_address)]
+    addresses: Vec<String>,
+    /// Public URLs of the HTTP API to put in a user's join string, comma-separated [default: ask the controllers at login]
+    #[arg(long = "url", value_name = "URL", value_delimiter = ',', value_parser = url)]
+    urls: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum TokenRole {
+    /// Read-only access
+    Viewer,
+    /// Read access, plus submitting and managing the user's own jobs
+    User,
+    /// Full access
+    Admin,
+    /// Lets a machine join the cluster as a worker; it then receives a token of its own
+    Worker,
+}
+
+/// Default lifetime of a join token. It is short because the token is needed only during setup.
+const JOIN_LIFETIME: Millis = Millis::from_hours(1);
+
+fn lifetime(text: &str) -> Result<Millis, String> {
+    match Millis::parse(text, Millis::from_hours(24)) {
+        Ok(Millis(0)) => {
+            Err(String::from("a token's lifetime must be more than 0, such as 12h or 30d"))
+        }
+        parsed => parsed.map_err(|error| error.to_string()),
+    }
+}
+
+fn url(text: &str) -> Result<String, &'static str> {
+    match text.parse::<hyper::Uri>() {
+        Ok(uri) if matches!(uri.scheme_str(), Some("http" | "https")) => Ok(text.to_owned()),
+        _ => Err("expected a URL such as https://HOST:8000"),
+    }
+}
+
+pub async fn run(args: TokenArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    match args.action {
+        TokenAction::Create(args) => create(args, session).await,
+        TokenAction::List => {
+            let tokens = session.api.tokens(session.consistency).await?;
+            session.screen.show(&tokens, |screen| table(&tokens, screen))
+        }
+        TokenAction::Revoke { names } => {
+            for name in names {
+                let change = TokenChange::Revoke { name: TokenName::new(name.as_str()) };
+                session.api.change_tokens(change).await?;
+                session.screen.note(format!("revoked {name}"));
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Runs `drigs token create`. The client generates the secret and sends only its hash. A retried request carries the same hash,
+/// so it cannot create a second token.
+async fn create(args: CreateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let grant = grant(&args)?;
+    let secret: [u8; 32] = rand::random();
+    let name = args.name.clone().unwrap_or_else(|| {
+        let prefix = match &grant {
+            Grant::Person { user, .. } => user.as_str(),
+            Grant::Join { .. } | Grant::Worker { .. } => "join",
+        };
+        let prefix: String = prefix.chars().filter(char::is_ascii_alphanumeric).collect();
+        format!("{prefix}-{}", &uuid::Uuid::new_v4().simple().to_string()[..6])
+    });
+    let name = TokenName::new(name);
+    let token = name.token(secret);
+    let lifetime = match grant {
+        Grant::Join { .. } => args.expires.or(Some(JOIN_LIFETIME)),
+        Grant::Person { .. } | Grant::Worker { .. } => args.expires,
+    };
+    let hash = TokenHash::of(&token);
+    let change = TokenChange::Create { name: name.clone(), hash, grant, lifetime };
+    session.api.change_tokens(change).await?;
+    let until = lifetime.map_or(String::from("until revoked"), |it| format!("for {it}"));
+    session.screen.note(format!("created token {name}, valid {until}; copy the token now, because it will not be shown again:"));
+    let result = json!({ "name": name, "token": token });
+    session.screen.show(&result, |_| format!("{token}\n"))?;
+    print_join_line(args, token, session)
+}
+
+/// Prints the command that a new token's holder runs to connect to the cluster. It goes to stderr, because scripts read the token
+/// from stdout.
+fn print_join_line(
+    args: CreateArgs,
+    token: String,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let Ok(connection) = session.connection() else { return Ok(()) };
+    let ca = connection.connector().tls().map(|tls| tls.ca_certificates());
+    let ca = ca.transpose().map_err(usage_error)?.iter().flatten().map(fingerprint).collect();
+    let mut controllers = args.addresses;
+    if controllers.is_empty() {
+        controllers = default_addresses(
+            &connection.client_config().controllers,
+            session.client()?.dialer().addresses(),
+        );
+    }
+    let audience = if args.role == TokenRole::Worker { Audience::Worker } else { Audience::User };
+    let join = JoinString { audience, controllers, urls: args.urls, ca, token };
+    if let Some(warning) = join.loopback_warning() {
+        session.screen.note(format!("note: {warning}"));
+    } else if join.ca.is_empty() {
+        session.screen.note(
+            "note: this cluster does not use TLS, so connect only over a network that you trust",
+        );
+    }
+    session.screen.note(format!("{} {}", audience.command(), join.encode()));
+    Ok(())
+}
+
+/// Returns the controller addresses to give to a new token's holder: all configured and discovered ones, except loopback addresses.
+/// If that leaves none, returns the configured ones.
+fn default_addresses(configured: &[String], discovered: Vec<String>) -> Vec<String> {
+    let others = discovered.into_iter().filter(|address| !configured.contains(address));
+    let all = configured.iter().cloned().chain(others);
+    let remote: Vec<String> = all.filter(|address| !join::is_local(address)).collect();
+    if remote.is_empty() { configured.to_vec() } else { remote }
+}
+
+fn grant(args: &CreateArgs) -> Result<Grant, Failure> {
+    let role = match args.role {
+        TokenRole::Viewer => Role::Viewer,
+        TokenRole::User => Role::User,
+        TokenRole::Admin => Role::Admin,
+        TokenRole::Worker if args.user.is_some() => {
+            return Err(Failure::usage("--user cannot be used with --role worker"));
+        }
+        TokenRole::Worker => return Ok(Grant::Join { uses: args.uses }),
+    };
+    if args.uses.is_some() {
+        return Err(Failure::usage("--uses requires --role worker"));
+    }
+    match &args.user {
+        Some(user) => Ok(Grant::Person { user: UserName::new(user.as_str()), role }),
+        None => Err(Failure::usage(format!("--role {role} requires --user NAME"))),
+    }
+}
+
+fn table(tokens: &[TokenView], screen: &Screen<'_>) -> String {
+    let role_and_user = |token: &TokenView| match &token.grant {
+        Grant::Person { user, role } => (role.to_string(), user.to_string()),
+        Grant::Join { uses: None } => (String::from("join"), String::new()),
+        Grant::Join { uses: Some(uses) } => (format!("join ({uses} left)"), String::new()),
+        Grant::Worker { .. } => (String::from("worker"), String::new()),
+    };
+    Table::new(tokens)
+        .column("~NAME", |token| token.name.as_str())
+        .column("ROLE", |token| role_and_user(token).0)
+        .column("USER", |token| role_and_user(token).1)
+        .column("CREATED", |token| screen.time(token.created_at))
+        .column("EXPIRES", |token| match token.expires_at {
+            None => String::from("never"),
+            Some(at) if at <= screen.now() => String::from("EXPIRED"),
+            Some(at) => screen.time(at),
+        })
+        .draw(screen)
+}

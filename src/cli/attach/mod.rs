@@ -1,0 +1,10 @@
+//! Commands that connect to a running job.
+
+pub(crate) mod console;
+pub(crate) mod exec;
+pub(crate) mod outage;
+pub(crate) mod port_forward;
+pub(crate) mod running;
+pub(crate) mod services;
+pub(crate) mod shell;
+pub(crate) mod step;

@@ -1,0 +1,98 @@
+//! `drigs services`: lists services with their URLs and readiness.
+
+use serde::Serialize;
+
+use crate::{Cell, Failure, Screen, Session, Table, Watch};
+use drigs_client::api::services::{ServiceList, ServiceView, without_port};
+use drigs_client::api::{ApiError, Consistency};
+use drigs_core::model::JobId;
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct ServicesArgs {
+    /// Show only this service, with its URL on every controller
+    name: Option<String>,
+    #[command(flatten)]
+    watch: Watch,
+}
+
+#[derive(Serialize)]
+struct Row<'a> {
+    #[serde(flatten)]
+    service: &'a ServiceView,
+    urls: Vec<String>,
+}
+
+const NO_GATEWAY: &str =
+    "services have no URL: no reachable controller runs a gateway; check controller flag --gateway";
+
+pub async fn run(args: ServicesArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    args.watch
+        .run(session, async |session| {
+            let mut list = fetch(session, session.consistency).await?;
+            if let Some(name) = &args.name {
+                list.services.retain(|service| service.name == *name);
+                if list.services.is_empty() {
+                    return Err(Failure::not_found(format!(
+                        "no unfinished job provides the service `{name}`"
+                    )));
+                }
+            }
+            let rows: Vec<Row<'_>> = list
+                .services
+                .iter()
+                .map(|service| Row { service, urls: list.urls(service) })
+                .collect();
+            session.screen.show(&rows, |screen| {
+                table(&rows, args.name.is_some() || screen.is_wide(), screen)
+            })?;
+            if list.gateways.is_empty() {
+                session.screen.note(NO_GATEWAY);
+            }
+            Ok(())
+        })
+        .await
+}
+
+/// Prints the URLs of a newly submitted job's service on stderr. A failure is only reported, because the job already exists.
+pub(crate) async fn print_urls(session: &mut Session<'_>, job: JobId) {
+    let list = match fetch(session, Consistency::Linearizable).await {
+        Ok(list) if list.gateways.is_empty() => return session.screen.note(NO_GATEWAY),
+        Ok(list) => list,
+        Err(error) => {
+            return session
+                .screen
+                .note(format!("cannot get the service's URL ({error}); run `drigs services`"));
+        }
+    };
+    for service in list.services.iter().filter(|service| service.jobs.contains(&job)) {
+        for url in list.urls(service) {
+            session.screen.note(format!("service {}: {url}", service.name));
+        }
+    }
+}
+
+async fn fetch(session: &Session<'_>, consistency: Consistency) -> Result<ServiceList, ApiError> {
+    let mut list = session.api.services(consistency).await?;
+    if let Ok(client) = session.client()
+        && let Some(address) = client.dialer().addresses().first()
+    {
+        list.replace_wildcard_host(without_port(address));
+    }
+    Ok(list)
+}
+
+fn table(rows: &[Row<'_>], all_urls: bool, screen: &Screen<'_>) -> String {
+    Table::new(rows)
+        .column("NAME", |row| &row.service.name)
+        .column("~USER", |row| row.service.user.to_string())
+        .column("~JOBS", |row| {
+            row.service.jobs.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+        })
+        .column(">READY", |row| format!("{}/{}", row.service.ready, row.service.running))
+        .column("URL", |row| {
+            if all_urls { row.urls.join(" ").into() } else { Cell::optional(row.urls.first()) }
+        })
+        .when(rows.iter().any(|row| row.service.problem.is_some()))
+        .column("PROBLEM", |row| Cell::optional(row.service.problem.as_ref()))
+        .draw(screen)
+}

@@ -1,0 +1,289 @@
+//! `drigs shell`: an interactive terminal on a worker, with allocated resources.
+//!
+//! The shell is a job whose command runs on a pseudo-terminal. This command submits it, and attaches to the terminal through a
+//! controller.
+
+mod legacy;
+
+use std::{
+    io::{self, IsTerminal as _},
+    time::{Duration, Instant},
+};
+
+use clap::Args;
+use libc::{SIGHUP, SIGINT, SIGTERM};
+use tokio::time::sleep;
+
+use crate::attach::console::{Console, exit_like, local_terminal};
+use crate::context::signals::{Signals, killed_by};
+use crate::{
+    Failure, Session,
+    job::{submit, wait},
+};
+use drigs_client::api::exec::{ATTACH_TIMEOUT, ExecRequest, ExitStatus, RECONNECT_TIMEOUT};
+use drigs_client::api::stream::{Duplex, StreamRequest, StreamTarget};
+use drigs_client::api::{ErrorKind, JobAction, SubmitRequest, TargetRef, output::parts};
+use drigs_client::spec::SpecFlags;
+use drigs_core::model::{
+    AttemptId, Capabilities, IdempotencyKey, JobId, JobSpec, Millis, TaskId, TaskState, UserName,
+};
+
+#[derive(Args, Clone, Debug)]
+#[command(override_usage = "drigs shell [OPTIONS] [-- COMMAND [ARG]…]", after_help = EXAMPLES)]
+pub struct ShellArgs {
+    /// A job ID or command given by mistake, accepted only to suggest the right usage
+    #[arg(hide = true)]
+    misplaced: Option<String>,
+    /// Command to run on the worker [default: your shell]
+    #[arg(value_name = "COMMAND", last = true)]
+    words: Vec<String>,
+    #[command(flatten)]
+    spec: SpecFlags,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  drigs shell -G 1 -t 2h
+  drigs shell -G 1 --files . -- python3 -i model.py
+  drigs shell -G 1 --container pytorch/pytorch
+
+The job ends when you exit or disconnect. To enter a job that is already running, use `drigs exec`.";
+
+/// The command that `drigs shell` runs by default: `$SHELL`, or else bash or `/bin/sh`. Container images rarely set `SHELL`.
+const DEFAULT_COMMAND: [&str; 3] =
+    ["/bin/sh", "-c", r#"exec "${SHELL:-$(command -v bash || echo /bin/sh)}""#];
+const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// After the user's remote shell has exited, how long `drigs shell` waits for the cluster to report its job as finished.
+const EXIT_TIMEOUT: Millis = Millis::from_secs(30);
+
+pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    if let Some(word) = &args.misplaced {
+        return Err(Failure::usage(match word.parse::<TargetRef>() {
+            Ok(job) => format!(
+                "`drigs shell` starts a new job; to enter job {job}, use `drigs exec {job} -it -- bash`"
+            ),
+            Err(_) => format!("a command goes after `--`: drigs shell -- {word}"),
+        }));
+    }
+    if !io::stdin().is_terminal() || session.screen.width.is_none() {
+        return Err(Failure::usage(
+            "`drigs shell` needs a terminal; in scripts, use `drigs run -- COMMAND`",
+        ));
+    }
+    for warning in args.spec.warnings() {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
+    // The placeholder command gives the job its default name.
+    let mut job = submit::read_command(vec!["shell".to_owned()], args.spec, &session.screen)?;
+    let has_many_ranks = parts(&job.spec).1 > 1;
+    if job.spec.array.is_some() || (has_many_ranks && job.spec.container.is_some()) {
+        return Err(Failure::usage(
+            "`drigs shell` does not support --array, and supports --container only with one node and one rank",
+        ));
+    }
+    let mut interactive = job.spec.clone();
+    interactive.remote_mut().interactive = true;
+    interactive.command = match args.words.is_empty() {
+        true => DEFAULT_COMMAND.map(str::to_owned).into(),
+        false => args.words.clone(),
+    };
+    let mut listener = None;
+    if !needs_old_worker(&interactive, session).await? {
+        job.spec = interactive;
+    } else if job.has_files() || job.spec.container.is_some() {
+        return Err(Failure::failed(
+            "no upgraded worker can run this shell, and older workers do not support --files or --container in `drigs shell`; upgrade the controllers and workers",
+        ));
+    } else {
+        listener = Some(legacy::Listener::bind(&mut job.spec, &args.words, session.api).await?);
+    }
+    let user = session.user.clone();
+    let submitted = job.submit(session, |spec| request(spec, &user)).await?;
+    for warning in &submitted.warnings {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
+    let id =
+        submitted.job_id.ok_or_else(|| Failure::failed("the controller returned no job ID"))?;
+
+    let mut signals = Signals::catch(&[SIGINT, SIGTERM, SIGHUP])?;
+    let result = tokio::select! {
+        result = interact(id, listener, session) => result,
+        signal = signals.next() => Err(killed_by(signal)),
+    };
+    match result {
+        Ok(Some(status)) if has_many_ranks => {
+            cancel(id, session).await;
+            exit_like(status)
+        }
+        Ok(status) => tokio::select! {
+            result = finish(id, status, session) => result,
+            signal = signals.next() => Err(killed_by(signal)),
+        },
+        Err(mut failure) => {
+            cancel(id, session).await;
+            if failure.kind.is_some() {
+                failure.message =
+                    format!("cannot reach the shell of job {id}: {}", failure.message);
+            }
+            Err(failure)
+        }
+    }
+}
+
+fn request(spec: JobSpec, user: &UserName) -> SubmitRequest {
+    let key = IdempotencyKey::new(uuid::Uuid::new_v4().to_string());
+    SubmitRequest {
+        spec,
+        user: user.clone(),
+        key,
+        strict: true,
+        dry_run: false,
+        user_is_meant: false,
+    }
+}
+
+/// Returns whether only outdated workers could run the shell's job, as can happen during an upgrade. Such workers cannot relay a
+/// terminal through the controllers, so `drigs shell` must have the job connect directly back to the user's machine.
+async fn needs_old_worker(spec: &JobSpec, session: &Session<'_>) -> Result<bool, Failure> {
+    let workers = session.api.workers(session.consistency).await?;
+    let old = workers.iter().filter(|it| !it.capabilities.contains(Capabilities::STREAMS)).count();
+    if old == 0 || old == workers.len() {
+        return Ok(old > 0);
+    }
+    let dry_run = SubmitRequest { dry_run: true, ..request(spec.clone(), &session.user) };
+    Ok(session.api.submit(dry_run).await.is_err())
+}
+
+/// Waits for the shell's job to start, and connects the local terminal to it. Returns the command's exit status, or `None` with an
+/// older worker, which does not send it.
+async fn interact(
+    id: JobId,
+    legacy: Option<legacy::Listener>,
+    session: &mut Session<'_>,
+) -> Result<Option<ExitStatus>, Failure> {
+    let Some(listener) = legacy else {
+        let attempt = wait_for_start(id, session).await?;
+        return attach(attempt, session).await.map(Some);
+    };
+    let monitor = async {
+        loop {
+            sleep(MAX_PAUSE).await;
+            if let Err(failure) = wait_for_start(id, session).await {
+                return failure;
+            }
+        }
+    };
+    let connection = tokio::select! {
+        connection = listener.accept() => connection?,
+        failure = monitor => return Err(failure),
+    };
+    legacy::relay(connection).await?;
+    Ok(None)
+}
+
+/// Waits until the job runs, and prints why it is waiting.
+async fn wait_for_start(job: JobId, session: &mut Session<'_>) -> Result<AttemptId, Failure> {
+    let task = TaskId { job, index: 0 };
+    let (mut pause, mut last_reason) = (FIRST_PAUSE, String::new());
+    loop {
+        sleep(pause).await;
+        pause = (2 * pause).min(MAX_PAUSE);
+        let view = session.task(task).await?;
+        let view = view.ok_or_else(|| Failure::not_found(format!("job {job} no longer exists")))?;
+        if view.status == TaskState::Running {
+            return Ok(AttemptId { task, number: view.attempt });
+        }
+        let waits =
+            matches!(view.status, TaskState::Queued | TaskState::Pending) && pause == MAX_PAUSE;
+        if !waits && !view.status.is_final() {
+            continue;
+        }
+        let explained = session.api.explain(TargetRef::Job(job), session.consistency).await;
+        let reason = explained.ok().and_then(|it| it.lines.into_iter().next()).unwrap_or_default();
+        if view.status.is_final() {
+            return Err(Failure::failed(format!(
+                "job {job} finished before the shell started: {reason}; see `drigs logs {job}`"
+            )));
+        }
+        if !reason.is_empty() && reason != last_reason {
+            session.screen.note(format!("job {job} is waiting: {reason}"));
+            last_reason = reason;
+        }
+    }
+}
+
+/// Connects the local terminal to the job's terminal. Reconnects if a controller or the worker daemon goes away.
+async fn attach(attempt: AttemptId, session: &mut Session<'_>) -> Result<ExitStatus, Failure> {
+    let request = || ExecRequest {
+        stdin: true,
+        terminal: Some(local_terminal()),
+        attach: true,
+        ..ExecRequest::default()
+    };
+    let mut stream = open_stream(attempt, ATTACH_TIMEOUT, session).await?;
+    let mut console = Console::open(&request())?;
+    loop {
+        match console.relay(stream, request()).await {
+            Err(failure) if failure.is_unreachable() => {}
+            Err(failure) if failure.kind == Some(ErrorKind::Conflict) => {
+                return Ok(ExitStatus::failed(failure.message));
+            }
+            other => return other,
+        }
+        // The terminal is in raw mode, so lines need a carriage return.
+        let _ = session.screen.err.write_all(b"\r\ndrigs: connection lost; reconnecting\r\n");
+        sleep(MAX_PAUSE / 4).await;
+        stream = open_stream(attempt, RECONNECT_TIMEOUT, session).await?;
+        let _ = session.screen.err.write_all(b"drigs: reconnected\r\n");
+    }
+}
+
+/// Opens a stream to the shell's job, and retries for `timeout` while the controllers or the worker are unavailable.
+async fn open_stream(
+    attempt: AttemptId,
+    timeout: Duration,
+    session: &Session<'_>,
+) -> Result<Duplex, Failure> {
+    let began = Instant::now();
+    loop {
+        let request = StreamRequest { attempt, node: 0, target: StreamTarget::Exec };
+        match session.api.open_stream(request).await.map_err(Failure::from) {
+            Err(failure) if failure.is_unreachable() && began.elapsed() < timeout => {}
+            other => return other,
+        }
+        sleep(MAX_PAUSE / 4).await;
+    }
+}
+
+/// Waits until the job behind `drigs shell` has finished. The result makes `drigs` exit with the remote command's exit code.
+async fn finish(
+    job: JobId,
+    status: Option<ExitStatus>,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let began = Instant::now();
+    let finished = loop {
+        let finished = wait::poll(&[job], Some(Millis::from_secs(1)), session).await;
+        if finished.is_ok() || began.elapsed() > EXIT_TIMEOUT.to_duration() {
+            break finished;
+        }
+        // Nobody would attach to a retry, for example after a preemption.
+        match tokio::time::timeout(MAX_PAUSE * 5, session.task(TaskId { job, index: 0 })).await {
+            Ok(Ok(Some(task))) if task.attempt > 1 || task.placed_at.is_none() => {
+                cancel(job, session).await
+            }
+            Ok(_) | Err(_) => sleep(MAX_PAUSE / 4).await,
+        }
+    };
+    let Some(mut status) = status else { return wait::exit_status(&finished?) };
+    if let Some(job) = finished.iter().flatten().next().filter(|_| !status.message.is_empty()) {
+        status.message = format!("{}; {}", status.message, wait::summary(job));
+    }
+    exit_like(status)
+}
+
+/// Cancels the shell's job to free its resources. Ignores errors, because the job also ends by itself when no client is connected.
+async fn cancel(job: JobId, session: &Session<'_>) {
+    let _ = session.api.act(TargetRef::Job(job), JobAction::Cancel, session.user.clone()).await;
+}

@@ -1,0 +1,6 @@
+//! What every command needs: its connection, session, signals and errors.
+
+pub(crate) mod connect;
+pub(crate) mod failure;
+pub(crate) mod session;
+pub(crate) mod signals;

@@ -1,0 +1,85 @@
+//! `drigs artifacts`: lists the files that a job has stored.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use futures::{StreamExt as _, TryStreamExt as _};
+
+use crate::screen::table::{Cell, Table};
+use crate::{Failure, Screen, Session};
+use drigs_client::api::TargetRef;
+use drigs_client::blob::{self, Artifact, StoredFiles, StoredFilter};
+use drigs_core::model::{BlobKind, Bytes};
+
+#[derive(Args, Clone, Debug)]
+pub struct ArtifactsArgs {
+    /// A job, or one task of an array, such as 12.3
+    #[arg(value_name = "JOB")]
+    target: TargetRef,
+    /// List only this file or directory
+    path: Option<PathBuf>,
+    /// Maximum number of entries to list
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    #[command(flatten)]
+    stored: StoredArgs,
+}
+
+#[derive(Args, Clone, Copy, Debug)]
+pub struct StoredArgs {
+    /// Read the synced checkpoint instead of the artifacts
+    #[arg(long)]
+    pub checkpoint: bool,
+    /// Read what this attempt stored [default: the latest]
+    #[arg(long, value_name = "N")]
+    pub attempt: Option<u32>,
+    /// Read only this node of a multi-node job, counted from 0 [default: all]
+    #[arg(long, value_name = "N")]
+    pub node: Option<u32>,
+}
+
+impl StoredArgs {
+    pub async fn find(self, target: TargetRef, session: &Session<'_>) -> blob::Result<StoredFiles> {
+        let StoredArgs { checkpoint, attempt, node } = self;
+        let kind = if checkpoint { BlobKind::Checkpoint } else { BlobKind::Artifacts };
+        let filter = StoredFilter { job: target.job(), kind, task: target.index(), attempt, node };
+        StoredFiles::find(session.api, filter, session.consistency).await
+    }
+}
+
+pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let mut path = blob::relative_path(&args.path.unwrap_or_default())?;
+    let stored = args.stored.find(args.target, session).await?;
+    if !path.as_os_str().is_empty() {
+        path = stored.select(&path).await?.1.path;
+    } else if let Err(explanation) = stored.require_any() {
+        session.screen.note(explanation);
+    }
+    let limit = args.limit as usize;
+    let mut artifacts: Vec<Artifact> = stored.list(path).take(limit + 1).try_collect().await?;
+    let has_more = artifacts.len() > limit;
+    artifacts.truncate(limit);
+    session.screen.show(&artifacts, |screen| table(&artifacts, stored.is_array, screen))?;
+    if has_more {
+        session.screen.note(format!("showing the first {limit} entries; raise --limit for more"));
+    }
+    Ok(())
+}
+
+fn table(artifacts: &[Artifact], is_array: bool, screen: &Screen<'_>) -> String {
+    Table::new(artifacts)
+        .when(is_array || screen.is_wide())
+        .column("TASK", |it| it.task.to_string())
+        .when(screen.is_wide())
+        .column("ATTEMPT", |it| it.attempt.to_string())
+        .when(screen.is_wide() || artifacts.iter().any(|it| it.node > 0))
+        .column("NODE", |it| it.node.to_string())
+        .when(true)
+        .column("SIZE", |it| Cell::optional((it.kind == "file").then_some(Bytes(it.size_bytes))))
+        .column("PATH", |it| match &it.link_target {
+            Some(target) => format!("{} -> {target}", it.path),
+            None if it.kind == "directory" => format!("{}/", it.path),
+            None => it.path.clone(),
+        })
+        .draw(screen)
+}

@@ -1,0 +1,284 @@
+//! `drigs cp`: copies files from a running or finished job.
+
+mod destination;
+mod finished;
+mod worker;
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use clap::{Args, ValueEnum};
+use futures::{StreamExt as _, stream, stream::BoxStream};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::{sleep, timeout},
+};
+
+use self::{
+    destination::Destination,
+    finished::{Attempts, Finished},
+    worker::worker_sources,
+};
+use crate::{
+    Failure, Screen, Session, context::failure::code, data::artifacts::StoredArgs, screen::progress,
+};
+use drigs_client::api::{ErrorKind, TargetRef};
+use drigs_client::blob::{self, Source, Sources, Walked};
+use drigs_core::model::{AttemptId, TaskId, TaskState, counted};
+
+/// How long to wait for the artifacts of a job whose command has just ended.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a worker's response before printing a notice that the copy is waiting.
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long an interrupted copy may take to remove its temporary files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Args, Clone, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct CpArgs {
+    /// A file or directory, relative to the job's working directory
+    #[arg(value_name = "JOB[.TASK]:PATH", value_parser = parse_source)]
+    source: (TargetRef, String),
+    /// A new name, an existing directory, or `-` for standard output (a tar archive if PATH is a directory)
+    #[arg(value_name = "DEST")]
+    destination: PathBuf,
+    /// Read only one place [default: a running job's worker; a finished job's artifacts if they have PATH, otherwise its worker]
+    #[arg(long, value_name = "PLACE", conflicts_with_all = ["checkpoint", "attempt"])]
+    from: Option<Place>,
+    #[command(flatten)]
+    stored: StoredArgs,
+    /// Accepted as in cp; directories are always copied recursively
+    #[arg(short = 'r', long = "recursive", short_alias = 'R', hide = true)]
+    _recursive: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Place {
+    /// The stored artifacts
+    Store,
+    /// The job's working directory on its worker
+    Worker,
+}
+
+impl CpArgs {
+    fn may_read_workers(&self) -> bool {
+        self.from != Some(Place::Store) && !self.stored.checkpoint && self.stored.attempt.is_none()
+    }
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  drigs cp 12:out/model.pt .
+  drigs cp 12: results                 all artifacts
+  drigs cp --from worker 12: all       the whole directory, while the worker keeps it
+  drigs cp 12:metrics.json - | jq .loss
+  drigs cp 13:out sweep                an array: sweep/0/out, sweep/1/out, …
+  drigs cp --checkpoint 12: latest";
+
+pub async fn run(args: CpArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    copy_path(&args, session).await.map_err(|mut failure| {
+        if failure.code == code::NOT_FOUND && args.source.1.contains(['*', '?', '[']) {
+            let cause = &failure.message;
+            failure.message =
+                format!("{cause}. `drigs cp` takes no patterns; name one file, or its directory");
+        }
+        failure
+    })
+}
+
+async fn copy_path(args: &CpArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let path = blob::relative_path(Path::new(&args.source.1))?;
+    let report = match copy_running(args, &path, session).await? {
+        Some(report) => report,
+        None => copy_finished(args, path, session).await?,
+    };
+    for warning in report.skipped.iter().chain(&report.changed) {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
+    report.check().map_err(|error| Failure::failed(format!("some files were not copied: {error}")))
+}
+
+async fn copy_finished(
+    args: &CpArgs,
+    path: PathBuf,
+    session: &mut Session<'_>,
+) -> Result<Walked, Failure> {
+    let (target, source) = (args.source.0, &args.source.1);
+    let stored = args.stored.find(target, session).await?;
+    let attempts = match args.may_read_workers() {
+        true => Attempts::find(target, session).await?,
+        false => Attempts::default(),
+    };
+    let reads_store = args.from != Some(Place::Worker);
+    if attempts.is_empty() {
+        if !reads_store {
+            let message =
+                format!("no worker has a directory of job {target}; see `drigs inspect {target}`");
+            return Err(Failure::not_found(message));
+        }
+        stored.require_any()?;
+        let destination = Destination::new(&args.destination, source, stored.is_array)?;
+        return copy(stored.sources(path), destination, &mut session.screen).await;
+    }
+    let destination = Destination::new(&args.destination, source, attempts.is_array)?;
+    let (api, stored, node) = (session.api, reads_store.then_some(stored), args.stored.node);
+    let finished = Finished { api, attempts, stored, path, node, used_worker: Arc::default() };
+    let report = copy(finished.sources(), destination, &mut session.screen).await?;
+    if reads_store && finished.used_worker.load(Relaxed) {
+        session.screen.note(format!(
+            "drigs: job {target} has not stored these files, so they were copied from its directory on the worker, as it is now"
+        ));
+    }
+    Ok(report)
+}
+
+fn parse_source(text: &str) -> Result<(TargetRef, String), String> {
+    let (target, path) = text.split_once(':').ok_or(
+        "expected JOB:PATH, such as 12:out/model.pt; to send files to a job, use `drigs submit --files`",
+    )?;
+    Ok((target.parse::<TargetRef>().map_err(|error| error.to_string())?, path.to_owned()))
+}
+
+/// Copies from a running job's working directory on its workers. Returns `None` if the copy is one for [`copy_finished`].
+async fn copy_running(
+    args: &CpArgs,
+    path: &Path,
+    session: &mut Session<'_>,
+) -> Result<Option<Walked>, Failure> {
+    let Some((attempt, nodes)) = running_attempt(args, session).await? else { return Ok(None) };
+    let mut sources =
+        worker_sources(session.api, attempt, nodes, args.stored.node, path.to_owned());
+    let first = match timeout(NOTICE_DELAY, sources.next()).await {
+        Ok(first) => first,
+        Err(_) => {
+            session.screen.note(format!(
+                "waiting for the worker of job {} to respond; `drigs workers` shows its state",
+                args.source.0
+            ));
+            sources.next().await
+        }
+    };
+    let result = match first {
+        Some(Err(error)) => Err((Failure::from(error), true)),
+        first => {
+            let destination = Destination::new(&args.destination, &args.source.1, false)?;
+            // A copy to a pipe cannot start again, because part of it may already be written.
+            let can_restart = !destination.is_stream();
+            let sources = stream::iter(first).chain(sources).boxed();
+            let copied = copy(sources, destination, &mut session.screen).await;
+            copied.map_err(|failure| (failure, can_restart))
+        }
+    };
+    let (mut failure, can_restart) = match result {
+        Ok(report) => return Ok(Some(report)),
+        Err(error) => error,
+    };
+    if matches!(failure.kind, Some(ErrorKind::Conflict | ErrorKind::Unavailable)) {
+        if can_restart && finishes_soon(attempt.task, session).await {
+            return Ok(None);
+        }
+        let job = attempt.task.job;
+        let cause = &failure.message;
+        failure.message =
+            format!("{cause}. To copy the job's artifacts, run `drigs wait {job}` first");
+    }
+    Err(failure)
+}
+
+/// Returns the running attempt to copy from, and its number of nodes. Returns `None` if the copy is one for [`copy_finished`].
+async fn running_attempt(
+    args: &CpArgs,
+    session: &mut Session<'_>,
+) -> Result<Option<(AttemptId, u32)>, Failure> {
+    if !args.may_read_workers() {
+        return Ok(None);
+    }
+    let (job, index) = (args.source.0.job(), args.source.0.index());
+    let view = match session.api.job(job, session.consistency).await {
+        // Artifacts can outlive the job's record.
+        Err(error) if error.kind == ErrorKind::NotFound => return Ok(None),
+        detail => detail?.job,
+    };
+    if view.status.is_final() {
+        return Ok(None);
+    }
+    if view.is_array && index.is_none() {
+        let finished = view.tasks.completed + view.tasks.failed + view.tasks.cancelled;
+        session.screen.note(format!(
+            "drigs: warning: array job {job} has finished only {} so far; use {job}.TASK:PATH to copy from a running task",
+            counted(finished, "task")
+        ));
+        return Ok(None);
+    }
+    let id = TaskId { job, index: index.unwrap_or(0) };
+    let Some(task) = session.task(id).await? else {
+        return Err(Failure::not_found(format!("job {job} has no task {}", id.index)));
+    };
+    if task.status == TaskState::Running {
+        let attempt = AttemptId { task: id, number: task.attempt };
+        return Ok(Some((attempt, task.worker_names.len() as u32)));
+    }
+    if task.status.is_final() {
+        return Ok(None);
+    }
+    Err(Failure::failed(format!(
+        "job {} is {}; wait until it runs, or read stored files with --attempt N or --checkpoint",
+        args.source.0, task.status
+    )))
+}
+
+async fn finishes_soon(task: TaskId, session: &Session<'_>) -> bool {
+    let finishing = async {
+        while !matches!(session.task(task).await, Ok(Some(task)) if task.status.is_final()) {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(FINISH_TIMEOUT, finishing).await.is_ok()
+}
+
+async fn copy(
+    sources: BoxStream<'_, blob::Result<Source>>,
+    destination: Destination,
+    screen: &mut Screen<'_>,
+) -> Result<Walked, Failure> {
+    let (mut interrupt, mut terminate) =
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let (sources, feed) = Sources::new(sources);
+    let copied = Arc::new(AtomicU64::new(0));
+    let (counter, is_stream) = (copied.clone(), destination.is_stream());
+    let mut writing = Box::pin(blob::on_thread(move || destination.write(sources, &counter)));
+    let transfer = async {
+        let transfer = blob::run_with(feed, &mut writing);
+        match is_stream {
+            true => transfer.await,
+            false => {
+                progress::show(screen, "copying", None, &|| copied.load(Relaxed), transfer).await
+            }
+        }
+    };
+    let result = tokio::select! {
+        result = transfer => Some(result),
+        _ = interrupt.recv() => None,
+        _ = terminate.recv() => None,
+    };
+    match result {
+        Some(Err(blob::Error::Io { source, .. })) if source.kind() == io::ErrorKind::BrokenPipe => {
+            Err(source.into())
+        }
+        Some(result) => Ok(result?),
+        None => {
+            if !is_stream {
+                let _ = timeout(CLEANUP_TIMEOUT, writing).await;
+            }
+            Err(Failure::quiet(code::INTERRUPTED))
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Interprets the `DEST` of `drigs cp` as `cp -r` would, and writes to it.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufWriter, IsTerminal as _, Read, Write as _},
+    os::{fd::AsFd as _, unix::ffi::OsStrExt as _},
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use crate::Failure;
+use drigs_client::blob::{
+    self, Dir, Entry, Error, Extractor, Kind, Limits, Placement, Sink, Sources, TarWriter, Walked,
+};
+
+pub struct Destination {
+    output: Output,
+    placement: Placement,
+}
+
+enum Output {
+    Directory(Dir),
+    /// Standard output, a FIFO or a device.
+    Stream(File),
+}
+
+/// Writes the copied files to stdout, a FIFO or a device: a single file unchanged, and anything else as a tar archive.
+struct StreamSink<'a> {
+    out: &'a File,
+    archive: TarWriter<'a>,
+    /// The path of the file or directory being copied. A regular file with exactly this path is written as is, not as a tar
+    /// archive.
+    file_name: &'a Path,
+    /// Whether the output is a tar archive; `None` until the first copied entry decides it.
+    is_archive: Option<bool>,
+}
+
+/// Wraps a reader or the destination of a copy, and counts the bytes that pass through it.
+struct Counting<'a, T> {
+    inner: T,
+    bytes: &'a AtomicU64,
+}
+
+impl Destination {
+    /// Interprets the destination argument of `drigs cp`, given the path being copied from the job (`source`). When copying from a
+    /// whole job array, the destination is a directory that gets one subdirectory per task.
+    ///
+    /// # Errors
+    /// Fails if neither `dest` nor its parent directory can be opened.
+    pub fn new(dest: &Path, source: &str, is_array: bool) -> Result<Destination, Failure> {
+        let failed = |error| Failure::cannot_write(dest, error);
+        let file = PathBuf::from(Path::new(source).file_name().unwrap_or_default());
+        let directory = if source.ends_with("/.") { PathBuf::new() } else { file.clone() };
+        let mut placement = Placement { parent: PathBuf::new(), directory, file };
+        let output = match fs::metadata(dest) {
+            _ if dest == Path::new("-") || dest == Path::new("/dev/stdout") => {
+                Output::Stream(io::stdout().as_fd().try_clone_to_owned()?.into())
+            }
+            Ok(existing) if existing.is_dir() => Output::Directory(blob::open_dir(dest)?),
+            Ok(existing) if !existing.is_file() => {
+                Output::Stream(File::options().write(true).open(dest).map_err(failed)?)
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            Ok(_) | Err(_) => {
+                let real = fs::canonicalize(dest).or_else(|_| std::path::absolute(dest));
+                let real = real.map_err(failed)?;
+                let (Some(parent), Some(name)) = (real.parent(), real.file_name()) else {
+                    return Err(failed(io::ErrorKind::NotFound.into()));
+                };
+                placement.parent = name.into();
+                if !is_array {
+                    placement.directory.clear();
+                    if !dest.as_os_str().as_bytes().ends_with(b"/") {
+                        placement.file.clear();
+                    }
+                }
+                Output::Directory(blob::open_dir(parent)?)
+            }
+        };
+        Ok(Destination { output, placement })
+    }
+
+    pub fn is_stream(&self) -> bool {
+        matches!(self.output, Output::Stream(_))
+    }
+
+    /// Writes the job's files from `sources` to this destination, and adds the size of the extracted files to `bytes`. Blocks the
+    /// thread.
+    pub fn write(self, sources: Sources, bytes: &AtomicU64) -> blob::Result<Walked> {
+        match &self.output {
+            Output::Directory(dir) => {
+                let mut sink = Counting { inner: Extractor::new(dir, Limits::default())?, bytes };
+                let report = sources.copy_to(&self.placement, &mut sink)?;
+                sink.inner.finish()?;
+                Ok(report)
+            }
+            Output::Stream(out) => {
+                let mut buffered = BufWriter::new(out);
+                let (archive, file_name) = (TarWriter::new(&mut buffered), &self.placement.file);
+                let mut sink = StreamSink { out, archive, file_name, is_archive: None };
+                let report = sources.copy_to(&self.placement, &mut sink)?;
+                if sink.is_archive != Some(false) {
+                    sink.archive.finish()?;
+                }
+                Ok(report)
+            }
+        }
+    }
+}
+
+impl Sink for StreamSink<'_> {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
+        let is_file = entry.path == self.file_name && entry.kind != Kind::Directory;
+        if !*self.is_archive.get_or_insert(!is_file) {
+            return blob::copy_contents(entry, contents, &mut |data| {
+                self.out.write_all(data).map_err(|error| Error::io("cannot write output", error))
+            });
+        }
+        if self.out.is_terminal() {
+            let message = "a directory is written as a tar archive, which cannot go to a terminal; redirect standard output to a file, or pipe it to tar";
+            return Err(Error::Refused(message.into()));
+        }
+        self.archive.add(entry, contents)
+    }
+}
+
+impl Sink for Counting<'_, Extractor> {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
+        self.inner.add(entry, &mut Counting { inner: contents, bytes: self.bytes })
+    }
+}
+
+impl<R: Read> Read for Counting<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.inner.read(buffer)?;
+        self.bytes.fetch_add(len as u64, Relaxed);
+        Ok(len)
+    }
+}

@@ -1,0 +1,6 @@
+//! Commands for files and secrets.
+
+pub(crate) mod artifacts;
+pub(crate) mod cp;
+pub(crate) mod secret;
+pub(crate) mod secret_input;

@@ -1,0 +1,254 @@
+//! Job actions: `drigs cancel`, `hold`, `release` and `requeue`.
+
+use clap::Args;
+use serde::Serialize;
+
+use crate::{Failure, Session};
+use drigs_client::api::{
+    ApiError, ErrorKind, JobAction, JobFilter, JobView, TargetRef, TaskFilter,
+};
+use drigs_core::model::{StateSet, TaskId, TaskState};
+
+#[derive(Args, Clone, Debug)]
+pub struct RequeueArgs {
+    /// Job or task IDs, such as 12 or 12.3
+    #[arg(value_name = "ID", required = true)]
+    targets: Vec<TargetRef>,
+    /// Requeue only tasks in these states, comma-separated: failed, cancelled, completed or running
+    #[arg(short, long = "state", value_name = "STATES", value_delimiter = ',')]
+    states: Vec<StateSet>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct JobTargets {
+    /// Job IDs. Applies to all tasks of an array
+    // Task IDs are parsed too, so that the controller can explain why it rejects them.
+    #[arg(value_name = "JOB", required = true)]
+    targets: Vec<TargetRef>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct CancelArgs {
+    /// Job or task IDs, such as 12 or 12.3
+    #[arg(value_name = "ID", required_unless_present_any = ["user", "states", "name", "queue"])]
+    targets: Vec<TargetRef>,
+    /// Cancel this user's unfinished jobs
+    #[arg(short, long, value_name = "USER")]
+    user: Option<String>,
+    /// Cancel only tasks in these states, comma-separated; `waiting` selects all that have not started
+    #[arg(short, long = "state", value_name = "STATES", value_delimiter = ',')]
+    states: Vec<StateSet>,
+    /// Cancel jobs whose name contains this text
+    #[arg(long, value_name = "TEXT")]
+    name: Option<String>,
+    /// Cancel jobs in this queue
+    #[arg(short = 'p', long, alias = "partition", value_name = "QUEUE")]
+    queue: Option<String>,
+}
+
+/// Page size for listing the jobs or tasks that match a filter.
+const PAGE_SIZE: u32 = 1000;
+
+pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let by_filter = args.user.is_some()
+        || args.name.is_some()
+        || args.queue.is_some()
+        || !args.states.is_empty();
+    if !by_filter {
+        return apply_to_all("cancelled", args.targets, JobAction::Cancel, session).await;
+    }
+    let has_tasks = args.targets.iter().any(|target| matches!(target, TargetRef::Task(_)));
+    if has_tasks || (!args.targets.is_empty() && args.states.is_empty()) {
+        return Err(Failure::usage("cancel: specify job IDs or filters, not both"));
+    }
+    let states: Vec<TaskState> = args.states.into_iter().flat_map(StateSet::iter).collect();
+    if let Some(state) = states.iter().find(|state| state.is_final()) {
+        return Err(Failure::usage(format!("--state: jobs that are {state} cannot be cancelled")));
+    }
+    let filter = JobFilter {
+        ids: args.targets.iter().map(|target| target.job()).collect(),
+        states: states.clone(),
+        user: args.user,
+        name: args.name,
+        queue: args.queue,
+        limit: PAGE_SIZE,
+        ..JobFilter::default()
+    };
+    let jobs = matching_jobs(filter, session).await?;
+    if jobs.is_empty() {
+        session.screen.note("no unfinished job matches the filters");
+        return Ok(());
+    }
+    let states = if states.is_empty() { StateSet::ALL } else { states.into() };
+    let actions = jobs.iter().map(|job| (TargetRef::Job(job.job_id), cancel_action(job, states)));
+    perform_all("cancelled", actions.collect(), session).await
+}
+
+/// Chooses the request that `drigs cancel --state` sends for one job. If all of the job's unfinished tasks are in the selected
+/// states, the request cancels the whole job. Otherwise it cancels only the tasks in those states.
+fn cancel_action(job: &JobView, states: StateSet) -> JobAction {
+    let mut others = StateSet::ALL.iter().filter(|it| !it.is_final() && !states.contains(*it));
+    match others.any(|state| job.matches_state(state)) {
+        true => JobAction::CancelInStates(states),
+        false => JobAction::Cancel,
+    }
+}
+
+/// Asks the cluster to apply an action, such as cancel or hold, to one job or task.
+///
+/// Older clusters (below feature level 8) reject a request such as "cancel this job's waiting tasks". In that case, this function
+/// lists the matching tasks and cancels them one by one.
+async fn perform(
+    target: TargetRef,
+    action: JobAction,
+    session: &Session<'_>,
+) -> Result<(), ApiError> {
+    let act = |target, action| session.api.act(target, action, session.user.clone());
+    let Err(error) = act(target, action).await else { return Ok(()) };
+    let (JobAction::CancelInStates(states), ErrorKind::Invalid | ErrorKind::Conflict) =
+        (action, error.kind)
+    else {
+        return Err(error);
+    };
+    let job = target.job();
+    let mut filter =
+        TaskFilter { job, index: None, states: states.into(), limit: PAGE_SIZE, after: None };
+    // List first: cancelling a running task lets a waiting task start, which must not be selected too.
+    let mut indices = Vec::new();
+    loop {
+        let page = session.api.tasks(filter.clone(), session.consistency).await?;
+        indices.extend(page.tasks.iter().map(|task| task.index));
+        filter.after = page.next;
+        if page.next.is_none() {
+            break;
+        }
+    }
+    for index in indices {
+        act(TargetRef::Task(TaskId { job, index }), JobAction::Cancel).await?;
+    }
+    Ok(())
+}
+
+/// Returns all jobs that match `filter`, across all pages.
+async fn matching_jobs(
+    mut filter: JobFilter,
+    session: &Session<'_>,
+) -> Result<Vec<JobView>, Failure> {
+    let mut jobs = Vec::new();
+    loop {
+        let page = session.api.jobs(filter.clone(), session.consistency).await?;
+        jobs.extend(page.jobs);
+        match page.next {
+            Some(next) => filter.before = Some(next),
+            None => return Ok(jobs),
+        }
+    }
+}
+
+pub async fn hold(args: JobTargets, session: &mut Session<'_>) -> Result<(), Failure> {
+    apply_to_all("held", args.targets, JobAction::Hold, session).await
+}
+
+pub async fn release(args: JobTargets, session: &mut Session<'_>) -> Result<(), Failure> {
+    apply_to_all("released", args.targets, JobAction::Release, session).await
+}
+
+pub async fn requeue(args: RequeueArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    // A job is submitted after the jobs that it depends on, which must be requeued first.
+    let mut targets = args.targets;
+    targets.sort_by_key(|target| target.job());
+    let states: Vec<TaskState> = args.states.into_iter().flat_map(StateSet::iter).collect();
+    let action = if states.is_empty() {
+        JobAction::Requeue
+    } else {
+        JobAction::RequeueInStates(states.into())
+    };
+    apply_to_all("requeued", targets, action, session).await
+}
+
+/// One successful action, such as "job 12 was cancelled", as printed in JSON, YAML or CSV output.
+#[derive(Debug, Serialize)]
+struct ActionResult<'a> {
+    id: String,
+    done: &'a str,
+}
+
+/// Applies an action, such as hold, to each job or task. An error that concerns only one job does not stop the rest.
+pub(crate) async fn apply_to_all(
+    done: &str,
+    targets: Vec<TargetRef>,
+    action: JobAction,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    perform_all(done, targets.into_iter().map(|target| (target, action)).collect(), session).await
+}
+
+async fn perform_all(
+    done: &str,
+    actions: Vec<(TargetRef, JobAction)>,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let send = async |target: TargetRef, action, session: &mut Session<'_>| {
+        perform(target, action, session).await?;
+        Ok(match action {
+            JobAction::CancelInStates(states) | JobAction::RequeueInStates(states) => {
+                format!("the {states} tasks of {target}")
+            }
+            JobAction::Cancel
+            | JobAction::Hold
+            | JobAction::Release
+            | JobAction::Requeue
+            | JobAction::SetPriority(_) => target.to_string(),
+        })
+    };
+    send_all(done, actions, send, session).await
+}
+
+/// Sends one request for each job or task, and reports the results. `send` returns a description of what it changed. An error that
+/// concerns only one job does not stop the rest.
+pub(crate) async fn send_all<R>(
+    done: &str,
+    requests: Vec<(TargetRef, R)>,
+    send: impl AsyncFn(TargetRef, R, &mut Session<'_>) -> Result<String, ApiError>,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let mut results = Vec::new();
+    let mut failed: Option<Failure> = None;
+    for (target, request) in requests {
+        match send(target, request, session).await {
+            Ok(changed) => {
+                session.screen.note(format!("{done} {changed}"));
+                results.push(ActionResult { id: target.to_string(), done });
+            }
+            Err(error) if is_fatal(&error) => {
+                failed = Some(error.into());
+                break;
+            }
+            Err(error) => {
+                // Print earlier errors here; the caller prints the last one.
+                let failure = Failure::from(error);
+                if let Some(earlier) = failed.replace(failure) {
+                    session.screen.note(format!("drigs: {}", earlier.message));
+                }
+            }
+        }
+    }
+    session.screen.report(&results)?;
+    match failed {
+        Some(failure) => Err(failure),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether an error (cluster unavailable or access denied) would repeat for every remaining job, so the command should
+/// stop.
+fn is_fatal(error: &ApiError) -> bool {
+    match error.kind {
+        ErrorKind::Unavailable | ErrorKind::Denied => true,
+        ErrorKind::Invalid
+        | ErrorKind::NotFound
+        | ErrorKind::Conflict
+        | ErrorKind::Overloaded
+        | ErrorKind::Internal => false,
+    }
+}

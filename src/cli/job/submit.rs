@@ -1,0 +1,384 @@
+//! `drigs submit`: submits a command, script or job file.
+
+pub(crate) mod context;
+mod dry_run;
+mod files;
+mod script_args;
+
+use std::{fs, io::Read as _};
+
+use clap::Args;
+use uuid::Uuid;
+
+use crate::slurm::{
+    script::{self, SlurmScript},
+    translation::Submitter,
+};
+use crate::{Failure, Format, Screen, Session, attach::services, job::wait};
+use drigs_client::api::{
+    ApiError, ErrorKind, ErrorReason, SubmitRequest, Submitted, blob::is_incomplete,
+};
+use drigs_client::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext, sbatch::Mode};
+use drigs_core::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
+
+use self::files::Upload;
+pub use self::script_args::separate_script_args;
+use self::script_args::{has_extension, is_spec_file};
+
+#[derive(Args, Clone, Debug)]
+#[command(
+    override_usage = "drigs submit [OPTIONS] -- COMMAND [ARG]…\n       drigs submit [OPTIONS] SCRIPT [ARG]…\n       drigs submit [OPTIONS] FILE.yaml\n       drigs submit [OPTIONS] -",
+    after_help = EXAMPLES
+)]
+pub struct SubmitArgs {
+    /// A job file (YAML or JSON), a script, or `-` for standard input
+    #[arg(value_name = "FILE")]
+    file: Option<String>,
+    /// Command to run, or the script's arguments
+    #[arg(value_name = "COMMAND", last = true)]
+    words: Vec<String>,
+
+    /// Wait for the job to finish and exit with its exit code
+    #[arg(short = 'W', long)]
+    wait: bool,
+    /// Print only the job ID
+    #[arg(long)]
+    parsable: bool,
+    /// Print the resolved command, resources, directory, variable names and files without submitting
+    #[arg(long, alias = "test-only")]
+    dry_run: bool,
+    /// How a script runs [default: sbatch if the script calls srun, otherwise drigs]
+    #[arg(long, value_enum, value_name = "MODE")]
+    script_mode: Option<Mode>,
+    /// Reject the job if no current worker could ever run it
+    #[arg(long)]
+    strict: bool,
+    /// Idempotency key: submitting again with the same key within a day returns the first job instead of creating another
+    /// [default: random]
+    #[arg(long, value_name = "KEY", visible_alias = "idempotency-key", value_parser = key)]
+    key: Option<String>,
+    /// Submit as this user
+    #[arg(short, long, value_name = "USER", value_parser = user)]
+    user: Option<String>,
+    #[command(flatten)]
+    spec: SpecFlags,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  drigs submit -G 1 -t 4h -- python train.py --epochs 3
+  drigs submit -G A100:80GB:2 -c 8 --mem 64G -- torchrun --nproc-per-node 2 train.py
+  drigs submit -a 0-99%4 -- sh -c 'python sweep.py --seed $DRIGS_TASK_ID'
+  drigs submit -d afterok:12 --retry 3 --retry-on oom,exit:75 job.sh data/
+  drigs submit --files . --artifacts out -- python train.py
+  drigs submit job.yaml --wait
+
+A script can set flags in `#DRIGS` lines (`#DRIGS -G 2 -t 1h`) or `#SBATCH` lines.
+Command-line flags override them.
+The job gets your umask and your active venv or conda environment. Pass other variables with -e or --export.";
+
+fn key(text: &str) -> Result<String, String> {
+    match text.is_empty() || text.len() > 200 || text.chars().any(char::is_control) {
+        true => Err(String::from(
+            "the idempotency key must be 1 to 200 characters, without line breaks",
+        )),
+        false => Ok(text.to_owned()),
+    }
+}
+
+fn user(text: &str) -> Result<String, String> {
+    check_user(text).map_err(|error| error.message)?;
+    Ok(text.to_owned())
+}
+
+/// A validated job whose `--files` are not uploaded yet.
+#[derive(Clone, Debug)]
+pub struct Prepared {
+    pub spec: JobSpec,
+    upload: Option<Upload>,
+}
+
+impl Prepared {
+    fn new(draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
+        let mut draft = context::capture(draft);
+        let upload = Upload::select(&mut draft, env.directory.as_deref().unwrap_or("/"))?;
+        let spec = draft.finish(env)?;
+        Ok(Prepared { upload: upload.map(|it| it.checked_against(&spec)), spec })
+    }
+
+    pub fn has_files(&self) -> bool {
+        self.upload.is_some()
+    }
+
+    /// Uploads the job's files and submits the job. The `build` callback creates the submit request from the job spec.
+    ///
+    /// # Errors
+    /// The upload fails, or the job is rejected.
+    pub async fn submit(
+        &self,
+        session: &mut Session<'_>,
+        build: impl FnOnce(JobSpec) -> SubmitRequest,
+    ) -> Result<Submitted, Failure> {
+        Ok(self.clone().send(&mut build(self.spec.clone()), session).await??)
+    }
+
+    /// Uploads the job's files and submits the job. The outer error means that the upload failed, so no job was created. The inner
+    /// error comes from the submission.
+    async fn send(
+        &mut self,
+        request: &mut SubmitRequest,
+        session: &mut Session<'_>,
+    ) -> Result<Result<Submitted, ApiError>, Failure> {
+        let api = session.api;
+        let Some(upload) = &mut self.upload else { return Ok(api.submit(request.clone()).await) };
+        match Box::pin(upload.attach(request, session)).await {
+            // A local refusal is about the size of the files or their links, and a virtual environment often causes both.
+            Err(refusal) if refusal.kind.is_none() => {
+                *upload = upload.without_venvs().ok_or(refusal)?;
+                Box::pin(upload.attach(request, session)).await?;
+            }
+            attached => attached?,
+        }
+        let answer = api.submit(request.clone()).await;
+        let should_repeat = match &answer {
+            // The store lost or collected a chunk since it was uploaded.
+            Err(error) if is_incomplete(error) => {
+                Box::pin(upload.attach(request, session)).await?;
+                true
+            }
+            Err(error) if error.reason == Some(ErrorReason::KeyReused) => {
+                Box::pin(upload.switch_form(request, session)).await
+            }
+            Ok(_) | Err(_) => false,
+        };
+        Ok(if should_repeat { api.submit(request.clone()).await } else { answer })
+    }
+}
+
+/// Submits the job and prints any warnings, but not the job's ID. Returns `None` after printing a dry run.
+///
+/// # Errors
+/// The job is invalid or rejected, or its files cannot be uploaded.
+pub async fn submit(
+    args: &SubmitArgs,
+    session: &mut Session<'_>,
+) -> Result<Option<Submitted>, Failure> {
+    let env = submit_env(&session.screen);
+    let user = args.user.as_deref().map_or_else(|| session.user.clone(), UserName::from);
+    let token = session.remote.and_then(|(_, it)| it.client_config().token.as_deref());
+    let directory = env.directory.as_deref().unwrap_or("/");
+    let submitter = Submitter { api: session.api, user: &user, token, directory };
+    let (mut prepared, warnings) = Box::pin(read(args, &env, submitter)).await?;
+    for warning in args.spec.warnings().into_iter().chain(warnings) {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
+    let key = args.key.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
+    let mut request = SubmitRequest {
+        spec: prepared.spec.clone(),
+        user,
+        key: IdempotencyKey::new(key.as_str()),
+        strict: args.strict,
+        dry_run: args.dry_run,
+        user_is_meant: args.user.is_some(),
+    };
+    let answer = prepared.send(&mut request, session).await?;
+    let submitted = answer.map_err(|error| with_retry_hint(error, &key))?;
+    for warning in &submitted.warnings {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
+    let Some(id) = submitted.job_id else {
+        let dry_run = dry_run::DryRun::new(&request.spec, &submitted);
+        // More columns would shift those that scripts read from CSV.
+        let upload = prepared.upload.filter(|_| session.screen.format != Format::Csv);
+        let dry_run = dry_run.with_files(upload.as_ref().map(|it| &*it.selection));
+        return session.screen.show(&dry_run, |_| dry_run.text()).map(|()| None);
+    };
+    if request.spec.remote().service.is_some() {
+        services::print_urls(session, id).await;
+    }
+    Ok(Some(submitted))
+}
+
+pub async fn run(args: SubmitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let Some(submitted @ Submitted { job_id: Some(id), .. }) = submit(&args, session).await? else {
+        return Ok(());
+    };
+    let suffix =
+        if submitted.tasks > 1 { format!(", {} tasks", submitted.tasks) } else { String::new() };
+    match args.parsable {
+        true => session.screen.print(&format!("{id}\n"))?,
+        false => session.screen.show(&submitted, |_| format!("submitted job {id}{suffix}\n"))?,
+    }
+    if !args.wait {
+        return Ok(());
+    }
+    let finished = wait::until_finished(&[id], None, session).await?;
+    wait::print_warnings(&finished, session);
+    for job in &finished {
+        session.screen.note(wait::summary(job));
+    }
+    wait::exit_status(&finished)
+}
+
+/// If a submission failed because the cluster was unavailable, adds a hint to retry with the same idempotency key. The job may
+/// have been accepted anyway, and the key prevents a duplicate.
+fn with_retry_hint(error: ApiError, key: &str) -> Failure {
+    let unknown = error.kind == ErrorKind::Unavailable;
+    let mut failure = Failure::from(error);
+    if unknown {
+        let cause = &failure.message;
+        failure.message = format!("{cause}; to retry without submitting twice, add --key {key}");
+    }
+    failure
+}
+
+/// Builds a job spec from a command and flags.
+///
+/// # Errors
+/// A flag is invalid or conflicts with another.
+pub fn read_command(
+    words: Vec<String>,
+    flags: SpecFlags,
+    screen: &Screen<'_>,
+) -> Result<Prepared, Failure> {
+    let env = submit_env(screen);
+    let environment = |name: &str| std::env::var(name).ok();
+    let mut flags = flags.into_draft(&environment, Span::new)?;
+    flags.command = Some(words);
+    flags.places.insert("command", Span::new("submit"));
+    Ok(Prepared::new(flags, &env)?)
+}
+
+fn submit_env(screen: &Screen<'_>) -> SubmitContext {
+    SubmitContext {
+        now: screen.now(),
+        time_zone: screen.time_zone.clone(),
+        directory: Some(working_dir()),
+    }
+}
+
+/// Builds the job spec from the arguments. Also returns warnings for the user.
+async fn read(
+    args: &SubmitArgs,
+    env: &SubmitContext,
+    submitter: Submitter<'_>,
+) -> Result<(Prepared, Vec<String>), Failure> {
+    let environment = |name: &str| std::env::var(name).ok();
+    let mut flags = args.spec.clone().into_draft(&environment, Span::new)?;
+    let refuse_mode = || match args.script_mode {
+        Some(_) => Err(Failure::usage(
+            "--script-mode applies only to a script; remove the flag, or put the command in a script",
+        )),
+        None => Ok(()),
+    };
+    let Some(file) = &args.file else {
+        refuse_mode()?;
+        if !args.words.is_empty() {
+            flags.command = Some(args.words.clone());
+        }
+        flags.places.insert("command", Span::new("submit"));
+        return Ok((Prepared::new(flags, env)?, Vec::new()));
+    };
+    let source = read_source(file, &args.words).map_err(|mut error| {
+        if !flags.files.is_empty() && !args.words.is_empty() {
+            let cause = &error.message;
+            error.message =
+                format!("{cause}. To upload `{file}` too, repeat the flag: --files {file}");
+        }
+        error
+    })?;
+    let (name, text) = match source {
+        Source::JobFile(draft) => {
+            refuse_mode()?;
+            return Ok((Prepared::new(flags.over(*draft), env)?, Vec::new()));
+        }
+        Source::Script { name, text } => (name, text),
+    };
+    flags
+        .env
+        .entry(submit_context::SCRIPT.to_owned())
+        .or_insert_with(|| context::script_path(file));
+    let slurm = SlurmScript {
+        file: name,
+        text: &text,
+        args: &args.words,
+        flags: &flags,
+        mode: args.script_mode,
+    };
+    if !slurm.is_for_slurm() {
+        let mut plain = spec::read_script(name, &text, &args.words, &environment)?;
+        plain.warnings.extend(slurm.mode_warning());
+        return Ok((Prepared::new(flags.over(plain.draft), env)?, plain.warnings));
+    }
+    let mut translation = slurm.translate(submitter).await?;
+    let mut prepared = Prepared::new(std::mem::take(&mut translation.draft), env)?;
+    let warnings = script::complete(translation, &mut prepared.spec, submitter).await?;
+    Ok((prepared, warnings))
+}
+
+/// The contents of the file that `drigs submit` was given.
+enum Source<'a> {
+    JobFile(Box<Draft>),
+    Script { name: &'a str, text: String },
+}
+
+fn read_source<'a>(file: &'a str, args: &[String]) -> Result<Source<'a>, InputError> {
+    let (name, text) = match file {
+        "-" => ("stdin", read_text("stdin", &mut std::io::stdin())?),
+        file => (file, read_named(file)?),
+    };
+    let is_script =
+        spec::strip_bom(&text).starts_with("#!") || has_extension(file, &["sh", "bash"]);
+    if is_script && !is_spec_file(file) {
+        return Ok(Source::Script { name, text });
+    }
+    if !is_spec_file(file) && file != "-" {
+        return Err(Span::new(file).error(
+            "this file is not a job file (.yaml, .json), and has no `#!` line to run it as a script; add that line, or give the whole command, as in `drigs submit -- python3 train.py`",
+        ));
+    }
+    if let Some(extra) = args.first() {
+        return Err(Span::new(file).error(format!(
+            "a job file takes no arguments, but got `{extra}`; add that argument to the command in the job file"
+        )));
+    }
+    Ok(Source::JobFile(Box::new(spec::read_file(name, &text)?)))
+}
+
+fn read_named(file: &str) -> Result<String, InputError> {
+    let place = Span::new(file);
+    let mut opened = fs::File::open(file).map_err(|error| match error.kind() {
+        std::io::ErrorKind::NotFound if file.contains(['.', '/']) => place.error("no such file"),
+        std::io::ErrorKind::NotFound => place
+            .error(format!("no such file; a command goes after `--`: drigs submit -- {file} …")),
+        _ => place.error(format!("cannot be read: {error}")),
+    })?;
+    read_text(file, &mut opened)
+}
+
+/// Reads a script or job file of at most 1 MiB. `name` is the source's name in errors.
+pub(crate) fn read_text(name: &str, source: &mut dyn std::io::Read) -> Result<String, InputError> {
+    let place = Span::new(name);
+    let mut bytes = Vec::new();
+    let limit = spec::MAX_TEXT as u64;
+    source
+        .take(limit + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|error| place.error(format!("cannot be read: {error}")))?;
+    if bytes.len() as u64 > limit {
+        return Err(place.error("the file is larger than the limit of 1 MiB"));
+    }
+    text::decode(&bytes)
+        .map_err(|error| Span::new(format!("{name}:{}", error.line)).error(error.to_string()))
+}
+
+/// Returns the working directory. Prefers a valid `$PWD`, which preserves symbolic links.
+fn working_dir() -> String {
+    let physical = std::env::current_dir().ok();
+    let logical = std::env::var("PWD")
+        .ok()
+        .filter(|logical| logical.starts_with('/') && fs::canonicalize(logical).ok() == physical);
+    logical
+        .or_else(|| physical.and_then(|path| path.to_str().map(str::to_owned)))
+        .unwrap_or_else(|| String::from("/"))
+}

@@ -1,0 +1,340 @@
+//! Uploads the `--files` of a submission.
+//!
+//! The files normally go to the blob store. If that is not possible, a small upload is sent *inline* instead: as an archive inside
+//! the job spec, which every version of the controller and worker accepts.
+
+mod editable;
+mod links;
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use crate::{Failure, Session, screen::progress};
+use drigs_client::api::{
+    SubmitRequest,
+    blob::{Scope, is_full},
+};
+use drigs_client::blob::{self, Limits, Progress, Sink, Validator, WalkOptions, Walked, Walker};
+use drigs_client::spec::{
+    self, Draft, InputError, Span,
+    files::{LeftOut, Reason, Selected, Selection},
+};
+use drigs_core::level::REMOTE_LEVEL;
+use drigs_core::model::{BlobHash, Bytes, Capabilities, Files, JobSpec, Remote, TreeRef};
+
+/// A dummy reference to uploaded files, so that a job spec can be validated before its files are uploaded.
+const PLACEHOLDER: TreeRef = TreeRef { root: BlobHash([0; 32]), size: Bytes(0) };
+/// Maximum number of warnings of one kind.
+const MAX_WARNINGS: usize = 5;
+
+/// The files that `--files` selects.
+#[derive(Clone, Debug)]
+pub struct Upload {
+    pub selection: Arc<Selection>,
+    directory: PathBuf,
+    size: Bytes,
+    /// The flag or job file line that selected the files, for error messages.
+    span: Span,
+    /// Messages about files that the job will not get, or not use.
+    warnings: Vec<String>,
+}
+
+impl Upload {
+    /// Collects the files to upload for `--files`, and removes those paths from the draft job spec. Returns `None` if there are no
+    /// paths.
+    ///
+    /// # Errors
+    /// A path does not exist or cannot be listed.
+    pub fn select(draft: &mut Draft, directory: &str) -> Result<Option<Upload>, InputError> {
+        if draft.files.is_empty() {
+            return Ok(None);
+        }
+        let span = draft.places.get("files").cloned().unwrap_or_else(|| Span::new("files"));
+        if draft.remote.files.replace(PLACEHOLDER).is_some() {
+            return Err(span.error("cannot be combined with `files_handle`"));
+        }
+        let paths = draft.files.drain(..).map(|path| spec::absolute(&path, Some(directory)));
+        let paths: Result<Vec<PathBuf>, String> = paths.map(|path| Ok(path?.into())).collect();
+        let (paths, directory) = (paths.map_err(|it| span.error(it))?, PathBuf::from(directory));
+        let mut selection = Selection::new(&paths, &directory).map_err(|it| span.error(it))?;
+        let mut warnings = std::mem::take(&mut selection.warnings);
+        warnings.truncate(MAX_WARNINGS);
+        links::redirect(&mut selection, &paths);
+        warnings.extend(links::broken(&selection).take(MAX_WARNINGS));
+        let size = selection.size();
+        Ok(Some(Upload { selection: Arc::new(selection), directory, size, span, warnings }))
+    }
+
+    /// Adds warnings about the files that the job's command names but will not get, and about originals that it may import.
+    pub fn checked_against(mut self, spec: &JobSpec) -> Upload {
+        let words: BTreeSet<&str> = spec.command.iter().flat_map(|it| possible_paths(it)).collect();
+        let missing = words.into_iter().filter_map(|word| self.left_out_warning(word, spec));
+        let missing: Vec<String> = missing.take(MAX_WARNINGS).collect();
+        self.warnings.extend(missing);
+        self.warnings.extend(editable::warnings(spec, &self.selection));
+        self
+    }
+
+    /// Returns a copy of this upload that omits the Python virtual environments inside its directories, or `None` if it has none.
+    pub fn without_venvs(&self) -> Option<Upload> {
+        let venvs = self.selection.files.iter().filter_map(|(name, file)| {
+            let venv = name.parent().filter(|_| name.ends_with("pyvenv.cfg"))?;
+            let is_requested = self.selection.roots.iter().any(|root| root.starts_with(venv));
+            let path = file.path.parent().filter(|_| !is_requested)?.to_owned();
+            Some((venv.to_owned(), LeftOut { path, reason: Reason::VirtualEnvironment }))
+        });
+        let venvs: BTreeMap<PathBuf, LeftOut> = venvs.collect();
+        if venvs.is_empty() {
+            return None;
+        }
+        let warnings = venvs.keys().map(|venv| {
+            format!("left out the virtual environment `{}`; install its packages on the worker, and list the directory in .drigsignore", venv.display())
+        });
+        let warnings = warnings.collect();
+        let mut selection = Selection::clone(&self.selection);
+        let is_kept = |name: &Path| !venvs.keys().any(|venv| name.starts_with(venv));
+        selection.files.retain(|name, _| is_kept(name));
+        selection.left_out.retain(|name, _| is_kept(name));
+        selection.left_out.extend(venvs);
+        let size = selection.size();
+        Some(Upload { selection: Arc::new(selection), size, warnings, ..self.clone() })
+    }
+
+    /// Uploads the files, unless this is a dry run, and makes the request refer to them.
+    ///
+    /// # Errors
+    /// The files are too large or unreadable, the job would be rejected, or the upload fails.
+    pub async fn attach(
+        &self,
+        request: &mut SubmitRequest,
+        session: &mut Session<'_>,
+    ) -> Result<(), Failure> {
+        for warning in &self.warnings {
+            session.screen.note(format!("drigs: warning: {}", self.span.error(warning)));
+        }
+        let (api, consistency) = (session.api, session.consistency);
+        let (rules, workers) =
+            futures::try_join!(api.rules(consistency), api.workers(consistency))?;
+        let limit = rules.settings.max_files_size;
+        if self.size > limit {
+            return Err(self.too_large(&format!("the limit is {limit}")));
+        }
+        let capable =
+            workers.iter().filter(|it| it.capabilities.contains(Capabilities::BLOBS)).count();
+        let has_old_worker = capable < workers.len();
+        // Only an upgraded cluster records capabilities. Asking for the level is slower, because that call probes every controller.
+        let is_old_cluster = capable == 0 && api.cluster().await?.feature_level < REMOTE_LEVEL;
+        if (is_old_cluster || has_old_worker) && self.inline(&mut request.spec)? {
+            return Ok(());
+        }
+        if is_old_cluster {
+            return Err(self.too_large(&format!(
+                "the upload limit is {} compressed until all controllers are upgraded to feature level {REMOTE_LEVEL}",
+                Files::MAX_SIZE
+            )));
+        }
+        if let Err(problem) = self.validate() {
+            return self.fall_back(self.span.error(problem).into(), request, session);
+        }
+        request.spec.remote_mut().files = Some(TreeRef { size: self.size, ..PLACEHOLDER });
+        if request.dry_run {
+            return Ok(());
+        }
+        if self.size > Files::MAX_SIZE {
+            // Report a mistyped queue or a missing secret before a long upload.
+            api.submit(SubmitRequest { dry_run: true, ..request.clone() }).await?;
+        }
+        match self.upload(request, limit, session).await {
+            Ok(tree) => request.spec.remote_mut().files = Some(tree),
+            Err(blob::Error::Store(error)) if is_full(&error) => {
+                return self.fall_back(error.into(), request, session);
+            }
+            Err(error) => {
+                let is_transient = error.is_transient();
+                let failure = Failure::from(error);
+                let cause = &failure.message;
+                let message = match is_transient {
+                    true => format!("{cause}; submit again to resume the upload"),
+                    false => cause.clone(),
+                };
+                let message = self.span.error(message).to_string();
+                return Err(Failure { message, ..failure });
+            }
+        }
+        Ok(())
+    }
+
+    /// Switches a submit request between the two ways of sending a job's files: embedded in the job spec, or uploaded to the blob
+    /// store. Returns whether the switch succeeded.
+    ///
+    /// This is for repeating a submission whose first try used the other way. The cluster accepts a repeated idempotency key only
+    /// with an identical job spec.
+    pub async fn switch_form(
+        &self,
+        request: &mut SubmitRequest,
+        session: &mut Session<'_>,
+    ) -> bool {
+        if request.spec.files.is_none() {
+            return self.inline(&mut request.spec).unwrap_or(false);
+        }
+        let Ok(tree) = self.upload(request, self.size, session).await else { return false };
+        request.spec.files = None;
+        request.spec.remote_mut().files = Some(tree);
+        true
+    }
+
+    async fn upload(
+        &self,
+        request: &SubmitRequest,
+        limit: Bytes,
+        session: &mut Session<'_>,
+    ) -> blob::Result<TreeRef> {
+        let store = session.api.blobs().chunks(Scope::User(Some(request.user.clone())));
+        let (selection, counts) = (self.selection.clone(), Progress::default());
+        let uploading =
+            blob::upload(&store, &counts, move |sink| read(&selection.files, limit, sink));
+        let screen = &mut session.screen;
+        let (summary, walked) =
+            progress::show(screen, "uploading", Some(self.size.0), &|| counts.done(), uploading)
+                .await?;
+        for warning in walked.changed.iter().chain(&walked.skipped) {
+            screen.note(format!("drigs: warning: {warning}"));
+        }
+        if self.size > Files::MAX_SIZE {
+            screen.note(format!("uploaded {} of files; sent {}", self.size, Bytes(counts.sent())));
+        }
+        Ok(TreeRef { root: summary.root, size: Bytes(summary.size) })
+    }
+
+    /// Checks that the paths and symbolic links to upload are allowed, without reading any file's contents.
+    fn validate(&self) -> Result<(), String> {
+        let mut validator = Validator::default();
+        let mut entries = self.selection.files.iter().map(|(name, it)| links::to_entry(name, it));
+        let problem = self.describe_external_links().or_else(|| {
+            entries.find_map(|entry| validator.check(&entry).err()).map(|error| error.to_string())
+        });
+        problem.map_or(Ok(()), |problem| {
+            Err(format!("{problem}. To leave a path out of the upload, list it in .drigsignore"))
+        })
+    }
+
+    fn describe_external_links(&self) -> Option<String> {
+        let all = Vec::from_iter(links::external(&self.selection));
+        let listed = all.chunks(MAX_WARNINGS).next()?;
+        let names = listed.iter().filter_map(|(name, file)| {
+            Some(format!("`{}` -> `{}`", name.display(), file.link.as_ref()?.display()))
+        });
+        let names = Vec::from_iter(names).join(", ");
+        let mut text = format!("symbolic links lead to files that are not uploaded: {names}");
+        if all.len() > listed.len() {
+            text += &format!(" and {} more", all.len() - listed.len());
+        }
+        let existing = listed.iter().filter(|(_, file)| file.path.exists());
+        let flags = String::from_iter(
+            existing.map(|(name, file)| format!(" --files {}", self.typed(name, &file.path))),
+        );
+        if !flags.is_empty() {
+            text += &format!(". To upload their targets, add{flags}");
+        }
+        Some(text)
+    }
+
+    /// Returns a warning if `word` is the name of something that exists here and is left out. The job's own results do not count.
+    fn left_out_warning(&self, word: &str, spec: &JobSpec) -> Option<String> {
+        let name = Path::new(word.trim_start_matches("./"));
+        let (above, entry) =
+            name.ancestors().find_map(|it| self.selection.left_out.get_key_value(it))?;
+        let path: PathBuf = entry.path.join(name.strip_prefix(above).ok()?).components().collect();
+        let checkpoints = spec.checkpoint.as_ref().and_then(|it| it.dir.as_ref());
+        let mut results = spec.remote().artifacts.iter().chain(checkpoints);
+        let is_result = results.any(|it| name.starts_with(it.trim_start_matches("./")));
+        (path.exists() && !is_result && !self.selection.contains(name)).then(|| {
+            format!(
+                "the command names `{word}`, which is not uploaded because it is {}; if the job reads it, add --files {}",
+                entry.reason,
+                self.typed(name, &path)
+            )
+        })
+    }
+
+    /// Returns the argument of `--files` for the file at `path`, quoted for a shell.
+    fn typed(&self, name: &Path, path: &Path) -> String {
+        let is_here = self.directory.join(name).symlink_metadata().is_ok();
+        let text = if is_here { name } else { path }.to_string_lossy();
+        shlex::try_quote(&text).map_or_else(|_| text.to_string(), String::from)
+    }
+
+    /// Falls back to embedding the files in the job spec when they cannot be uploaded to the blob store. Prints the upload error as
+    /// a warning, or returns it if the files are too large to embed.
+    fn fall_back(
+        &self,
+        problem: Failure,
+        request: &mut SubmitRequest,
+        session: &mut Session<'_>,
+    ) -> Result<(), Failure> {
+        if !self.inline(&mut request.spec)? {
+            return Err(problem);
+        }
+        session.screen.note(format!(
+            "drigs: warning: {}. The files are embedded in the job spec instead, which works only up to {} compressed",
+            problem.message,
+            Files::MAX_SIZE
+        ));
+        Ok(())
+    }
+
+    /// Embeds the files in the job spec as an archive if they are small enough, and returns whether they were.
+    fn inline(&self, spec: &mut JobSpec) -> Result<bool, InputError> {
+        let packed = spec::files::pack_if_small(&self.selection);
+        let Some(files) = packed.map_err(|error| self.span.error(error))? else { return Ok(false) };
+        spec.files = Some(Box::new(files));
+        spec.remote_mut().files = None;
+        spec.remote.take_if(|remote| **remote == Remote::default());
+        Ok(true)
+    }
+
+    fn too_large(&self, limit: &str) -> Failure {
+        let mut files: Vec<_> = self.selection.files.iter().collect();
+        files.sort_by_key(|(_, file)| Reverse(file.size));
+        let largest =
+            files.iter().take(5).map(|(name, it)| format!("{} ({})", name.display(), it.size));
+        let message = format!(
+            "the upload is {}; {limit}. Leave out data files by listing them in .drigsignore. Largest files: {}",
+            self.size,
+            largest.collect::<Vec<_>>().join(", ")
+        );
+        self.span.error(message).into()
+    }
+}
+
+/// Returns the parts of a command's argument that could be paths: all of it, an option's value, quoted text and words.
+fn possible_paths(argument: &str) -> impl Iterator<Item = &str> {
+    let words = argument.split(|c: char| c.is_whitespace() || "'\"`=,:;&|<>()[]".contains(c));
+    let value = argument.split_once('=').map(|(_, value)| value);
+    [argument].into_iter().chain(value).chain(argument.split(['\'', '"'])).chain(words)
+}
+
+fn read(
+    files: &BTreeMap<PathBuf, Selected>,
+    limit: Bytes,
+    sink: &mut dyn Sink,
+) -> blob::Result<Walked> {
+    let options = WalkOptions { limits: Limits::with_size(limit.0), require_unchanged: false };
+    let mut walker = Walker::new(options, sink);
+    for (name, file @ Selected { path, link, .. }) in files {
+        if link.is_some() {
+            walker.add(&links::to_entry(name, file), &mut io::empty())?;
+            continue;
+        }
+        let parent = blob::open_dir(path.parent().unwrap_or(path))?;
+        walker.visit(&parent, Path::new(path.file_name().unwrap_or_default()), name)?;
+    }
+    let walked = walker.finish();
+    walked.check()?;
+    Ok(walked)
+}

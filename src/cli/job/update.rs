@@ -1,0 +1,62 @@
+//! `drigs update`: changes the settings of unfinished jobs.
+
+use clap::Args;
+
+use crate::{Failure, Session, job::job_actions};
+use drigs_client::api::{JobAction, TargetRef, UpdateRequest, new_key};
+use drigs_client::spec::{SubmitContext, Syntax, UpdateDraft};
+use drigs_core::model::{JobId, JobUpdate, is_default};
+
+#[derive(Args, Clone, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct UpdateArgs {
+    /// Job IDs
+    #[arg(value_name = "ID", required = true)]
+    ids: Vec<JobId>,
+    #[command(flatten)]
+    settings: UpdateDraft,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  drigs update 12 --time 8h
+  drigs update 12 13 --queue night --gpus 2
+  drigs update 12 --dependency none --max-running 4";
+
+pub async fn run(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    for warning in args.settings.warnings() {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
+    let screen = &session.screen;
+    let context =
+        SubmitContext { now: screen.now(), time_zone: screen.time_zone.clone(), directory: None };
+    let update = args.settings.finish(&context, Syntax::Flags)?;
+    if is_default(&update) {
+        return Err(Failure::usage(
+            "update: give a new setting, such as --time 4h or --priority 10; see `drigs help update`",
+        ));
+    }
+    let targets = args.ids.into_iter().map(TargetRef::Job).collect();
+    // Clusters below feature level 10 can change only the priority, with a job action.
+    if let Some(priority) = update.priority
+        && update == (JobUpdate { priority: Some(priority), ..JobUpdate::default() })
+    {
+        return job_actions::apply_to_all(
+            "updated",
+            targets,
+            JobAction::SetPriority(priority),
+            session,
+        )
+        .await;
+    }
+    let requests = targets.into_iter().map(|target| (target, ())).collect();
+    let send = async |target: TargetRef, (), session: &mut Session<'_>| {
+        let (update, by) = (update.clone(), session.user.clone());
+        let request = UpdateRequest { job: target.job(), update, by, key: new_key() };
+        for warning in session.api.update_job(request).await?.warnings {
+            session.screen.note(format!("drigs: warning: job {target}: {warning}"));
+        }
+        Ok(target.to_string())
+    };
+    job_actions::send_all("updated", requests, send, session).await
+}

@@ -1,0 +1,147 @@
+//! `drigs wait ID…` and `drigs submit --wait`.
+
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::{Instant, timeout_at};
+
+use crate::attach::outage::{MAX_OUTAGE, RETRY_INTERVAL};
+use crate::{Failure, Session, code, job::jobs};
+use drigs_client::api::{ApiError, ErrorKind, JobView};
+use drigs_client::spec;
+use drigs_core::model::{JobId, Millis, TaskState};
+
+#[derive(Args, Clone, Debug)]
+pub struct WaitArgs {
+    /// Job IDs
+    #[arg(value_name = "ID", required = true)]
+    ids: Vec<JobId>,
+    /// Maximum time to wait, such as 90s, 30m or 4h
+    #[arg(long, value_name = "TIME", value_parser = spec::seconds)]
+    timeout: Option<Millis>,
+}
+
+/// Timeout of one long poll for the jobs' completion.
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Extra time that `drigs wait` allows for the controller's reply after `--timeout` expires. The request is a long poll that the
+/// controller may answer only at the deadline, so the reply can arrive slightly late.
+const REPLY_GRACE: Duration = Duration::from_secs(1);
+
+pub async fn run(args: WaitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let finished = until_finished(&args.ids, args.timeout, session).await?;
+    session.screen.show(&finished, |screen| jobs::table(&finished, screen))?;
+    print_warnings(&finished, session);
+    exit_status(&finished)
+}
+
+/// Waits until all jobs in `ids` have finished. Ctrl-C stops waiting but does not cancel the jobs.
+///
+/// # Errors
+/// The timeout expires, a job does not exist, or the cluster is unreachable for too long.
+pub async fn until_finished(
+    ids: &[JobId],
+    timeout: Option<Millis>,
+    session: &mut Session<'_>,
+) -> Result<Vec<JobView>, Failure> {
+    let names: Vec<String> = ids.iter().map(JobId::to_string).collect();
+    let names = names.join(" ");
+    tokio::select! {
+        jobs = poll(ids, timeout, session) => return jobs,
+        Ok(()) = tokio::signal::ctrl_c() => {}
+    }
+    session.screen.note(format!(
+        "\njob {names} was not cancelled; use `drigs wait {names}` to keep waiting or `drigs cancel {names}` to cancel"
+    ));
+    Err(Failure::quiet(code::INTERRUPTED))
+}
+
+/// Like [`until_finished`], for callers that handle Ctrl-C themselves.
+pub async fn poll(
+    ids: &[JobId],
+    timeout: Option<Millis>,
+    session: &mut Session<'_>,
+) -> Result<Vec<JobView>, Failure> {
+    let deadline = timeout.map(|timeout| Instant::now() + timeout.to_duration());
+    let left = || deadline.map(|it| it.saturating_duration_since(Instant::now()));
+    let mut last_reply = Instant::now();
+    loop {
+        let poll_timeout = left().map_or(POLL_TIMEOUT, |left| left.min(POLL_TIMEOUT));
+        let call = session.api.wait(ids.to_vec(), poll_timeout);
+        let reply = match deadline {
+            Some(deadline) => timeout_at(deadline + REPLY_GRACE, call).await.unwrap_or_else(|_| {
+                let message = "timed out: no controller responded";
+                Err(ApiError::new(ErrorKind::Unavailable, message))
+            }),
+            None => call.await,
+        };
+        let expired = left().is_some_and(|left| left.is_zero());
+        match reply {
+            Ok(reply) if reply.done => return Ok(reply.jobs),
+            Ok(reply) => {
+                last_reply = Instant::now();
+                if expired {
+                    return Err(timeout_error(&reply.jobs));
+                }
+            }
+            Err(error)
+                if error.kind == ErrorKind::Unavailable && last_reply.elapsed() < MAX_OUTAGE =>
+            {
+                if expired {
+                    return Err(error.into());
+                }
+                session.screen.note(format!("{}; retrying", error.message));
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+fn timeout_error(jobs: &[JobView]) -> Failure {
+    let unfinished = jobs.iter().filter(|job| !job.status.is_final());
+    let unfinished: Vec<String> =
+        unfinished.map(|job| format!("job {} is {}", job.job_id, job.status)).collect();
+    Failure::failed(format!("timed out: {}", unfinished.join(", ")))
+}
+
+/// If any job was unsuccessful, returns an error that makes `drigs` exit with the first such job's exit code.
+pub fn exit_status(jobs: &[JobView]) -> Result<(), Failure> {
+    match jobs.iter().map(exit_code).find(|code| *code != 0) {
+        Some(code) => Err(Failure::quiet(code)),
+        None => Ok(()),
+    }
+}
+
+/// Returns the job's exit code as a shell would report it, or 1 for an unsuccessful job without one.
+fn exit_code(job: &JobView) -> u8 {
+    if job.status == TaskState::Completed {
+        return 0;
+    }
+    let ended = job.ended.as_ref();
+    let by_signal = ended.and_then(|ended| ended.signal).map(|signal| 128 + signal);
+    let by_exit = ended.and_then(|ended| ended.exit_code);
+    by_signal
+        .or(by_exit)
+        .and_then(|code| u8::try_from(code).ok())
+        .filter(|code| *code != 0)
+        .unwrap_or(code::FAILED)
+}
+
+/// Tells the user about the jobs that did not run as submitted.
+pub fn print_warnings(jobs: &[JobView], session: &mut Session<'_>) {
+    for warning in jobs.iter().flat_map(|job| &job.warnings) {
+        session.screen.note(format!("drigs: warning: {warning}"));
+    }
+}
+
+/// Formats the job's outcome as one line.
+pub fn summary(job: &JobView) -> String {
+    let mut text = format!("job {} {}", job.job_id, job.status);
+    if let Some(ended) = &job.ended {
+        text = format!("{text}: {}", jobs::outcome(ended));
+        if let Some(message) = &ended.message {
+            text = format!("{text} ({message})");
+        }
+    }
+    text
+}

@@ -1,0 +1,374 @@
+//! The `drigs` command-line client. Each command has a module; `screen` formats the output.
+//!
+//! This is an internal crate. Its API is unstable and can change in any release; programs use the `drigs` crate.
+
+mod admin;
+mod attach;
+mod context;
+mod data;
+mod job;
+pub mod lab;
+mod monitor;
+mod scheduling;
+mod screen;
+mod setup;
+mod slurm;
+
+use std::{
+    ffi::OsString,
+    io::{self, IsTerminal, Write as _},
+    path::PathBuf,
+    process::ExitCode,
+};
+
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+
+#[cfg(any(feature = "testing", fuzzing))]
+pub use self::slurm::fuzz as fuzz_slurm;
+pub use self::slurm::run_if_asked as run_slurm_command;
+use self::{
+    admin::{cluster, notify, settings, storage, token},
+    attach::{exec, outage, port_forward, services, shell},
+    context::connect,
+    data::{artifacts, cp, secret},
+    job::{explain, inspect, job_actions, jobs, logs, run, submit, update, wait},
+    monitor::{events, gpus, status, top, usage, utilization, workers},
+    scheduling::{queues, rules, share, simulate},
+    setup::{doctor, help, login},
+};
+use self::{
+    context::{
+        connect::GlobalArgs,
+        failure::{Failure, code},
+        session::Session,
+    },
+    screen::{
+        Format, Screen,
+        table::{Cell, Table},
+        watch::Watch,
+    },
+};
+use drigs_client::api::{Api, offline::Offline};
+use drigs_client::doctor::Doctor;
+use drigs_client::spec;
+use drigs_client::telemetry::sanitize::sanitize;
+use drigs_core::model::Timestamp;
+
+/// A highly available job scheduler for GPU clusters.
+#[derive(Debug, Parser)]
+#[command(
+    name = "drigs",
+    version,
+    long_version = drigs_core::long_version(),
+    propagate_version = true,
+    disable_help_subcommand = true,
+    max_term_width = 100,
+    after_help = EXAMPLES
+)]
+struct Arguments {
+    #[command(flatten)]
+    global: GlobalArgs,
+    #[command(subcommand)]
+    command: Command,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  drigs submit -G 1 -t 4h -- python train.py
+  drigs submit job.yaml --wait
+  drigs jobs --watch
+  drigs explain 12
+  drigs logs -f 12
+
+Run `drigs help COMMAND` for details about a command.";
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Submit a command, script or job file
+    Submit(Box<submit::SubmitArgs>),
+    /// Submit a job, follow its output and exit with its exit code
+    #[command(override_usage = run::USAGE, after_help = run::EXAMPLES)]
+    Run(Box<submit::SubmitArgs>),
+    /// Start an interactive shell on a worker
+    Shell(Box<shell::ShellArgs>),
+    /// List jobs
+    #[command(visible_alias = "queue")]
+    Jobs(jobs::JobsArgs),
+    /// Show details of a job, task or worker
+    #[command(visible_alias = "describe")]
+    Inspect(inspect::InspectArgs),
+    /// Explain why a job is waiting or how it finished
+    #[command(visible_alias = "diagnose")]
+    Explain(explain::ExplainArgs),
+    /// Print a job's output
+    Logs(logs::LogsArgs),
+    /// Wait for jobs to finish and exit with their exit code
+    Wait(wait::WaitArgs),
+    /// Cancel jobs or tasks
+    Cancel(job_actions::CancelArgs),
+    /// Prevent waiting jobs from starting
+    Hold(job_actions::JobTargets),
+    /// Release held jobs
+    Release(job_actions::JobTargets),
+    /// Restart jobs or tasks
+    Requeue(job_actions::RequeueArgs),
+    /// Change the time limit, queue, resources or other settings of jobs
+    Update(Box<update::UpdateArgs>),
+    /// List workers
+    #[command(visible_alias = "nodes")]
+    Workers(Watch),
+    /// Run, drain, resume or remove a worker
+    Worker(workers::WorkerArgs),
+    /// List GPUs and their allocations
+    Gpus(gpus::GpusArgs),
+    /// List queues
+    Queues(Watch),
+    /// Create, update or delete a queue
+    QueueSet(queues::QueueSetArgs),
+    /// Show or set the scheduling policy
+    Policy(rules::PolicyArgs),
+    /// Show or set user quotas
+    Quota(rules::QuotaArgs),
+    /// Show the fair-share standing of users and queues
+    Share(Watch),
+    /// Create or cancel a reservation of workers
+    Reserve(rules::ReserveArgs),
+    /// List reservations
+    Reservations,
+    /// Manage access tokens
+    Token(token::TokenArgs),
+    /// Show a live view of workers, GPUs and jobs
+    Top(top::TopArgs),
+    /// Show a cluster summary
+    Status(Watch),
+    /// Check this machine's setup and suggest fixes
+    Doctor(doctor::DoctorArgs),
+    /// List cluster events
+    Events(events::EventsArgs),
+    /// Show GPU allocation, utilization and waiting tasks over time
+    Utilization(utilization::UtilizationArgs),
+    /// Compare scheduling policies on a job trace, without a cluster
+    Simulate(Box<simulate::SimulateArgs>),
+    /// Report GPU and CPU usage, or export a job trace
+    Usage(usage::UsageArgs),
+    /// Manage controllers, certificates and backups
+    Cluster(cluster::ClusterArgs),
+    /// Run a command in a running job
+    Exec(exec::ExecArgs),
+    /// Forward local ports to a running job
+    PortForward(port_forward::PortForwardArgs),
+    /// List services and their URLs
+    Services(services::ServicesArgs),
+    /// Copy files from a running or finished job
+    Cp(cp::CpArgs),
+    /// List a job's artifacts
+    Artifacts(artifacts::ArtifactsArgs),
+    /// Manage your secrets
+    Secret(secret::SecretArgs),
+    /// Show and manage stored files, artifacts, checkpoints and logs
+    Storage(storage::StorageArgs),
+    /// Show or change cluster settings
+    Settings(settings::SettingsArgs),
+    /// Manage the webhooks and mail servers that receive notifications
+    Notify(notify::NotifyArgs),
+    /// Save a cluster's addresses and your token
+    Login(login::LoginArgs),
+    /// Install Slurm's commands, such as sbatch and srun, for this cluster
+    Slurm(slurm::SlurmArgs),
+    /// Print a shell completion script
+    Completions { shell: clap_complete::Shell },
+    /// Show help for a command
+    Help {
+        /// Command and subcommand, such as `cluster add`
+        command: Vec<String>,
+    },
+    /// Write the man pages of all commands to a directory
+    #[command(hide = true)]
+    Man { dir: PathBuf },
+}
+
+/// Runs the `drigs` client with the full command line, including the program name.
+///
+/// The `roles` argument describes the subcommands that start a daemon, such as `drigs controller`. The client does not run them; it
+/// only lists them in help text and shell completions.
+pub fn main(
+    args: impl IntoIterator<Item = OsString>,
+    offline: &dyn Offline,
+    doctor: &dyn Doctor,
+    roles: &clap::Command,
+) -> ExitCode {
+    let client = || help::grouped(Arguments::command(), roles);
+    let tree = || help::all_commands(client(), roles.clone());
+    let (args, warning) =
+        submit::separate_script_args(args.into_iter().collect(), Arguments::command());
+    if let Some(warning) = warning {
+        let _ = writeln!(io::stderr(), "drigs: warning: {}", sanitize(&warning));
+    }
+    let matches = help::with_program_name(client(), "drigs").try_get_matches_from(args);
+    let arguments = match matches.and_then(|mut it| Arguments::from_arg_matches_mut(&mut it)) {
+        Ok(arguments) => arguments,
+        Err(error) => return report_usage("drigs", &error),
+    };
+    let result = match &arguments.command {
+        Command::Help { command } => help::print(tree(), command),
+        Command::Completions { shell } => help::print_completions(tree(), *shell),
+        Command::Man { dir } => help::write_man_pages(tree(), dir),
+        Command::Login(args) => login::run(args, &arguments.global),
+        Command::Slurm(args) => slurm::run(args),
+        _ => run(arguments, offline, doctor),
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            if !failure.message.is_empty() {
+                let _ = writeln!(io::stderr(), "drigs: {}", sanitize(&failure.message));
+            }
+            ExitCode::from(failure.code)
+        }
+    }
+}
+
+/// Runs `drigs lab`, which manages a local test cluster.
+pub fn run_lab(args: lab::LabArgs) -> ExitCode {
+    let result = tokio::runtime::Runtime::new()
+        .map_err(anyhow::Error::from)
+        .and_then(|runtime| runtime.block_on(lab::run(args)));
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            let _ = writeln!(io::stderr(), "drigs: {error:#}");
+            ExitCode::from(code::FAILED)
+        }
+    }
+}
+
+/// Parses the command line of a service such as `drigs-controller`, printing usage errors in the same format as `drigs`.
+///
+/// # Errors
+/// The arguments are invalid or ask for help. The message is already printed, and the error is the code to exit with.
+pub fn parse<P: Parser>(
+    program: &str,
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<P, ExitCode> {
+    let matches = help::with_program_name(P::command(), program).try_get_matches_from(args);
+    let parsed = matches.and_then(|mut it| P::from_arg_matches_mut(&mut it));
+    parsed.map_err(|error| report_usage(program, &error))
+}
+
+/// Prints help or a usage error, and returns the exit code.
+fn report_usage(program: &str, error: &clap::Error) -> ExitCode {
+    if !error.use_stderr() {
+        let _ = error.print();
+        return ExitCode::SUCCESS;
+    }
+    use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand as NoCommand;
+    let _ = match error.kind() {
+        NoCommand => error.print(),
+        _ => writeln!(io::stderr(), "{program}: {}", spec::one_line_error(error)),
+    };
+    ExitCode::from(code::USAGE)
+}
+
+fn run(arguments: Arguments, offline: &dyn Offline, doctor: &dyn Doctor) -> Result<(), Failure> {
+    let connection = arguments.global.connect()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::failed(format!("cannot start the runtime: {error}")))?;
+    let (mut out, mut err) = (io::stdout(), io::stderr());
+    let on_terminal = out.is_terminal();
+    let screen = Screen {
+        out: &mut out,
+        err: &mut err,
+        format: connection.format,
+        header: !connection.no_header,
+        width: on_terminal.then(|| comfy_table::Table::new().width()).flatten(),
+        colours: on_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
+        time_zone: jiff::tz::TimeZone::system(),
+        clock: &now,
+        clear: false,
+    };
+    let consistency = connection.consistency;
+    // No retry notices for scripts, which need only the final error, or for the full-screen `top`.
+    let shows_retries = io::stderr().is_terminal() && !matches!(arguments.command, Command::Top(_));
+    let connect_to = &|address| Ok(Box::new(connection.client_for(address)?) as Box<dyn Api>);
+    // Create the client inside the runtime that owns its connections.
+    let _entered = runtime.enter();
+    let api = &connection.client()?;
+    if shows_retries {
+        let controllers = connection.controllers();
+        api.on_slow_call(move |left| {
+            let _ = writeln!(io::stderr(), "{}", connect::retry_notice(&controllers, left));
+        });
+    }
+    let user = connection.user.clone();
+    let remote = Some((api, &connection));
+    let retrying = outage::RetryingClient::new(api.clone());
+    let stays_with_job =
+        matches!(arguments.command, Command::Run(_) | Command::Shell(_) | Command::Exec(_));
+    let api: &dyn Api = if stays_with_job { &retrying } else { api };
+    let session = Session { api, connect_to, screen, user, consistency, offline, doctor, remote };
+    runtime.block_on(dispatch(arguments.command, session))
+}
+
+async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Failure> {
+    let session = &mut session;
+    match command {
+        Command::Submit(args) => submit::run(*args, session).await,
+        Command::Run(args) => run::run(*args, session).await,
+        Command::Shell(args) => shell::run(*args, session).await,
+        Command::Jobs(args) => jobs::run(args, session).await,
+        Command::Inspect(args) => inspect::run(args, session).await,
+        Command::Explain(args) => explain::run(args, session).await,
+        Command::Logs(args) => logs::run(args, session).await,
+        Command::Wait(args) => wait::run(args, session).await,
+        Command::Cancel(args) => job_actions::cancel(args, session).await,
+        Command::Hold(args) => job_actions::hold(args, session).await,
+        Command::Release(args) => job_actions::release(args, session).await,
+        Command::Requeue(args) => job_actions::requeue(args, session).await,
+        Command::Update(args) => update::run(*args, session).await,
+        Command::Workers(args) => workers::list(args, session).await,
+        Command::Worker(args) => workers::act(args, session).await,
+        Command::Gpus(args) => gpus::run(args, session).await,
+        Command::Queues(args) => queues::list(args, session).await,
+        Command::QueueSet(args) => queues::set(args, session).await,
+        Command::Policy(args) => rules::policy(args, session).await,
+        Command::Quota(args) => rules::quota(args, session).await,
+        Command::Share(args) => share::run(args, session).await,
+        Command::Reserve(args) => rules::reserve(args, session).await,
+        Command::Reservations => rules::reservations(session).await,
+        Command::Token(args) => token::run(args, session).await,
+        Command::Status(args) => status::run(args, session).await,
+        Command::Doctor(args) => doctor::run(args, session).await,
+        Command::Simulate(args) => simulate::run(*args, session),
+        Command::Top(args) => top::run(args, session).await,
+        Command::Utilization(args) => utilization::run(args, session).await,
+        Command::Usage(args) => usage::run(args, session).await,
+        Command::Events(args) => events::run(args, session).await,
+        Command::Cluster(args) => cluster::run(args, session).await,
+        Command::Exec(args) => exec::run(args, session).await,
+        Command::PortForward(args) => port_forward::run(args, session).await,
+        Command::Services(args) => services::run(args, session).await,
+        Command::Cp(args) => cp::run(args, session).await,
+        Command::Artifacts(args) => artifacts::run(args, session).await,
+        Command::Secret(args) => secret::run(args, session).await,
+        Command::Storage(args) => storage::run(args, session).await,
+        Command::Settings(args) => settings::run(args, session).await,
+        Command::Notify(args) => notify::run(args, session).await,
+        Command::Login(_)
+        | Command::Slurm(_)
+        | Command::Completions { .. }
+        | Command::Help { .. }
+        | Command::Man { .. } => {
+            unreachable!("`main` handles the commands that need no session")
+        }
+    }
+}
+
+fn now() -> Timestamp {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    Timestamp(since.map_or(0, |since| since.as_millis() as u64))
+}
+
+#[cfg(test)]
+mod tests;

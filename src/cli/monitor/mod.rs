@@ -1,0 +1,9 @@
+//! Commands that show the state of the cluster.
+
+pub(crate) mod events;
+pub(crate) mod gpus;
+pub(crate) mod status;
+pub(crate) mod top;
+pub(crate) mod usage;
+pub(crate) mod utilization;
+pub(crate) mod workers;

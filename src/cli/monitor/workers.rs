@@ -1,0 +1,139 @@
+//! `drigs workers`, and `drigs worker drain|resume|forget`.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead as _, IsTerminal as _};
+
+use clap::{Args, Subcommand};
+
+use crate::{Cell, Failure, Screen, Session, Table, Watch};
+use drigs_client::api::{WorkerAction, WorkerView};
+use drigs_core::model::{Isolation, Millis};
+
+#[derive(Args, Clone, Debug)]
+#[command(after_help = AGENT_HELP)]
+pub struct WorkerArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum Action {
+    /// Stop scheduling jobs on a worker; running jobs continue
+    Drain {
+        /// Worker name or ID, such as gpu-box-1 or w3
+        name: String,
+        /// Reason, shown to all users
+        #[arg(short, long, default_value = "drained by an operator")]
+        reason: String,
+    },
+    /// Resume scheduling jobs on a drained worker
+    Resume {
+        /// Worker name or ID
+        name: String,
+    },
+    /// Remove an unreachable worker and reschedule its jobs immediately
+    #[command(visible_alias = "remove", long_about = FORGET_HELP)]
+    Forget {
+        /// Worker name or ID
+        name: String,
+        /// Skip the confirmation prompt
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+/// Help text for the `drigs worker` commands that run on the worker's own machine, such as starting the agent.
+const AGENT_HELP: &str = "\
+On a worker's own machine (see `drigs help worker`):
+  drigs worker --join HOST:PORT          Run the worker agent
+  drigs worker sweep --data-dir DIR      Kill leftover job processes; list other GPU processes
+  drigs worker stop-all --data-dir DIR   Stop all jobs, after the agent has been stopped";
+
+const FORGET_HELP: &str = "\
+Remove an unreachable worker and reschedule its jobs immediately.
+
+An unreachable worker may still be running its jobs, so they are normally rescheduled only after their \
+`--lost-after` time. Use `forget` only if the machine is off or you have stopped its jobs. \
+Otherwise the jobs run twice until the worker reconnects and stops them.";
+
+pub async fn list(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {
+    watch
+        .run(session, async |session| {
+            let workers = session.api.workers(session.consistency).await?;
+            session.screen.show(&workers, |screen| table(&workers, screen))
+        })
+        .await
+}
+
+fn table(workers: &[WorkerView], screen: &Screen<'_>) -> String {
+    let ago = |millis| format!("{} ago", Millis(millis));
+    Table::new(workers)
+        .column("ID", |worker| &worker.worker_id)
+        .column("~NAME", |worker| &worker.name)
+        .column("STATUS", |worker| Cell::health(&worker.status, "READY"))
+        .column(">CPUS", |worker| format!("{}/{}", worker.cpus_used, worker.cpus))
+        .column(">MEMORY", |worker| format!("{}/{}", worker.memory_used, worker.memory))
+        .column(">GPUS", |worker| format!("{}/{}", worker.gpus_used, worker.gpus))
+        .column(">RUNNING", |worker| worker.running)
+        .column("~REASON", reason)
+        .when(screen.is_wide())
+        .column("ADDRESS", |worker| &worker.address)
+        .column(">HEARD", |worker| Cell::optional(worker.heard_ms_ago.map(ago)))
+        .column("VERSION", |worker| &worker.version)
+        .column("ENFORCES", |worker| Cell::optional(worker.confinement.as_ref().map(limits)))
+        .column("LABELS", |worker| labels(&worker.labels).join(","))
+        .draw(screen)
+}
+
+/// Returns the text that tells the user why a worker is not ready.
+///
+/// The status names `SILENT` and `UNWELL` are unclear, but are kept because scripts written for DRIGS 0.2 depend on them. For these
+/// two, the text therefore starts with the usual term: `unreachable` or `unhealthy`.
+pub fn reason(worker: &WorkerView) -> String {
+    let state = (worker.state() != worker.status).then(|| worker.state().to_lowercase());
+    state.into_iter().chain(worker.reason.clone()).collect::<Vec<_>>().join(": ")
+}
+
+pub fn labels(labels: &BTreeMap<String, String>) -> Vec<String> {
+    labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
+}
+
+/// Lists the resource limits that the worker enforces on jobs.
+pub fn limits(isolation: &Isolation) -> &'static str {
+    match (isolation.memory, isolation.cpus) {
+        (true, true) => "memory,cpus",
+        (true, false) => "memory",
+        (false, true) => "cpus",
+        (false, false) => "nothing",
+    }
+}
+
+pub async fn act(args: WorkerArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let (name, action, done) = match args.action {
+        Action::Drain { name, reason } => (name, WorkerAction::Drain { reason }, "draining"),
+        Action::Resume { name } => (name, WorkerAction::Resume, "resumed"),
+        Action::Forget { name, yes } => {
+            if !yes && io::stdin().is_terminal() {
+                confirm(&name, session)?;
+            }
+            (name, WorkerAction::Forget, "forgotten")
+        }
+    };
+    session.api.act_on_worker(name.clone(), action).await?;
+    session.screen.note(format!("{done} {name}"));
+    session.screen.report(&serde_json::json!({ "worker": name, "done": done }))
+}
+
+/// Prompts for confirmation of `worker forget`. Non-interactive callers are not prompted.
+fn confirm(name: &str, session: &mut Session<'_>) -> Result<(), Failure> {
+    session.screen.note(format!(
+        "Continue only if {name} is off or its jobs have been stopped.\n\
+         Otherwise its jobs will run twice until the worker reconnects. Forget the worker? [y/N]"
+    ));
+    let mut answer = String::new();
+    let _ = io::stdin().lock().read_line(&mut answer);
+    match answer.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::failed("aborted; the worker was not removed")),
+    }
+}

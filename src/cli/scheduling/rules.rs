@@ -1,0 +1,245 @@
+//! Cluster-wide rules: `drigs policy`, `quota`, `reserve` and `reservations`.
+
+use clap::{Args, Subcommand};
+
+use crate::{Cell, Failure, Screen, Session, Table, scheduling::queues};
+use drigs_client::api::ErrorKind;
+use drigs_client::spec;
+use drigs_core::model::{
+    HalfLife, Millis, Policy, Reservation, RuleChange, Rules, UserName, WorkerId, counted,
+};
+
+#[derive(Args, Clone, Debug)]
+pub struct PolicyArgs {
+    #[command(subcommand)]
+    action: Option<PolicyAction>,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum PolicyAction {
+    /// Set the scheduling policy; takes effect immediately
+    Set(PolicySet),
+}
+
+#[derive(Args, Clone, Debug)]
+struct PolicySet {
+    /// A queue order, a placement rule, or both. The order decides which job starts next: fifo, priority, fair-share (least
+    /// recent usage first), drf (dominant resource fairness), srsf (least GPU time left first) or las (like srsf, with run times
+    /// estimated from finished jobs). The rule decides where it runs: first-fit, best-fit, bin-pack, spread, memory-aware,
+    /// topology-aware or fragmentation. Also accepts DRIGS 0.1 names,
+    /// such as gang(best-fit) or MemoryAwareScheduler
+    #[arg(value_name = "POLICY")]
+    words: Vec<String>,
+    /// Waiting time that raises a job's priority by one; `none` disables ageing
+    #[arg(long, value_name = "TIME", visible_alias = "aging", value_parser = ageing)]
+    ageing: Option<Ageing>,
+    /// Maximum number of times a task can be preempted; 0 disables preemption
+    #[arg(long, value_name = "N")]
+    preemptions: Option<u32>,
+    /// Time after which past usage counts half for fair-share, such as 7d
+    #[arg(long, value_name = "TIME", value_parser = half_life)]
+    half_life: Option<Millis>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Ageing(Option<Millis>);
+
+#[derive(Args, Clone, Debug)]
+pub struct QuotaArgs {
+    #[command(subcommand)]
+    action: Option<QuotaAction>,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum QuotaAction {
+    /// Set a user's GPU limit or fair-share weight
+    Set(QuotaSet),
+}
+
+#[derive(Args, Clone, Debug)]
+struct QuotaSet {
+    /// User name
+    user: String,
+    /// Maximum GPUs allocated to the user at once; `none` for no limit
+    #[arg(long, value_name = "N", value_parser = queues::max_gpus)]
+    max_gpus: Option<queues::MaxGpus>,
+    /// Fair-share weight relative to other users
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000), allow_negative_numbers = true)]
+    weight: Option<u32>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ReserveArgs {
+    /// Reservation name
+    name: String,
+    /// Workers to reserve, comma-separated
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', required_unless_present = "cancel")]
+    workers: Vec<String>,
+    /// Users allowed on the reserved workers, comma-separated
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    users: Vec<String>,
+    /// Start time, such as now+1h, 16:00 or 2026-01-31T16:00 [default: now]
+    #[arg(long, value_name = "TIME", visible_alias = "start", value_parser = spec::begin)]
+    from: Option<spec::Begin>,
+    /// Duration, such as 4h or 2d
+    #[arg(long = "for", visible_alias = "duration", value_name = "TIME", value_parser = length, required_unless_present = "cancel")]
+    length: Option<Millis>,
+    /// Cancel the reservation
+    #[arg(long, conflicts_with_all = ["workers", "users", "from", "length"])]
+    cancel: bool,
+}
+
+fn length(text: &str) -> Result<Millis, String> {
+    match Millis::parse(text, Millis::from_secs(60)) {
+        Ok(Millis(0)) => {
+            Err(String::from("a reservation's duration must be more than 0, such as 4h"))
+        }
+        parsed => parsed.map_err(|error| error.to_string()),
+    }
+}
+
+fn ageing(text: &str) -> Result<Ageing, String> {
+    match text {
+        "none" => Ok(Ageing(None)),
+        _ => length(text).map(|length| Ageing(Some(length))),
+    }
+}
+
+pub(crate) fn half_life(text: &str) -> Result<Millis, String> {
+    match Millis::parse(text, Millis::from_secs(60)) {
+        Ok(length) if !HalfLife::RANGE.contains(&length) => {
+            Err(String::from("the fair-share half-life must be from 1s to 365d, such as 7d"))
+        }
+        parsed => parsed.map_err(|error| error.to_string()),
+    }
+}
+
+pub async fn policy(args: PolicyArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let rules = session.api.rules(session.consistency).await?;
+    let Some(PolicyAction::Set(set)) = args.action else {
+        return session.screen.show(&rules.policy, |screen| policy_table(rules.policy, screen));
+    };
+    let text = set.words.join(" ");
+    let policy = match set.words.is_empty() {
+        true => rules.policy,
+        false => rules.policy.with(&text).map_err(|error| Failure::usage(error.to_string()))?,
+    };
+    let policy = Policy {
+        ageing: set.ageing.map_or(policy.ageing, |ageing| ageing.0),
+        preemptions: set.preemptions.unwrap_or(policy.preemptions),
+        half_life: set.half_life.or(policy.half_life),
+        ..policy
+    };
+    match session.api.change_rules(RuleChange::Policy(policy)).await {
+        // An older controller cannot decode the request.
+        Err(error) if error.kind == ErrorKind::Invalid && policy.has_fair_share_settings() => {
+            let message = "this cluster does not support fair-share: upgrade all controllers";
+            return Err(Failure::failed(message));
+        }
+        result => result?,
+    }
+    session.screen.note(format!("policy: {policy}"));
+    session.screen.report(&policy)
+}
+
+fn policy_table(policy: Policy, screen: &Screen<'_>) -> String {
+    Table::new(&[policy])
+        .column("~ORDER", |it| it.order.as_str())
+        .column("PLACEMENT", |it| it.placement.as_str())
+        .column(">AGEING", |it| it.ageing.map_or(Cell::from("none"), Cell::from))
+        .column(">PREEMPTIONS", |it| it.preemptions)
+        .when(policy.has_fair_share_settings())
+        .column(">HALF-LIFE", |it| it.half_life().0)
+        .draw(screen)
+}
+
+pub async fn quota(args: QuotaArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let rules = session.api.rules(session.consistency).await?;
+    let Some(QuotaAction::Set(set)) = args.action else {
+        return session.screen.show(&rules.users, |screen| quota_table(&rules, screen));
+    };
+    let name = UserName::new(set.user);
+    let mut rule = rules.of_user(&name);
+    rule.max_gpus = set.max_gpus.map_or(rule.max_gpus, |max| max.0);
+    rule.weight = set.weight.unwrap_or(rule.weight);
+    let max = match rule.max_gpus {
+        Some(max) => {
+            format!(
+                "at most {} (running jobs continue, even above this limit)",
+                counted(max, "GPU")
+            )
+        }
+        None => String::from("no GPU limit"),
+    };
+    let note = format!("changed the quota of {name}: {max}, weight {}", rule.weight);
+    let done = serde_json::json!({ "user": name, "done": "changed" });
+    session.api.change_rules(RuleChange::User { name, rule }).await?;
+    session.screen.note(note);
+    session.screen.report(&done)
+}
+
+fn quota_table(rules: &Rules, screen: &Screen<'_>) -> String {
+    Table::new(&Vec::from_iter(&rules.users))
+        .column("~USER", |(name, _)| name)
+        .column(">MAX GPUS", |(_, rule)| Cell::optional(rule.max_gpus))
+        .column(">WEIGHT", |(_, rule)| rule.weight)
+        .draw(screen)
+}
+
+pub async fn reserve(args: ReserveArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let name = args.name;
+    if args.cancel {
+        session.api.change_rules(RuleChange::Unbook { name: name.clone() }).await?;
+        session.screen.note(format!("cancelled reservation {name}"));
+        return session
+            .screen
+            .report(&serde_json::json!({ "reservation": name, "done": "given up" }));
+    }
+    let now = (session.screen.clock)();
+    let from = match args.from {
+        Some(from) => from.at(now, &session.screen.time_zone).map_err(Failure::usage)?,
+        None => now,
+    };
+    let until = from + args.length.unwrap_or_default();
+    let mut workers = std::collections::BTreeSet::new();
+    for worker in &args.workers {
+        workers.insert(worker_id(worker, session).await?);
+    }
+    let users = args.users.iter().map(|user| UserName::from(user.as_str())).collect();
+    let booking = Reservation { workers, users, from, until };
+    session.api.change_rules(RuleChange::Book { name: name.clone(), booking }).await?;
+    let screen = &mut session.screen;
+    let (from, until) = (screen.time(from), screen.time(until));
+    let workers = args.workers.join(", ");
+    screen.note(format!("reserved {workers} as {name}, from {from} until {until}"));
+    session.screen.report(&serde_json::json!({ "reservation": name, "done": "reserved" }))
+}
+
+async fn worker_id(name: &str, session: &Session<'_>) -> Result<WorkerId, Failure> {
+    let workers = session.api.workers(session.consistency).await?;
+    let found = workers.iter().find(|worker| worker.name == name || worker.worker_id == name);
+    let id = found.and_then(|worker| worker.worker_id.parse().ok());
+    id.ok_or_else(|| {
+        let names: Vec<&str> = workers.iter().map(|worker| worker.name.as_str()).collect();
+        let message = format!("no worker `{name}`; known workers: {}", names.join(", "));
+        Failure::not_found(message)
+    })
+}
+
+pub async fn reservations(session: &mut Session<'_>) -> Result<(), Failure> {
+    let rules = session.api.rules(session.consistency).await?;
+    let workers = session.api.workers(session.consistency).await?;
+    let name = |id: &WorkerId| {
+        let known = workers.iter().find(|worker| worker.worker_id == id.to_string());
+        known.map_or_else(|| id.to_string(), |worker| worker.name.clone())
+    };
+    session.screen.show(&rules.bookings, |screen| {
+        Table::new(&Vec::from_iter(&rules.bookings))
+            .column("~NAME", |(name, _)| name)
+            .column("WORKERS", |(_, it)| it.workers.iter().map(name).collect::<Vec<_>>().join(","))
+            .column("USERS", |(_, it)| queues::user_list(&it.users))
+            .column("FROM", |(_, it)| screen.time(it.from))
+            .column("UNTIL", |(_, it)| screen.time(it.until))
+            .draw(screen)
+    })
+}

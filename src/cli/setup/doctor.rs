@@ -1,0 +1,51 @@
+//! `drigs doctor`: checks this machine's setup and prints a fix for each problem.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use crate::{Failure, Session, code};
+use drigs_client::doctor::{Check, Scope, Status};
+use drigs_core::model::counted;
+
+#[derive(Args, Clone, Debug)]
+pub struct DoctorArgs {
+    /// Check only this machine, and do not contact the controllers
+    #[arg(long)]
+    local: bool,
+    /// Name of this machine's worker [default: the host name]
+    #[arg(long, env = "DRIGS_NAME")]
+    name: Option<String>,
+    /// Data directory of this machine's worker, which is read if no controllers are configured [default: drigs-data/worker or
+    /// /var/lib/drigs/worker]
+    #[arg(long, env = "DRIGS_DATA_DIR", value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+}
+
+pub async fn run(args: DoctorArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let scope = Scope {
+        api: (!args.local).then_some(session.api),
+        name: args.name,
+        is_unconfigured: session.remote.is_some_and(|(_, connection)| connection.is_unconfigured()),
+        data_dir: args.data_dir,
+    };
+    let checks = session.doctor.run(scope).await;
+    let count = |status| checks.iter().filter(|check| check.status == status).count();
+    let (errors, warnings) = (count(Status::Error), count(Status::Warning));
+    session.screen.show(&checks, |_| {
+        let lines: String = checks.iter().map(text).collect();
+        format!("{lines}\n{}, {}\n", counted(errors, "error"), counted(warnings, "warning"))
+    })?;
+    if errors == 0 { Ok(()) } else { Err(Failure::quiet(code::FAILED)) }
+}
+
+fn text(check: &Check) -> String {
+    let status = match check.status {
+        Status::Ok => "ok",
+        Status::Skipped => "skipped",
+        Status::Warning => "WARNING",
+        Status::Error => "ERROR",
+    };
+    let fix = check.fix.as_ref().map(|fix| format!("{:21} fix: {fix}\n", ""));
+    format!("{status:<8} {:<12} {}\n{}", check.name, check.message, fix.unwrap_or_default())
+}

@@ -1,0 +1,89 @@
+//! The grouped command list of `drigs --help`, and the command tree for `drigs help`, completions and man pages.
+
+use std::{fmt::Write as _, fs, io, io::Write as _, path::Path};
+
+use clap::Command;
+
+use crate::Failure;
+
+/// The sections of `drigs --help` and their commands.
+const GROUPS: [(&str, &[&str]); 9] = [
+    ("Run jobs", &["submit", "run", "shell", "jobs", "logs", "wait", "inspect", "explain"]),
+    ("Connect to jobs", &["exec", "port-forward", "services"]),
+    ("Files and secrets", &["cp", "artifacts", "secret"]),
+    ("Manage jobs", &["cancel", "hold", "release", "requeue", "update"]),
+    (
+        "Monitor the cluster",
+        &["status", "top", "workers", "gpus", "queues", "events", "usage", "utilization"],
+    ),
+    (
+        "Scheduling",
+        &["queue-set", "policy", "quota", "share", "reserve", "reservations", "simulate"],
+    ),
+    ("Run a cluster", &["lab", "server", "controller", "worker"]),
+    ("Administration", &["cluster", "token", "settings", "notify", "storage", "doctor"]),
+    ("Other commands", &["login", "slurm", "completions", "help"]),
+];
+
+/// Makes `drigs --help` list its commands under topic headings. The list includes the commands that run a service, such as
+/// `controller`.
+pub fn grouped(client: Command, services: &Command) -> Command {
+    let (header, literal) = (client.get_styles().get_header(), client.get_styles().get_literal());
+    let mut text = String::from("{about}\n\n{usage-heading} {usage}\n");
+    for (title, names) in GROUPS {
+        let _ = writeln!(text, "\n{header}{title}:{header:#}");
+        let find = |name| client.find_subcommand(name).or(services.find_subcommand(name));
+        for command in names.iter().filter_map(find) {
+            let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
+            let aliases = command.get_visible_aliases().map(|alias| format!(" [alias: {alias}]"));
+            let aliases: String = aliases.collect();
+            let _ = writeln!(text, "  {literal}{name:<12}{literal:#}  {about}{aliases}");
+        }
+    }
+    let _ = write!(text, "\n{header}Client options:{header:#}\n{{options}}{{after-help}}");
+    client.help_template(text)
+}
+
+/// Makes `--version` after any subcommand print the name `program`. Not for manual pages, which take their file names from it.
+pub fn with_program_name(command: Command, program: &str) -> Command {
+    command.mut_subcommands(|it| with_program_name(it.display_name(program.to_owned()), program))
+}
+
+/// Merges the client commands (such as `submit`) and the service commands (such as `controller`) into one clap command tree.
+pub fn all_commands(mut client: Command, mut services: Command) -> Command {
+    // Building first keeps the client's global flags off the services, which do not accept them.
+    client.build();
+    services.build();
+    for service in services.get_subcommands() {
+        client = match client.find_subcommand(service.get_name()) {
+            // `drigs worker` is both the agent and a group of client commands.
+            Some(_) => client.mut_subcommand(service.get_name(), |group| {
+                let commands = group.get_subcommands().map(|it| it.clone().display_order(0));
+                service.clone().subcommands(commands)
+            }),
+            None => client.subcommand(service),
+        };
+    }
+    client
+}
+
+/// Prints the help of the subcommand at `path`, such as `["cluster", "add"]`.
+pub fn print(tree: Command, path: &[String]) -> Result<(), Failure> {
+    let command = path.iter().try_fold(&tree, |parent, name| parent.find_subcommand(name));
+    let unknown = || format!("unknown command `{}`; see `drigs help`", path.join(" "));
+    let mut command = command.ok_or_else(|| Failure::usage(unknown()))?.clone();
+    Ok(if path.is_empty() { command.print_help() } else { command.print_long_help() }?)
+}
+
+pub fn print_completions(mut tree: Command, shell: clap_complete::Shell) -> Result<(), Failure> {
+    // Buffer the script, because the generator panics on write errors.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut tree, "drigs", &mut script);
+    Ok(io::stdout().write_all(&script)?)
+}
+
+/// Writes one page per command, such as `drigs.1`, `drigs-controller.1` and `drigs-cluster-add.1`.
+pub fn write_man_pages(tree: Command, dir: &Path) -> Result<(), Failure> {
+    let written = fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(tree, dir));
+    written.map_err(|error| Failure::cannot_write(dir, error))
+}

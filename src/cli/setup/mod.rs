@@ -1,0 +1,5 @@
+//! Commands that set up and check this machine, and the help.
+
+pub(crate) mod doctor;
+pub(crate) mod help;
+pub(crate) mod login;

@@ -1,0 +1,134 @@
+//! The client of blob storage, the store for job files, artifacts, checkpoints and logs. Calls go over gRPC, or directly within a
+//! controller.
+
+use std::{fmt, future::ready, sync::Arc};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use uuid::Uuid;
+
+use super::messages::{
+    Commit, Request, Response, Scope, StorageStatus, unexpected_response, unsupported,
+};
+use crate::api::error::ApiError;
+use drigs_core::model::{AttemptId, BlobHash, Downloads};
+
+type Pending<T> = BoxFuture<'static, Result<T, ApiError>>;
+
+/// Content-addressed storage for one user's data. Files are split into chunks, and each chunk is named by the BLAKE3 hash of its
+/// bytes.
+pub trait ChunkStore: Send + Sync + 'static {
+    /// Returns the hashes of the chunks that the store lacks and that must be uploaded. The other listed chunks are protected from
+    /// garbage collection as if they had just been uploaded.
+    fn missing(&self, hashes: Vec<BlobHash>) -> Pending<Vec<BlobHash>>;
+
+    /// Stores chunks durably.
+    fn put(&self, chunks: Vec<Bytes>) -> Pending<()>;
+
+    /// Fetches the chunk with the given hash, and verifies that its bytes match the hash.
+    fn get(&self, hash: BlobHash) -> Pending<Bytes>;
+}
+
+/// A client of blob storage. The default value fails every call as unsupported.
+#[derive(Clone)]
+pub struct Blobs(Arc<dyn Fn(Request) -> Pending<Response> + Send + Sync>);
+
+struct ScopedStore {
+    blobs: Blobs,
+    scope: Scope,
+}
+
+impl Blobs {
+    #[doc(hidden)]
+    pub fn new(call: impl Fn(Request) -> Pending<Response> + Send + Sync + 'static) -> Self {
+        Blobs(Arc::new(call))
+    }
+
+    pub(crate) fn call(&self, request: Request) -> Pending<Response> {
+        (self.0)(request)
+    }
+
+    pub fn chunks(&self, scope: Scope) -> Arc<dyn ChunkStore> {
+        Arc::new(ScopedStore { blobs: self.clone(), scope })
+    }
+
+    /// Checks that all chunks of an uploaded directory are stored durably, then records the upload in the cluster state.
+    pub fn commit(&self, commit: Commit) -> Pending<()> {
+        self.run(Request::Commit(commit))
+    }
+
+    /// Returns the inputs and checkpoint that a worker must fetch before it starts an attempt.
+    pub fn downloads(&self, worker: Uuid, attempt: AttemptId) -> Pending<Downloads> {
+        self.query(Request::Downloads { worker, attempt }, |response| match response {
+            Response::Downloads(downloads) => Some(downloads),
+            _ => None,
+        })
+    }
+
+    pub fn status(&self) -> Pending<Vec<StorageStatus>> {
+        self.query(Request::Status, into_status)
+    }
+
+    /// Makes every controller delete unreferenced chunks and restore missing ones, and returns each controller's storage status.
+    /// With `discard_uploads`, unfinished uploads are deleted too.
+    pub fn collect(&self, discard_uploads: bool) -> Pending<Vec<StorageStatus>> {
+        self.query(Request::Collect { discard_uploads }, into_status)
+    }
+
+    /// Starts, renews or ends the pause of garbage collection that keeps stored data from being deleted during a backup. Each
+    /// concurrent backup uses its own `id`.
+    #[doc(hidden)]
+    pub fn pause_collection(&self, id: u64, paused: bool) -> Pending<()> {
+        self.run(Request::Pause { id, paused })
+    }
+
+    fn run(&self, request: Request) -> Pending<()> {
+        self.query(request, |response| (response == Response::Done).then_some(()))
+    }
+
+    fn query<T: 'static>(&self, request: Request, unpack: fn(Response) -> Option<T>) -> Pending<T> {
+        let response = self.call(request);
+        Box::pin(async move { unpack(response.await?).ok_or_else(unexpected_response) })
+    }
+}
+
+fn into_status(response: Response) -> Option<Vec<StorageStatus>> {
+    match response {
+        Response::Status { controllers } => Some(controllers),
+        _ => None,
+    }
+}
+
+impl ChunkStore for ScopedStore {
+    fn missing(&self, hashes: Vec<BlobHash>) -> Pending<Vec<BlobHash>> {
+        let request = Request::Missing { scope: self.scope.clone(), hashes };
+        self.blobs.query(request, |response| match response {
+            Response::Missing { hashes } => Some(hashes),
+            _ => None,
+        })
+    }
+
+    fn put(&self, chunks: Vec<Bytes>) -> Pending<()> {
+        self.blobs.run(Request::Put { scope: self.scope.clone(), chunks })
+    }
+
+    fn get(&self, hash: BlobHash) -> Pending<Bytes> {
+        let request = Request::Get { scope: self.scope.clone(), hash };
+        self.blobs.query(request, |response| match response {
+            Response::Chunk(chunk) => Some(chunk),
+            _ => None,
+        })
+    }
+}
+
+impl Default for Blobs {
+    fn default() -> Self {
+        Blobs::new(|_| Box::pin(ready(Err(unsupported()))))
+    }
+}
+
+impl fmt::Debug for Blobs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Blobs")
+    }
+}

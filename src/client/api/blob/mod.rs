@@ -1,0 +1,19 @@
+//! The interface of blob storage, which holds uploaded files, artifacts, checkpoints and logs as content-addressed chunks.
+
+mod handle;
+#[cfg(any(test, feature = "testing", fuzzing))]
+mod memory;
+mod messages;
+
+pub use self::handle::{Blobs, ChunkStore};
+#[cfg(any(test, feature = "testing", fuzzing))]
+pub use self::memory::MemoryStore;
+pub(crate) use self::messages::{COPYING, FULL, INCOMPLETE};
+pub use self::messages::{
+    ChunkHold, MAX_PAUSE, Operation, PeerRequest, Request, Response, full, incomplete, is_copying,
+    no_such_chunk, still_copying, unexpected_response, unsupported,
+};
+pub use self::messages::{
+    Commit, MAX_BATCH_BYTES, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE, Scope, StorageStatus, is_full,
+    is_incomplete,
+};

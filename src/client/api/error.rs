@@ -1,0 +1,175 @@
+//! Errors of API calls.
+
+use serde::{Deserialize, Serialize};
+
+use drigs_core::state::Rejection;
+
+/// The error of an API call.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct ApiError {
+    pub kind: ErrorKind,
+    /// One line for the user, with the cause and the remedy.
+    pub message: String,
+    /// The Raft log position at which the state machine rejected the request. `None` for other errors.
+    pub at: Option<Position>,
+    pub reason: Option<ErrorReason>,
+}
+
+/// A stable code for an error that a program can act on. The wording of [`ApiError::message`] may change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorReason {
+    /// No worker or quota could ever admit the job.
+    Infeasible,
+    /// The idempotency key was used for a different request.
+    KeyReused,
+    OverQuota,
+    /// The store has reached a size limit, or a controller has too little free disk space.
+    StorageFull,
+    /// Stored job data is still being copied to new voters.
+    StillCopying,
+    /// The request needs a higher feature level.
+    UpgradeNeeded,
+    /// Chunks are missing. Uploading the files again fixes that.
+    UploadIncomplete,
+    /// The worker that has a task's output is not connected, or does not answer.
+    WorkerUnreachable,
+}
+
+impl ErrorReason {
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Infeasible,
+        Self::KeyReused,
+        Self::OverQuota,
+        Self::StorageFull,
+        Self::StillCopying,
+        Self::UpgradeNeeded,
+        Self::UploadIncomplete,
+        Self::WorkerUnreachable,
+    ];
+
+    /// Returns the code as gRPC and HTTP send it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Infeasible => "INFEASIBLE",
+            Self::KeyReused => "KEY_REUSED",
+            Self::OverQuota => "OVER_QUOTA",
+            Self::StorageFull => "STORAGE_FULL",
+            Self::StillCopying => "STILL_COPYING",
+            Self::UpgradeNeeded => "UPGRADE_NEEDED",
+            Self::UploadIncomplete => "UPLOAD_INCOMPLETE",
+            Self::WorkerUnreachable => "WORKER_UNREACHABLE",
+        }
+    }
+}
+
+/// The Raft log position and controller that a response was read from. Positions let a client order several responses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    pub index: u64,
+    pub term: u64,
+    pub node: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// The request is invalid; retrying does not help.
+    Invalid,
+    NotFound,
+    /// The request conflicts with the current state, such as a finished job or a name in use.
+    Conflict,
+    Denied,
+    /// No leader was reached in time. Retrying is safe.
+    Unavailable,
+    /// The controller is overloaded or the caller is rate-limited. Retry after a delay.
+    Overloaded,
+    Internal,
+}
+
+impl From<Rejection> for ApiError {
+    fn from(rejection: Rejection) -> Self {
+        let kind = match &rejection {
+            Rejection::UnknownJob(_)
+            | Rejection::UnknownTask(..)
+            | Rejection::UnknownWorker(_)
+            | Rejection::UnknownBooking(_)
+            | Rejection::UnknownToken(_)
+            | Rejection::UnknownSecret { .. } => ErrorKind::NotFound,
+            Rejection::TokenSpent(_)
+            | Rejection::QueueOfOthers { .. }
+            | Rejection::InputOfOthers(_) => ErrorKind::Denied,
+            Rejection::InvalidValue(_)
+            | Rejection::UnknownQueue(_)
+            | Rejection::QueueClosed(_)
+            | Rejection::UnknownDependency(_)
+            | Rejection::BookingInThePast
+            | Rejection::FilesFromWorker
+            | Rejection::FilesTooLarge { .. }
+            | Rejection::NoArtifacts(_)
+            | Rejection::TooManyInputs(_)
+            | Rejection::SecretNotSet { .. } => ErrorKind::Invalid,
+            Rejection::Conflict(_)
+            | Rejection::KeyReused { .. }
+            | Rejection::JobFinished(_)
+            | Rejection::NothingToRequeue(_)
+            | Rejection::BeingCancelled(_)
+            | Rejection::DependencyNotSatisfied { .. }
+            | Rejection::StaleEpoch(_)
+            | Rejection::StaleAttempt(_)
+            | Rejection::NoSuchPart(..)
+            | Rejection::TaskNotQueued(_)
+            | Rejection::NoRoom { .. }
+            | Rejection::WorkerNotReady(_)
+            | Rejection::AtMaxRunning(_)
+            | Rejection::NameTaken(_)
+            | Rejection::WorkerConnected(_)
+            | Rejection::WorkerNotSilent(_)
+            | Rejection::GpuClaimed(_)
+            | Rejection::WorkerEstranged(_)
+            | Rejection::InDoubt(_)
+            | Rejection::NotPreemptible(_)
+            | Rejection::NoRoomForFiles { .. }
+            | Rejection::FilesGone(_)
+            | Rejection::TokenNameTaken(_)
+            | Rejection::TooManyTokens(_)
+            | Rejection::StaleFeatureLevel(_)
+            | Rejection::OverQuota { .. }
+            | Rejection::TooManyBlobs(_)
+            | Rejection::JobUnfinished(_)
+            | Rejection::ArtifactsInUse { .. }
+            | Rejection::FilesExpired(_)
+            | Rejection::ArtifactsGone(_)
+            | Rejection::ServiceNameTaken { .. }
+            | Rejection::TooManyDestinations(_)
+            | Rejection::DestinationKindChanged(_)
+            | Rejection::TooManySecrets(_)
+            | Rejection::SecretsFull { .. } => ErrorKind::Conflict,
+            Rejection::StaleGcEpoch | Rejection::StaleSecretKey => ErrorKind::Unavailable,
+        };
+        let reason = match &rejection {
+            Rejection::KeyReused { .. } => Some(ErrorReason::KeyReused),
+            Rejection::OverQuota { .. } => Some(ErrorReason::OverQuota),
+            Rejection::NoRoomForFiles { .. } | Rejection::TooManyBlobs(_) => {
+                Some(ErrorReason::StorageFull)
+            }
+            _ => None,
+        };
+        ApiError { reason, ..ApiError::new(kind, rejection.to_string()) }
+    }
+}
+
+impl ApiError {
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        ApiError { kind, message: message.into(), at: None, reason: None }
+    }
+
+    #[doc(hidden)]
+    pub fn with_reason(self, reason: ErrorReason) -> Self {
+        ApiError { reason: Some(reason), ..self }
+    }
+
+    pub fn at(self, at: Position) -> Self {
+        ApiError { at: Some(at), ..self }
+    }
+}

@@ -1,0 +1,40 @@
+//! The client API, independent of any transport: its calls, their types, and how results are presented.
+//!
+//! `calls.rs` declares each call once. The client, the gRPC server, access control, audit and forwarding each have one
+//! generic path that follows the declaration's [`CallInfo`]. To add a call:
+//!
+//! 1. Add the RPC and its messages to `proto/drigs/v1/controller.proto`.
+//! 2. Declare the call, and any types of its own, in `src/client/api/calls.rs`.
+//! 3. Bind the call to its messages in `src/client/rpc/convert/calls.rs`.
+//! 4. Handle the call in `src/controller/calls/local.rs`.
+
+#[macro_use]
+mod declare;
+
+mod calls;
+mod error;
+mod update;
+mod utilization;
+mod views;
+
+pub mod blob;
+pub mod exec;
+pub mod json;
+pub mod metrics;
+pub mod notify;
+pub mod offline;
+pub mod output;
+pub mod records;
+pub mod secret;
+pub mod services;
+pub mod stamps;
+pub mod step;
+pub mod stream;
+
+pub use self::calls::*;
+pub use self::declare::{Answer, CallInfo, CallKind, Consistency, Routing};
+pub use self::error::{ApiError, ErrorKind, ErrorReason, Position};
+pub use self::secret::{SecretOwner, SecretValue, SecretView};
+pub use self::update::{UpdateRequest, Updated};
+pub use self::utilization::{UtilizationFilter, UtilizationReport};
+pub use self::views::*;

@@ -1,0 +1,48 @@
+//! Moves directories between disks, tar archives and the blob store.
+//!
+//! A *tree* is a snapshot of a directory, stored as content-addressed chunks; `format.rs` describes it. A job's files,
+//! artifacts, checkpoints and logs are all trees.
+//!
+//! A transfer connects a source of entries (a directory, a tar archive or a tree) to a `Sink` (the same three). Sources and sinks
+//! block, and access files with the rights of the calling thread. Uploads and downloads run them on a thread of their own,
+//! connected to the store by bounded channels.
+
+mod archive;
+mod chunk_ref;
+mod copy;
+mod download;
+mod entry;
+mod error;
+mod extract;
+mod format;
+#[cfg(any(test, feature = "testing", fuzzing))]
+pub mod fuzz;
+mod links;
+mod live;
+pub mod log;
+mod pack;
+mod stored;
+mod thread;
+mod tree;
+mod upload;
+mod walk;
+
+pub use cap_std::fs::Dir;
+
+pub use self::archive::{TarWriter, read_tar};
+pub use self::copy::{Placement, Source, Sources};
+pub use self::download::Download;
+pub use self::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents, relative_path};
+pub use self::error::{Error, Result};
+pub use self::extract::Extractor;
+pub use self::links::{Root, link_target};
+pub use self::live::serve_files;
+pub use self::stored::{Artifact, StoredFiles, StoredFilter};
+pub use self::thread::{blocking_reader, on_thread, run_with, written_stream};
+pub use self::tree::Tree;
+pub use self::upload::{Progress, append, upload};
+pub use self::walk::{WalkOptions, Walked, Walker, open_dir, walk};
+pub use self::{chunk_ref::Packed, format::Summary};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,236 @@
+//! Finds and lists the artifacts or checkpoints that a job has uploaded to the blob store.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+use futures::{StreamExt as _, TryStreamExt as _, future, stream, stream::BoxStream};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::copy::Source;
+use super::entry::{Entry, Kind};
+use super::error::{Error, Result};
+use super::tree::{Selection, Store, Tree};
+use crate::api::{Api, BlobFilter, Consistency, blob::Scope};
+use drigs_core::model::{BlobHash, BlobKey, BlobKind, JobId};
+
+const CONCURRENT_TREES: usize = 8;
+
+/// Selects which of a job's uploaded artifacts or checkpoints to read. By default it selects all tasks and nodes, and the latest
+/// attempt (run of a task) that uploaded something.
+#[derive(Clone, Copy, Debug)]
+pub struct StoredFilter {
+    pub job: JobId,
+    pub kind: BlobKind,
+    pub task: Option<u32>,
+    pub attempt: Option<u32>,
+    pub node: Option<u32>,
+}
+
+/// A job's uploaded directory snapshots that match a filter, ordered by task and node.
+pub struct StoredFiles {
+    store: Store,
+    filter: StoredFilter,
+    trees: Vec<(BlobKey, BlobHash)>,
+    /// Whether the files come from a whole job array, rather than from a single task.
+    pub is_array: bool,
+}
+
+/// A file, directory or symbolic link that a job has stored.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Artifact {
+    pub task: u32,
+    pub attempt: u32,
+    pub node: u32,
+    /// Relative to the job's working or checkpoint directory. Bytes that are not UTF-8 appear as U+FFFD.
+    pub path: String,
+    /// `file`, `directory` or `symlink`.
+    #[serde(rename = "type")]
+    pub kind: &'static str,
+    pub size_bytes: u64,
+    pub link_target: Option<String>,
+}
+
+impl StoredFiles {
+    /// Looks up the job's uploaded directory snapshots that match `filter`. There may be none.
+    ///
+    /// # Errors
+    /// The job is unknown or belongs to another user, or the cluster is unreachable.
+    pub async fn find(
+        api: &dyn Api,
+        filter: StoredFilter,
+        consistency: Consistency,
+    ) -> Result<StoredFiles> {
+        let StoredFilter { job, kind, task, attempt, node } = filter;
+        let (mut latest, mut latest_attempts) = (BTreeMap::new(), BTreeMap::new());
+        let (mut after, mut is_array) = (None, false);
+        loop {
+            let request = BlobFilter { task, after, ..BlobFilter::new(job, Some(kind)) };
+            let page = api.list_blobs(request, consistency).await?;
+            for view in page.blobs {
+                let key = view.key;
+                is_array |= view.blob.array && task.is_none();
+                if attempt.is_none_or(|attempt| attempt == key.attempt) {
+                    latest_attempts.insert(key.task, key.attempt);
+                    latest.insert((key.task, key.node), (key, view.blob.tree.root));
+                }
+            }
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        let mut trees: Vec<(BlobKey, BlobHash)> = latest.into_values().collect();
+        // Each node keeps its checkpoint until it syncs a newer one, but artifacts of different attempts must not mix.
+        trees.retain(|(key, _)| {
+            let is_current =
+                kind == BlobKind::Checkpoint || latest_attempts[&key.task] == key.attempt;
+            is_current && node.is_none_or(|node| node == key.node)
+        });
+        Ok(StoredFiles { store: api.blobs().chunks(Scope::Job(job)), filter, trees, is_array })
+    }
+
+    /// Checks that the job has stored something.
+    ///
+    /// # Errors
+    /// The job has no matching stored files. The message gives the possible reasons.
+    pub fn require_any(&self) -> Result<()> {
+        if !self.trees.is_empty() {
+            return Ok(());
+        }
+        let StoredFilter { job, kind, task, attempt, node } = self.filter;
+        let part = |prefix, number: Option<u32>| number.map(|number| format!("{prefix}{number}"));
+        let task = part(".", task).unwrap_or_default();
+        let origin: String = [part(" from attempt ", attempt), part(" on node ", node)]
+            .into_iter()
+            .flatten()
+            .collect();
+        let (what, upload_hint) = match kind == BlobKind::Checkpoint {
+            true => (
+                "synced checkpoint",
+                "a job submitted with --checkpoint-sync uploads each complete checkpoint that it writes to $DRIGS_CHECKPOINT_DIR",
+            ),
+            false => (
+                "artifacts",
+                "a job submitted with --artifacts PATH uploads the files at PATH when it ends",
+            ),
+        };
+        Err(Error::NotFound(format!(
+            "job {job}{task} has no {what}{origin}; {upload_hint}. Uploaded files also expire after the retention period"
+        )))
+    }
+
+    /// Lists the job's stored files, directories and links at and below `path`, which must be normalized.
+    pub fn list(&self, path: PathBuf) -> BoxStream<'static, Result<Artifact>> {
+        let lists = self.open().map_ok(move |(key, tree)| {
+            let path = path.clone();
+            let entries = tree.entries().try_filter_map(move |listed| {
+                let is_selected = listed.entry.path.starts_with(&path);
+                future::ok(is_selected.then(|| Artifact::new(key, &listed.entry)))
+            });
+            entries.boxed()
+        });
+        lists.try_flatten().boxed()
+    }
+
+    /// Searches the job's uploaded directory snapshots for `path`. Returns the first snapshot that has it, and the location of its
+    /// data.
+    ///
+    /// # Errors
+    /// No tree has the path, or one cannot be read.
+    pub async fn select(&self, path: &Path) -> Result<(Tree, Selection)> {
+        self.require_any()?;
+        let mut trees = self.open();
+        while let Some((_, tree)) = trees.try_next().await? {
+            match tree.select(path).await {
+                Err(Error::NotFound(_)) => {}
+                selection => return Ok((tree, selection?)),
+            }
+        }
+        Err(not_stored(self.filter, path))
+    }
+
+    /// Prepares to copy `path` from each directory snapshot that the job has uploaded. The returned stream yields one reader per
+    /// snapshot, or a `NotFound` error for a snapshot that lacks the path.
+    pub fn sources(&self, path: PathBuf) -> BoxStream<'static, Result<Source>> {
+        self.sources_with(path, 0)
+    }
+
+    /// Returns the [`sources`](Self::sources) of one task, or the reason why it has none. An empty snapshot lacks every path.
+    pub async fn task_sources(&self, task: u32, path: &Path) -> Vec<Result<Source>> {
+        let (store, trees) = (self.store.clone(), self.trees_of(task).to_vec());
+        let named = self.filter.task.or(self.is_array.then_some(task));
+        let filter = StoredFilter { task: named, ..self.filter };
+        let files = StoredFiles { store, filter, trees, is_array: self.is_array };
+        match files.require_any() {
+            Ok(()) => files.sources_with(path.to_owned(), 1).collect().await,
+            Err(error) => vec![Err(error)],
+        }
+    }
+
+    /// Returns the indices of the tasks that have stored something, once for each node.
+    pub fn tasks(&self) -> impl Iterator<Item = u32> + '_ {
+        self.trees.iter().map(|(key, _)| key.task)
+    }
+
+    /// Returns the number of the attempt that stored the files of `task`.
+    pub fn attempt_of(&self, task: u32) -> Option<u32> {
+        self.trees_of(task).iter().map(|(key, _)| key.attempt).max()
+    }
+
+    fn trees_of(&self, task: u32) -> &[(BlobKey, BlobHash)] {
+        let start = self.trees.partition_point(|(key, _)| key.task < task);
+        &self.trees[start..self.trees.partition_point(|(key, _)| key.task <= task)]
+    }
+
+    /// A snapshot with fewer entries than `min_entries` counts as lacking `path`.
+    fn sources_with(&self, path: PathBuf, min_entries: u64) -> BoxStream<'static, Result<Source>> {
+        let (filter, is_array) = (self.filter, self.is_array);
+        let sources = self.open().and_then(move |(key, tree)| {
+            let (path, task) = (path.clone(), is_array.then_some(key.task));
+            let filter = StoredFilter { task: task.or(filter.task), ..filter };
+            async move {
+                match tree.select(&path).await {
+                    Err(Error::NotFound(_)) => Err(not_stored(filter, &path)),
+                    _ if tree.summary().entries < min_entries => Err(not_stored(filter, &path)),
+                    selection => Ok(Source::stored(&tree, selection?, task)),
+                }
+            }
+        });
+        sources.boxed()
+    }
+
+    fn open(&self) -> BoxStream<'static, Result<(BlobKey, Tree)>> {
+        let store = self.store.clone();
+        let opening = stream::iter(self.trees.clone()).map(move |(key, root)| {
+            let store = store.clone();
+            async move { Ok((key, Tree::open(&store, root).await?)) }
+        });
+        opening.buffered(CONCURRENT_TREES).boxed()
+    }
+}
+
+impl Artifact {
+    fn new(BlobKey { task, attempt, node, .. }: BlobKey, entry: &Entry) -> Artifact {
+        let (kind, link_target) = match &entry.kind {
+            Kind::Directory => ("directory", None),
+            Kind::File { .. } => ("file", None),
+            Kind::Symlink { target } => ("symlink", Some(target.display().to_string())),
+        };
+        let path = entry.path.display().to_string();
+        Artifact { task, attempt, node, path, kind, size_bytes: entry.size(), link_target }
+    }
+}
+
+fn not_stored(StoredFilter { job, task, kind, .. }: StoredFilter, path: &Path) -> Error {
+    let id = task.map_or_else(|| job.to_string(), |task| format!("{job}.{task}"));
+    let flag = if kind == BlobKind::Checkpoint { " --checkpoint" } else { "" };
+    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+    Error::NotFound(format!(
+        "`{}` is not in the {} of job {id}; see `drigs artifacts {id}{flag}`",
+        path.display(),
+        kind.as_str()
+    ))
+}

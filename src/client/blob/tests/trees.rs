@@ -1,0 +1,173 @@
+//! Uploads, downloads and the stored format.
+
+use std::{ops::Range, path::Path, sync::Arc};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::{Bytes, BytesMut};
+use futures::TryStreamExt as _;
+
+use super::support::{Item, add_all, assert_fails, damaged, file, link, noise, sample};
+use crate::api::blob::MemoryStore;
+use crate::blob::format::{self, ChunkRef, Root};
+use crate::blob::{Error, Progress, Result, Tree, append, tree::Store, upload};
+use drigs_core::model::BlobHash;
+
+fn new_store() -> (Arc<MemoryStore>, Store) {
+    let memory = Arc::new(MemoryStore::default());
+    (memory.clone(), memory)
+}
+
+/// Returns the tree and the number of bytes sent.
+async fn put(store: &Store, items: Vec<Item>) -> (Tree, u64) {
+    let progress = Progress::default();
+    let (summary, ()) = upload(store, &progress, move |sink| add_all(&items, sink)).await.unwrap();
+    (Tree::open(store, summary.root).await.unwrap(), progress.sent())
+}
+
+async fn get(tree: &Tree, path: &str) -> Result<Vec<Item>> {
+    let mut items: Vec<Item> = Vec::new();
+    tree.download(Path::new(path), move |source| source.copy_to(&mut items).map(|()| items)).await
+}
+
+async fn read(tree: &Tree, range: Range<u64>) -> Vec<u8> {
+    tree.read(range).try_collect::<Vec<Bytes>>().await.unwrap().concat()
+}
+
+/// Stores a tree without validating it.
+async fn forge(store: &Store, entry: &Item, data: Vec<u8>, size: u64) -> Tree {
+    let mut chunks: Vec<Bytes> = Vec::new();
+    let mut add = |bytes: Vec<u8>, size: u64| {
+        let chunk = ChunkRef { hash: BlobHash::of(&bytes), size, stored: bytes.len() as u32 };
+        chunks.push(bytes.into());
+        chunk
+    };
+    let listing = format::encode_entry(&entry.0);
+    let leaves = [add([&[0], &listing[..]].concat(), listing.len() as u64), add(data, size)];
+    let [listing, contents] = leaves.map(|leaf| vec![add(format::encode_refs(&[leaf]), leaf.size)]);
+    let root = add(Root { entries: 1, stored: 0, listing, contents }.encode(), 0);
+    store.put(chunks).await.unwrap();
+    Tree::open(store, root.hash).await.unwrap()
+}
+
+/// The golden file has one chunk per line, the root first. Stored trees must always open, so never regenerate it.
+fn golden_chunks() -> Vec<Bytes> {
+    let lines = include_str!("tree_v1.base64").lines();
+    lines.map(|line| BASE64_STANDARD.decode(line).unwrap().into()).collect()
+}
+
+#[tokio::test]
+async fn the_golden_tree_opens_and_equals_a_new_one() {
+    let ((_, store), chunks) = (new_store(), golden_chunks());
+    store.put(chunks.clone()).await.unwrap();
+    let golden = Tree::open(&store, BlobHash::of(&chunks[0])).await.unwrap();
+    assert_eq!(get(&golden, "").await.unwrap(), sample());
+    assert_eq!(get(&put(&store, sample()).await.0, "").await.unwrap(), sample());
+    assert_eq!(Root::decode(&chunks[0]).unwrap().encode(), chunks[0]);
+    assert_fails(Root::decode(b"DRIGSTREE\x02"), "upgrade DRIGS");
+}
+
+#[test]
+fn damaged_chunks_decode_within_bounds_or_fail() {
+    let mut chunks = golden_chunks();
+    chunks.extend(sample().iter().map(|(entry, _)| Bytes::from(format::encode_entry(entry))));
+    for bytes in chunks.iter().flat_map(|chunk| damaged(chunk)) {
+        assert!(Root::decode(&bytes).ok().is_none_or(|root| root.encode() == bytes));
+        assert!(format::decode_index(&bytes, 802).ok().is_none_or(|refs| refs.len() == 1));
+        let entry = format::decode_entry(&mut BytesMut::from(&bytes[..])).ok().flatten();
+        assert!(entry.is_none_or(|entry| format::encode_entry(&entry).len() <= bytes.len()));
+        assert!(format::decode_data(&bytes.into(), 802).ok().is_none_or(|data| data.len() == 802));
+    }
+}
+
+#[tokio::test]
+async fn paths_select_files_directories_and_link_targets() {
+    let (_, store) = new_store();
+    let extra = [link("loop", "loop"), link("alias", "out"), file("out/late", "z")];
+    let (tree, _) = put(&store, [&sample()[..], &extra].concat()).await;
+    assert_eq!(get(&tree, "./out/").await.unwrap(), [&sample()[1..4], &extra[2..]].concat());
+    assert_eq!(get(&tree, "alias/latest").await.unwrap(), sample()[3..4]);
+    assert_fails(get(&tree, "ou").await, "does not exist");
+    assert_fails(get(&tree, "out/../run").await, "points outside the directory");
+    assert_fails(get(&tree, "loop").await, "more than 8 symbolic links");
+    assert!(get(&put(&store, Vec::new()).await.0, "").await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn an_edit_sends_only_the_chunks_around_it() {
+    let data = noise(20_000_000);
+    let small = data.chunks(1000).enumerate().map(|(n, data)| file(format!("src/{n}.py"), data));
+    for mut items in [vec![file("large", data.clone())], small.collect()] {
+        let (_, store) = new_store();
+        assert!(put(&store, items.clone()).await.1 > 20_000_000);
+        assert_eq!(put(&store, items.clone()).await.1, 0);
+        let middle = items.len() / 2;
+        let (entry, old) = &items[middle];
+        let (before, after) = old.split_at(old.len() / 2);
+        items[middle] = file(&entry.path, [before, b"a new line\n", after].concat());
+        let (tree, sent) = put(&store, items.clone()).await;
+        assert!(sent < 600_000, "{sent}");
+        assert!(get(&tree, "").await.unwrap() == items);
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_upload_resumes() {
+    let ((_, store), progress) = (new_store(), Progress::default());
+    let data = noise(24 << 20);
+    let start = [file("data", &data[..20 << 20])];
+    let interrupted = upload(&store, &progress, move |sink| {
+        add_all(&start, sink).and(Err::<(), _>(Error::Cancelled))
+    });
+    assert_fails(interrupted.await, "cancelled");
+    let (_, sent) = put(&store, vec![file("data", data)]).await;
+    assert!(progress.sent() > 4 << 20 && progress.sent() + sent < 25 << 20, "{sent}");
+}
+
+#[tokio::test]
+async fn every_chunk_is_enumerated_and_verified() {
+    let (memory, store) = new_store();
+    let (tree, _) = put(&store, vec![file("a", noise(1 << 20))]).await;
+    let mut listed = tree.chunks().try_concat().await.unwrap();
+    listed.sort();
+    let stored = memory.chunks.lock().unwrap().clone();
+    assert!(stored.iter().map(|(hash, bytes)| (*hash, bytes.len() as u32)).eq(listed));
+    for (hash, bytes) in stored {
+        memory.chunks.lock().unwrap().insert(hash, bytes.slice(1..));
+        let reading = async { get(&Tree::open(&store, tree.summary().root).await?, "").await };
+        assert_fails(reading.await, "corrupt");
+        memory.chunks.lock().unwrap().insert(hash, bytes);
+    }
+}
+
+#[tokio::test]
+async fn appends_keep_every_range_readable_across_indexes() {
+    let (_, store) = new_store();
+    let data = noise(24_000_000);
+    let mut root = None;
+    for piece in data.chunks(10_000) {
+        root = Some(append(&store, root, "log", piece.to_vec().into()).await.unwrap().root);
+    }
+    let tree = Tree::open(&store, root.unwrap()).await.unwrap();
+    let batches: Vec<_> = tree.chunks().try_collect().await.unwrap();
+    assert!(batches.len() > 3 && batches.concat().len() < 1500, "small chunks are merged");
+    for (start, end) in [(0, 1), (5, 5), (19_999, 20_001), (777, 23_000_000), (23_999_999, 1 << 40)]
+    {
+        assert!(read(&tree, start as u64..end as u64).await == data[start..end.min(data.len())]);
+    }
+    assert!(get(&tree, "log").await.unwrap() == [file("log", data)]);
+}
+
+#[tokio::test]
+async fn forged_trees_are_refused() {
+    let (_, store) = new_store();
+    let bomb = [vec![1], zstd::bulk::compress(&vec![0; 8 << 20], 1).unwrap()].concat();
+    for (entry, data, expected) in [
+        (file("../a", "x"), vec![0, 7], "points outside the directory"),
+        (link("a", "/outside"), vec![0, 7], "points outside the directory"),
+        (file("a", "longer"), vec![0, 7], "are larger or more numerous"),
+        (file("a", ""), vec![0, 7], "truncated"),
+        (file("a", "x"), bomb, "cannot be decompressed to its recorded size"),
+    ] {
+        assert_fails(get(&forge(&store, &entry, data, 1).await, "").await, expected);
+    }
+}

@@ -1,0 +1,258 @@
+//! Reads a [tree](drigs_core::model::TreeRef), and verifies every chunk against its hash.
+
+use std::{
+    fmt,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream, stream::BoxStream};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::download::Download;
+use super::entry::{Kind, Validator, relative_path};
+use super::error::{Error, Result};
+use super::format::{self, ChunkRef, Listed, Root, Summary, ensure};
+use super::pack::Sequence;
+use super::thread::{on_thread, run_with};
+use crate::api::blob::ChunkStore;
+use drigs_core::model::BlobHash;
+
+/// Number of chunks that a download fetches ahead of the one being read.
+const PREFETCH_CHUNKS: usize = 16;
+/// Size in bytes below which a stored file's last chunk is merged with newly appended data. Without merging, many small appends
+/// would leave many small chunks.
+const MIN_FINAL_CHUNK_SIZE: u64 = 16 << 10;
+/// How many symbolic links a path may pass through.
+const MAX_LINKS: usize = 8;
+
+pub type Store = Arc<dyn ChunkStore>;
+
+#[derive(Clone)]
+pub struct Tree {
+    store: Store,
+    root: Arc<Root>,
+    summary: Summary,
+}
+
+/// The result of looking up a path in a stored snapshot: a file or directory, and where its data is.
+#[derive(Clone, Debug)]
+pub struct Selection {
+    /// The path after following symbolic links.
+    pub path: PathBuf,
+    pub is_file: bool,
+    /// The byte range of the selected files within the concatenation of all files in the snapshot.
+    pub range: Range<u64>,
+}
+
+impl Tree {
+    /// Opens a stored directory snapshot by fetching its root chunk.
+    ///
+    /// # Errors
+    /// The chunk is unavailable, or is not a root in a known format.
+    pub async fn open(store: &Store, hash: BlobHash) -> Result<Tree> {
+        let root = Root::decode(&fetch(store.clone(), hash).await?)?;
+        Ok(Tree { store: store.clone(), summary: root.summary(hash), root: Arc::new(root) })
+    }
+
+    pub fn summary(&self) -> Summary {
+        self.summary
+    }
+
+    /// Lists the snapshot's files, directories and links in stored order. Fails at one that would be unsafe to extract.
+    pub fn entries(&self) -> BoxStream<'static, Result<Listed>> {
+        let listing = Listing {
+            source: self.read_sequence(&self.root.listing, 0..u64::MAX),
+            buffer: BytesMut::new(),
+            validator: Validator::default(),
+            expected: self.summary,
+        };
+        stream::try_unfold(listing, Listing::next).boxed()
+    }
+
+    /// Looks up a file or directory, following symbolic links. The empty path selects the whole tree.
+    ///
+    /// # Errors
+    /// The path is invalid or does not exist, or the listing cannot be read.
+    pub async fn select(&self, requested: &Path) -> Result<Selection> {
+        let mut path = relative_path(requested)?;
+        'lookup: for _ in 0..=MAX_LINKS {
+            if path.as_os_str().is_empty() {
+                return Ok(Selection { path, is_file: false, range: 0..self.summary.size });
+            }
+            let (mut range, mut is_file) = (None::<Range<u64>>, false);
+            let mut entries = self.entries();
+            while let Some(Listed { entry, offset }) = entries.try_next().await? {
+                if let Ok(rest) = path.strip_prefix(&entry.path)
+                    && let Some(destination) = entry.link_destination()?
+                {
+                    path = relative_path(&destination.join(rest))?;
+                    continue 'lookup;
+                }
+                if entry.path.starts_with(&path) {
+                    is_file = entry.path == path && entry.kind != Kind::Directory;
+                    let start = range.filter(|_| !is_file).map_or(offset, |range| range.start);
+                    range = Some(start..offset + entry.size());
+                }
+            }
+            let missing = || Error::NotFound(format!("`{}` does not exist", path.display()));
+            return Ok(Selection { range: range.ok_or_else(missing)?, is_file, path });
+        }
+        Err(Error::Refused(format!(
+            "`{}` passes through more than {MAX_LINKS} symbolic links",
+            requested.display()
+        )))
+    }
+
+    /// Downloads the file or directory at `path`. `receive` consumes the download on a thread of its own.
+    ///
+    /// # Errors
+    /// The path does not exist, a chunk is unavailable or corrupt, or `receive` fails.
+    pub async fn download<T: Send + 'static>(
+        &self,
+        path: &Path,
+        receive: impl FnOnce(Download) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (download, feed) = self.start_download(self.select(path).await?);
+        run_with(feed, on_thread(move || receive(download))).await
+    }
+
+    /// Reads part of the concatenated contents of the files. The range may extend past their end.
+    pub fn read(&self, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
+        self.read_sequence(&self.root.contents, range)
+    }
+
+    /// Lists the hash and declared stored size of every chunk of the snapshot, in batches; a chunk may appear more than once.
+    /// Fetches only the index chunks, not the data.
+    pub fn chunks(&self) -> BoxStream<'static, Result<Vec<(BlobHash, u32)>>> {
+        let root = vec![(self.summary.root, self.root.encode().len() as u32)];
+        let store = self.store.clone();
+        let indexes = [&self.root.listing[..], &self.root.contents[..]].concat();
+        let batches = stream::iter(indexes).then(move |index| {
+            let chunks = fetch_index(store.clone(), index);
+            async move {
+                let chunks = chunks.await?.into_iter().chain([index]);
+                Ok(chunks.map(|chunk| (chunk.hash, chunk.stored)).collect())
+            }
+        });
+        stream::iter([Ok(root)]).chain(batches).boxed()
+    }
+
+    /// Starts downloading `selection`. Returns the download, to be read on a blocking thread, and a future that must be polled to
+    /// supply it with data.
+    pub(super) fn start_download(
+        &self,
+        selection: Selection,
+    ) -> (Download, BoxFuture<'static, ()>) {
+        let Selection { path, range, .. } = selection;
+        Download::new(path, self.entries(), range.start, self.read(range))
+    }
+
+    /// Loads the end of a stored snapshot's file data, so that more data can be appended. Downloads only the chunks that an append
+    /// rewrites: the last index chunk (a list of data chunks) and, if it is small, the last data chunk.
+    pub(super) async fn reopen_contents(&self) -> Result<Sequence> {
+        let (indexes, stored) = (self.root.contents.clone(), self.root.stored);
+        let mut sequence = Sequence { indexes, stored, ..Sequence::default() };
+        if let Some(index) = sequence.indexes.pop() {
+            sequence.chunks = fetch_index(self.store.clone(), index).await?;
+        }
+        if let Some(last) = sequence.chunks.pop_if(|last| last.size < MIN_FINAL_CHUNK_SIZE) {
+            let chunk = fetch(self.store.clone(), last.hash).await?;
+            sequence.buffer = format::decode_data(&chunk, last.size)?.into();
+            sequence.stored = stored.saturating_sub(last.stored.into());
+        }
+        Ok(sequence)
+    }
+
+    fn read_sequence(
+        &self,
+        indexes: &[ChunkRef],
+        range: Range<u64>,
+    ) -> BoxStream<'static, Result<Bytes>> {
+        let store = self.store.clone();
+        let chunks = stream::iter(overlapping(indexes, &range)).then(move |(index, range)| {
+            let chunks = fetch_index(store.clone(), index);
+            async move {
+                let chunks = chunks.await?;
+                Ok::<_, Error>(stream::iter(overlapping(&chunks, &range)).map(Ok::<_, Error>))
+            }
+        });
+        let store = self.store.clone();
+        let pieces = chunks.try_flatten().map_ok(move |(chunk, range)| {
+            let fetching = fetch(store.clone(), chunk.hash);
+            async move {
+                let data = format::decode_data(&fetching.await?, chunk.size)?;
+                Ok(data.slice(range.start as usize..range.end as usize))
+            }
+        });
+        pieces.try_buffered(PREFETCH_CHUNKS).boxed()
+    }
+}
+
+impl fmt::Debug for Tree {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Tree").field(&self.summary).finish()
+    }
+}
+
+/// Decodes a snapshot's file listing, and checks it against the totals that the root chunk declares.
+struct Listing {
+    source: BoxStream<'static, Result<Bytes>>,
+    buffer: BytesMut,
+    validator: Validator,
+    expected: Summary,
+}
+
+impl Listing {
+    async fn next(mut self) -> Result<Option<(Listed, Listing)>> {
+        let Summary { size, entries, .. } = self.expected;
+        let offset = self.validator.size;
+        loop {
+            if let Some(entry) = format::decode_entry(&mut self.buffer)? {
+                self.validator.check(&entry)?;
+                let fits = self.validator.size <= size && self.validator.entries <= entries;
+                ensure(
+                    fits,
+                    "the uploaded files are larger or more numerous than the upload's header says",
+                )?;
+                return Ok(Some((Listed { entry, offset }, self)));
+            }
+            let Some(piece) = self.source.try_next().await? else { break };
+            self.buffer.extend_from_slice(&piece);
+        }
+        let is_complete = offset == size && self.validator.entries == entries;
+        ensure(is_complete && self.buffer.is_empty(), "the upload's list of files is truncated")?;
+        Ok(None)
+    }
+}
+
+/// Finds the chunks needed to read a byte range of stored data. Returns each with the part of it to read, relative to its start.
+fn overlapping(chunks: &[ChunkRef], range: &Range<u64>) -> Vec<(ChunkRef, Range<u64>)> {
+    let mut start = 0;
+    let overlaps = chunks.iter().filter_map(|chunk| {
+        let end = range.end.saturating_sub(start).min(chunk.size);
+        let overlap = range.start.saturating_sub(start)..end;
+        start += chunk.size;
+        (!overlap.is_empty()).then_some((*chunk, overlap))
+    });
+    overlaps.collect()
+}
+
+async fn fetch_index(store: Store, index: ChunkRef) -> Result<Vec<ChunkRef>> {
+    format::decode_index(&fetch(store, index.hash).await?, index.size)
+}
+
+/// Fetches and verifies a chunk. The request runs as a task, so that it does not time out or block its connection while a slow
+/// reader is not polling.
+async fn fetch(store: Store, hash: BlobHash) -> Result<Bytes> {
+    let request = AbortOnDropHandle::new(tokio::spawn(store.get(hash)));
+    let chunk = request.await.map_err(|_| Error::Cancelled)??;
+    if BlobHash::of(&chunk) != hash {
+        return Err(Error::Corrupt(format!(
+            "the content of data chunk {hash} does not match its hash"
+        )));
+    }
+    Ok(chunk)
+}

@@ -1,0 +1,16 @@
+//! What clients, controllers and workers share: the API, its gRPC transport, job specs, file transfers and logging.
+//!
+//! This is an internal crate. Its API is unstable and can change in any release; programs use the `drigs` crate.
+
+#![allow(
+    missing_debug_implementations,
+    reason = "many types are public only for the other internal crates"
+)]
+
+pub mod api;
+pub mod blob;
+mod compat;
+pub mod doctor;
+pub mod rpc;
+pub mod spec;
+pub mod telemetry;

@@ -1,0 +1,189 @@
+//! Connects to other processes over plain TCP, TLS, an HTTP proxy or a simulated network.
+
+use std::{fmt, io, sync::Arc, time::Duration};
+
+use futures::future::BoxFuture;
+use hyper_util::rt::TokioIo;
+use tokio::{net::TcpStream, time::timeout};
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+use tonic::{
+    Status,
+    body::Body,
+    codegen::http,
+    transport::{self, Channel, Endpoint},
+};
+use tower::{Service, ServiceExt as _, service_fn, util::BoxCloneSyncService};
+
+use crate::rpc::{dns, proxy::Proxy, tls::Tls};
+
+/// Minimum connect timeout through a proxy, which has to resolve the controller's name and open a second connection.
+const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Default)]
+pub enum Connector {
+    #[default]
+    Tcp,
+    Encrypted(Tls),
+    Simulated(Arc<dyn Simulated>),
+    /// Connections through an HTTP proxy, with TLS inside the tunnel if it is configured. Controllers never use a proxy.
+    Proxied(Arc<Proxy>, Option<Tls>),
+}
+
+/// A gRPC channel that connects on its first call.
+pub type GrpcChannel =
+    BoxCloneSyncService<http::Request<Body>, http::Response<Body>, TransportError>;
+
+type Socket = TokioIo<Either<TcpStream, Box<TlsStream<TcpStream>>>>;
+
+/// A transport failure of a gRPC call.
+#[derive(Debug, thiserror::Error)]
+pub enum TransportError {
+    #[error("{0}")]
+    Tcp(#[from] transport::Error),
+    #[error("{0}")]
+    Simulated(#[from] Status),
+}
+
+/// A simulated network that gRPC clients can use instead of TCP connections.
+pub trait Simulated: Send + Sync {
+    fn open(&self, address: &str) -> GrpcChannel;
+
+    /// Whether a connection to `address` is actively refused.
+    fn is_refused(&self, address: &str) -> BoxFuture<'static, bool>;
+}
+
+impl Connector {
+    pub fn new(tls: Option<Tls>, proxy: Option<Proxy>) -> Connector {
+        match proxy {
+            Some(proxy) => Connector::Proxied(Arc::new(proxy), tls),
+            None => tls.into(),
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn tls(&self) -> Option<&Tls> {
+        match self {
+            Connector::Encrypted(tls) => Some(tls),
+            Connector::Proxied(_, tls) => tls.as_ref(),
+            Connector::Tcp | Connector::Simulated(_) => None,
+        }
+    }
+
+    /// Returns the address to open a TCP connection to in order to reach `address`: the HTTP proxy's if one applies, otherwise
+    /// `address`.
+    #[doc(hidden)]
+    pub fn next_hop<'a>(&'a self, address: &'a str) -> &'a str {
+        if let Connector::Proxied(proxy, _) = self
+            && proxy.applies_to(address)
+        {
+            return proxy.address();
+        }
+        address
+    }
+
+    pub fn open(&self, endpoint: &Endpoint) -> GrpcChannel {
+        self.open_resolved(endpoint, None)
+    }
+
+    /// Like [`Self::open`], for an `endpoint` that may be one IP address of `host`. The TLS greeting names `host`.
+    pub(super) fn open_resolved(&self, endpoint: &Endpoint, host: Option<&str>) -> GrpcChannel {
+        match self {
+            Connector::Tcp | Connector::Encrypted(_) | Connector::Proxied(..) => {
+                boxed(self.adjust(endpoint).connect_with_connector_lazy(self.service(host)))
+            }
+            Connector::Simulated(network) => {
+                let address = endpoint.uri().authority().map_or("", |authority| authority.as_str());
+                network.open(address)
+            }
+        }
+    }
+
+    /// Opens a gRPC channel and, unlike [`Self::open`], waits until the connection is established.
+    ///
+    /// # Errors
+    /// The connection fails, or the server has no controller certificate.
+    pub async fn connect(&self, endpoint: &Endpoint) -> Result<GrpcChannel, transport::Error> {
+        match self {
+            Connector::Tcp | Connector::Encrypted(_) | Connector::Proxied(..) => {
+                self.adjust(endpoint).connect_with_connector(self.service(None)).await.map(boxed)
+            }
+            Connector::Simulated(_) => Ok(self.open(endpoint)),
+        }
+    }
+
+    /// Returns the connect timeout, given the timeout for plain TCP. TLS and proxies get longer for their handshakes.
+    pub fn connect_timeout(&self, plain: Duration) -> Duration {
+        match self {
+            Connector::Encrypted(_) | Connector::Proxied(..) => 5 * plain,
+            Connector::Tcp | Connector::Simulated(_) => plain,
+        }
+    }
+
+    /// Whether connections to `address` are actively refused. A timeout does not count as a refusal.
+    pub async fn is_refused(&self, address: &str, limit: Duration) -> bool {
+        match self {
+            Connector::Tcp | Connector::Encrypted(_) => {
+                let connected = timeout(limit, dns::connect(address)).await;
+                matches!(connected, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
+            }
+            Connector::Simulated(network) => {
+                timeout(limit, network.is_refused(address)).await.unwrap_or(false)
+            }
+            // A proxy does not say why it cannot connect.
+            Connector::Proxied(..) => false,
+        }
+    }
+
+    /// Extends the endpoint's connect timeout if a proxy is used.
+    fn adjust(&self, endpoint: &Endpoint) -> Endpoint {
+        match endpoint.get_connect_timeout().filter(|_| matches!(self, Connector::Proxied(..))) {
+            Some(limit) => endpoint.clone().connect_timeout(limit.max(PROXY_TIMEOUT)),
+            None => endpoint.clone(),
+        }
+    }
+
+    fn service(
+        &self,
+        host: Option<&str>,
+    ) -> impl Service<http::Uri, Response = Socket, Error = io::Error, Future: Send> + Send + use<>
+    {
+        let (this, host) = (self.clone(), host.map(str::to_owned));
+        service_fn(move |uri| this.clone().dial(uri, host.clone()))
+    }
+
+    async fn dial(self, uri: http::Uri, host: Option<String>) -> io::Result<Socket> {
+        let host = host.as_deref().or(uri.host()).unwrap_or_default();
+        let address = uri.authority().map_or("", |authority| authority.as_str());
+        let stream = if let Connector::Proxied(proxy, _) = &self {
+            proxy.connect(address).await?
+        } else {
+            dns::connect(address).await?
+        };
+        Ok(TokioIo::new(match self.tls() {
+            Some(tls) => Either::Right(Box::new(tls.handshake(stream, host).await?)),
+            None => Either::Left(stream),
+        }))
+    }
+}
+
+impl From<Option<Tls>> for Connector {
+    fn from(tls: Option<Tls>) -> Connector {
+        tls.map_or(Connector::Tcp, Connector::Encrypted)
+    }
+}
+
+fn boxed(channel: Channel) -> GrpcChannel {
+    BoxCloneSyncService::new(channel.map_err(TransportError::from))
+}
+
+impl fmt::Debug for Connector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Connector::Tcp => "Tcp",
+            Connector::Encrypted(_) => "Encrypted",
+            Connector::Simulated(_) => "Simulated",
+            Connector::Proxied(..) => "Proxied",
+        })
+    }
+}

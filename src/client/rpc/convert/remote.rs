@@ -1,0 +1,78 @@
+//! Protobuf conversions for references to stored job files, encrypted secrets, cluster settings, and the job fields that use them.
+
+use super::wire::{Malformed, Wire, invalid};
+use crate::rpc::proto;
+use drigs_core::model::{
+    BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Bytes, Capabilities, Downloads,
+    Input, InputTree, Remote, SecretChange, SecretId, Service, Setting, Settings, TreeRef,
+    UserName, is_default,
+};
+
+message!(Remote <=> Remote in "remote." {
+    files, artifacts, inputs, checkpoint_sync, secrets, ports, service, interactive,
+});
+message!(Input <=> Input { job, task, path, dest });
+message!(Service <=> JobService { name, ready_path, shared, keep_prefix });
+convert!(Capabilities, u32, |set| set.0, |bits, _| Ok(Capabilities(bits)));
+
+convert!(BlobHash, bytes::Bytes, |hash| bytes::Bytes::copy_from_slice(&hash.0), |bytes, field| {
+    BlobHash::try_from(&bytes[..]).or(invalid(field, "not 32 bytes"))
+});
+message!(TreeRef <=> TreeRef in "tree." { root, size: size_bytes });
+enumeration!(BlobKind { Files, Artifacts, Checkpoint, Log });
+message!(BlobKey <=> BlobKey in "key." { job, kind, task, attempt, node });
+message!(BlobRef <=> BlobRef in "blob." { owner, tree, sequence, complete, array, at: at_ms });
+message!(Downloads <=> Downloads { inputs, checkpoints });
+message!(InputTree <=> InputTree in "input." { job, tree, path, directory });
+message!(BlobCommit <=> blob_change::Commit in "commit." {
+    attempt, worker, epoch, kind, tree, sequence, complete, gc_epoch,
+});
+wrapper!(BlobChange => BlobChange.kind);
+oneof!(BlobChange <=> blob_change::Kind {
+    Commit(commit),
+    Delete { job, kind },
+    Expire { job },
+    AdvanceGcEpoch { from },
+});
+
+message!(SecretId <=> secret_change::Id { user, name });
+wrapper!(SecretChange => SecretChange.kind);
+oneof!(SecretChange <=> secret_change::Kind {
+    SetKey { id, replaces },
+    Put { id, key_id, ciphertext },
+    Delete { id },
+});
+
+wrapper!(Setting => Setting.kind);
+oneof!(Setting <=> setting::Kind {
+    StorageQuota { user, quota },
+    Retention(period),
+    MaxFilesSize(size),
+    PrivateJobs(enabled),
+    Failover { timeout: timeout_ms },
+});
+message!((Bytes, UserName) <=> UserStorageQuota { quota_bytes, user });
+// An absent message means the default settings, because older controllers send none.
+convert!(
+    Settings,
+    Option<proto::Settings>,
+    |settings| (!is_default(settings)).then(|| proto::Settings {
+        storage_quota_bytes: settings.storage_quota.to_proto(),
+        user_storage_quotas: settings.user_storage_quotas.to_proto(),
+        retention_ms: settings.retention.0,
+        max_files_bytes: settings.max_files_size.0,
+        private_jobs: settings.private_jobs,
+        failover_ms: settings.failover.to_proto(),
+    }),
+    |settings, field| {
+        let Some(settings) = settings else { return Ok(Settings::default()) };
+        Ok(Settings {
+            storage_quota: settings.storage_quota_bytes.map(Bytes),
+            user_storage_quotas: Wire::from_proto(settings.user_storage_quotas, field)?,
+            retention: Wire::from_proto(settings.retention_ms, field)?,
+            max_files_size: Bytes(settings.max_files_bytes),
+            private_jobs: settings.private_jobs,
+            failover: Wire::from_proto(settings.failover_ms, field)?,
+        })
+    }
+);

@@ -1,0 +1,128 @@
+//! Messages between a worker and the leader, on a stream that the worker opens.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::api::LogRequest;
+use drigs_core::model::{
+    Assignments, AttemptId, AttemptReport, Epoch, Gpu, GpuUsage, HostPaths, HostStatus, IndexSet,
+    Isolation, LostAfter, Metrics, Millis, MissingPaths, RenewalReport, UserName, WorkerId,
+};
+/// A worker's registration, as stored in the Raft log.
+pub use drigs_core::state::RegisterWorker;
+
+/// A message from a worker to the leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly every message is a report, so a box would save no memory"
+)]
+pub enum WorkerMessage {
+    /// The first message of a session.
+    Hello(Box<Hello>),
+    Report(Report),
+    Paths(PathReport),
+}
+
+/// Asks a worker whether `user` can use the paths of a new job there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PathQuery {
+    pub id: u64,
+    pub user: UserName,
+    pub paths: HostPaths,
+}
+
+/// The answer to the [`PathQuery`] with this id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PathReport {
+    pub id: u64,
+    /// `None` if the worker cannot tell, for example because it lacks the user's account.
+    pub missing: Option<MissingPaths>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hello {
+    pub registration: RegisterWorker,
+    /// A random id that the worker process chooses at startup. It tells apart two processes that claim to be the same worker.
+    pub incarnation: Uuid,
+    /// The cluster that the worker has joined, if any.
+    pub cluster_id: Option<String>,
+    /// The results of attempts that ended before this worker restarted, and that the leader has not yet received. The leader must
+    /// record them before it registers the restarted worker, because after that it would reject them as outdated.
+    ///
+    /// Also the attempts that have ended by themselves since. If one was given up, the leader must learn of its result before it
+    /// places the task on this worker again.
+    pub owed: Vec<AttemptReport>,
+    /// Milliseconds since the Unix epoch by the worker's clock: used to convert reported end times, and to warn of a wrong clock.
+    pub clock: u64,
+}
+
+/// A worker's heartbeat, with the status of all its attempts. Sent at every change, and several times per lease period.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The report's sequence number in the session. The leader's reply repeats it.
+    pub number: u64,
+    pub attempts: Vec<AttemptReport>,
+    /// All of the worker's GPUs, or `None` if they have not changed since the worker registered at the start of this session.
+    pub gpus: Option<Vec<Gpu>>,
+    /// Whether every attempt that runs on the worker was assigned by the current leader. After a restore from a backup, the leader
+    /// waits until this is true, because the worker may still be running attempts that the backup does not know about.
+    pub settled: bool,
+    /// The reason why the worker is unhealthy and cannot start jobs, such as a full disk.
+    pub unwell: Option<String>,
+    /// Whether the worker's machine is about to shut down, so that its jobs must move elsewhere.
+    pub leaving: bool,
+    /// Live telemetry of each GPU for which the driver provides it.
+    pub usage: Vec<GpuUsage>,
+    /// The GPU driver's error, if any. When it is set, the worker's list of GPUs may be incomplete.
+    pub gpu_trouble: Option<String>,
+    pub confinement: Option<Isolation>,
+    /// The data that the leader needs to decide which controllers may renew this worker's [run lease](drigs_core::model::RunLease):
+    /// the machine's boot id, and which version of that list of controllers the worker has saved. `None` if the worker is too old
+    /// to support run leases.
+    pub renewal: Option<RenewalReport>,
+    /// The running attempts that have a process which the worker cannot pause. The leader removes their run leases.
+    pub unpausable: Vec<AttemptId>,
+    /// For each job, the first attempt that does not run as submitted, and how it differs.
+    pub warnings: Vec<(AttemptId, String)>,
+    /// Resource usage metrics of running attempts. An attempt is included only when its next update is due.
+    pub metrics: BTreeMap<AttemptId, Metrics>,
+    /// `None` if the worker is too old to report it.
+    pub host: Option<HostStatus>,
+}
+
+/// A message from a controller to a worker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ControllerMessage {
+    /// Tells the worker that its session is accepted, and lists the controllers. Sent again whenever that list changes.
+    Welcome(Welcome),
+    /// This controller is not the leader. Gives the leader's address, or `None` if there is no leader.
+    Redirect { leader: Option<String> },
+    /// Rejects the worker with a one-line reason. `retry` is set if a later try may succeed.
+    Refused { reason: String, retry: bool },
+    /// Tells the worker all the attempts that it should run. Also acknowledges the worker's status reports, up to the one with the
+    /// sequence number `answers`.
+    Orders { answers: u64, orders: Assignments },
+    /// Asks the worker for a task's output. The worker sends it to the controller on a separate stream, labelled with the id
+    /// `stream`.
+    OpenLog { stream: u64, request: LogRequest },
+    /// Lists all jobs whose directories the worker must delete, by id. Replaces the previous list of the session.
+    DeletedJobs(IndexSet),
+    /// Asks the worker for a [`PathReport`].
+    CheckPaths(PathQuery),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Welcome {
+    pub worker: WorkerId,
+    pub epoch: Epoch,
+    pub cluster_id: String,
+    pub term: u64,
+    /// The addresses of all controllers, so that a worker can fail over even if `--join` named only one.
+    pub controllers: Vec<String>,
+    pub lease: Millis,
+    /// How long jobs keep running after the worker loses contact with the leader, unless a job sets its own `lost_after`.
+    pub lost_after: LostAfter,
+}

@@ -1,0 +1,7 @@
+//! Tests real clients and servers over loopback, with fake controllers behind the servers.
+
+mod calls;
+mod failover;
+mod fake;
+mod streams;
+mod tls;

@@ -1,0 +1,33 @@
+//! Errors in a submission, with their locations.
+
+use std::fmt;
+
+use drigs_core::model::text::shorten;
+
+/// An error in a submission, with its location.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{place}: {message}")]
+pub struct InputError {
+    pub place: Span,
+    pub message: String,
+}
+
+/// The location of a value in a submission: `--gpus`, `job.yaml:4:3` or `job.sh:2`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Span(String);
+
+impl Span {
+    pub fn new(text: impl Into<String>) -> Span {
+        Span(text.into())
+    }
+
+    pub fn error(&self, message: impl Into<String>) -> InputError {
+        InputError { place: self.clone(), message: shorten(message.into()) }
+    }
+}
+
+impl fmt::Display for Span {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}

@@ -1,0 +1,270 @@
+//! Selects the files of an upload. `python/drigs/selection.py` has the same rules, and `python/tests/test_selection.py` compares
+//! both with Git.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt, fs, io,
+    path::{Path, PathBuf},
+};
+
+use serde::Serialize;
+
+use super::git::Rules;
+use super::patterns::{DRIGSIGNORE, Patterns};
+use drigs_core::model::Bytes;
+
+/// Maximum number of files to list for an upload. It is also the most that the blob store takes in one upload.
+const MAX_FILES: usize = 1_000_000;
+
+/// What an upload contains and omits. Both maps are keyed by *name*: the path in the job's working directory.
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    pub files: BTreeMap<PathBuf, Selected>,
+    /// An entry for a directory stands for all of its files that are not in `files`.
+    pub left_out: BTreeMap<PathBuf, LeftOut>,
+    /// The names of the paths that the user gave.
+    pub roots: Vec<PathBuf>,
+    pub warnings: Vec<String>,
+}
+
+/// A file or symbolic link to upload.
+#[derive(Clone, Debug)]
+pub struct Selected {
+    /// The path on this machine, with a canonical parent.
+    pub path: PathBuf,
+    pub size: Bytes,
+    /// The target that a symbolic link gets in the job's working directory.
+    pub link: Option<PathBuf>,
+}
+
+/// A file or directory that is not uploaded.
+#[derive(Clone, Debug)]
+pub struct LeftOut {
+    pub path: PathBuf,
+    pub reason: Reason,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    Gitignore,
+    Drigsignore,
+    SpecialFile,
+    VirtualEnvironment,
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Reason::Gitignore => "ignored by Git's rules",
+            Reason::Drigsignore => "ignored by .drigsignore",
+            Reason::SpecialFile => "a FIFO, socket or device",
+            Reason::VirtualEnvironment => "a virtual environment",
+        })
+    }
+}
+
+impl Selection {
+    /// Selects the files at and below absolute `paths`. A path under `directory` is named relative to it, and any other by its last
+    /// component. The paths themselves are never ignored, and links in them are followed.
+    ///
+    /// # Errors
+    /// A path does not exist or cannot be listed.
+    pub fn new(paths: &[PathBuf], directory: &Path) -> Result<Selection, String> {
+        let mut all = Selection::default();
+        for path in paths {
+            let name = path.strip_prefix(directory).ok().or(path.file_name().map(Path::new));
+            let name = name.unwrap_or(Path::new(""));
+            let found = Selection::of_path(path, name, directory)?;
+            for (name, file) in found.files {
+                all.merge(name, file);
+            }
+            all.left_out.extend(found.left_out);
+            all.warnings.extend(found.warnings);
+            all.roots.push(name.to_owned());
+        }
+        all.resolve_overlaps();
+        Ok(all)
+    }
+
+    /// Whether the upload has a file at or below `name`.
+    pub fn contains(&self, name: &Path) -> bool {
+        self.files.range(name.to_owned()..).next().is_some_and(|(it, _)| it.starts_with(name))
+    }
+
+    pub fn size(&self) -> Bytes {
+        Bytes(self.files.values().fold(0, |sum, file| file.size.0.saturating_add(sum)))
+    }
+
+    fn merge(&mut self, name: PathBuf, file: Selected) {
+        // A link that the user also named is replaced by its target.
+        let leads_to = |link: &Selected, target: &Selected| {
+            fs::canonicalize(&link.path).is_ok_and(|it| it == target.path)
+        };
+        match self.files.get(&name) {
+            Some(earlier) if earlier.path == file.path || leads_to(&file, earlier) => return,
+            Some(earlier) if !leads_to(earlier, &file) => self.warnings.push(format!(
+                "`{}` replaces `{}`, because both get the same name in the job's working directory",
+                file.path.display(),
+                earlier.path.display()
+            )),
+            Some(_) | None => {}
+        }
+        self.files.insert(name, file);
+    }
+
+    fn of_path(path: &Path, name: &Path, directory: &Path) -> Result<Selection, String> {
+        let real = fs::canonicalize(path).map_err(|error| read_error(path, &error))?;
+        let metadata = fs::metadata(&real).map_err(|error| read_error(path, &error))?;
+        let mut found = Selection::default();
+        if !metadata.is_dir() {
+            found.add_file(real, name.to_owned(), &metadata)?;
+            return Ok(found);
+        }
+        let mut own = Patterns::default();
+        if path.starts_with(directory) {
+            for above in name.ancestors().skip(1).collect::<Vec<_>>().into_iter().rev() {
+                own.add(&directory.join(above).join(DRIGSIGNORE), above, &mut found.warnings)?;
+            }
+        }
+        let here = fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned());
+        let top = if real.starts_with(&here) { &here } else { &real };
+        let rules = Rules::new(&real, top, &mut found.warnings)?;
+        found.walk(&real, name, rules, &own)?;
+        // Naming a directory overrides the rules that ignore all of it: first those from above, and then its own.
+        if found.is_all_ignored() {
+            if here.starts_with(&real) {
+                found.warnings.push(format!(
+                    "Git ignores everything in `{}`, so ignored files are uploaded; list those to leave out in .drigsignore",
+                    path.display()
+                ));
+            }
+            let rules = Rules::read(Patterns::default(), &real, &real, &mut found.warnings)?;
+            found.walk(&real, name, rules, &own)?;
+        }
+        if found.is_all_ignored() {
+            found.walk(&real, name, Rules::Disabled, &own)?;
+        }
+        if found.files.is_empty() && !found.left_out.is_empty() {
+            let path = path.display();
+            found.warnings.push(format!("all files in `{path}` are left out; --dry-run shows why"));
+        }
+        Ok(found)
+    }
+
+    fn is_all_ignored(&self) -> bool {
+        let has = |reason| self.left_out.values().any(|it| it.reason == reason);
+        self.files.is_empty() && has(Reason::Gitignore) && !has(Reason::Drigsignore)
+    }
+
+    /// Sorts the entries below `root` into `files` and `left_out`. `own` has the `.drigsignore` files above it, which match names.
+    fn walk(
+        &mut self,
+        root: &Path,
+        name: &Path,
+        rules: Rules,
+        own: &Patterns,
+    ) -> Result<(), String> {
+        self.left_out.clear();
+        let mut pending = vec![(root.to_owned(), name.to_owned(), rules, own.clone())];
+        while let Some((directory, name, rules, mut own)) = pending.pop() {
+            own.add(&directory.join(DRIGSIGNORE), &name, &mut self.warnings)?;
+            let mut paths = rules.listed(&directory);
+            paths.extend(entries(&directory).map_err(|error| read_error(&directory, &error))?);
+            for path in paths {
+                let name = name.join(path.file_name().unwrap_or_default());
+                let metadata = match fs::symlink_metadata(&path) {
+                    // Git also lists deleted files.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                    other => other.map_err(|error| read_error(&path, &error))?,
+                };
+                let is_directory = metadata.is_dir();
+                if !is_special(&metadata) && rules.ignores(&path, is_directory) {
+                    // Git does not list an empty directory either.
+                    if !is_directory || has_files(&path) {
+                        self.left_out.insert(name, LeftOut { path, reason: Reason::Gitignore });
+                    }
+                } else if own.excludes(&name, is_directory) {
+                    self.left_out.insert(name, LeftOut { path, reason: Reason::Drigsignore });
+                } else if is_directory {
+                    let rules = rules.enter(&path, &mut self.warnings)?;
+                    pending.push((path, name, rules, own.clone()));
+                } else {
+                    self.add_file(path, name, &metadata)?;
+                }
+            }
+            if self.files.len() + pending.len() > MAX_FILES {
+                return Err(format!(
+                    "`{}` has more than the limit of {MAX_FILES} files; list data directories in .drigsignore",
+                    root.display()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn add_file(
+        &mut self,
+        path: PathBuf,
+        name: PathBuf,
+        metadata: &fs::Metadata,
+    ) -> Result<(), String> {
+        if is_special(metadata) {
+            self.left_out.insert(name, LeftOut { path, reason: Reason::SpecialFile });
+        } else {
+            let link = metadata.is_symlink().then(|| fs::read_link(&path)).transpose();
+            let link = link.map_err(|error| read_error(&path, &error))?;
+            self.files.insert(name, Selected { path, size: Bytes(metadata.len()), link });
+        }
+        Ok(())
+    }
+
+    /// Where one path that the user gave lies inside another, lets the inner one decide.
+    fn resolve_overlaps(&mut self) {
+        for root in &self.roots {
+            for name in root.ancestors() {
+                let is_link = self.files.get(name).is_some_and(|it| it.link.is_some());
+                if is_link
+                    && self.files.remove(name).is_some()
+                    && !self.roots.iter().any(|it| it == name)
+                {
+                    let name = name.display();
+                    self.warnings.push(format!(
+                        "the symbolic link `{name}` becomes a directory with only the paths that you named in it; to upload all of it, add --files {name}"
+                    ));
+                }
+            }
+        }
+        let mut left_out = std::mem::take(&mut self.left_out);
+        left_out.retain(|name, _| {
+            let is_named = self.roots.iter().any(|root| name == root);
+            !(self.files.contains_key(name) || is_named && self.contains(name))
+        });
+        self.left_out = left_out;
+        let mut seen = BTreeSet::new();
+        self.warnings.retain(|warning| seen.insert(warning.clone()));
+    }
+}
+
+pub fn read_error(path: &Path, error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::NotFound => format!("`{}` does not exist", path.display()),
+        _ => format!("cannot read `{}`: {error}", path.display()),
+    }
+}
+
+/// Lists a directory, without `.git`.
+fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(directory)?.map(|entry| Ok(entry?.path()));
+    paths.filter(|path| !path.as_ref().is_ok_and(|it: &PathBuf| it.ends_with(".git"))).collect()
+}
+
+/// Whether a directory holds more than empty directories, or cannot be read.
+fn has_files(directory: &Path) -> bool {
+    let Ok(entries) = fs::read_dir(directory) else { return true };
+    entries.flatten().any(|it| !it.file_type().is_ok_and(|it| it.is_dir()) || has_files(&it.path()))
+}
+
+fn is_special(metadata: &fs::Metadata) -> bool {
+    !(metadata.is_dir() || metadata.is_file() || metadata.is_symlink())
+}

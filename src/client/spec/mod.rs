@@ -1,0 +1,53 @@
+//! Parses flags, job files and scripts into a validated [`JobSpec`](drigs_core::model::JobSpec). `fields.rs` declares the job fields.
+//!
+//! Each source becomes a [`Draft`], which records values and their locations. Drafts are merged (flags override directives, which
+//! override defaults) and then validated, so that every error can name its flag or line.
+
+mod builder;
+mod constraints;
+mod draft;
+mod entrypoint;
+mod error;
+mod fields;
+mod file;
+pub mod files;
+mod flags;
+mod format;
+mod node;
+mod notify;
+mod remote;
+pub mod sbatch;
+mod script;
+pub mod shell;
+mod slurm;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+mod update;
+mod value;
+
+pub use self::builder::Kind;
+pub use self::constraints::{dependencies, worker_names};
+pub use self::draft::SubmitContext;
+pub use self::draft::absolute;
+pub use self::entrypoint::shell_entrypoint;
+pub use self::error::{InputError, Span};
+pub use self::fields::Draft;
+pub use self::file::{changed_keys, keys};
+pub use self::file::{known_keys, read_file, read_request, to_job_file};
+pub use self::files::pack_texts;
+pub use self::flags::{SpecFlags, one_line_error};
+pub use self::node::{MAX_TEXT, parse_error};
+pub use self::script::read_script;
+pub use self::script::{drigs_directive, read_sbatch_option, read_script_with};
+pub use self::slurm::reads_variable;
+pub use self::update::{Syntax, UpdateDraft, time_limit};
+pub use self::value::{Begin, begin, nonzero_seconds, past_time, priority, seconds};
+pub use self::value::{Nodes, array, signal};
+
+/// Removes a UTF-8 byte order mark, which would hide a `#!` line or a directive.
+pub fn strip_bom(text: &str) -> &str {
+    text.strip_prefix('\u{feff}').unwrap_or(text)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,284 @@
+//! Authorization and audit. Every client call, over gRPC or HTTP, passes through [`Access`].
+
+use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
+
+use crate::{
+    auth::{
+        audit::{AuditLog, AuditRecord, audit},
+        privacy,
+    },
+    secrets::job_tokens::JobIdentity,
+};
+use drigs_client::api::{
+    Answer, Api, ApiError, Call, CallInfo, Consistency, ErrorKind, Handler, Reply,
+};
+use drigs_core::model::{Role, Timestamp, TokenName, UserName, submit_context, text::shorten};
+
+/// An authenticated client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Caller {
+    /// A caller with full access: a holder of the cluster secret or, if the cluster has no secret, root or the controller's own
+    /// user.
+    Cluster,
+    /// The holder of a user token.
+    Person { token: TokenName, user: UserName, role: Role },
+    /// A user of the controller's machine who presented no token.
+    LocalUser { uid: u32, user: UserName, role: Role },
+    /// A running job that authenticated with the access token issued to it. It acts as the job's owner, but never has admin rights.
+    Job(JobIdentity),
+}
+
+/// Checks that a caller's credential is still valid. A token can be revoked or expire while a stream is open.
+pub type CredentialCheck = Arc<dyn Fn() -> Result<(), ApiError> + Send + Sync>;
+
+/// Interval between credential checks on an open stream.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// An [`Api`] restricted to one caller. Writes every change to the audit log with the caller, address, action and target.
+#[derive(Clone)]
+pub struct Access {
+    api: Arc<dyn Api>,
+    caller: Caller,
+    from: Option<IpAddr>,
+    audit: AuditLog,
+    check: CredentialCheck,
+}
+
+impl Handler for Access {
+    fn handle(&self, call: Call) -> Answer<Reply> {
+        Box::pin(self.clone().serve(call))
+    }
+
+    fn member_addresses(&self) -> Vec<String> {
+        self.api.members()
+    }
+
+    fn check_role(&self, needed: Role, action: &str) -> Result<(), ApiError> {
+        (self.check)()?;
+        self.caller.require(needed, action)
+    }
+
+    fn check_and_audit(
+        &self,
+        needed: Role,
+        action: &'static str,
+        target: &str,
+    ) -> Result<(), ApiError> {
+        let denied = |error: &ApiError| self.record(action, target.to_owned(), &Err(error.clone()));
+        self.check_role(needed, action).inspect_err(denied)
+    }
+}
+
+impl Access {
+    pub fn new(
+        api: Arc<dyn Api>,
+        caller: Caller,
+        from: Option<IpAddr>,
+        audit: AuditLog,
+        check: CredentialCheck,
+    ) -> Self {
+        Access { api, caller, from, audit, check }
+    }
+
+    async fn serve(self, mut call: Call) -> Result<Reply, ApiError> {
+        let mut info = call.info();
+        let result = match self.authorize_call(&mut call, &info).await {
+            Ok(()) => {
+                // An authorized submission is audited by its job id, and a dry run is not audited.
+                if let Call::Submit { request } = &call {
+                    info.audit_target = (!request.dry_run).then(String::new);
+                }
+                if let Call::SetSecret { .. } | Call::DeleteSecret { .. } = &call {
+                    // Authorization may have changed the secret's owner.
+                    info = call.info();
+                }
+                match self.caller.restricted_to() {
+                    Some(user) => privacy::dispatch(&*self.api, user, call).await,
+                    None => self.api.dispatch(call).await,
+                }
+            }
+            Err(error) => Err(error),
+        };
+        if let Some(target) = info.audit_target {
+            self.record(info.action, target, &result);
+        }
+        let mut reply = result?;
+        self.redact(&mut reply);
+        Ok(reply.interrupted_by(until_invalid(self.check)))
+    }
+
+    /// Checks that the caller has the required role and, where needed, owns the job. Also writes the authenticated user name into
+    /// the request, so that a non-admin cannot act as someone else.
+    async fn authorize_call(&self, call: &mut Call, info: &CallInfo) -> Result<(), ApiError> {
+        self.caller.require(info.role, info.action)?;
+        if let (Some(id), Some(user)) = (info.owned_job, self.caller.restricted_to()) {
+            let owner = self.api.job(id, Consistency::Linearizable).await?.job.user;
+            if owner != *user {
+                let (needed, action) = (Role::Admin, info.action);
+                return denied(format!(
+                    "job {id} belongs to {owner}: the role {needed} is required to {action} of other users"
+                ));
+            }
+        }
+        match (call, self.caller.user()) {
+            (Call::Submit { request }, _) => {
+                request.user = self.owner(&request.user, request.user_is_meant, info.action)?;
+                if let Some(batch) = request.spec.batch.as_mut().filter(|it| it.steps.is_some()) {
+                    batch.needs_owner_token = self.caller.depends_on_token_of(&request.user);
+                }
+            }
+            (
+                Call::ListSecrets { owner, .. }
+                | Call::SetSecret { owner, .. }
+                | Call::DeleteSecret { owner, .. },
+                _,
+            ) => {
+                owner.user = self.owner(&owner.user, owner.explicit, info.action)?;
+            }
+            (Call::ListRecords { filter, .. }, _) if filter.own => {
+                let caller = self.caller.restricted_to().map(UserName::to_string);
+                filter.user = caller.or(filter.user.take());
+            }
+            (Call::ActOnJob { request }, Some(user)) => request.by = user.clone(),
+            (Call::UpdateJob { request }, Some(user)) => request.by = user.clone(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the user who will own a new job or secret. An admin may name any user in the request. A non-admin always becomes the
+    /// owner, and gets a permission error if they explicitly asked for another user.
+    fn owner(&self, named: &UserName, explicit: bool, action: &str) -> Result<UserName, ApiError> {
+        let user = self.caller.restricted_to().unwrap_or(named);
+        if !explicit || named == user {
+            return Ok(user.clone());
+        }
+        let identity = match &self.caller {
+            Caller::Person { token, .. } => format!("token `{token}` belongs to {user}"),
+            Caller::Job(job) => format!("job {} belongs to {user}", job.attempt.task.job),
+            Caller::LocalUser { .. } | Caller::Cluster => format!("you are the local user {user}"),
+        };
+        let needed = Role::Admin;
+        denied(format!(
+            "{identity}: the role {needed} is required to {action} for {named}, who is another user"
+        ))
+    }
+
+    /// Removes the parts of `reply` that only admins or a job's owner may see.
+    fn redact(&self, reply: &mut Reply) {
+        let Some(user) = self.caller.restricted_to() else { return };
+        match reply {
+            // The only reply that contains a job's environment, apart from backups, which are for admins.
+            Reply::GetJob(detail) if detail.job.user != *user => {
+                submit_context::redact(&mut detail.spec);
+            }
+            Reply::GetEvents(page) => {
+                page.events.retain(|event| !matches!(&*event.event, "ASKED" | "DENIED" | "TOKEN"));
+            }
+            _ => {}
+        }
+    }
+
+    fn record(&self, action: &'static str, target: String, result: &Result<Reply, ApiError>) {
+        let target = match result {
+            Ok(Reply::Submit(submitted)) => submitted.job_id.map_or(target, |id| id.to_string()),
+            // The target comes from the request, and records stay in memory.
+            _ => shorten(target),
+        };
+        audit(&self.caller, self.from, action, &target, result);
+        let record = AuditRecord {
+            number: 0,
+            at: Timestamp(0),
+            who: self.caller.to_string(),
+            user: self.caller.user().cloned(),
+            from: self.from,
+            what: action,
+            on: target,
+            denied: None,
+        };
+        self.audit.keep(record, result);
+    }
+}
+
+/// Waits until the caller's credential is revoked or expires, and returns the resulting error.
+pub(crate) async fn until_invalid(check: CredentialCheck) -> ApiError {
+    loop {
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+        if let Err(error) = check() {
+            return error;
+        }
+    }
+}
+
+fn denied<T>(message: String) -> Result<T, ApiError> {
+    Err(ApiError::new(ErrorKind::Denied, message))
+}
+
+impl Caller {
+    pub(crate) fn user(&self) -> Option<&UserName> {
+        match self {
+            Caller::Cluster => None,
+            Caller::Person { user, .. } | Caller::LocalUser { user, .. } => Some(user),
+            Caller::Job(job) => Some(&job.user),
+        }
+    }
+
+    /// Whether the caller's access depends on the user `owner` having a valid token. That is so if the caller presented such a
+    /// token, or is a job that was submitted with one.
+    fn depends_on_token_of(&self, owner: &UserName) -> bool {
+        match self {
+            Caller::Person { user, .. } => user == owner,
+            Caller::Job(job) => job.needs_owner_token,
+            Caller::Cluster | Caller::LocalUser { .. } => false,
+        }
+    }
+
+    /// Returns the caller's user name if the caller may change only their own jobs. Returns `None` for an admin, who may change
+    /// any job.
+    pub(crate) fn restricted_to(&self) -> Option<&UserName> {
+        match self {
+            Caller::Cluster => None,
+            Caller::Person { user, role, .. } | Caller::LocalUser { user, role, .. } => {
+                (*role < Role::Admin).then_some(user)
+            }
+            Caller::Job(job) => Some(&job.user),
+        }
+    }
+
+    pub(crate) fn require(&self, needed: Role, action: &str) -> Result<(), ApiError> {
+        match self {
+            Caller::Person { token, role, .. } if *role < needed => denied(format!(
+                "the role {needed} is required to {action}, and token `{token}` has the role {role}"
+            )),
+            Caller::LocalUser { user, role, .. } if *role < needed => denied(format!(
+                "the role {needed} is required to {action}, and the local user {user} has the role {role}. Ask the server's owner for a token (`drigs token create --user {user} --role {needed}`) and set DRIGS_TOKEN"
+            )),
+            Caller::Job(_) if needed == Role::Admin => denied(format!(
+                "the role {needed} is required to {action}, and a job's token never has that role; use your own token"
+            )),
+            Caller::Job(JobIdentity { user, role, .. }) if *role < needed => denied(format!(
+                "this job may not {action}, because all tokens of its owner {user} were revoked or have expired; ask an admin for another"
+            )),
+            Caller::Person { .. } | Caller::LocalUser { .. } | Caller::Job(_) | Caller::Cluster => {
+                Ok(())
+            }
+        }
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Caller::Cluster => f.write_str("cluster"),
+            Caller::Person { token, user, .. } => write!(f, "{user} ({token})"),
+            Caller::LocalUser { uid, user, .. } => write!(f, "{user} (uid {uid})"),
+            Caller::Job(job) => write!(f, "{} (attempt {})", job.user, job.attempt),
+        }
+    }
+}
+
+impl fmt::Debug for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Access").field("caller", &self.caller).finish_non_exhaustive()
+    }
+}

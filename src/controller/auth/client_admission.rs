@@ -1,0 +1,95 @@
+//! Gives each authenticated client, over gRPC or HTTP, an API handle that is restricted to its rights.
+
+use std::{fmt, net::IpAddr, sync::Arc};
+
+use crate::{
+    auth::{access::Access, admission::Admission, principal::Principal},
+    blobs::Storage,
+    workers::relay::Relay,
+};
+use drigs_client::api::{
+    Answer, Api, ApiError, Call, Handler, Reply,
+    blob::Blobs,
+    stream::{Duplex, StreamRequest},
+};
+use drigs_client::rpc::{
+    admit::{Admit, Credentials},
+    peer::Peer,
+};
+use drigs_core::model::Role;
+
+/// Authenticates client requests, and restricts each caller to the calls that its role allows.
+pub struct ClientAdmission(Arc<Backends>);
+
+struct Backends {
+    admission: Admission,
+    router: Arc<dyn Api>,
+    relay: Relay,
+    storage: Storage,
+}
+
+/// The API calls, streams and stored files that one client may use.
+struct ClientApi {
+    access: Access,
+    principal: Principal,
+    backends: Arc<Backends>,
+}
+
+impl ClientAdmission {
+    pub fn new(admission: Admission, router: Arc<dyn Api>, relay: Relay, storage: Storage) -> Self {
+        ClientAdmission(Arc::new(Backends { admission, router, relay, storage }))
+    }
+}
+
+impl Admit for ClientAdmission {
+    fn admit(&self, credential: Option<&str>, from: Option<IpAddr>) -> Answer<Arc<dyn Api>> {
+        self.admit_peer(credential, from.into())
+    }
+
+    fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
+        let backends = self.0.clone();
+        let credentials = Credentials { token: credential.map(str::to_owned), peer };
+        Box::pin(async move {
+            let principal = backends.admission.authenticate(&credentials).await?;
+            let access = principal.restrict(backends.router.clone())?;
+            Ok(Arc::new(ClientApi { access, principal, backends }) as Arc<dyn Api>)
+        })
+    }
+}
+
+impl Handler for ClientApi {
+    fn handle(&self, call: Call) -> Answer<Reply> {
+        self.access.handle(call)
+    }
+
+    fn member_addresses(&self) -> Vec<String> {
+        self.access.member_addresses()
+    }
+
+    fn check_role(&self, needed: Role, action: &str) -> Result<(), ApiError> {
+        self.access.check_role(needed, action)
+    }
+
+    fn check_and_audit(
+        &self,
+        needed: Role,
+        action: &'static str,
+        target: &str,
+    ) -> Result<(), ApiError> {
+        self.access.check_and_audit(needed, action, target)
+    }
+
+    fn blob_service(&self) -> Blobs {
+        self.backends.storage.for_principal(self.principal.clone())
+    }
+
+    fn handle_stream(&self, request: StreamRequest) -> Answer<Duplex> {
+        self.backends.relay.connect_as(self.principal.clone(), request)
+    }
+}
+
+impl fmt::Debug for ClientAdmission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientAdmission").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,125 @@
+//! Enforces the `private_jobs` setting, under which only a job's owner and admins see its environment, command and output.
+//!
+//! Failure messages and warnings are hidden too, because they can quote the output or the environment.
+
+use drigs_client::api::{
+    Api, ApiError, Call, Consistency, EndingView, ErrorKind, JobDetail, JobPage, JobView, Reply,
+    WaitAnswer,
+};
+use drigs_core::model::{
+    Explanation, JobSpec, StdioFiles, TaskState, UserName, WaitReason, submit_context::REDACTED,
+};
+
+/// The start of the line that shows a job's warning in an [`Explanation`].
+pub(crate) const WARNING_PREFIX: &str = "warning: ";
+
+/// Runs an API call for a non-admin user. If the cluster's `private_jobs` setting is on, hides the details of other users' jobs.
+pub(crate) async fn dispatch(
+    api: &dyn Api,
+    user: &UserName,
+    call: Call,
+) -> Result<Reply, ApiError> {
+    // The replies to these calls do not name the job's owner, so it must be looked up.
+    let lookup = match &call {
+        Call::ReadLog { request } => Some((request.task.job, Consistency::Linearizable)),
+        Call::ListTasks { filter, consistency } => Some((filter.job, *consistency)),
+        Call::Explain { target, consistency } => Some((target.job(), *consistency)),
+        Call::GetJob { .. }
+        | Call::ListJobs { .. }
+        | Call::ListRecords { .. }
+        | Call::Wait { .. }
+        | Call::GetEvents { .. } => None,
+        _ => return api.dispatch(call).await,
+    };
+    if !api.rules(Consistency::Stale).await?.settings.private_jobs {
+        return api.dispatch(call).await;
+    }
+    if let Some((id, consistency)) = lookup {
+        let owner = api.job(id, consistency).await?.job.user;
+        if owner == *user {
+            return api.dispatch(call).await;
+        }
+        if matches!(call, Call::ReadLog { .. }) {
+            let message = format!(
+                "job {id} belongs to {owner}, and this cluster shows output only to a job's owner and to admins"
+            );
+            return Err(ApiError::new(ErrorKind::Denied, message));
+        }
+    }
+    let mut reply = api.dispatch(call).await?;
+    redact(&mut reply, user);
+    Ok(reply)
+}
+
+fn redact(reply: &mut Reply, user: &UserName) {
+    match reply {
+        Reply::GetJob(detail) if detail.job.user != *user => redact_job(detail),
+        Reply::ListJobs(JobPage { jobs, .. }) | Reply::Wait(WaitAnswer { jobs, .. }) => {
+            let foreign = jobs.iter_mut().filter(|job| job.user != *user);
+            foreign.for_each(redact_summary);
+        }
+        Reply::ListRecords(page) => {
+            for job in page.jobs.iter_mut().filter(|job| job.user != *user) {
+                redact_spec(&mut job.spec);
+                // A record's working directory can come from the environment.
+                job.spec.working_dir = None;
+            }
+        }
+        Reply::ListTasks(page) => {
+            page.tasks.iter_mut().for_each(|it| redact_outcome(&mut it.ended))
+        }
+        Reply::Explain(explanation) => redact_explanation(explanation),
+        Reply::GetEvents(page) => {
+            let foreign = page.events.iter_mut().filter(|event| event.user.as_ref() != Some(user));
+            // The text of these events is "ATTEMPT on WORKERS: OUTCOME".
+            for event in foreign.filter(|event| event.event == "ENDED") {
+                event.text.truncate(event.text.find(": ").unwrap_or(0));
+            }
+        }
+        _ => {}
+    }
+}
+
+fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
+    redact_spec(spec);
+    redact_summary(job);
+    task_list.iter_mut().for_each(|task| redact_outcome(&mut task.ended));
+}
+
+fn redact_summary(job: &mut JobView) {
+    redact_outcome(&mut job.ended);
+    job.warnings.clear();
+}
+
+fn redact_spec(spec: &mut JobSpec) {
+    spec.env.values_mut().for_each(|value| REDACTED.clone_into(value));
+    // A script's text, with the variables that it sets, is part of the command.
+    spec.command = vec![REDACTED.to_owned()];
+    spec.files = None;
+    spec.sweep = None;
+    spec.notify = None;
+    if let Some(batch) = &mut spec.batch {
+        batch.stdio = StdioFiles::default();
+        batch.annotations.clear();
+    }
+    if let Some(remote) = &mut spec.remote {
+        remote.files = None;
+    }
+}
+
+fn redact_outcome(outcome: &mut Option<EndingView>) {
+    if let Some(outcome) = outcome {
+        outcome.message = None;
+    }
+}
+
+fn redact_explanation(explanation: &mut Explanation) {
+    explanation.lines.retain(|line| !line.starts_with(WARNING_PREFIX));
+    let may_describe_failure = explanation.ended.is_some()
+        || explanation.state == TaskState::Failed
+        || explanation.reason == Some(WaitReason::Backoff);
+    if may_describe_failure {
+        let notice = "this cluster shows the details only to the job's owner and to admins";
+        explanation.lines = vec![notice.to_owned()];
+    }
+}

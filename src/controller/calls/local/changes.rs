@@ -1,0 +1,263 @@
+//! Validates requests that change the cluster, and proposes them as commands.
+
+use std::{sync::Arc, time::SystemTime};
+
+use super::updates;
+use crate::{
+    blobs::Storage,
+    calls::replica::{Replica, invalid},
+    monitoring::spans,
+    notify,
+    workers::hub::Sessions,
+};
+use drigs_client::api::{
+    ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MemberAction, Position,
+    SubmitRequest, Submitted, TargetRef, WorkerAction,
+};
+use drigs_core::level::{BATCH_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL};
+use drigs_core::model::{
+    JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange, TreeRef,
+    UserName, Worker, WorkerId, check_queue, check_token, check_user, submit_context, typos,
+};
+use drigs_core::scheduler;
+use drigs_core::state::{Command, Event, State, SubmitJob};
+
+#[derive(Debug)]
+pub struct Changes {
+    pub replica: Replica,
+    pub sessions: Arc<Sessions>,
+    pub storage: Storage,
+}
+
+impl Changes {
+    pub async fn submit(&self, request: SubmitRequest) -> Result<Submitted, ApiError> {
+        let SubmitRequest { mut spec, user, key, strict, dry_run, user_is_meant: _ } = request;
+        check_user(user.as_str()).map_err(invalid)?;
+        spec.depend_on_inputs();
+        submit_context::remove_secret_values(&mut spec);
+        spec.check().map_err(invalid)?;
+        if spec.remote.is_some() {
+            self.replica.require_level(REMOTE_LEVEL).await?;
+        }
+        if spec.constraints.is_some() || spec.sweep.is_some() {
+            self.replica.require_level(SHARED_CLUSTER_LEVEL).await?;
+        }
+        if spec.batch.is_some() {
+            self.replica.require_level(BATCH_LEVEL).await?;
+        }
+        let notify_warning = notify::check_submission(&self.replica, &mut spec, &user).await?;
+        if strict || dry_run {
+            self.replica.read_barrier().await?;
+        }
+        let tasks = spec.indices().len();
+        let infeasible = self.replica.raft.read(|state| {
+            let beyond_quota = || scheduler::beyond_quota(state, &user, &spec);
+            scheduler::infeasible(state, &spec).or_else(beyond_quota)
+        });
+        if let (true, Some(why)) = (strict, &infeasible) {
+            return Err(invalid(format!("job not submitted, because it could never start: {why}"))
+                .with_reason(ErrorReason::Infeasible));
+        }
+        let warnings = infeasible
+            .into_iter()
+            .chain(submit_context::override_warnings(&spec))
+            .chain(self.replica.raft.read(|state| updates::exclude_warning(state, &spec)))
+            .chain(typos::warnings(&spec))
+            .chain(port_warning(&spec))
+            .chain(artifacts_warning(&spec))
+            .chain(notify_warning)
+            .collect();
+        if dry_run {
+            self.replica.raft.read(|state| state.check_job(&spec, &user))?;
+            return Ok(Submitted { job_id: None, tasks, warnings, at: None });
+        }
+        let began = SystemTime::now();
+        let send = |worker: WorkerId, message| self.sessions.send(worker, message);
+        let preferred = self.sessions.paths.preferred(&self.replica.raft, &user, &spec, &send);
+        let preferred = Box::pin(preferred).await;
+        let submission = Box::new(SubmitJob { preferred, spec, user, key });
+        let (events, at) = match submission.spec.remote().files {
+            Some(files) => Box::pin(self.submit_with_files(submission, files)).await?,
+            None => self.replica.propose(Command::SubmitJob(submission)).await?,
+        };
+        let job_id = events.iter().find_map(|event| match event {
+            Event::JobSubmitted(job) => Some(*job),
+            _ => None,
+        });
+        if let Some(job) = job_id {
+            spans::committed(&self.replica.raft, job, at.index, began);
+        }
+        Ok(Submitted { job_id, tasks, warnings, at: Some(at) })
+    }
+
+    /// Commits a job submission that has uploaded files, after verifying that they are stored durably under the submitting user.
+    async fn submit_with_files(
+        &self,
+        submission: Box<SubmitJob>,
+        files: TreeRef,
+    ) -> Result<(Vec<Event>, Position), ApiError> {
+        let verified = self.storage.verify(&submission.user, files).await?;
+        let command = Command::SubmitJobWithFiles { submission, gc_epoch: verified.epoch };
+        self.replica.propose(command).await.inspect(|_| verified.finish_upload())
+    }
+
+    pub async fn act_on_job(&self, request: ActRequest) -> Result<Acted, ApiError> {
+        let ActRequest { target, action, by, key } = request;
+        let mut command = command_for(target, action, by)?;
+        if let Some(key) = key {
+            if !self.replica.supports_action_keys() {
+                return Err(invalid(
+                    "idempotency keys for job actions are not supported until all controllers are upgraded",
+                ));
+            }
+            command = Command::Once { key, job: target.job(), command: Box::new(command) };
+        }
+        let (_, at) = self.replica.propose(command).await?;
+        Ok(Acted { at: Some(at) })
+    }
+
+    pub async fn act_on_worker(&self, name: String, action: WorkerAction) -> Result<(), ApiError> {
+        let worker = self.replica.raft.read(|state| find_worker(state, &name))?;
+        let command = match action {
+            WorkerAction::Drain { reason } => Command::DrainWorker { worker, reason },
+            WorkerAction::Resume => Command::ResumeWorker { worker },
+            WorkerAction::Forget => {
+                self.check_gone(worker, &name)?;
+                Command::ForgetWorker { worker }
+            }
+        };
+        self.replica.propose(command).await.map(drop).map_err(|error| {
+            // The user may not know the worker's id, so use the name from the request.
+            let message = error.message.replace(&format!("worker {worker} "), &format!("{name} "));
+            ApiError { message, ..error }
+        })
+    }
+
+    /// Refuses to remove a worker that has only just disconnected, because it may reconnect at any moment. The worker's lease,
+    /// the time for which the leader waits to hear from it, must expire first.
+    fn check_gone(&self, worker: WorkerId, name: &str) -> Result<(), ApiError> {
+        let has_lease =
+            |state: &State| state.workers.get(&worker).is_some_and(Worker::is_connected);
+        let Some(term) = self.replica.term() else { return Ok(()) };
+        if self.sessions.live(worker).is_some() || !self.replica.raft.read(has_lease) {
+            return Ok(());
+        }
+        // Round up to whole seconds, which also gives the leader time to notice the expiry.
+        let left =
+            Millis::from_secs(term.leases().left(worker, self.replica.clock.now()).0 / 1000 + 1);
+        let message = format!(
+            "worker {name} is disconnected but its lease has not expired, so it may still be running jobs: it can be forgotten in {left}"
+        );
+        Err(ApiError::new(ErrorKind::Conflict, message))
+    }
+
+    pub async fn put_queue(&self, name: String, queue: Queue) -> Result<(), ApiError> {
+        check_queue(&name).and_then(|()| queue.check()).map_err(invalid)?;
+        let name = QueueName::new(name);
+        self.replica.propose(Command::PutQueue { name, queue }).await.map(drop)
+    }
+
+    pub async fn change_rules(&self, change: RuleChange) -> Result<(), ApiError> {
+        change.check().map_err(invalid)?;
+        if let RuleChange::Book { name, booking } = &change {
+            self.replica.read_barrier().await?;
+            self.replica.raft.read(|state| check_overlap(state, name, booking))?;
+        }
+        self.replica.propose(Command::ChangeRules(change)).await.map(drop)
+    }
+
+    pub async fn change_tokens(&self, change: TokenChange) -> Result<(), ApiError> {
+        if let TokenChange::Create { name, grant, .. } = &change {
+            check_token(name, grant).map_err(invalid)?;
+        }
+        self.replica.propose(Command::ChangeTokens(change)).await.map(drop)
+    }
+
+    pub async fn act_on_members(&self, action: MemberAction) -> Result<(), ApiError> {
+        let raft = &self.replica.raft;
+        let _storage_guard = self.storage.prepare_member_change(&action).await?;
+        let done = match action {
+            MemberAction::Add { id, address } => raft.add_learner(id, address).await,
+            MemberAction::Promote { id } => raft.promote(id).await,
+            MemberAction::Move { id, address } => raft.move_member(id, address).await,
+            MemberAction::Remove { id } => raft.remove_member(id).await,
+            MemberAction::Replace { old, new } => raft.replace_member(old, new).await,
+            MemberAction::TransferLeader { to } => raft.transfer_leadership(to).await,
+        };
+        done.map_err(ApiError::from)
+    }
+}
+
+/// Warns if the tasks of an array may collect their artifacts from one shared working directory.
+fn artifacts_warning(spec: &JobSpec) -> Option<String> {
+    let uses_submit_dir =
+        spec.env.contains_key(submit_context::SUBMIT_DIR) && !spec.uses_container();
+    let may_share = !spec.has_files() && (uses_submit_dir || spec.working_dir.is_some());
+    let message = "tasks that share a working directory will upload each other's artifacts; use --files to give each task its own directory";
+    let is_shared = |path: &String| !spec.sweep.as_ref().is_some_and(|it| it.separates_tasks(path));
+    (may_share && spec.tasks() > 1 && spec.remote().artifacts.iter().any(is_shared))
+        .then(|| message.to_owned())
+}
+
+/// Warns about a fixed port in a job array, because the scheduler may place several of its tasks on one worker.
+fn port_warning(spec: &JobSpec) -> Option<String> {
+    let port =
+        spec.remote().ports.first().filter(|_| spec.tasks() > 1 && !spec.uses_container())?;
+    Some(format!(
+        "tasks that share a worker cannot all listen on port {port}; for a service, omit --port and listen on $DRIGS_SERVICE_PORT"
+    ))
+}
+
+/// Returns the state machine command for a job action such as cancel or hold.
+///
+/// # Errors
+/// `action` is for whole jobs only, and `target` is a task.
+fn command_for(target: TargetRef, action: JobAction, by: UserName) -> Result<Command, ApiError> {
+    let whole_job = |done: &str, verb: &str| match target {
+        TargetRef::Job(job) => Ok(job),
+        TargetRef::Task(TaskId { job, .. }) => Err(invalid(format!(
+            "only whole jobs can be {done}, not individual tasks: run `drigs {verb} {job}`"
+        ))),
+    };
+    let target = target.into();
+    Ok(match action {
+        JobAction::Cancel => Command::CancelTasks { target, by },
+        JobAction::CancelInStates(states) => Command::CancelInStates { target, states, by },
+        JobAction::Requeue => Command::RequeueTasks { target },
+        JobAction::RequeueInStates(states) => Command::RequeueInStates { target, states },
+        JobAction::Hold => Command::HoldJob { job: whole_job("held", "hold")?, by },
+        JobAction::Release => Command::ReleaseJob { job: whole_job("released", "release")? },
+        JobAction::SetPriority(priority) => {
+            Command::SetPriority { job: whole_job("updated", "update")?, priority }
+        }
+    })
+}
+
+/// Rejects a reservation if other users have reserved some of the same workers at the same time. Neither group could then use
+/// those workers.
+fn check_overlap(state: &State, name: &str, new: &Reservation) -> Result<(), ApiError> {
+    let Some((other, existing, user)) = state.rules().find_conflict(name, new) else {
+        return Ok(());
+    };
+    let both = existing.workers.intersection(&new.workers);
+    let both = both.filter_map(|id| state.workers.get(id)).map(|row| row.name.as_str());
+    let shared_workers = both.collect::<Vec<_>>().join(", ");
+    let message = format!(
+        "reservation `{other}` already reserves {shared_workers} during the requested time and does not include user {user}; choose another time or run `drigs reserve {other} --cancel`"
+    );
+    Err(ApiError::new(ErrorKind::Conflict, message))
+}
+
+fn find_worker(state: &State, text: &str) -> Result<WorkerId, ApiError> {
+    if let Some((id, _)) = state.worker_named(text) {
+        return Ok(id);
+    }
+    let by_id = text.strip_prefix('w').and_then(|digits| digits.parse().ok()).map(WorkerId);
+    by_id.filter(|id| state.workers.contains(id)).ok_or_else(|| {
+        let names: Vec<&str> = state.workers.values().map(|row| row.name.as_str()).collect();
+        ApiError::new(
+            ErrorKind::NotFound,
+            format!("no worker `{text}`; known workers: {}", names.join(", ")),
+        )
+    })
+}

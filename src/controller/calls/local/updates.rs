@@ -1,0 +1,50 @@
+//! Validates and proposes job updates and the deletion of queues.
+
+use crate::calls::replica::{Replica, invalid};
+use drigs_client::api::{ApiError, UpdateRequest, Updated};
+use drigs_core::model::{JobSpec, QueueName, WorkerName, check_queue, is_default};
+use drigs_core::scheduler;
+use drigs_core::state::{Command, State};
+
+/// Maximum number of unknown worker names that a warning lists.
+const MAX_NAMES: usize = 5;
+
+pub(super) async fn update_job(
+    replica: &Replica,
+    request: UpdateRequest,
+) -> Result<Updated, ApiError> {
+    let UpdateRequest { job: id, update, by, key } = request;
+    if is_default(&update) {
+        return Err(invalid("nothing to update: give at least one new setting"));
+    }
+    // The spec is validated here, as at a submission, because validation rules may differ between the replicas' versions.
+    let warnings = replica.raft.read(|state| {
+        let job = state.jobs.get(&id).filter(|job| !job.is_finished());
+        // The state machine rejects the update, or recognizes it as a repeat.
+        let Some(job) = job else { return Ok(Vec::new()) };
+        let spec = update.apply_to(&job.spec).map_err(invalid)?;
+        spec.check().map_err(invalid)?;
+        let beyond_quota = || scheduler::beyond_quota(state, &job.user, &spec);
+        let infeasible = scheduler::infeasible(state, &spec).or_else(beyond_quota);
+        let unknown = update.exclude.as_ref().and_then(|_| exclude_warning(state, &spec));
+        Ok::<_, ApiError>(infeasible.into_iter().chain(unknown).collect())
+    })?;
+    let command = Box::new(Command::UpdateJob { job: id, update: Box::new(update), by });
+    replica.propose(Command::Once { key, job: id, command }).await?;
+    Ok(Updated { warnings })
+}
+
+pub(super) async fn delete_queue(replica: &Replica, name: String) -> Result<(), ApiError> {
+    check_queue(&name).map_err(invalid)?;
+    replica.propose(Command::DeleteQueue { name: QueueName::new(name) }).await.map(drop)
+}
+
+/// Returns a warning if `--exclude` names workers that do not exist, which are probably misspelled.
+pub(super) fn exclude_warning(state: &State, spec: &JobSpec) -> Option<String> {
+    let names = spec.constraints().exclude.iter().map(WorkerName::as_str);
+    let unknown: Vec<&str> =
+        names.filter(|name| state.worker_named(name).is_none()).take(MAX_NAMES).collect();
+    (!unknown.is_empty()).then(|| {
+        format!("--exclude: no worker is named {}; `drigs workers` lists them", unknown.join(", "))
+    })
+}

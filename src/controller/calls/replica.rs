@@ -1,0 +1,119 @@
+//! Linearizable reads and writes of the replicated state, with failures as API errors.
+
+use std::{fmt::Display, sync::Arc, time::Duration};
+
+use tokio::sync::watch;
+
+use crate::leadership::term::Term;
+use crate::raft::{Clock, Raft};
+use crate::store;
+use drigs_client::api::{ApiError, ErrorKind, ErrorReason, Position};
+use drigs_core::level::ACTION_KEYS;
+use drigs_core::state::{Command, Event, State};
+
+/// Gives API handlers read and write access to the cluster state through this controller's Raft node.
+#[derive(Clone, Debug)]
+pub struct Replica {
+    pub raft: Raft,
+    pub terms: watch::Receiver<Option<Arc<Term>>>,
+    pub clock: Clock,
+}
+
+/// Interval at which a request that waits for other controllers checks that a quorum is still reachable.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Replica {
+    /// Returns the current term if this controller is the leader.
+    pub fn term(&self) -> Option<Arc<Term>> {
+        self.terms.borrow().clone()
+    }
+
+    fn feature_level(&self) -> u32 {
+        self.raft.read(|state| state.counters.feature_level)
+    }
+
+    pub fn supports_action_keys(&self) -> bool {
+        self.feature_level() >= ACTION_KEYS
+    }
+
+    /// Confirms leadership and waits until all committed entries are applied, so that the next read is linearizable.
+    pub async fn read_barrier(&self) -> Result<(), ApiError> {
+        self.with_quorum(self.raft.linearize()).await?.map_err(unavailable)
+    }
+
+    /// Awaits a future, but fails as soon as this leader loses its quorum.
+    async fn with_quorum<T>(&self, work: impl Future<Output = T>) -> Result<T, ApiError> {
+        let no_quorum = || unavailable("no quorum: the leader cannot reach the other controllers");
+        if self.raft.lacks_quorum() {
+            return Err(no_quorum());
+        }
+        // A new cluster's first term begins only after the leader has set the feature level.
+        if self.terms.borrow().is_none() && self.raft.read(State::is_new_cluster) {
+            return Err(unavailable("the cluster is still starting"));
+        }
+        let until_lost = async {
+            while !self.raft.lacks_quorum() {
+                tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            done = work => Ok(done),
+            () = until_lost => Err(no_quorum()),
+        }
+    }
+
+    /// Fails unless all controllers support the given feature level.
+    pub async fn require_level(&self, needed: u32) -> Result<(), ApiError> {
+        // Right after an upgrade, the leader may not have raised the feature level yet.
+        if needed > self.feature_level()
+            && let Some(level) = self.raft.next_feature_level().await
+        {
+            let raise = Command::RaiseFeatureLevel { level };
+            self.with_quorum(self.raft.propose(vec![raise])).await??;
+        }
+        let current = self.feature_level();
+        if needed > current {
+            let message = format!(
+                "this request needs feature level {needed}, and the cluster is at {current}: upgrade all controllers"
+            );
+            return Err(
+                ApiError::new(ErrorKind::Conflict, message).with_reason(ErrorReason::UpgradeNeeded)
+            );
+        }
+        Ok(())
+    }
+
+    /// Commits `command`, and returns its events and log position.
+    pub async fn propose(&self, command: Command) -> Result<(Vec<Event>, Position), ApiError> {
+        self.require_level(command.level()).await?;
+        let written = self.with_quorum(self.raft.propose(vec![command])).await??;
+        let node = self.raft.id();
+        let at = Position { index: written.index, term: written.term, node };
+        let outcome = written.outcomes.into_iter().next().expect("one outcome per command");
+        match outcome {
+            Ok(events) => Ok((events, at)),
+            Err(rejection) => Err(ApiError::from(rejection).at(at)),
+        }
+    }
+}
+
+pub fn unavailable(cause: impl Display) -> ApiError {
+    ApiError::new(ErrorKind::Unavailable, cause.to_string())
+}
+
+pub fn invalid(cause: impl Display) -> ApiError {
+    ApiError::new(ErrorKind::Invalid, cause.to_string())
+}
+
+/// Converts a database read error to an API error. Corruption is permanent; any other failure may be retried.
+pub fn store_error(error: store::Error) -> ApiError {
+    let kind = match error {
+        store::Error::Corrupt { .. } => ErrorKind::Internal,
+        _ => ErrorKind::Unavailable,
+    };
+    database_error(kind, error)
+}
+
+pub fn database_error(kind: ErrorKind, error: impl Display) -> ApiError {
+    ApiError::new(kind, format!("cannot read the controller's database: {error}"))
+}

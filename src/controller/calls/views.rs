@@ -1,0 +1,418 @@
+//! Builds API responses from the replicated state.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use crate::{
+    leadership::{reconcile, term::Term},
+    workers::{hub::Sessions, lease::Leases},
+};
+use drigs_client::api::{
+    EndingView, GpuView, JobView, QueueView, StatusView, TaskCountsView, TaskView, TokenView,
+    WorkerView,
+};
+use drigs_core::model::{
+    Attempt, Bytes, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, Link, Millis, Mode, Task, TaskId,
+    TaskState, TaskStatus, Timestamp, Token, TokenName, VramGuard, Worker, WorkerId,
+};
+use drigs_core::scheduler::{MeasuredVram, Reasons, View};
+use drigs_core::state::{State, TaskCounts};
+
+/// Maximum number of worker names listed for one job.
+const MAX_WORKERS_SHOWN: usize = 8;
+
+/// Builds the scheduler input that says which workers are reachable. The leader knows this from their heartbeats. A follower
+/// (`term` is `None`) uses the worker status in the replicated state.
+pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> View {
+    match term {
+        Some(term) => reconcile::view(state, &term.leases(), now),
+        None => View {
+            now,
+            leading_since: now,
+            lease: Millis(0),
+            unwell: BTreeMap::new(),
+            vram: Arc::default(),
+            countdowns: BTreeMap::new(),
+            in_touch: state
+                .workers
+                .iter()
+                .filter(|(_, worker)| worker.is_connected())
+                .map(|(id, _)| *id)
+                .collect(),
+        },
+    }
+}
+
+/// Summarizes a job that is in memory.
+pub fn job(state: &State, reasons: &Reasons, id: JobId, job: &Job) -> JobView {
+    let counts = state.counts(id, job, reasons.now());
+    let mut view = job_row(id, job, counts);
+    if matches!(view.status, TaskState::Pending | TaskState::Queued | TaskState::Recovering) {
+        view.reason = reasons.of(id);
+    }
+    if job.spec.tasks() == 1 {
+        let attempt = state.tasks_of(id).find_map(|(_, task)| task.attempt());
+        view.started_at = attempt.and_then(|it| it.started_at).or(view.started_at);
+    }
+    let mut workers = BTreeSet::new();
+    for (_, task) in state.tasks_of(id) {
+        let parts = task.attempt().into_iter().flat_map(|attempt| &attempt.parts);
+        workers.extend(parts.filter(|part| part.is_live()).map(|part| part.slice.worker));
+        if workers.len() > MAX_WORKERS_SHOWN {
+            break;
+        }
+    }
+    view.workers =
+        workers.into_iter().take(MAX_WORKERS_SHOWN).map(|id| worker_name(state, id)).collect();
+    view
+}
+
+/// Summarizes a finished job from the store.
+pub fn finished_job(id: JobId, job: &Job) -> JobView {
+    let counts = TaskCounts {
+        completed: job.completed.len(),
+        failed: job.failed.len(),
+        cancelled: job.cancelled.len(),
+        ..TaskCounts::default()
+    };
+    job_row(id, job, counts)
+}
+
+fn job_row(id: JobId, job: &Job, counts: TaskCounts) -> JobView {
+    let spec = &job.spec;
+    JobView {
+        job_id: id,
+        name: spec.name.clone(),
+        user: job.user.clone(),
+        queue: spec.queue.to_string(),
+        status: counts.summary(),
+        reason: None,
+        priority: spec.priority,
+        submitted_at: job.submitted_at,
+        started_at: job.started_at,
+        completed_at: job.finished_at,
+        tasks: task_counts(counts),
+        cpus: spec.request.cpus,
+        memory: spec.request.memory,
+        gpus: spec.request.gpus.count.saturating_mul(spec.nodes()),
+        gpus_per_node: spec.request.gpus.count,
+        nodes: spec.nodes(),
+        is_array: spec.array.is_some(),
+        workers: Vec::new(),
+        ended: job.first_failure.as_ref().map(|failure| ending(&failure.ending)),
+        time_limit_ms: spec.time_limit.map(|limit| limit.0),
+        warnings: job.warning.iter().map(ToString::to_string).collect(),
+    }
+}
+
+pub fn task_counts(counts: TaskCounts) -> TaskCountsView {
+    TaskCountsView {
+        pending: counts.pending,
+        queued: counts.queued,
+        scheduled: counts.scheduled,
+        running: counts.running,
+        recovering: counts.recovering,
+        completed: counts.completed,
+        failed: counts.failed,
+        cancelled: counts.cancelled,
+    }
+}
+
+fn ending(ending: &Ending) -> EndingView {
+    EndingView {
+        reason: ending.reason.to_string(),
+        exit_code: ending.exit_code,
+        signal: ending.signal,
+        message: ending.display_message(),
+    }
+}
+
+/// Summarizes a task that has had at least one attempt.
+pub fn task(state: &State, id: TaskId, task: &Task) -> TaskView {
+    let (attempt, last): (Option<&Attempt>, Option<&Ending>) = match &task.status {
+        TaskStatus::Queued { last, .. } => (None, last.as_ref()),
+        TaskStatus::Active(attempt) => (Some(attempt), None),
+        TaskStatus::Ended { attempt, ending } => (attempt.as_ref(), Some(ending)),
+    };
+    let parts = || attempt.into_iter().flat_map(|attempt| &attempt.parts);
+    TaskView {
+        task_id: id.to_string(),
+        index: id.index,
+        status: state.state_of(id, task),
+        attempt: task.attempts,
+        failures: task.failures + task.cluster_failures,
+        worker_names: parts().map(|part| worker_name(state, part.slice.worker)).collect(),
+        gpus: parts()
+            .flat_map(|part| &part.slice.gpus)
+            .map(|grant| grant.gpu.to_string())
+            .collect(),
+        placed_at: attempt.map(|attempt| attempt.placed_at),
+        started_at: attempt.and_then(|attempt| attempt.started_at),
+        ended_at: match &task.status {
+            TaskStatus::Ended { ending, .. } => Some(ending.at),
+            TaskStatus::Queued { .. } | TaskStatus::Active(_) => None,
+        },
+        stopping: attempt.is_some_and(|attempt| attempt.stop.is_some()) && last.is_none(),
+        ended: last.map(ending),
+    }
+}
+
+/// Summarizes a task that has never started.
+pub fn waiting_task(id: TaskId, status: TaskState) -> TaskView {
+    TaskView {
+        task_id: id.to_string(),
+        index: id.index,
+        status,
+        attempt: 0,
+        failures: 0,
+        worker_names: Vec::new(),
+        gpus: Vec::new(),
+        placed_at: None,
+        started_at: None,
+        ended_at: None,
+        stopping: false,
+        ended: None,
+    }
+}
+
+fn worker_name(state: &State, id: WorkerId) -> String {
+    state.workers.get(&id).map_or_else(|| format!("{id} (forgotten)"), |row| row.name.to_string())
+}
+
+pub fn worker(
+    state: &State,
+    id: WorkerId,
+    row: &Worker,
+    sessions: &Sessions,
+    leases: Option<&Leases>,
+    now: Timestamp,
+) -> WorkerView {
+    let (cpus_used, memory_used) = state.held(id);
+    let running = state.attempts_on(id).count() as u64;
+    let lease = leases.map_or(Millis(0), |leases| leases.lease().length);
+    let (mut status, mut reason) = worker_status(row, running, now, lease);
+    let unwell = leases.and_then(|leases| leases.readings.unhealthy().get(&id));
+    let live = sessions.live(id);
+    // A worker whose disk hangs stays connected, but stops its heartbeats.
+    let is_connected = status == "READY" || (status == "SILENT" && live.is_some());
+    match (unwell, &mut reason) {
+        (Some(cause), _) if is_connected => (status, reason) = ("UNWELL", Some(cause.clone())),
+        (Some(cause), Some(reason)) => *reason += &format!("; {cause}"),
+        _ => {}
+    }
+    if let Some(live) = live.as_ref().filter(|live| live.clock_ahead.unsigned_abs() > 60_000) {
+        let off = Millis(live.clock_ahead.unsigned_abs());
+        let side = if live.clock_ahead > 0 { "ahead" } else { "behind" };
+        let note = format!("clock is {off} {side}");
+        reason = Some(reason.map_or(note.clone(), |reason| format!("{reason}; {note}")));
+    }
+    let silence = leases.map(|leases| now.since(leases.last_contact(id)));
+    if let (None, Link::Connected, Some(absence)) = (&live, &row.link, silence) {
+        let note = format!("no connection for {absence}");
+        reason = Some(reason.map_or(note.clone(), |reason| format!("{reason}; {note}")));
+    }
+    if let Some(trouble) = leases.and_then(|leases| leases.readings.gpu_trouble(id)) {
+        reason = Some(reason.map_or(trouble.to_owned(), |reason| format!("{reason}; {trouble}")));
+    }
+    WorkerView {
+        worker_id: id.to_string(),
+        name: row.name.to_string(),
+        address: live.as_ref().map_or_else(|| row.address.clone(), |live| live.peer.clone()),
+        node_address: row.address.clone(),
+        status: status.to_owned(),
+        reason,
+        version: row.version.clone(),
+        cpus: row.cpus,
+        cpus_used,
+        memory: row.memory,
+        memory_used,
+        gpus: row.gpus.len() as u32,
+        gpus_used: row.gpus.iter().filter(|gpu| !state.holders_of(id, &gpu.uuid).is_empty()).count()
+            as u32,
+        running,
+        labels: row.labels.clone(),
+        ephemeral: row.ephemeral,
+        capabilities: row.capabilities,
+        registered_at: row.registered_at,
+        host: live.as_ref().and_then(|live| live.host.clone()),
+        heard_ms_ago: live
+            .map(|live| u64::try_from(live.last_report.elapsed().as_millis()).unwrap_or(u64::MAX))
+            .or(silence.map(|silence| silence.0)),
+        confinement: leases.and_then(|leases| leases.readings.isolation(id)).cloned(),
+    }
+}
+
+/// Returns a worker's status and the reason for it. `lease` is the heartbeat timeout after which a worker is marked unreachable.
+fn worker_status(
+    row: &Worker,
+    running: u64,
+    now: Timestamp,
+    lease: Millis,
+) -> (&'static str, Option<String>) {
+    match (&row.link, &row.mode) {
+        (Link::Silent { since }, _) => {
+            let silence = Millis(now.since(*since).0 + lease.0);
+            ("SILENT", Some(format!("no heartbeat for {silence}")))
+        }
+        (Link::Connected, Mode::Draining { reason, .. }) if running > 0 => {
+            ("DRAINING", Some(reason.clone()))
+        }
+        (Link::Connected, Mode::Draining { reason, .. }) => ("DRAINED", Some(reason.clone())),
+        (Link::Connected, Mode::Active) => ("READY", None),
+    }
+}
+
+/// Lists all GPUs. Driver readings are included only on the leader, which receives the workers' reports.
+pub fn gpus(state: &State, leases: Option<&Leases>) -> Vec<GpuView> {
+    let rows = state.workers.iter();
+    rows.flat_map(|(id, worker)| {
+        let reported =
+            leases.filter(|_| worker.is_connected()).map(|leases| leases.readings.usage(*id));
+        worker.gpus.iter().map(move |card| {
+            let usage = reported.unwrap_or_default().iter().find(|usage| usage.gpu == card.uuid);
+            let vram = leases.and_then(|leases| leases.readings.vram().get(&card.uuid));
+            gpu(state, *id, worker, card, usage, vram.copied().unwrap_or_default())
+        })
+    })
+    .collect()
+}
+
+fn gpu(
+    state: &State,
+    id: WorkerId,
+    worker: &Worker,
+    gpu: &Gpu,
+    usage: Option<&GpuUsage>,
+    vram: MeasuredVram,
+) -> GpuView {
+    let holders = state.holders_of(id, &gpu.uuid);
+    let (health, reason) = match (&gpu.health, &worker.link) {
+        (_, Link::Silent { .. }) => ("OFFLINE", Some(String::from("worker is unreachable"))),
+        (GpuHealth::Healthy, Link::Connected) => ("HEALTHY", None),
+        (GpuHealth::Quarantined { reason }, Link::Connected) => {
+            ("QUARANTINED", Some(reason.clone()))
+        }
+    };
+    let (guard, gap) = match usage.and_then(|usage| usage.guard.as_ref()) {
+        Some(VramGuard::Enforced) => (Some("ENFORCED"), None),
+        Some(VramGuard::Unenforced { why: cause }) => (Some("UNENFORCED"), Some(cause)),
+        None => (None, None),
+    };
+    let gap = gap.map(|cause| format!("VRAM shares are not enforced: {cause}"));
+    let reasons: Vec<String> = reason.into_iter().chain(gap).collect();
+    let free = state.free(id).and_then(|free| free.gpus.get(&gpu.uuid).copied());
+    // Count free VRAM the way the planner does.
+    let free = free.map(|free| vram.left(gpu.memory, gpu.memory - free));
+    GpuView {
+        worker: worker.name.to_string(),
+        device_id: format!("gpu-{}", gpu.index),
+        uuid: gpu.uuid.to_string(),
+        model_name: gpu.model.clone(),
+        total_memory_bytes: gpu.memory,
+        available_memory_bytes: free.unwrap_or(Bytes(0)),
+        compute_capability: gpu.compute_capability,
+        state: health.to_owned(),
+        reason: (!reasons.is_empty()).then(|| reasons.join("; ")),
+        held_by: holders.into_iter().map(|(attempt, _)| attempt.to_string()).collect(),
+        used_memory_bytes: usage.map(|usage| usage.used),
+        foreign_memory_bytes: usage.map(|usage| usage.foreign),
+        utilization_percent: usage.and_then(|usage| usage.utilization),
+        temperature_celsius: usage.and_then(|usage| usage.temperature),
+        power_watts: usage.and_then(|usage| usage.power),
+        vram_guard: guard.map(str::to_owned),
+    }
+}
+
+pub fn tokens(state: &State) -> Vec<TokenView> {
+    let view = |(name, token): (&TokenName, &Token)| TokenView {
+        name: name.clone(),
+        grant: token.grant.clone(),
+        created_at: token.created_at,
+        expires_at: token.expires_at,
+    };
+    state.tokens.iter().map(view).collect()
+}
+
+pub fn queues(state: &State) -> Vec<QueueView> {
+    let waiting = |name: &str| {
+        let jobs = state.pending().filter_map(|id| state.jobs.get(&id));
+        jobs.filter(|job| job.spec.queue.as_str() == name).count() as u64
+    };
+    let active = |name: &str| {
+        state
+            .active_tasks()
+            .filter_map(|(id, _, _)| state.jobs.get(&id.job))
+            .filter(|job| job.spec.queue.as_str() == name)
+            .count() as u64
+    };
+    state
+        .queues
+        .iter()
+        .map(|(name, queue)| QueueView {
+            name: name.to_string(),
+            queue: queue.clone(),
+            waiting_jobs: waiting(name.as_str()),
+            active_tasks: active(name.as_str()),
+        })
+        .collect()
+}
+
+/// Summarizes capacity and load. The caller fills in the fields about controllers.
+pub fn status(state: &State, now: Timestamp) -> StatusView {
+    let mut view = StatusView {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        jobs_submitted: state.counters.jobs_taken(),
+        ..StatusView::default()
+    };
+    for (id, worker) in state.workers.iter() {
+        view.workers += 1;
+        view.workers_ready += u32::from(worker.is_ready());
+        if !worker.is_connected() {
+            continue;
+        }
+        let (cpus, memory) = state.held(*id);
+        view.cpus += worker.cpus;
+        view.cpus_used += cpus;
+        view.memory += worker.memory;
+        view.memory_used += memory;
+        view.gpus += worker.gpus.len() as u32;
+        let held = |gpu: &&Gpu| !state.holders_of(*id, &gpu.uuid).is_empty();
+        view.gpus_used += worker.gpus.iter().filter(held).count() as u32;
+    }
+    view.tasks = all_counts(state, now);
+    view
+}
+
+/// Counts tasks by state. The counts of finished tasks are totals since the cluster was created.
+pub fn all_counts(state: &State, now: Timestamp) -> TaskCountsView {
+    let mut counts = TaskCountsView {
+        completed: state.counters.tasks_completed,
+        failed: state.counters.tasks_failed,
+        cancelled: state.counters.tasks_cancelled,
+        ..TaskCountsView::default()
+    };
+    for id in state.pending() {
+        let Some(job) = state.jobs.get(&id) else { continue };
+        match state.is_eligible(job, now) {
+            true => {
+                let ready = job.ready_tasks().len();
+                counts.queued += ready;
+                counts.pending += job.queued.len() - ready;
+            }
+            false => counts.pending += job.queued.len(),
+        }
+    }
+    for (id, task) in state.tasks.iter() {
+        match state.state_of(*id, task) {
+            TaskState::Pending => counts.pending += 1,
+            TaskState::Queued => counts.queued += 1,
+            TaskState::Scheduled => counts.scheduled += 1,
+            TaskState::Running => counts.running += 1,
+            TaskState::Recovering => counts.recovering += 1,
+            TaskState::Completed | TaskState::Failed | TaskState::Cancelled => {}
+        }
+    }
+    counts
+}

@@ -1,0 +1,8 @@
+//! The controller as a process: its flags, ports, services and files.
+
+pub(crate) mod config;
+pub(crate) mod http;
+pub(crate) mod offline;
+pub(crate) mod port;
+pub(crate) mod services;
+pub(crate) mod snapshots;

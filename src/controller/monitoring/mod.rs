@@ -1,0 +1,4 @@
+//! Prometheus metrics and OpenTelemetry traces.
+
+pub(crate) mod metrics;
+pub(crate) mod spans;

@@ -1,0 +1,255 @@
+//! Cluster time: a clock that a single controller with a wrong wall clock cannot move into the future.
+//!
+//! Cluster time is the latest time that a majority of the Raft voters' wall clocks have reached. With three voters, that is the
+//! median. Voters include their time in each vote response, so an elected leader has readings from a majority. Between readings,
+//! the time advances with `CLOCK_BOOTTIME`, which ignores wall clock changes and keeps counting during suspend.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use rustix::time::{ClockId, clock_gettime};
+use tracing::{info, warn};
+
+use crate::raft::NodeId;
+use drigs_core::model::{Millis, Timestamp};
+
+/// This controller's estimate of cluster time: the latest time that a majority of the controllers' wall clocks have reached.
+/// Clones share one clock.
+#[derive(Clone)]
+pub struct Clock {
+    /// Reads this machine's wall clock, which is one of the voters' clocks from which the cluster's time is computed.
+    wall: Read<Timestamp>,
+    steady: Steady,
+    /// Milliseconds to add to `CLOCK_BOOTTIME` to get the time that the controllers agree on. The offset never decreases, so time
+    /// never runs backwards.
+    ahead: Arc<AtomicU64>,
+    readings: Arc<Mutex<Readings>>,
+}
+
+/// A clock for measuring intervals. It starts at the current time of a [`Clock`] and then advances only with elapsed time. A
+/// [`Clock`] can jump forward to match other controllers; this one never jumps.
+#[derive(Clone)]
+pub struct Steady {
+    boot: Read<Millis>,
+    ahead: u64,
+}
+
+type Read<T> = Arc<dyn Fn() -> T + Send + Sync>;
+
+#[derive(Default)]
+struct Readings {
+    own: NodeId,
+    voters: BTreeSet<NodeId>,
+    /// Each controller's wall clock, stored as an offset in milliseconds from this machine's `CLOCK_BOOTTIME`. Adding the current
+    /// `CLOCK_BOOTTIME` to an offset estimates what that controller's clock shows now.
+    offsets: BTreeMap<NodeId, u64>,
+    /// Controllers whose clocks are currently skewed. They are remembered so that each warning is logged only once.
+    skewed: BTreeSet<NodeId>,
+}
+
+/// Clock skew, in milliseconds, above which a warning is logged.
+const MAX_SKEW_MS: u64 = 60_000;
+
+impl Clock {
+    pub fn start() -> Self {
+        let wall = || Timestamp(read(ClockId::Realtime).0);
+        Clock::of(Arc::new(wall), Arc::new(|| read(ClockId::Boottime)))
+    }
+
+    /// Creates a clock with custom time sources, which replace the system's wall clock and `CLOCK_BOOTTIME`.
+    pub fn of(wall: Read<Timestamp>, boot: Read<Millis>) -> Self {
+        let steady = Steady { boot, ahead: 0 };
+        Clock { wall, steady, ahead: Arc::default(), readings: Arc::default() }
+    }
+
+    pub fn now(&self) -> Timestamp {
+        self.steady().now()
+    }
+
+    /// Returns a clock for measuring intervals. It starts at the current time and never jumps, even if this clock is later set
+    /// forward to match other controllers.
+    pub fn steady(&self) -> Steady {
+        Steady { ahead: self.ahead.load(Ordering::Acquire), ..self.steady.clone() }
+    }
+
+    /// Moves this clock forward to the timestamp `seen`, if the clock is behind it. Callers pass a timestamp from the replicated
+    /// state, so that new events are never dated before stored ones.
+    pub fn catch_up(&self, seen: Timestamp) {
+        self.set_forward(self.steady.offset_to(seen));
+    }
+
+    /// Reads `CLOCK_BOOTTIME`.
+    pub(super) fn boot(&self) -> Timestamp {
+        Timestamp((self.steady.boot)().0)
+    }
+
+    /// Returns the local wall clock time, which is reported to peers.
+    pub(super) fn wall(&self) -> Timestamp {
+        (self.wall)()
+    }
+
+    /// Sets the Raft `voters`, whose wall clocks determine the cluster's time. `own` is this controller's ID.
+    pub(super) fn set_voters(&self, own: NodeId, voters: BTreeSet<NodeId>) {
+        let mut readings = self.readings();
+        (readings.own, readings.voters) = (own, voters);
+        self.update(readings);
+    }
+
+    /// Records the wall clock time that another controller reported. A controller that is too old to report its time is assumed to
+    /// agree with the local clock.
+    pub(super) fn record_peer(&self, id: NodeId, reading: Option<Timestamp>) {
+        let reading = reading.unwrap_or_else(|| self.wall());
+        let mut readings = self.readings();
+        readings.offsets.insert(id, self.steady.offset_to(reading));
+        self.update(readings);
+    }
+
+    fn update(&self, mut readings: std::sync::MutexGuard<'_, Readings>) {
+        let own = readings.own;
+        readings.offsets.insert(own, self.steady.offset_to(self.wall()));
+        let Some(quorum_time) = quorum_time(&readings.voters, &readings.offsets) else { return };
+        self.set_forward(quorum_time);
+        readings.log_skew(self.ahead.load(Ordering::Acquire));
+    }
+
+    fn set_forward(&self, ahead: u64) {
+        self.ahead.fetch_max(ahead, Ordering::AcqRel);
+    }
+
+    fn readings(&self) -> std::sync::MutexGuard<'_, Readings> {
+        self.readings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Steady {
+    pub fn now(&self) -> Timestamp {
+        Timestamp(self.ahead) + (self.boot)()
+    }
+
+    /// Converts a timestamp to an offset in milliseconds from this machine's `CLOCK_BOOTTIME`: adding the offset to the current
+    /// reading of that clock gives the timestamp.
+    fn offset_to(&self, time: Timestamp) -> u64 {
+        time.0.saturating_sub((self.boot)().0)
+    }
+}
+
+impl Readings {
+    /// Logs once when a controller's clock becomes skewed, and once when it recovers.
+    fn log_skew(&mut self, ahead: u64) {
+        let is_skewed =
+            |id: &NodeId| self.offsets.get(id).is_some_and(|it| it.abs_diff(ahead) > MAX_SKEW_MS);
+        let skewed: BTreeSet<NodeId> = self.voters.iter().copied().filter(is_skewed).collect();
+        for controller in skewed.difference(&self.skewed) {
+            let offset = self.offsets[controller];
+            let by = Millis(offset.abs_diff(ahead));
+            let direction = if offset > ahead { "ahead of" } else { "behind" };
+            warn!(
+                controller,
+                "a controller's clock is off: it is {by} {direction} cluster time and is ignored; synchronize the clock, for example with NTP"
+            );
+        }
+        for controller in self.skewed.difference(&skewed) {
+            info!(controller, "a controller's clock is in sync again");
+        }
+        self.skewed = skewed;
+    }
+}
+
+/// Returns the median of the Raft voters' clocks (the earlier one for an even count), so that a minority of fast clocks cannot move
+/// the cluster's time forward. A voter that has not reported its time counts as the slowest. Returns `None` unless a majority has
+/// reported.
+///
+/// The clocks and the result are all given as offsets from this machine's `CLOCK_BOOTTIME`.
+fn quorum_time(voters: &BTreeSet<NodeId>, offsets: &BTreeMap<NodeId, u64>) -> Option<u64> {
+    let mut times: Vec<u64> = voters.iter().filter_map(|id| offsets.get(id).copied()).collect();
+    times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
+    times.get(voters.len() / 2).copied()
+}
+
+impl fmt::Debug for Clock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Clock").field("now", &self.now()).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Steady {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Steady").field("now", &self.now()).finish_non_exhaustive()
+    }
+}
+
+fn read(clock: ClockId) -> Millis {
+    let time = clock_gettime(clock);
+    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
+    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
+    Millis(seconds * 1000 + nanos / 1_000_000)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs `script` on controller 1 and asserts cluster time after each step, in hours. The script starts with the local clock.
+    /// `2 100` is a peer's reading (`-` for none), `seen 40` a timestamp in the state, and `pass 2` elapsed time.
+    #[track_caller]
+    fn check(voters: u64, script: &str, expected: &str) {
+        const HOUR: u64 = 3_600_000;
+        let passed = Arc::new(AtomicU64::new(0));
+        let (mut words, mut shown) = (script.split_whitespace(), Vec::new());
+        let own: u64 = words.next().unwrap().parse().unwrap();
+        let (by_wall, by_boot) = (passed.clone(), passed.clone());
+        let clock = Clock::of(
+            Arc::new(move || Timestamp(own * HOUR + by_wall.load(Ordering::Relaxed))),
+            Arc::new(move || Millis(by_boot.load(Ordering::Relaxed))),
+        );
+        clock.set_voters(1, (1..=voters).collect());
+        let mut show = || shown.push((clock.now().0 / HOUR).to_string());
+        show();
+        while let Some(word) = words.next() {
+            let hours = words.next().unwrap();
+            let time = hours.parse().ok().map(|hours: u64| hours * HOUR);
+            match word {
+                "seen" => clock.catch_up(Timestamp(time.unwrap())),
+                "pass" => drop(passed.fetch_add(time.unwrap(), Ordering::Relaxed)),
+                peer => clock.record_peer(peer.parse().unwrap(), time.map(Timestamp)),
+            }
+            show();
+        }
+        assert_eq!(shown.join(" "), expected, "{script}");
+    }
+
+    #[test]
+    fn minority_cannot_advance_time() {
+        // The local clock or a peer's clock is a day ahead.
+        check(3, "124 2 100 3 100", "0 100 100");
+        check(3, "100 2 124 3 100", "0 100 100");
+        // With one controller down and two disagreeing, the earlier time wins.
+        check(3, "124 2 100 pass 5", "0 100 105");
+        check(5, "100 2 900 3 900 4 100 5 100", "0 0 100 100 100");
+    }
+
+    #[test]
+    fn time_catches_up_after_long_downtime() {
+        check(3, "168 seen 1 2 168", "0 1 168");
+        // Controller 2 is a week behind, and controller 3 is correct.
+        check(3, "168 seen 1 2 0 pass 1 3 169", "0 1 1 2 169");
+        check(1, "168 seen 1", "168 168");
+    }
+
+    #[test]
+    fn time_never_goes_back() {
+        check(3, "100 seen 110 2 100 3 100 pass 3", "0 110 110 110 113");
+        check(3, "100 2 100 2 50 3 50", "0 100 100 100");
+    }
+
+    #[test]
+    fn peer_without_a_reading_counts_as_agreeing() {
+        check(3, "100 2 -", "0 100");
+    }
+}

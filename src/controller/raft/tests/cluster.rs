@@ -1,0 +1,284 @@
+//! Tests of replication, failover and leadership transfer.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use crate::raft::{
+    Clock, NodeId, ProposeError,
+    failure_detector::FailureDetector,
+    tests::harness::{Cluster, DEADLINE, eventually, submission, submit},
+};
+use drigs_client::rpc::connector::Connector;
+use drigs_core::model::{Layout, Millis};
+use drigs_core::state::Command;
+
+#[tokio::test]
+async fn one_controller_is_a_cluster() {
+    let mut cluster = Cluster::started(1).await;
+    cluster.submit(3).await;
+    cluster.stop(1).await;
+    cluster.start(1).await;
+    let leader = cluster.leader().await;
+    cluster.raft(leader).read(|state| assert_eq!(state.jobs.len(), 3));
+    assert_eq!(cluster.raft(1).quorum_age(), Some(Duration::ZERO));
+}
+
+#[tokio::test]
+async fn a_command_that_cannot_be_decoded_never_enters_the_log() {
+    let cluster = Cluster::started(1).await;
+    let Command::SubmitJob(mut job) = submission() else { panic!("not a submission") };
+    job.spec.layout = Layout::Nodes(0);
+    let result = cluster.raft(cluster.leader().await).propose(vec![Command::SubmitJob(job)]).await;
+    assert_eq!(result, Err(ProposeError::Invalid(String::from("field `nodes` is zero"))));
+    cluster.submit(1).await;
+    cluster.raft(1).read(|state| assert_eq!(state.jobs.len(), 1));
+}
+
+#[tokio::test]
+async fn acknowledged_writes_reach_all_replicas() {
+    let cluster = Cluster::started(3).await;
+    let ids = cluster.submit(20).await;
+    assert_eq!(ids.len(), 20);
+    cluster.converge().await;
+    let leader = cluster.leader().await;
+    let status = cluster.raft(leader).status();
+    assert_eq!(status.members.len(), 3);
+    assert!(status.members.iter().all(|member| member.voter && member.reachable == Some(true)));
+    assert!(cluster.raft(leader).quorum_age().unwrap() < Duration::from_secs(1));
+    let follower = cluster.follower().await;
+    assert_eq!(cluster.raft(follower).cluster_id(), status.cluster_id);
+    assert_eq!(
+        cluster.raft(follower).propose(vec![submission()]).await,
+        Err(ProposeError::NotLeader { leader: Some(leader) })
+    );
+    assert!(cluster.raft(follower).linearize().await.is_err());
+}
+
+/// A leader with a wrong clock must neither expire idempotency keys, which last a day, nor shift cluster time.
+#[tokio::test]
+async fn a_leader_whose_clock_is_a_day_ahead_expires_no_key() {
+    const AHEAD: NodeId = 2;
+    let cluster = Cluster::tuned(3, |config| {
+        if config.node_id == AHEAD {
+            let (real, started) = (Clock::start(), Instant::now());
+            let wall = move || real.wall() + Millis::from_hours(25);
+            let boot = move || Millis(started.elapsed().as_millis() as u64);
+            config.clock = Clock::of(Arc::new(wall), Arc::new(boot));
+        }
+    })
+    .await;
+    let job = submission();
+    let first = cluster.propose(job.clone()).await;
+    let deadline = Instant::now() + DEADLINE;
+    loop {
+        let leader = cluster.leader().await;
+        if leader == AHEAD {
+            break;
+        }
+        let _ = cluster.raft(leader).transfer_leadership(Some(AHEAD)).await;
+        assert!(Instant::now() < deadline, "the skewed controller did not become the leader");
+    }
+    cluster.submit(3).await;
+    assert_eq!(cluster.propose(job).await, first, "the job was submitted twice");
+    let (now, real) = (cluster.raft(AHEAD).read(|state| state.counters.now), Clock::start().wall());
+    let (late, early) = (real.since(now), now.since(real));
+    assert!(late.max(early) < Millis::from_secs(600), "{late} behind, {early} ahead");
+}
+
+#[tokio::test]
+async fn many_proposers_share_entries_and_get_their_own_outcomes() {
+    let cluster = Cluster::started(3).await;
+    let raft = cluster.raft(cluster.leader().await);
+    let before = raft.status().last_log.unwrap();
+    let proposers = (0..500).map(|_| {
+        let raft = raft.clone();
+        tokio::spawn(async move { submit(&raft).await })
+    });
+    let mut ids = Vec::new();
+    for proposer in proposers.collect::<Vec<_>>() {
+        ids.push(proposer.await.unwrap());
+    }
+    ids.sort();
+    ids.dedup();
+    assert_eq!(ids.len(), 500, "two proposers were given the same job");
+    let entries = raft.status().last_log.unwrap() - before;
+    assert!(entries < 250, "{entries} entries for 500 proposals");
+    cluster.converge().await;
+}
+
+#[tokio::test]
+async fn a_lost_leader_is_replaced_and_nothing_acknowledged_is_lost() {
+    let mut cluster = Cluster::started(3).await;
+    cluster.submit(10).await;
+    let old = cluster.leader().await;
+    cluster.stop(old).await;
+    let new = cluster.leader().await;
+    assert_ne!(old, new);
+    cluster.submit(10).await;
+    cluster.raft(new).read(|state| assert_eq!(state.jobs.len(), 20));
+    cluster.start(old).await;
+    cluster.converge().await;
+}
+
+#[tokio::test]
+async fn state_survives_a_full_restart() {
+    let mut cluster = Cluster::started(3).await;
+    cluster.submit(30).await;
+    cluster.converge().await;
+    let before = cluster.raft(1).read(Clone::clone);
+    cluster.stop_all().await;
+    for id in 1..=3 {
+        cluster.start(id).await;
+        cluster.raft(id).read(|state| assert!(*state == before, "the state of {id} changed"));
+    }
+    cluster.submit(1).await;
+    cluster.converge().await;
+}
+
+#[tokio::test]
+async fn leadership_is_transferred() {
+    let cluster = Cluster::started(3).await;
+    cluster.submit(5).await;
+    for _ in 0..3 {
+        let old = cluster.leader().await;
+        cluster.raft(old).transfer_leadership(None).await.unwrap();
+        let new = cluster.leader().await;
+        assert_ne!(old, new);
+        cluster.submit(5).await;
+    }
+    let leader = cluster.leader().await;
+    let other = cluster.follower().await;
+    cluster.raft(leader).transfer_leadership(Some(other)).await.unwrap();
+    assert_eq!(cluster.leader().await, other);
+    assert!(cluster.raft(other).transfer_leadership(Some(9)).await.is_err());
+    assert!(cluster.raft(leader).transfer_leadership(None).await.is_err(), "no longer the leader");
+    cluster.converge().await;
+}
+
+#[tokio::test]
+async fn stale_fence_is_rejected() {
+    let cluster = Cluster::started(3).await;
+    let old = cluster.leader().await;
+    let fence = cluster.raft(old).leadership().borrow().fence.clone().unwrap();
+    cluster.raft(old).propose_fenced(fence.clone(), vec![submission()]).await.unwrap();
+    cluster.raft(old).transfer_leadership(None).await.unwrap();
+    let new = cluster.leader().await;
+    let refused = |answer| matches!(answer, Err(ProposeError::NotLeader { .. }));
+    for id in [old, new] {
+        let answer = cluster.raft(id).propose_fenced(fence.clone(), vec![submission()]).await;
+        assert!(refused(answer), "controller {id} accepted a stale fence");
+    }
+    // The fence stays invalid when the same controller leads again in a later term.
+    cluster.raft(new).transfer_leadership(Some(old)).await.unwrap();
+    assert_eq!(cluster.leader().await, old);
+    let answer = cluster.raft(old).propose_fenced(fence, vec![submission()]).await;
+    assert!(refused(answer), "a later term accepted a stale fence");
+    cluster.raft(old).read(|state| assert_eq!(state.jobs.len(), 1));
+}
+
+#[tokio::test]
+async fn settle_waits_for_in_flight_proposals() {
+    let mut cluster = Cluster::tuned(3, |config| config.patience = DEADLINE).await;
+    let leader = cluster.leader().await;
+    let raft = cluster.raft(leader).clone();
+    raft.settle().await;
+    let others: Vec<NodeId> = (1..=3).filter(|id| *id != leader).collect();
+    for id in &others {
+        cluster.stop(*id).await;
+    }
+    let before = raft.status().last_log;
+    let proposing = raft.clone();
+    let proposed = tokio::spawn(async move { proposing.propose(vec![submission()]).await });
+    eventually("the proposal is in the log", || raft.status().last_log > before).await;
+    let settling = tokio::time::timeout(Duration::from_millis(300), raft.settle()).await;
+    assert!(settling.is_err(), "the proposal cannot commit without a quorum");
+    assert!(!proposed.is_finished());
+    for id in others {
+        cluster.start(id).await;
+    }
+    tokio::time::timeout(DEADLINE, raft.settle()).await.unwrap();
+    // The proposal either commits or is discarded by a new leader that never received it.
+    let _ = tokio::time::timeout(DEADLINE, proposed).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn reads_and_writes_fail_without_a_quorum() {
+    let mut cluster = Cluster::new(3);
+    cluster.tune = |config| config.patience = Duration::from_millis(500);
+    for id in 1..=3 {
+        cluster.start(id).await;
+    }
+    let leader = cluster.leader().await;
+    for id in (1..=3).filter(|id| *id != leader) {
+        cluster.stop(id).await;
+    }
+    let raft = cluster.raft(leader);
+    assert!(raft.propose(vec![submission()]).await.is_err());
+    assert!(raft.linearize().await.is_err());
+    eventually("the leader notices the loss of its quorum", || {
+        raft.quorum_age().is_none_or(|age| age > Duration::from_millis(400))
+    })
+    .await;
+}
+
+/// A leader lease on a clock that stands still outlives the next election (tikv/tikv#964, etcd-io/etcd#6005).
+#[tokio::test]
+async fn a_suspend_counts_towards_the_age_of_the_quorum() {
+    use std::sync::atomic::{AtomicU64, Ordering};
+    static SUSPENDED_MS: AtomicU64 = AtomicU64::new(0);
+    let mut cluster = Cluster::new(3);
+    cluster.tune = |config| {
+        let (real, started) = (Clock::start(), Instant::now());
+        let boot = move || {
+            Millis(started.elapsed().as_millis() as u64 + SUSPENDED_MS.load(Ordering::Relaxed))
+        };
+        config.clock = Clock::of(Arc::new(move || real.wall()), Arc::new(boot));
+    };
+    for id in 1..=3 {
+        cluster.start(id).await;
+    }
+    cluster.submit(1).await;
+    let leader = cluster.leader().await;
+    for id in (1..=3).filter(|id| *id != leader) {
+        cluster.stop(id).await;
+    }
+    SUSPENDED_MS.store(3_600_000, Ordering::Relaxed);
+    let age = cluster.raft(leader).quorum_age();
+    assert!(age.is_none_or(|age| age > Duration::from_secs(3599)), "{age:?}");
+}
+
+#[tokio::test]
+async fn full_restart_skips_the_election_timeout() {
+    let mut cluster = Cluster::started(3).await;
+    cluster.submit(3).await;
+    cluster.converge().await;
+    cluster.stop_all().await;
+    cluster.tune = |config| {
+        config.election_min = 2 * DEADLINE;
+        config.election_max = 3 * DEADLINE;
+    };
+    for id in 1..=3 {
+        cluster.start(id).await;
+    }
+    cluster.leader().await;
+    cluster.submit(3).await;
+    cluster.converge().await;
+}
+
+#[tokio::test]
+async fn false_suspicion_does_not_depose_the_leader() {
+    let cluster = Cluster::started(3).await;
+    cluster.submit(3).await;
+    cluster.converge().await;
+    let before = cluster.raft(cluster.leader().await).status();
+    let mistaken = cluster.follower().await;
+    let core = cluster.raft(mistaken).inner.core.clone();
+    let leader = before.leader.unwrap();
+    FailureDetector::new(mistaken, core, Connector::Tcp).campaign_after(leader).await.unwrap();
+    cluster.submit(3).await;
+    let after = cluster.raft(leader).status();
+    assert_eq!((after.leader, after.term), (before.leader, before.term));
+    cluster.converge().await;
+}

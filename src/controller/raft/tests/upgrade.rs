@@ -1,0 +1,137 @@
+//! Tests of mixed-version clusters, in which the third replica supports only feature level 1.
+
+use std::{sync::Arc, time::Instant};
+
+use super::harness::{Cluster, DEADLINE, eventually, short_log};
+use crate::raft::{Config, Fatal, OpenError, ProposeError, Raft};
+use drigs_core::level::FEATURE_LEVEL;
+use drigs_core::state::Command;
+
+const OLDEST: u64 = 3;
+
+async fn mixed() -> Cluster {
+    let tune = |config: &mut Config| {
+        short_log(config);
+        if config.node_id == OLDEST {
+            config.feature_level = 1;
+        }
+    };
+    Cluster::tuned(3, tune).await
+}
+
+/// Makes the old replica support the current feature level from its next start.
+fn upgrade(cluster: &mut Cluster) {
+    cluster.tune = short_log;
+}
+
+/// Returns the feature level that the leader would raise the cluster to.
+async fn next_level(cluster: &Cluster) -> Option<u32> {
+    let leader = cluster.leader().await;
+    cluster.raft(leader).next_feature_level().await
+}
+
+/// Raises the feature level without checking that all members support it.
+async fn raise(cluster: &Cluster) {
+    let deadline = Instant::now() + DEADLINE;
+    while Instant::now() < deadline {
+        let leader = cluster.leader().await;
+        let raised = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
+        match cluster.raft(leader).propose(vec![raised]).await {
+            Ok(_) => return,
+            Err(ProposeError::NotLeader { .. } | ProposeError::Unknown) => {}
+            Err(error) => panic!("{error}"),
+        }
+    }
+    panic!("no leader raised the feature level in time");
+}
+
+fn level(cluster: &Cluster, id: u64) -> u32 {
+    cluster.raft(id).read(|state| state.counters.feature_level)
+}
+
+#[tokio::test]
+async fn level_rises_after_the_last_upgrade() {
+    let mut cluster = mixed().await;
+    cluster.submit(30).await;
+    cluster.converge().await;
+    assert_eq!(next_level(&cluster).await, None, "one member supports only level 1");
+    upgrade(&mut cluster);
+    cluster.stop(OLDEST).await;
+    assert_eq!(next_level(&cluster).await, None, "an unreachable member may run any version");
+    cluster.start(OLDEST).await;
+    cluster.converge().await;
+    assert_eq!(next_level(&cluster).await, Some(FEATURE_LEVEL));
+    raise(&cluster).await;
+    cluster.submit(30).await;
+    cluster.converge().await;
+    assert!((1..=3).all(|id| level(&cluster, id) == FEATURE_LEVEL));
+    for id in 1..=3 {
+        cluster.stop(id).await;
+        cluster.start(id).await;
+        cluster.submit(5).await;
+        cluster.converge().await;
+    }
+}
+
+#[tokio::test]
+async fn unsupported_level_stops_the_replica() {
+    let mut cluster = mixed().await;
+    cluster.submit(5).await;
+    cluster.converge().await;
+    raise(&cluster).await;
+    cluster.await_eviction(OLDEST, "upgrade this controller").await;
+    cluster.stop(OLDEST).await;
+    cluster.submit(5).await;
+
+    // After its upgrade, the replica applies the entry at which it stopped.
+    upgrade(&mut cluster);
+    cluster.start(OLDEST).await;
+    cluster.converge().await;
+}
+
+#[tokio::test]
+async fn newer_snapshot_or_state_stops_an_old_replica() {
+    let mut cluster = mixed().await;
+    cluster.submit(5).await;
+    cluster.converge().await;
+    let last_index = cluster.raft(OLDEST).status().last_log.unwrap();
+    cluster.stop(OLDEST).await;
+    raise(&cluster).await;
+    while cluster
+        .nodes
+        .values()
+        .any(|it| it.raft.status().purged.is_none_or(|at| at <= last_index + 5))
+    {
+        cluster.submit(50).await;
+    }
+    cluster.start(OLDEST).await;
+    cluster.await_eviction(OLDEST, &format!("feature level {FEATURE_LEVEL}")).await;
+    cluster.stop(OLDEST).await;
+    upgrade(&mut cluster);
+    cluster.start(OLDEST).await;
+    cluster.submit(5).await;
+    cluster.converge().await;
+    cluster.stop(OLDEST).await;
+
+    // The replica's stored state is now at the newer level.
+    cluster.tune = |config| config.feature_level = 1;
+    let fatals = Arc::default();
+    let Err(OpenError::Store(error)) = Raft::open(cluster.config(OLDEST, &fatals)).await else {
+        panic!("the replica opened a state with an unsupported feature level")
+    };
+    assert!(error.to_string().contains("--max-feature-level"), "{error}");
+    // A restart cannot fix this, so the exit code must tell the service manager not to retry.
+    let reported = fatals.lock().unwrap().clone();
+    assert_eq!(reported, [Fatal { exit_code: Fatal::IDENTITY, message: error.to_string() }]);
+}
+
+#[tokio::test]
+async fn old_controller_cannot_join_an_upgraded_cluster() {
+    let mut cluster = Cluster::started(1).await;
+    raise(&cluster).await;
+    cluster.tune = |config| config.feature_level = 1;
+    let address = cluster.start_new(2).await;
+    eventually("controller 1 is the leader", || cluster.raft(1).leadership().borrow().is_me).await;
+    let refused = cluster.raft(1).add_learner(2, address).await.unwrap_err();
+    assert!(refused.to_string().contains("upgrade it first"), "{refused}");
+}

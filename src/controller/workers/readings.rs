@@ -1,0 +1,148 @@
+//! The health, isolation and GPU usage that workers last reported to the leader. None of it is replicated.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use drigs_core::model::{Bytes, GpuUsage, GpuUuid, Isolation, WorkerId};
+use drigs_core::scheduler::MeasuredVram;
+
+/// The latest report of each worker during one term.
+#[derive(Clone, Debug, Default)]
+pub struct Readings {
+    /// Workers that cannot start jobs, with the reason that each reported.
+    unhealthy: BTreeMap<WorkerId, String>,
+    /// Latest GPU usage reported by each worker.
+    usage: BTreeMap<WorkerId, Arc<[GpuUsage]>>,
+    gpu_trouble: BTreeMap<WorkerId, String>,
+    /// Rarely changed, and therefore shared between the snapshots of the leases.
+    isolation: Arc<BTreeMap<WorkerId, Isolation>>,
+    /// The measured VRAM use of each GPU, as input for the scheduler. It is rounded, so that small changes do not trigger
+    /// rescheduling.
+    vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
+}
+
+/// VRAM measurements are rounded down to a multiple of this many bytes, so that small changes do not trigger rescheduling.
+const VRAM_GRANULARITY: u64 = 64 << 20;
+
+impl Readings {
+    /// Records why `worker` cannot start jobs, or `None` if it is healthy.
+    pub fn record_health(&mut self, worker: WorkerId, unhealthy: Option<String>) {
+        match unhealthy {
+            Some(reason) => self.unhealthy.insert(worker, reason),
+            None => self.unhealthy.remove(&worker),
+        };
+    }
+
+    pub fn unhealthy(&self) -> &BTreeMap<WorkerId, String> {
+        &self.unhealthy
+    }
+
+    /// Records which resource limits `worker` enforces on its jobs.
+    pub fn record_isolation(&mut self, worker: WorkerId, isolation: Option<&Isolation>) {
+        if let Some(isolation) = isolation.filter(|it| self.isolation.get(&worker) != Some(it)) {
+            Arc::make_mut(&mut self.isolation).insert(worker, isolation.clone());
+        }
+    }
+
+    pub fn isolation(&self, worker: WorkerId) -> Option<&Isolation> {
+        self.isolation.get(&worker)
+    }
+
+    /// Records a worker's current GPU usage. `trouble` is the GPU driver error that the worker reported, if any; some of its GPUs
+    /// may then be missing from the report.
+    pub fn record_gpus(&mut self, worker: WorkerId, usage: &[GpuUsage], trouble: Option<&String>) {
+        match trouble {
+            Some(reason) => self.gpu_trouble.insert(worker, reason.clone()),
+            None => self.gpu_trouble.remove(&worker),
+        };
+        let before = match usage.is_empty() {
+            true => self.usage.remove(&worker),
+            false => self.usage.insert(worker, usage.into()),
+        };
+        let before = before.as_deref().unwrap_or_default();
+        // Most reports change nothing, which is cheaper to see here than by looking up each GPU among all of the cluster.
+        let is_same = |(old, new): (&GpuUsage, &GpuUsage)| {
+            old.gpu == new.gpu && measured(old) == measured(new)
+        };
+        if before.len() == usage.len() && before.iter().zip(usage).all(is_same) {
+            return;
+        }
+        let unreported = before.iter().filter(|old| usage.iter().all(|new| new.gpu != old.gpu));
+        let unreported = unreported.map(|old| (&old.gpu, MeasuredVram::default()));
+        for (gpu, vram) in usage.iter().map(|usage| (&usage.gpu, measured(usage))).chain(unreported)
+        {
+            if self.vram.get(gpu).copied().unwrap_or_default() == vram {
+                continue;
+            }
+            let all = Arc::make_mut(&mut self.vram);
+            match vram == MeasuredVram::default() {
+                true => all.remove(gpu),
+                false => all.insert(gpu.clone(), vram),
+            };
+        }
+    }
+
+    pub fn usage(&self, worker: WorkerId) -> &[GpuUsage] {
+        self.usage.get(&worker).map_or(&[], |usage| usage)
+    }
+
+    pub fn gpu_trouble(&self, worker: WorkerId) -> Option<&str> {
+        self.gpu_trouble.get(&worker).map(String::as_str)
+    }
+
+    pub fn vram(&self) -> &Arc<BTreeMap<GpuUuid, MeasuredVram>> {
+        &self.vram
+    }
+}
+
+/// Converts a GPU's memory reading into the rounded-down amounts that the scheduler uses: VRAM used by DRIGS jobs, and by other
+/// programs.
+///
+/// Memory whose owner is unknown is counted as used by jobs. It therefore affects scheduling only if the jobs' total then exceeds
+/// the VRAM allocated to them.
+fn measured(usage: &GpuUsage) -> MeasuredVram {
+    let round_down = |bytes: Bytes| Bytes(bytes.0 / VRAM_GRANULARITY * VRAM_GRANULARITY);
+    MeasuredVram {
+        ours: round_down(usage.used - usage.foreign),
+        others: round_down(usage.foreign),
+        desktop: round_down(usage.desktop.min(usage.foreign)),
+        reserved: Bytes::from_mib(usage.reserved.0 >> 20),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_vram_changes_do_not_reach_the_planner() {
+        let mut readings = Readings::default();
+        let gpu = GpuUuid::from("GPU-1");
+        let mut report = |used: Option<Bytes>| {
+            let usage = used.map(|used| GpuUsage {
+                gpu: gpu.clone(),
+                used,
+                foreign: Bytes::from_gib(2),
+                desktop: Bytes::from_gib(1),
+                reserved: Bytes::from_mib(450),
+                utilization: None,
+                temperature: None,
+                power: None,
+                guard: None,
+            });
+            readings.record_gpus(WorkerId(1), usage.as_slice(), None);
+            readings.vram().clone()
+        };
+        let first = report(Some(Bytes::from_gib(5)));
+        let measured = MeasuredVram {
+            ours: Bytes::from_gib(3),
+            others: Bytes::from_gib(2),
+            desktop: Bytes::from_gib(1),
+            reserved: Bytes::from_mib(450),
+        };
+        assert_eq!(first.get(&gpu), Some(&measured));
+        let second = report(Some(Bytes::from_gib(5) + Bytes::from_mib(1)));
+        assert!(Arc::ptr_eq(&first, &second));
+        assert_eq!(report(Some(Bytes::from_gib(6)))[&gpu].ours, Bytes::from_gib(4));
+        assert!(report(None).is_empty(), "the driver no longer reports the GPU");
+    }
+}

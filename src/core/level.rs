@@ -1,0 +1,106 @@
+//! Every feature level by name. Code compares a level only with these constants.
+
+/// The highest feature level that this build supports. A feature level is a version of the state machine's rules, which a cluster
+/// adopts once all its controllers support it. Each level adds:
+///
+/// - 2: stored jobs omit default values.
+/// - 3: scheduling policies, quotas, reservations, preemption, guaranteed GPUs, GPU topology, per-worker leases and job actions
+///   that are safe to retry. Skipped job ids are recorded, an attempt that exited counts as started, and dependency failures name
+///   the dependency.
+/// - 4: `torchrun` and detection of stalled jobs. A multi-node job reports the most informative failure among its nodes. A busy
+///   rendezvous port costs no retry.
+/// - 5: retries with more VRAM, checkpoint signals and file uploads. A worker shutdown costs no retry, nor does a failure that
+///   the worker reports as not the job's fault.
+/// - 6: user and worker tokens.
+/// - 7: queues restricted to certain users, stored last lines of output, container limits and per-user idempotency keys. New jobs
+///   number their attempts from 1 after a restore or recovery. A long run resets a task's count of cluster-caused failures.
+/// - 8: a requeued job waits for its dependencies again, workers measure run times, and tasks can be cancelled by state. A job
+///   fails at its second GPU fault. A multi-node job reports a failed machine in preference to errors on its other nodes.
+/// - 9: the blob store, artifacts, inputs, synced checkpoints, secrets, services, worker capabilities, and storage and privacy
+///   settings. A finished job with uploaded files can be requeued. A failed deletion of a reservation changes nothing.
+/// - 10: fast failover, fair share, job updates, queue limits, more kinds of dependency, resource usage and notifications.
+/// - 11: job steps, output files, exclusive and required nodes, node features, numbered array tasks and annotations.
+/// - 12: only the newest idempotency keys stay in memory.
+/// - 13: a job avoids the workers that could not start it, and an attempt that was given up can be reinstated to receive its result.
+///   The scheduler decides which attempts get a run lease, and a worker that cannot pause one has it removed. The countdown for a
+///   lost worker survives a change of leader. Workers delete the directories of jobs whose data was deleted.
+/// - 14: a command that succeeded is not repeated when its results cannot be stored. Jobs have preferred workers and a warning, and
+///   their name and comment can change. Unified memory is counted once. Services can keep their prefix, and webhooks have formats.
+pub const FEATURE_LEVEL: u32 = 14;
+
+/// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
+/// applies each entry under the same rules.
+pub const FIRST_LEVEL: u32 = 1;
+/// First feature level at which a job's stored JSON omits fields that have default values.
+pub const COMPACT_JOBS: u32 = 2;
+/// First feature level with scheduling policies, quotas, reservations and preemption.
+pub const RULES: u32 = 3;
+/// First feature level at which job actions are deduplicated by idempotency key.
+pub const ACTION_KEYS: u32 = 3;
+/// First feature level at which each worker's lease is stored in the replicated state.
+pub const RECORDED_LEASES: u32 = 3;
+/// First feature level that records the job ids which a restore or recovery skipped.
+pub const SKIPPED_JOB_IDS: u32 = 3;
+/// First feature level at which a job that fails because of a dependency names it.
+pub const NAMED_DEPENDENCIES: u32 = 3;
+/// First feature level at which an attempt that exited counts as started.
+pub const EXIT_IMPLIES_START: u32 = 3;
+/// First feature level with distributed jobs.
+pub const GANGS: u32 = 4;
+/// First feature level that records whether a job or other processes caused an out-of-memory failure. A job
+/// that caused it can be retried with more VRAM. If other processes caused it, the failure does not count against the job's retry
+/// limit.
+pub const OOM_CAUSES: u32 = 5;
+/// First feature level with checkpoint signals, file uploads and [`Command::VacateWorker`](crate::state::Command::VacateWorker).
+pub const CHECKPOINT_SIGNALS: u32 = 5;
+/// First feature level with user and worker tokens.
+pub const TOKENS: u32 = 6;
+/// First feature level at which a queue can be restricted to certain users.
+pub const RESTRICTED_QUEUES: u32 = 7;
+/// First feature level at which the last lines of an attempt's output are stored in the replicated state.
+pub const LOG_TAILS: u32 = 7;
+/// First feature level with container limits and pull policies.
+pub const CONTAINER_OPTIONS: u32 = 7;
+/// First feature level at which idempotency keys are scoped to a user.
+pub const PER_USER_KEYS: u32 = 7;
+/// First feature level at which jobs submitted after a restore or disaster recovery number their attempts
+/// from 1. At earlier levels, all jobs skip a range of attempt numbers, although only older jobs can have lost attempts whose
+/// numbers must not be reused.
+pub const ATTEMPTS_FROM_ONE: u32 = 7;
+/// First feature level at which a task's count of cluster-caused failures is reset once an attempt has run for ten minutes.
+/// Otherwise a long job that outlives many machines would run out of retries.
+pub const FAILURE_RESET: u32 = 7;
+/// First feature level with [`Command::CancelInStates`](crate::state::Command::CancelInStates).
+pub const CANCEL_BY_STATE: u32 = 8;
+/// First feature level at which a requeued job waits for its dependencies again.
+pub const REQUEUE_DEPENDENCIES: u32 = 8;
+/// First feature level at which start and end times come from the worker's report instead of the log entry.
+pub const WORKER_TIMES: u32 = 8;
+/// First feature level at which a job is no longer retried once GPUs have failed twice while running it.
+pub const GPU_FAULT_LIMIT: u32 = 8;
+/// First feature level at which a multi-node job's failure is blamed on a broken machine (a lost node, GPU fault or dead
+/// supervisor process), instead of on the resulting errors on its other nodes.
+pub const MACHINE_FAULT_FIRST: u32 = 8;
+/// First feature level with the blob store, secrets, services and worker capabilities.
+pub const REMOTE_LEVEL: u32 = 9;
+/// First feature level at which a finished job keeps the uploaded files in its record, so that it can be requeued.
+pub const REQUEUE_FILES: u32 = 9;
+/// First feature level at which a rejected request to delete a reservation changes nothing. At earlier levels, it still removes
+/// expired reservations.
+pub const ATOMIC_UNBOOK: u32 = 9;
+/// First feature level with fast failover, fair share, job updates, queue limits, resource usage and notifications.
+pub const SHARED_CLUSTER_LEVEL: u32 = 10;
+/// First feature level with job steps, output files and the other settings for batch scripts.
+pub const BATCH_LEVEL: u32 = 11;
+/// First feature level at which old idempotency keys leave memory before they expire.
+pub const ARCHIVED_KEYS: u32 = 12;
+/// First feature level with the rules for failing workers that [`FEATURE_LEVEL`] lists.
+pub const WORKER_FAULTS_LEVEL: u32 = 13;
+/// First feature level with the rules for results and settings that [`FEATURE_LEVEL`] lists.
+pub const EXACT_RESULTS_LEVEL: u32 = 14;
+/// First feature level at which a job's name and comment can be changed.
+pub const JOB_RENAMING: u32 = 14;
+/// First feature level at which the scheduler compares a job's `--tmp` with its workers.
+pub const TMP_DISK: u32 = 14;
+/// First feature level at which a webhook can have a format.
+pub const WEBHOOK_FORMATS: u32 = 14;

@@ -1,0 +1,6 @@
+//! Measured and allocated resource usage.
+
+pub(super) mod metrics;
+pub(super) mod share;
+pub(super) mod usage;
+pub(super) mod utilization;

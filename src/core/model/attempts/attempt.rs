@@ -1,0 +1,387 @@
+//! Tasks that have been placed at least once, their attempts and their outcomes.
+
+use std::{collections::BTreeSet, fmt, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Bytes, Metrics, Millis, ParseIdError, Slice, Timestamp, WorkerId, is_default};
+
+/// The status and retry counters of a task that has been assigned to a worker at least once. Before that, a task has no record of
+/// its own, and its [`Job`](crate::model::Job) stores only its index.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    /// The task's highest attempt number so far.
+    pub attempts: u32,
+    /// Number of failures that count against the job's retry limit.
+    pub failures: u32,
+    /// Number of failures caused by the cluster, such as a lost worker. They have their own limit and do not use up the job's
+    /// retries.
+    pub cluster_failures: u32,
+    /// Workers whose faults ended an attempt of this task. The scheduler prefers other workers.
+    pub avoid: BTreeSet<WorkerId>,
+    /// Number of times the task was preempted.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub preemptions: u32,
+    /// Total run time of the task's preempted attempts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub served: Millis,
+    pub status: TaskStatus,
+    /// The latest attempt, if it was given up on an unreachable worker and the task still waits for the next one. That worker may
+    /// yet return with the attempt's result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub given_up: Option<Box<Attempt>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TaskStatus {
+    /// The task is waiting for a retry, which starts no earlier than `not_before`.
+    Queued {
+        not_before: Timestamp,
+        last: Option<Ending>,
+    },
+    Active(Attempt),
+    /// The task has finished. Its record is removed from memory immediately and kept only on disk.
+    Ended {
+        attempt: Option<Attempt>,
+        ending: Ending,
+    },
+}
+
+/// One run of a task, with its allocation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempt {
+    pub number: u32,
+    pub placed_at: Timestamp,
+    /// Time at which the attempt first started on any of its workers.
+    pub started_at: Option<Timestamp>,
+    /// The attempt's resources and progress on each of its workers. Only a multi-node job has more than one entry.
+    pub parts: Vec<Part>,
+    /// Set once the attempt must stop; its workers are then told to stop it.
+    pub stop: Option<StopReason>,
+    /// Whether the attempt was sent to a busy worker in advance, to start as soon as an earlier attempt ends. Such an attempt
+    /// holds no resources yet.
+    pub prefetched: bool,
+    /// Whether the time limit can be changed while this attempt is running. True if its workers supported such changes when it was
+    /// assigned. Upgrading a worker later makes no difference, because the old process that supervises the attempt keeps running.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub adjustable: bool,
+    /// Whether the attempt was given up, and then [reinstated](crate::state::Command::ReinstateAttempt) to receive its result.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reinstated: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    pub slice: Slice,
+    pub status: PartStatus,
+    /// How long the attempt may execute without contact with any controller before the worker pauses it. Set only with fast
+    /// failover. If `None`, the worker never pauses the attempt, and instead stops it after the job's own timeout for losing
+    /// contact with the leader (`lost_after`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_lease: Option<Millis>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PartStatus {
+    Assigned,
+    Running,
+    Ended(Ending),
+}
+
+/// The outcome of a task, of one attempt to run it, or of that attempt on one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ending {
+    pub reason: EndReason,
+    pub exit_code: Option<i32>,
+    pub signal: Option<i32>,
+    pub message: Option<String>,
+    pub at: Timestamp,
+    /// The job did not cause the failure, so the failure does not count against the job's retry limit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub blameless: bool,
+    /// The last lines of the attempt's output on one node. Users see them when the worker with the full log is unavailable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tail: Option<Box<Tail>>,
+    /// How long the task's processes ran, as measured by the worker. The controller subtracts this from the end time to get the
+    /// start time. The field is set only in a worker's report, and is cleared before the outcome is stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ran_for: Option<Millis>,
+    /// The CPU, memory and GPU usage that the worker measured. Set only in a worker's report; the state machine passes it to the
+    /// database and clears it.
+    #[serde(skip)]
+    pub metrics: Option<Box<Metrics>>,
+}
+
+/// The last lines of a task's output.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tail {
+    pub text: String,
+    /// Size of the task's complete output. This record holds only the last lines of that output.
+    pub of: Bytes,
+    /// The rank (process number in a distributed job) that wrote these output lines. Set only if each rank has its own output.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rank: Option<u32>,
+}
+
+named_enum! {
+    /// The reason why a task ended. Also used for one attempt, and for the part of an attempt on one node. The exit code and signal
+    /// are stored separately, in [`Ending`].
+    pub enum EndReason {
+        /// The process exited with code 0.
+        Success = "SUCCESS",
+        /// The process exited with a non-zero code. Without a code: it succeeded, but its artifacts could not all be stored.
+        Exit = "EXIT",
+        /// The process was killed by a signal that DRIGS did not send.
+        Signal = "SIGNAL",
+        /// The task reached its time limit.
+        Timeout = "TIMEOUT",
+        /// The kernel reported an out-of-memory kill.
+        OutOfMemoryHost = "OUT_OF_MEMORY_HOST",
+        OutOfMemoryGpu = "OUT_OF_MEMORY_GPU",
+        VramLimit = "VRAM_LIMIT",
+        GpuFault = "GPU_FAULT",
+        /// The worker was unreachable for too long, rebooted, or was removed with `drigs worker forget`.
+        NodeLost = "NODE_LOST",
+        Preempted = "PREEMPTED",
+        /// The command could not be started, for example because the program or directory does not exist.
+        StartFailed = "START_FAILED",
+        /// The attempt's supervisor process died.
+        SupervisorLost = "SUPERVISOR_LOST",
+        /// The rendezvous port of a distributed job was in use.
+        Rendezvous = "RENDEZVOUS",
+        /// The processes on this node were stopped because the same multi-node job failed on another node.
+        GangFailed = "GANG_FAILED",
+        /// A user cancelled the task.
+        User = "USER",
+        /// A dependency of the job can no longer be satisfied.
+        DependencyFailed = "DEPENDENCY_FAILED",
+    }
+}
+
+/// The reason why the controller is stopping an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum StopReason {
+    User,
+    Preempted,
+    /// A user requeued the task.
+    Requeue,
+    /// The attempt is being stopped because it runs on several nodes and has failed on one of them.
+    GangFailed,
+}
+
+named_enum! {
+    /// The user-visible state of a task or job. The names match DRIGS 0.1.
+    pub enum TaskState {
+        /// The job is held, or is waiting for a dependency or its begin time.
+        Pending = "PENDING",
+        Queued = "QUEUED",
+        /// The task has an allocation but has not started.
+        Scheduled = "SCHEDULED",
+        Running = "RUNNING",
+        /// The task is waiting for its unreachable worker to return, or for a retry of an attempt that was lost.
+        Recovering = "RECOVERING",
+        Completed = "COMPLETED",
+        Failed = "FAILED",
+        Cancelled = "CANCELLED",
+    }
+}
+
+impl Task {
+    pub fn attempt(&self) -> Option<&Attempt> {
+        match &self.status {
+            TaskStatus::Active(attempt) => Some(attempt),
+            TaskStatus::Queued { .. } | TaskStatus::Ended { .. } => None,
+        }
+    }
+}
+
+impl Attempt {
+    pub fn part_on(&self, worker: WorkerId) -> Option<&Part> {
+        self.parts.iter().find(|part| part.slice.worker == worker)
+    }
+}
+
+impl Part {
+    pub fn is_live(&self) -> bool {
+        self.ending().is_none()
+    }
+
+    pub fn ending(&self) -> Option<&Ending> {
+        match &self.status {
+            PartStatus::Assigned | PartStatus::Running => None,
+            PartStatus::Ended(ending) => Some(ending),
+        }
+    }
+}
+
+impl Tail {
+    /// Maximum size of the last output lines that are stored with an outcome, in bytes. Every replica enforces this limit, so
+    /// changing it would make replicas of different versions diverge.
+    pub const MAX_LEN: usize = 2048;
+
+    /// Whether these last lines are the task's entire output, with nothing cut off.
+    pub fn is_whole(&self) -> bool {
+        self.text.len() as u64 == self.of.0
+    }
+}
+
+/// Rewrites for the messages that say why a task ended, as pairs of (stored text, text shown to users). The stored text cannot be
+/// improved directly: it is part of the replicated state, which must be identical on controllers of different versions.
+const DISPLAY_TEXTS: [(&str, &str); 6] = [
+    ("its machine started anew", "the worker's machine rebooted"),
+    ("its worker was out of touch for too long", "the worker was unreachable for too long"),
+    ("an operator forgot its worker", "an admin removed the worker"),
+    ("its next try asks for ", "the next attempt requests "),
+    ("no GPU has more VRAM than it had", "no GPU has more VRAM than the failed attempt had"),
+    ("it depends on job ", "unmet dependency on job "),
+];
+
+impl Ending {
+    pub fn new(reason: EndReason, at: Timestamp) -> Self {
+        Ending {
+            reason,
+            exit_code: None,
+            signal: None,
+            message: None,
+            at,
+            blameless: false,
+            tail: None,
+            ran_for: None,
+            metrics: None,
+        }
+    }
+
+    /// Whether the outcome is the job's own result, and not that of an interruption.
+    #[doc(hidden)]
+    pub fn is_own_result(&self) -> bool {
+        !self.is_clusters_fault() && self.reason != EndReason::User
+    }
+
+    /// Whether the command succeeded, but its artifacts could not all be stored. Workers report that as [`EndReason::Exit`] without
+    /// an exit code.
+    #[doc(hidden)]
+    pub fn lacks_results(&self) -> bool {
+        self.reason == EndReason::Exit
+            && self.exit_code.or(self.signal).is_none()
+            && !self.blameless
+    }
+
+    /// Appends `text` to the outcome's message.
+    pub fn append_message(&mut self, text: &str) {
+        self.message = Some(match self.message.take() {
+            Some(message) => format!("{message}; {text}"),
+            None => text.to_owned(),
+        });
+    }
+
+    /// Returns the outcome's message as users see it.
+    pub fn display_message(&self) -> Option<String> {
+        let display = |clause: &str| {
+            let reword = |(stored, text)| Some(format!("{text}{}", clause.strip_prefix(stored)?));
+            DISPLAY_TEXTS.into_iter().find_map(reword).unwrap_or_else(|| clause.to_owned())
+        };
+        Some(self.message.as_ref()?.split("; ").map(display).collect::<Vec<_>>().join("; "))
+    }
+
+    /// Whether the cluster caused the failure, which then does not count against the job's retry limit.
+    pub fn is_clusters_fault(&self) -> bool {
+        self.blameless || self.reason.is_clusters_fault()
+    }
+}
+
+impl EndReason {
+    /// Whether this kind of failure, such as a lost node or a preemption, is always the cluster's fault and never the job's.
+    pub fn is_clusters_fault(self) -> bool {
+        match self {
+            EndReason::NodeLost
+            | EndReason::Preempted
+            | EndReason::GpuFault
+            | EndReason::SupervisorLost
+            | EndReason::GangFailed => true,
+            EndReason::Success
+            | EndReason::Exit
+            | EndReason::Signal
+            | EndReason::Timeout
+            | EndReason::OutOfMemoryHost
+            | EndReason::OutOfMemoryGpu
+            | EndReason::VramLimit
+            | EndReason::StartFailed
+            | EndReason::Rendezvous
+            | EndReason::User
+            | EndReason::DependencyFailed => false,
+        }
+    }
+
+    /// Returns the final state (completed, failed or cancelled) of a task that ended for this reason and will not be retried.
+    pub fn final_state(self) -> TaskState {
+        match self {
+            EndReason::Success => TaskState::Completed,
+            EndReason::User => TaskState::Cancelled,
+            EndReason::Exit
+            | EndReason::Signal
+            | EndReason::Timeout
+            | EndReason::OutOfMemoryHost
+            | EndReason::OutOfMemoryGpu
+            | EndReason::VramLimit
+            | EndReason::GpuFault
+            | EndReason::NodeLost
+            | EndReason::Preempted
+            | EndReason::StartFailed
+            | EndReason::SupervisorLost
+            | EndReason::Rendezvous
+            | EndReason::GangFailed
+            | EndReason::DependencyFailed => TaskState::Failed,
+        }
+    }
+}
+
+impl TaskState {
+    pub fn is_final(self) -> bool {
+        match self {
+            TaskState::Completed | TaskState::Failed | TaskState::Cancelled => true,
+            TaskState::Pending
+            | TaskState::Queued
+            | TaskState::Scheduled
+            | TaskState::Running
+            | TaskState::Recovering => false,
+        }
+    }
+}
+
+/// Formats an outcome like `EXIT (exit code 3)` or `START_FAILED: no such command`.
+impl fmt::Display for Ending {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.reason)?;
+        match (self.exit_code, self.signal) {
+            (_, Some(signal)) => write!(f, " (signal {signal})")?,
+            (Some(code), None) => write!(f, " (exit code {code})")?,
+            (None, None) => {}
+        }
+        self.display_message().map_or(Ok(()), |message| write!(f, ": {message}"))
+    }
+}
+
+/// Parses a state's name or its Slurm abbreviation.
+impl FromStr for TaskState {
+    type Err = ParseIdError;
+
+    fn from_str(text: &str) -> Result<TaskState, ParseIdError> {
+        match text.to_ascii_uppercase().as_str() {
+            "PENDING" | "PD" => Ok(TaskState::Pending),
+            "QUEUED" | "Q" => Ok(TaskState::Queued),
+            "SCHEDULED" | "S" | "CF" => Ok(TaskState::Scheduled),
+            "RUNNING" | "R" => Ok(TaskState::Running),
+            "RECOVERING" | "RC" => Ok(TaskState::Recovering),
+            "COMPLETED" | "CD" => Ok(TaskState::Completed),
+            "FAILED" | "F" => Ok(TaskState::Failed),
+            "CANCELLED" | "CANCELED" | "CA" => Ok(TaskState::Cancelled),
+            _ => Err(ParseIdError {
+                text: text.to_owned(),
+                expected: "one of the states pending, queued, scheduled, running, recovering, completed, failed or cancelled",
+            }),
+        }
+    }
+}

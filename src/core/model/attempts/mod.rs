@@ -1,0 +1,9 @@
+//! Tasks, their attempts, and the reasons why they wait.
+
+pub(super) mod allocation;
+pub(super) mod assignment;
+pub(super) mod attempt;
+pub(super) mod explanation;
+pub(super) mod failover;
+pub(super) mod refusal;
+pub(super) mod state_set;

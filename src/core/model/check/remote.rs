@@ -1,0 +1,136 @@
+//! Validation of a job's artifacts, inputs, secrets, ports and service.
+
+use std::fmt::Display;
+
+use crate::model::{
+    Input, JobId, JobSpec, Secret, Service,
+    check::{Check, FILES_WITH_WORKING_DIR, find_control, invalid},
+};
+
+/// Maximum number of artifact paths, of inputs and of ports in one job.
+const MAX_ENTRIES: usize = 64;
+const MAX_PATH_LEN: usize = 1024;
+const MAX_SECRET_NAME_LEN: usize = 128;
+/// A service name must be a valid DNS label (RFC 1123), which has at most this many characters.
+const MAX_SERVICE_NAME_LEN: usize = 63;
+
+impl JobSpec {
+    pub(crate) fn check_remote(&self) -> Check {
+        let Some(remote) = &self.remote else { return Ok(()) };
+        if remote.files.is_some() && self.files.is_some() {
+            return invalid(
+                "files_handle",
+                "`files_handle` cannot be combined with `files`, because both give the job's uploaded files; keep one",
+            );
+        }
+        if remote.files.is_some() && self.working_dir.is_some() {
+            return invalid("files", FILES_WITH_WORKING_DIR);
+        }
+        if remote.checkpoint_sync && self.checkpoint.is_none() {
+            return invalid(
+                "checkpoint_sync",
+                "checkpoint sync requires checkpoints to be enabled",
+            );
+        }
+        check_list("artifacts", &remote.artifacts, MAX_ENTRIES)?;
+        remote.artifacts.iter().try_for_each(|path| check_relative_path("artifacts", path))?;
+        check_list("inputs", &remote.inputs, MAX_ENTRIES)?;
+        remote.inputs.iter().try_for_each(check_input)?;
+        check_list("secrets", &remote.secrets, Secret::MAX_PER_USER)?;
+        remote.secrets.iter().try_for_each(|name| check_secret_name(name))?;
+        check_list("ports", &remote.ports, MAX_ENTRIES)?;
+        if remote.ports.contains(&0) {
+            return invalid("ports", "0 is not a port (1 to 65535)");
+        }
+        remote.service.iter().try_for_each(check_service)
+    }
+
+    /// Validates a checkpoint directory that is given as a path relative to the job's working directory. Such a path is allowed
+    /// with `--checkpoint-sync`.
+    pub(crate) fn check_relative_checkpoint_dir(dir: &str) -> Check {
+        check_relative_path("checkpoint_dir", dir)
+    }
+}
+
+/// Validates the name of a secret.
+///
+/// # Errors
+/// The name is not a portable environment variable name, or is reserved for DRIGS.
+pub fn check_secret_name(name: &str) -> Check {
+    let is_valid = name.starts_with(|first: char| !first.is_ascii_digit())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+        && name.len() <= MAX_SECRET_NAME_LEN;
+    // The message does not quote the name, because a user may have passed the secret's value by mistake.
+    if !is_valid {
+        let message = format!(
+            "a secret's name must be an environment variable name such as HF_TOKEN: up to {MAX_SECRET_NAME_LEN} letters, digits and `_`, not starting with a digit"
+        );
+        return invalid("secrets", message);
+    }
+    match name.starts_with("DRIGS_") {
+        true => {
+            invalid("secrets", "secret names that start with DRIGS_ are reserved; choose another")
+        }
+        false => Ok(()),
+    }
+}
+
+/// Rejects a list that is too long or has duplicates.
+fn check_list<T: PartialEq + Display>(field: &'static str, items: &[T], max: usize) -> Check {
+    if items.len() > max {
+        return invalid(field, format!("the list has {} entries; the limit is {max}", items.len()));
+    }
+    match items.iter().enumerate().find(|(index, item)| items[..*index].contains(item)) {
+        Some((_, item)) => invalid(field, format!("{:?} is listed twice", item.to_string())),
+        None => Ok(()),
+    }
+}
+
+fn check_input(input: &Input) -> Check {
+    if input.job == JobId(0) {
+        return invalid("inputs", "there is no job 0; job ids start at 1");
+    }
+    input.path.iter().chain(&input.dest).try_for_each(|path| check_relative_path("inputs", path))
+}
+
+fn check_relative_path(field: &'static str, path: &str) -> Check {
+    let problem = if path.is_empty() {
+        String::from("the path is empty; use `.` for the whole working directory")
+    } else if path.len() > MAX_PATH_LEN {
+        format!("the path is {} bytes long; the limit is {MAX_PATH_LEN}", path.len())
+    } else if let Some(control) = find_control(path) {
+        format!("the path {path:?} contains a {control}")
+    } else if path.starts_with('/') || path.split('/').any(|part| part == "..") {
+        format!(
+            "`{path}` must be inside the job's working directory; use a relative path without `..`"
+        )
+    } else if path != "." && path.split('/').any(|part| matches!(part, "" | ".")) {
+        format!("`{path}` is not normalized; remove `./` and extra slashes")
+    } else {
+        return Ok(());
+    };
+    invalid(field, problem)
+}
+
+fn check_service(Service { name, ready_path, .. }: &Service) -> Check {
+    let is_label = (1..=MAX_SERVICE_NAME_LEN).contains(&name.len())
+        && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'))
+        && name.trim_matches('-') == name;
+    if !is_label {
+        let message = format!(
+            "{name:?} is not a service name; use up to {MAX_SERVICE_NAME_LEN} lowercase letters, digits and `-`, starting and ending with a letter or digit"
+        );
+        return invalid("service", message);
+    }
+    let Some(path) = ready_path else { return Ok(()) };
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(c);
+    match path.starts_with('/') && path.len() <= MAX_PATH_LEN && path.chars().all(is_allowed) {
+        true => Ok(()),
+        false => invalid(
+            "ready_path",
+            format!(
+                "the readiness check must be a URL path such as /health, of at most {MAX_PATH_LEN} characters"
+            ),
+        ),
+    }
+}

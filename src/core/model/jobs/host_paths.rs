@@ -1,0 +1,61 @@
+//! The paths on the submitter's machine that a job uses on a worker that also has them.
+
+use crate::model::{
+    JobSpec,
+    submit_context::{CONDA_PREFIX, SUBMIT_DIR, VIRTUAL_ENV},
+};
+
+/// The directory and Python environments from which a job was submitted. The job can run without them, so it only prefers the
+/// workers that have them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HostPaths {
+    /// `None` if the job names or brings its working directory.
+    #[doc(hidden)]
+    pub directory: Option<String>,
+    /// The roots of the conda and virtual environments.
+    #[doc(hidden)]
+    pub environments: Vec<String>,
+}
+
+/// What a worker lacks of a job's [`HostPaths`]. A lower value is better, and the directory matters most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MissingPaths {
+    #[doc(hidden)]
+    pub directory: bool,
+    #[doc(hidden)]
+    pub environments: u32,
+}
+
+impl HostPaths {
+    #[doc(hidden)]
+    pub fn of(spec: &JobSpec) -> HostPaths {
+        let recorded = |name: &str| spec.env.get(name).filter(|_| !spec.uses_container()).cloned();
+        let has_own_directory = spec.has_files() || spec.working_dir.is_some();
+        HostPaths {
+            directory: recorded(SUBMIT_DIR).filter(|_| !has_own_directory),
+            environments: [CONDA_PREFIX, VIRTUAL_ENV].into_iter().filter_map(recorded).collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Backend, Files};
+
+    #[test]
+    fn a_job_uses_only_the_paths_that_it_does_not_replace() {
+        let env = [(SUBMIT_DIR, "/p"), (VIRTUAL_ENV, "/v")].map(|(a, b)| (a.into(), b.into()));
+        let plain = JobSpec { env: env.into(), ..JobSpec::default() };
+        let paths = |spec: JobSpec| {
+            let HostPaths { directory, environments } = HostPaths::of(&spec);
+            Vec::from_iter(directory.into_iter().chain(environments)).join(" ")
+        };
+        let files = Some(Box::new(Files::new(bytes::Bytes::new())));
+        assert_eq!(paths(JobSpec { files, ..plain.clone() }), "/v");
+        assert_eq!(paths(JobSpec { working_dir: Some("/w".into()), ..plain.clone() }), "/v");
+        let container = Some(Default::default());
+        assert_eq!(paths(JobSpec { backend: Backend::Docker, container, ..plain.clone() }), "");
+        assert_eq!(paths(plain), "/p /v");
+    }
+}

@@ -1,0 +1,220 @@
+//! A job and the progress of its tasks.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{
+    Blockers, DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Layout, Millis, Notified,
+    NotifyEvent, Refusals, Timestamp, UserName, is_default,
+};
+
+/// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
+/// small. Only active tasks and those waiting for a retry have their own records in memory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    /// What the job runs and the resources that it requests. It rarely changes, so copies of this record share it.
+    pub spec: Arc<JobSpec>,
+    pub user: UserName,
+    pub submitted_at: Timestamp,
+    pub hold: Option<Hold>,
+    /// The job's unresolved dependencies.
+    pub waits_for: BTreeMap<JobId, DependencyKind>,
+    /// Tasks that were never started.
+    pub queued: IndexSet,
+    pub completed: IndexSet,
+    pub failed: IndexSet,
+    pub cancelled: IndexSet,
+    pub started_at: Option<Timestamp>,
+    /// Time at which the job's last task ended.
+    pub finished_at: Option<Timestamp>,
+    /// The highest attempt (run) number that any of the job's tasks has used. When finished tasks are requeued, their numbering
+    /// continues after it, so that no number is reused.
+    pub highest_attempt: u32,
+    /// Offset for numbering the attempts (runs) of the job's queued tasks: with an offset of 3, a task's next run is attempt 4. The
+    /// offset starts at 0. Requeueing finished tasks raises it, so that no attempt number is used twice.
+    pub attempt_base: u32,
+    /// Total run time of the job's finished tasks.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub served: Millis,
+    /// The first task that failed permanently, as reported by `drigs wait`.
+    pub first_failure: Option<Box<FirstFailure>>,
+    /// The latest end time among the job's finished tasks. When all tasks have finished, this becomes the job's finish time. The
+    /// last report to arrive cannot be used for that, because workers can report out of order after an outage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub latest_end: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_faults: Option<Box<GpuFaults>>,
+    /// The job's unsatisfied dependency conditions, such as `after`, `aftercorr` and `singleton`. `None` if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blockers: Option<Box<Blockers>>,
+    /// Number of times that the job's settings were updated. A scheduling decision that was made before the latest update is
+    /// rejected.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub revision: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notified: Option<Box<Notified>>,
+    /// `None` if there are none. Copies of this record share them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusals: Option<Arc<Refusals>>,
+    /// The ids of the workers that had the job's [`HostPaths`](crate::model::HostPaths) at its submission, if others lacked them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preferred: Option<Arc<IndexSet>>,
+    /// How the first attempt that did not run as submitted differed, for example because its worker lacked the Python environment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<Arc<String>>,
+}
+
+/// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
+/// after another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GpuFaults {
+    One {
+        at: Timestamp,
+        /// The GPU that failed, if the affected attempt used exactly one GPU.
+        only_gpu: Option<GpuUuid>,
+    },
+    /// The job has been hit by two GPU failures. The job itself is the likely cause, so no more of its tasks are started.
+    LimitReached,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    pub by: UserName,
+    pub at: Timestamp,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FirstFailure {
+    pub index: u32,
+    pub ending: Ending,
+}
+
+impl Job {
+    /// Maximum length of a worker's text in [`Job::warning`], in characters. Changing it needs a new feature level.
+    #[doc(hidden)]
+    pub const MAX_WARNING_CHARS: usize = 1024;
+
+    /// Creates the record of a job that was just submitted.
+    pub fn new(spec: JobSpec, user: UserName, now: Timestamp) -> Job {
+        Job {
+            hold: spec.held.then(|| Hold { by: user.clone(), at: now }),
+            queued: spec.indices(),
+            waits_for: spec.dependencies.iter().map(|it| (it.job, it.kind)).collect(),
+            spec: Arc::new(spec),
+            user,
+            submitted_at: now,
+            completed: IndexSet::new(),
+            failed: IndexSet::new(),
+            cancelled: IndexSet::new(),
+            started_at: None,
+            finished_at: None,
+            highest_attempt: 0,
+            attempt_base: 0,
+            served: Millis(0),
+            first_failure: None,
+            latest_end: None,
+            gpu_faults: None,
+            blockers: None,
+            revision: 0,
+            notified: None,
+            refusals: None,
+            preferred: None,
+            warning: None,
+        }
+    }
+
+    /// Saves memory by sharing the user and queue names with `other`, where they are equal.
+    #[doc(hidden)]
+    pub fn share_names(&mut self, other: &Job) {
+        if self.user == other.user {
+            self.user = other.user.clone();
+        }
+        if let Some(spec) = Arc::get_mut(&mut self.spec)
+            && spec.queue == other.spec.queue
+        {
+            spec.queue = other.spec.queue.clone();
+        }
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.finished_at.is_some()
+    }
+
+    /// Whether an unsatisfied dependency keeps the whole job from starting. An `aftercorr` dependency does not count, because it
+    /// blocks tasks individually; see [`Job::ready_tasks`].
+    pub fn is_blocked(&self) -> bool {
+        let mut blockers = self.blockers.iter().flat_map(|it| it.values());
+        !self.waits_for.is_empty() || blockers.any(|blocker| blocker.tasks.is_empty())
+    }
+
+    /// Returns the unstarted tasks that do not wait for a corresponding task of another job (`aftercorr`).
+    pub fn ready_tasks(&self) -> Cow<'_, IndexSet> {
+        let blockers = self.blockers.iter().flat_map(|it| it.values());
+        blockers.fold(Cow::Borrowed(&self.queued), |ready, blocker| {
+            Cow::Owned(ready.without(&blocker.tasks))
+        })
+    }
+
+    /// Returns the unstarted tasks that wait for a corresponding task of another job (`aftercorr`).
+    pub fn blocked_tasks(&self) -> IndexSet {
+        self.blockers
+            .as_ref()
+            .map_or_else(IndexSet::new, |_| self.queued.without(&self.ready_tasks()))
+    }
+
+    /// Returns the jobs that this job still waits for, with any kind of dependency.
+    pub fn blocking_jobs(&self) -> BTreeSet<JobId> {
+        let blockers = self.blockers.iter().flat_map(|it| it.values());
+        self.waits_for.keys().copied().chain(blockers.map(|blocker| blocker.job)).collect()
+    }
+
+    /// Whether the job asks for a notification of `event`.
+    pub fn notifies(&self, event: NotifyEvent) -> bool {
+        self.spec.notify.as_ref().is_some_and(|notify| notify.on.contains(&event))
+    }
+
+    /// Returns the job's time limit if a "time limit is near" notification is still to be sent for it, and otherwise `None`. That
+    /// is the case if the job requested this notification, has started but not finished, and has not yet had one for its current
+    /// limit.
+    pub fn unwarned_time_limit(&self) -> Option<Millis> {
+        let warned = self.notified.as_ref().and_then(|notified| notified.time_limit);
+        let is_wanted = self.notifies(NotifyEvent::TimeLimit)
+            && self.started_at.is_some()
+            && !self.is_finished();
+        self.spec.time_limit.filter(|limit| is_wanted && warned != Some(*limit))
+    }
+
+    /// Whether a worker that can start one of the job's tasks can start all of them.
+    pub(crate) fn tasks_start_alike(&self) -> bool {
+        let (spec, stdio) = (&self.spec, &self.spec.batch().stdio);
+        let sweeps_program = spec.sweep.as_ref().is_some_and(|sweep| {
+            sweep.0.contains_key("PATH") || spec.command.first().is_some_and(|it| it.contains('{'))
+        });
+        // An output file is created, so only its directory must exist.
+        let outputs = stdio.stdout.iter().chain(&stdio.stderr);
+        let directories = outputs.filter_map(|path| Some(path.rsplit_once('/')?.0));
+        let mut paths = directories.chain(stdio.stdin.as_deref());
+        !sweeps_program
+            && !paths.any(|path| path.contains("{task") || path.contains("{number"))
+            && !spec.remote().checkpoint_sync
+            && self.blockers.is_none()
+    }
+
+    /// Whether the job's command has certainly run somewhere. A start time does not prove that for a container, which Docker may
+    /// still reject, or for a gang, which another node may refuse.
+    pub(crate) fn has_run(&self) -> bool {
+        let start_is_proof = !self.spec.uses_container() && self.spec.layout == Layout::Single;
+        !self.completed.is_empty() || (self.started_at.is_some() && start_is_proof)
+    }
+
+    /// Returns the number of finished tasks.
+    pub fn ended(&self) -> u64 {
+        self.completed.len() + self.failed.len() + self.cancelled.len()
+    }
+}

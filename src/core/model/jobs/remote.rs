@@ -1,0 +1,132 @@
+//! Job settings for workers that share no file system or network with the user: data transfers, secrets, ports and services.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{AttemptId, BlobKey, BlobRef, Capabilities, JobId, TreeRef, is_default};
+
+/// A job's settings for the data and connections that controllers relay: file transfers, secrets, ports and its HTTP service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Remote {
+    /// Files that were uploaded to the blob store. The job runs in a copy of them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub files: Option<TreeRef>,
+    /// Paths that are uploaded when an attempt ends, relative to its working directory.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub artifacts: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub inputs: Vec<Input>,
+    /// Whether checkpoints are uploaded, so that the job can resume on another worker.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub checkpoint_sync: bool,
+    /// Names of the owner's secrets that the job receives as environment variables.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub secrets: Vec<String>,
+    /// TCP ports on which the job listens. A service uses the first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ports: Vec<u16>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub service: Option<Service>,
+    /// Whether the job was started by `drigs shell`, which attaches a terminal to it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub interactive: bool,
+}
+
+/// Artifacts of another job that are downloaded before this job starts. Written as `JOB[.TASK][:PATH][=DIR]`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Input {
+    pub job: JobId,
+    /// The array task whose artifacts are wanted. `None` selects all tasks.
+    pub task: Option<u32>,
+    /// The file or directory to download. `None` selects all artifacts.
+    pub path: Option<String>,
+    /// The destination directory, relative to the working directory. Defaults to `inputs/JOB`.
+    pub dest: Option<String>,
+}
+
+/// An HTTP server in a job, which every controller exposes at a stable URL.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    pub name: String,
+    /// The HTTP path of the readiness check. Without one, a task is ready once its port accepts connections.
+    pub ready_path: Option<String>,
+    /// Whether all users of the cluster may call the service, instead of only its owner and admins.
+    pub shared: bool,
+    /// Whether requests reach the job with the path prefix `/USER/NAME`, which the gateway otherwise removes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keep_prefix: bool,
+}
+
+/// The empty default, for jobs that use no file transfers, secrets, ports or service.
+pub(crate) static EMPTY: Remote = Remote {
+    files: None,
+    artifacts: Vec::new(),
+    inputs: Vec::new(),
+    checkpoint_sync: false,
+    secrets: Vec::new(),
+    ports: Vec::new(),
+    service: None,
+    interactive: false,
+};
+
+impl Remote {
+    /// Returns the TCP port on which the job's HTTP server must listen, or `None` if the job is not a service. This is the first
+    /// port that the job declares. If it declares none, a port is computed from the attempt's id, so that array tasks on the same
+    /// worker get different ports.
+    pub fn service_port(&self, AttemptId { task, number }: AttemptId) -> Option<u16> {
+        // This range lies between the rendezvous ports of distributed jobs and the kernel's ephemeral ports.
+        const FIRST: u16 = 29_600;
+        const COUNT: u64 = 3_000;
+        self.service.as_ref()?;
+        let offset = task.job.0 % COUNT * 101 + u64::from(task.index) + u64::from(number) * 1_009;
+        Some(self.ports.first().copied().unwrap_or(FIRST + (offset % COUNT) as u16))
+    }
+
+    #[doc(hidden)]
+    pub fn keeps_prefix(&self) -> bool {
+        self.service.as_ref().is_some_and(|service| service.keep_prefix)
+    }
+
+    pub(crate) fn required_capabilities(&self) -> Capabilities {
+        let downloads = self.files.is_some() || !self.inputs.is_empty();
+        let uploads = self.checkpoint_sync || !self.artifacts.is_empty();
+        let listens = self.service.is_some() || !self.ports.is_empty();
+        let when = |used, capability| if used { capability } else { Capabilities::NONE };
+        when(downloads || uploads, Capabilities::BLOBS)
+            | when(listens || self.interactive, Capabilities::STREAMS)
+            | when(!self.secrets.is_empty(), Capabilities::SECRETS)
+            // Older workers do not tell the job its prefix.
+            | when(self.keeps_prefix(), Capabilities::EXACT_RESULTS)
+    }
+}
+
+impl Input {
+    /// Maximum number of artifact uploads that a job can take as input. Each task and node of a source job counts as one upload.
+    pub const MAX_TREES: usize = 10_000;
+
+    /// Returns the directory into which one of the source job's artifact uploads is downloaded, relative to the working directory.
+    /// When the source is a whole job array, each task gets a subdirectory.
+    pub fn directory(&self, key: &BlobKey, blob: &BlobRef) -> String {
+        let base = self.dest.clone().unwrap_or_else(|| format!("inputs/{}", self.job));
+        match blob.array && self.task.is_none() {
+            true if base == "." => key.task.to_string(),
+            true => format!("{base}/{}", key.task),
+            false => base,
+        }
+    }
+}
+
+impl fmt::Display for Input {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.job)?;
+        self.task.iter().try_for_each(|task| write!(f, ".{task}"))?;
+        self.path.iter().try_for_each(|path| write!(f, ":{path}"))?;
+        match &self.dest {
+            Some(dest) => write!(f, "={dest}"),
+            // The parser splits at the last `=`, so a path such as `epoch=3.ckpt` needs one after it.
+            None if self.path.as_ref().is_some_and(|path| path.contains('=')) => f.write_str("="),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Features that only newer versions of the worker support.
+
+use std::{fmt, ops::BitOr};
+
+use serde::{Deserialize, Serialize};
+
+/// A bit set of the features that a worker supports or a job needs. Unknown bits from newer workers are kept, so that all
+/// controller versions store the same value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Capabilities(pub u32);
+
+impl Capabilities {
+    pub const NONE: Self = Self(0);
+    /// The worker supports `drigs exec`, port forwarding and services (HTTP servers in jobs).
+    pub const STREAMS: Self = Self(1);
+    /// The worker can transfer files, artifacts, checkpoints and logs through the blob store.
+    pub const BLOBS: Self = Self(2);
+    pub const SECRETS: Self = Self(4);
+    /// The worker can freeze (pause) its attempts when it loses contact with all controllers, as fast failover requires.
+    pub const FREEZE: Self = Self(8);
+    /// The worker supports parameter sweeps, and changes to the time limit of a running attempt.
+    pub const JOB_UPDATES: Self = Self(16);
+    /// The worker supports job steps and output files.
+    pub const BATCH: Self = Self(32);
+    /// The worker deletes the directories of jobs whose stored data was deleted.
+    #[doc(hidden)]
+    pub const DELETION: Self = Self(128);
+    /// The worker supports the job settings of feature level 14 and sweep values in paths, and sends the files of finished attempts.
+    #[doc(hidden)]
+    pub const EXACT_RESULTS: Self = Self(256);
+    pub const ALL: Self = Self(
+        Self::STREAMS.0
+            | Self::BLOBS.0
+            | Self::SECRETS.0
+            | Self::FREEZE.0
+            | Self::JOB_UPDATES.0
+            | Self::BATCH.0
+            | Self::DELETION.0
+            | Self::EXACT_RESULTS.0,
+    );
+
+    pub fn contains(self, other: Self) -> bool {
+        other.without(self) == Self::NONE
+    }
+
+    pub fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+}
+
+impl BitOr for Capabilities {
+    type Output = Self;
+
+    fn bitor(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+}
+
+impl fmt::Display for Capabilities {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = [
+            (Self::STREAMS, "exec and ports"),
+            (Self::BLOBS, "file transfers"),
+            (Self::SECRETS, "secrets"),
+            (Self::FREEZE, "fast failover"),
+            (Self::JOB_UPDATES, "sweeps and time limit changes"),
+            (Self::BATCH, "job steps and output files"),
+            (Self::DELETION, "deletion of job directories"),
+            (Self::EXACT_RESULTS, "the job settings of feature level 14 and sweep values in paths"),
+        ];
+        let names = names.into_iter().filter_map(|(bit, name)| self.contains(bit).then_some(name));
+        f.pad(&names.collect::<Vec<_>>().join(", "))
+    }
+}

@@ -1,0 +1,120 @@
+use std::{fmt, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Bytes, GpuUuid, ParseUnitError};
+
+/// A GPU as reported by its worker. A MIG instance counts as a separate GPU.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gpu {
+    pub uuid: GpuUuid,
+    /// The GPU's position in PCI order. Unlike the UUID, the index can change after a reboot.
+    pub index: u32,
+    pub model: String,
+    /// Total VRAM.
+    pub memory: Bytes,
+    pub compute_capability: Option<ComputeCapability>,
+    pub health: GpuHealth,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GpuHealth {
+    Healthy,
+    /// The GPU is quarantined because of a fault. It gets no new jobs until the fault is cleared.
+    Quarantined {
+        reason: String,
+    },
+}
+
+/// Live GPU telemetry from the driver. Reported every second and never replicated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GpuUsage {
+    pub gpu: GpuUuid,
+    /// VRAM used by all processes.
+    pub used: Bytes,
+    /// VRAM used by processes that belong to no DRIGS job. It is part of the GPU's total used VRAM.
+    pub foreign: Bytes,
+    /// VRAM used by the machine's graphical desktop. Unlike other use from outside DRIGS, it does not prevent a job from getting
+    /// the GPU exclusively.
+    pub desktop: Bytes,
+    /// VRAM that the driver keeps for itself. It counts towards the GPU's total VRAM, but not as used by processes.
+    pub reserved: Bytes,
+    /// GPU utilization in percent.
+    pub utilization: Option<u32>,
+    /// GPU temperature in °C.
+    pub temperature: Option<u32>,
+    /// Power draw in watts.
+    pub power: Option<u32>,
+    /// Whether VRAM limits are enforced. Older workers do not report this.
+    pub guard: Option<VramGuard>,
+}
+
+/// Whether the worker enforces the VRAM limits of jobs that share a GPU.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum VramGuard {
+    Enforced,
+    Unenforced { why: String },
+}
+
+/// A CUDA compute capability, such as 8.0 (A100) or 9.0 (H100).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
+#[serde(try_from = "String", into = "String")]
+pub struct ComputeCapability {
+    pub major: u32,
+    pub minor: u32,
+}
+
+impl Gpu {
+    /// Rounds the VRAM size that the driver reports (`total`) up to the size on the GPU's data sheet.
+    ///
+    /// Most cards report slightly less than a whole number of GiB (an 80 GB H100: 81559 MiB). ECC on GDDR memory takes another
+    /// sixteenth (a 16 GB T4: 15360 MiB).
+    pub fn advertised_size(total: Bytes) -> Bytes {
+        const GIB: u64 = 1 << 30;
+        const COMMON_SIZES: [u64; 8] = [16, 20, 24, 32, 48, 64, 96, 128];
+        let is_before_ecc = |size: &u64| (size / 100 * 92..=size / 100 * 94).contains(&total.0);
+        let before_ecc = COMMON_SIZES.iter().map(|gib| gib * GIB).find(is_before_ecc);
+        Bytes(before_ecc.unwrap_or_else(|| total.0.div_ceil(GIB).saturating_mul(GIB)))
+    }
+
+    /// Returns how much VRAM may be in use while a GPU still counts as idle: 5% of the GPU's total.
+    pub fn idle_allowance(total: Bytes) -> Bytes {
+        Bytes(total.0 / 20)
+    }
+
+    /// Whether GPUs of this model have no VRAM of their own, and use the machine's memory (unified memory).
+    #[doc(hidden)]
+    pub fn is_unified_model(model: &str) -> bool {
+        const UNIFIED: [&str; 6] = ["GB10", "Jetson", "Orin", "Thor", "Xavier", "Tegra"];
+        model.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| UNIFIED.contains(&word))
+    }
+
+    pub fn is_healthy(&self) -> bool {
+        self.health == GpuHealth::Healthy
+    }
+}
+
+impl fmt::Display for ComputeCapability {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.major, self.minor)
+    }
+}
+
+impl FromStr for ComputeCapability {
+    type Err = ParseUnitError;
+
+    fn from_str(text: &str) -> Result<Self, ParseUnitError> {
+        let error = || ParseUnitError {
+            text: text.to_owned(),
+            expected: "a compute capability (such as 8.0)",
+        };
+        let (major, minor) = text.split_once('.').unwrap_or((text, "0"));
+        Ok(ComputeCapability {
+            major: major.parse().map_err(|_| error())?,
+            minor: minor.parse().map_err(|_| error())?,
+        })
+    }
+}
+
+string_conversions!(ComputeCapability);

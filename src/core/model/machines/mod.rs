@@ -1,0 +1,7 @@
+//! Workers and their GPUs.
+
+pub(super) mod capabilities;
+pub(super) mod gpu;
+pub(super) mod gpu_set;
+pub mod topology;
+pub(super) mod worker;

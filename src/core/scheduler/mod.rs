@@ -1,0 +1,50 @@
+//! Decides which task starts where, and explains why other tasks wait. The scheduler only reads the state; `State::apply` validates
+//! every placement again.
+//!
+//! Waiting jobs with identical needs are grouped (`subqueue`, `group`). The scheduling policy selects the next job (`order`,
+//! `traversal`) and its worker (`placement`). A [`Planner`] caches the waiting jobs and the workers' scores between rounds, so the
+//! cost of a round depends on what changed. Resources are reserved for the first job that does not fit, so that it does not starve
+//! (`backfill`). `start_estimates` runs the planner forward to predict when the waiting tasks start.
+
+mod avoidance;
+mod backfill;
+mod capacity;
+mod class;
+mod context;
+mod explain;
+mod fair_share;
+mod feasibility;
+mod fleet;
+mod fragmentation;
+mod gang;
+mod group;
+mod hosts;
+mod ledger;
+mod order;
+mod placement;
+mod plan;
+mod planner;
+mod preemption;
+mod prefetch;
+mod quota;
+mod reason;
+mod rings;
+mod round;
+mod runtime_estimator;
+mod simulation;
+mod start_estimates;
+mod subqueue;
+mod time_window;
+mod traversal;
+
+pub use self::avoidance::{may_try_elsewhere, preferred_workers};
+pub use self::explain::{beyond_quota, explain, explain_with, infeasible};
+pub use self::fair_share::standings;
+pub use self::feasibility::Destinations;
+pub use self::plan::{Countdown, MeasuredVram, Plan, Reserved, View};
+pub use self::planner::Planner;
+pub use self::reason::Reasons;
+pub use self::start_estimates::{Scenario, StartEstimates};
+
+#[cfg(test)]
+mod tests;

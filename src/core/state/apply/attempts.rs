@@ -1,0 +1,660 @@
+//! Commands for the lifecycle of an attempt: placement, start, end and retry.
+
+use std::{collections::BTreeSet, iter, sync::Arc};
+
+use crate::level::EXIT_IMPLIES_START;
+use crate::level::{
+    ATTEMPTS_FROM_ONE, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LOG_TAILS,
+    MACHINE_FAULT_FIRST, OOM_CAUSES, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
+};
+use crate::model::{
+    Attempt, AttemptId, Batch, EndReason, Ending, Epoch, GpuFaults, Job, JobId, Millis, Part,
+    PartStatus, Placement, Retry, RetryCause, Slice, StopReason, Tail, Task, TaskId, TaskStatus,
+    Timestamp, Worker, WorkerId,
+};
+use crate::state::{
+    Conflict, Event, Outcome, Rejection, State,
+    apply::{gpu_faults, late_results::GIVEN_UP, vram::Demand},
+};
+
+/// Maximum number of consecutive retries after failures caused by the cluster.
+const MAX_CLUSTER_FAILURES: u32 = 16;
+/// Run time after which an attempt resets its task's count of cluster-caused failures. Without the reset, a long job that
+/// outlives many machines would run out of retries.
+const STABLE_RUN_TIME: Millis = Millis::from_secs(600);
+/// Maximum number of attempts that can be queued on one worker in advance (prefetched).
+pub const MAX_PREFETCHED: usize = 256;
+
+impl State {
+    pub(super) fn place_task(&mut self, placement: Placement) -> Outcome {
+        let Placement { task: id, slices, prefetch, revision, pinned } = placement;
+        let job = self.job(id.job)?;
+        if revision != job.revision {
+            return Err(Conflict::StalePlacement(id.job).into());
+        }
+        let task = self.waiting_task(id, job)?;
+        if let Some(array) = &job.spec.array
+            && array.max_running.is_some_and(|max| self.active_of(id.job) >= max)
+        {
+            return Err(Rejection::AtMaxRunning(id.job));
+        }
+        self.check_not_in_doubt(id.job)?;
+        let prefetched = self.check_slices(id, &slices, prefetch)?;
+        self.check_capabilities(job, &slices)?;
+        self.check_queue_workers(job, &slices)?;
+        let adjustable = self.counters.feature_level >= SHARED_CLUSTER_LEVEL
+            && slices.iter().all(|slice| self.can_adjust_time_limits(slice.worker));
+
+        let is_new =
+            self.counters.feature_level >= ATTEMPTS_FROM_ONE && self.is_after_recovery(id.job);
+        let skipped = if is_new { 0 } else { self.counters.doubtful_attempts };
+        let number = task.attempts.max(skipped) + 1;
+        let mut job = job.clone();
+        self.charge_wait(&job, &task, &slices);
+        let attempt = Attempt {
+            number,
+            placed_at: self.now(),
+            started_at: None,
+            parts: slices
+                .iter()
+                .map(|slice| Part {
+                    run_lease: self.run_lease_for(&job.spec, slice, &slices, &pinned),
+                    slice: slice.clone(),
+                    status: PartStatus::Assigned,
+                })
+                .collect(),
+            stop: None,
+            prefetched,
+            adjustable,
+            reinstated: false,
+        };
+        job.queued.remove(id.index);
+        job.highest_attempt = job.highest_attempt.max(number);
+        let status = TaskStatus::Active(attempt);
+        self.put_task(id, Task { attempts: number, status, given_up: None, ..task });
+        self.put_job(id.job, job);
+        Ok(vec![Event::AttemptPlaced(AttemptId { task: id, number })])
+    }
+
+    /// Returns the record of a task that is waiting to be placed, or a new record if the task has never been placed.
+    fn waiting_task(&self, id: TaskId, job: &Job) -> Result<Task, Rejection> {
+        if !self.is_eligible(job, self.now()) {
+            return Err(Rejection::TaskNotQueued(id));
+        }
+        match self.tasks.get(&id) {
+            Some(task) if task.attempt().is_none() => Ok(task.clone()),
+            Some(_) => Err(Rejection::TaskNotQueued(id)),
+            None if job.ready_tasks().contains(id.index) => Ok(Task {
+                attempts: job.attempt_base,
+                failures: 0,
+                cluster_failures: 0,
+                avoid: BTreeSet::new(),
+                preemptions: 0,
+                served: Millis(0),
+                status: TaskStatus::Queued { not_before: Timestamp(0), last: None },
+                given_up: None,
+            }),
+            None => Err(Rejection::TaskNotQueued(id)),
+        }
+    }
+
+    /// Checks that each chosen worker has room for the task. With `prefetch`, a task that does not fit yet may instead wait on
+    /// its worker until resources are free. Returns whether the task must wait.
+    fn check_slices(
+        &self,
+        task: TaskId,
+        slices: &[Slice],
+        prefetch: bool,
+    ) -> Result<bool, Rejection> {
+        let mut waits = false;
+        let mut workers = BTreeSet::new();
+        for slice in slices {
+            let id = slice.worker;
+            let worker = self.workers.get(&id).ok_or(Rejection::UnknownWorker(id))?;
+            if worker.epoch != slice.epoch {
+                return Err(Rejection::StaleEpoch(id));
+            }
+            if !worker.is_ready() {
+                return Err(Rejection::WorkerNotReady(id));
+            }
+            let free = self.free(id).expect("looked up above");
+            let fits = free.has_room_for(slice, worker);
+            let may_wait = prefetch && slices.len() == 1 && self.can_prefetch(task, slice);
+            if !(fits || may_wait) || !workers.insert(id) {
+                return Err(Rejection::NoRoom { task, worker: id });
+            }
+            waits = !fits;
+        }
+        match slices.is_empty() {
+            true => Err(Rejection::TaskNotQueued(task)),
+            false => Ok(waits),
+        }
+    }
+
+    /// Rejects a placement on a worker that is too old for the job, because that worker would ignore the settings it does not know.
+    fn check_capabilities(&self, job: &Job, slices: &[Slice]) -> Result<(), Rejection> {
+        let needed = job.spec.required_capabilities();
+        let is_too_old = |id: &WorkerId| {
+            self.workers.get(id).is_some_and(|worker| !worker.capabilities.contains(needed))
+        };
+        let too_old = slices.iter().map(|slice| slice.worker).find(is_too_old);
+        too_old.map_or(Ok(()), |id| Err(Rejection::WorkerNotReady(id)))
+    }
+
+    /// Rejects a placement on a worker that was removed from the job's queue after the placement was planned.
+    fn check_queue_workers(&self, job: &Job, slices: &[Slice]) -> Result<(), Rejection> {
+        let limits = self.queue_limits(&job.spec.queue);
+        let is_outside =
+            |id: &WorkerId| self.workers.get(id).is_some_and(|it| !limits.allows_worker(&it.name));
+        let outside = slices.iter().map(|slice| slice.worker).find(is_outside);
+        outside.map_or(Ok(()), |id| Err(Rejection::WorkerNotReady(id)))
+    }
+
+    /// Whether a task can be queued on a busy worker, to start when one of the running attempts there ends. All of these must hold:
+    ///
+    /// - The task needs no GPU.
+    /// - The worker's queue has room, and holds only tasks of the same job.
+    /// - The worker runs an attempt of that job with at least as many CPUs and as much memory, so the task will fit in its place.
+    fn can_prefetch(&self, task: TaskId, slice: &Slice) -> bool {
+        let ahead = |id: AttemptId| {
+            let Some(attempt) = self.live_attempt(id) else { return false };
+            let Some(part) = attempt.part_on(slice.worker) else { return false };
+            id.task.job == task.job
+                && !attempt.prefetched
+                && part.slice.cpus >= slice.cpus
+                && part.slice.memory >= slice.memory
+        };
+        slice.gpus.is_empty()
+            && self.prefetched_on(slice.worker) < MAX_PREFETCHED
+            && self.prefetched(slice.worker).all(|other| other.task.job == task.job)
+            && self.attempts_on(slice.worker).any(ahead)
+    }
+
+    pub(super) fn start_part(&mut self, id: AttemptId, worker: WorkerId, epoch: Epoch) -> Outcome {
+        let mut task = self.task_with_live_part(id, worker, epoch)?;
+        let now = self.now();
+        let TaskStatus::Active(attempt) = &mut task.status else { unreachable!("checked above") };
+        if attempt.prefetched && !self.fits_now(part_mut(attempt, worker)) {
+            return Err(Rejection::NoRoom { task: id.task, worker });
+        }
+        let first = attempt.started_at.is_none();
+        attempt.started_at.get_or_insert(now);
+        attempt.prefetched = false;
+        let part = part_mut(attempt, worker);
+        if part.status == PartStatus::Running {
+            return Ok(Vec::new());
+        }
+        part.status = PartStatus::Running;
+        if first {
+            self.emit_start(id, attempt);
+        }
+        self.put_task(id.task, task);
+        self.record_job_start(id.task.job);
+        self.mark_waiters(id.task.job, iter::once((id.task.index, id.task.index)));
+        Ok(if first { vec![Event::AttemptStarted(id)] } else { Vec::new() })
+    }
+
+    /// Sets the job's start time, unless it is already set, and notifies the job's owner.
+    fn record_job_start(&mut self, id: JobId) {
+        let job = self.jobs.get(&id).expect("a task's job is in memory");
+        let notifies = job.spec.notify.is_some();
+        if job.started_at.is_none() {
+            self.put_job(id, Job { started_at: Some(self.now()), ..job.clone() });
+        }
+        if notifies {
+            self.notify_start(id);
+        }
+    }
+
+    pub(super) fn record_warning(
+        &mut self,
+        id: AttemptId,
+        worker: WorkerId,
+        text: &str,
+    ) -> Outcome {
+        let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
+        attempt.part_on(worker).ok_or(Rejection::NoSuchPart(id, worker))?;
+        let name = &self.workers.get(&worker).ok_or(Rejection::UnknownWorker(worker))?.name;
+        let job = self.job(id.task.job)?;
+        if job.warning.is_none() {
+            let text = String::from_iter(text.chars().take(Job::MAX_WARNING_CHARS));
+            let warning = Some(Arc::new(format!("attempt {id} on {name}: {text}")));
+            self.put_job(id.task.job, Job { warning, ..job.clone() });
+        }
+        Ok(Vec::new())
+    }
+
+    fn batch_of(&self, id: AttemptId) -> &Batch {
+        self.jobs.get(&id.task.job).expect("a task's job is in memory").spec.batch()
+    }
+
+    pub(super) fn end_part(
+        &mut self,
+        id: AttemptId,
+        worker: WorkerId,
+        epoch: Epoch,
+        ending: Ending,
+    ) -> Outcome {
+        self.task_with_live_part(id, worker, epoch)?;
+        let mut events = Vec::new();
+        self.close_part(id, worker, ending, &mut events);
+        self.promote_prefetched(worker, &mut events);
+        Ok(events)
+    }
+
+    /// Marks an attempt as lost on a worker that has been unreachable for too long. A multi-node attempt is not marked lost on
+    /// its other workers, where it may still be running.
+    pub(super) fn give_up_attempt(&mut self, id: AttemptId, worker: WorkerId) -> Outcome {
+        let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
+        if !attempt.part_on(worker).is_some_and(Part::is_live) {
+            return Err(Rejection::NoSuchPart(id, worker));
+        }
+        if self.workers.get(&worker).is_some_and(Worker::is_connected) {
+            return Err(Rejection::WorkerNotSilent(worker));
+        }
+        if self.workers.get(&worker).is_some_and(|row| row.estranged) {
+            return Err(Rejection::WorkerEstranged(worker));
+        }
+        let mut events = Vec::new();
+        let ending = self.node_lost(GIVEN_UP);
+        self.close_part(id, worker, ending, &mut events);
+        self.promote_prefetched(worker, &mut events);
+        Ok(events)
+    }
+
+    /// Withdraws an attempt that was queued on a worker in advance, so that its task can be scheduled again. If the worker has
+    /// already started the attempt and it succeeds, the task succeeds too.
+    pub(super) fn recall_attempt(&mut self, id: AttemptId) -> Outcome {
+        let attempt = self.live_attempt(id).filter(|attempt| attempt.prefetched);
+        attempt.ok_or(Rejection::StaleAttempt(id))?;
+        let mut events = Vec::new();
+        self.stop_attempt(id.task, StopReason::Preempted, &mut events);
+        Ok(events)
+    }
+
+    /// Stops an attempt gracefully and requeues its task, within the policy's preemption limit.
+    pub(super) fn preempt_attempt(&mut self, id: AttemptId) -> Outcome {
+        let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
+        let may_stop = attempt.stop.is_none() && !attempt.prefetched;
+        let task = self.tasks.get(&id.task).expect("a live attempt has a row");
+        let below_limit = task.preemptions < self.policy().preemptions;
+        if !(may_stop && below_limit && self.job(id.task.job)?.spec.preemptible) {
+            return Err(Rejection::NotPreemptible(id));
+        }
+        let mut events = Vec::new();
+        self.stop_attempt(id.task, StopReason::Preempted, &mut events);
+        Ok(events)
+    }
+
+    /// Preempts all attempts on a worker that is about to shut down.
+    pub(super) fn vacate_worker(&mut self, worker: WorkerId, epoch: Epoch) -> Outcome {
+        self.worker_at_epoch(worker, epoch)?;
+        let mut events = Vec::new();
+        for attempt in self.attempts_on(worker).collect::<Vec<_>>() {
+            self.stop_attempt(attempt.task, StopReason::Preempted, &mut events);
+        }
+        Ok(events)
+    }
+
+    /// Marks everything that runs on `worker` as lost. The caller must be certain that those processes are gone.
+    pub(super) fn lose_attempts_on(
+        &mut self,
+        worker: WorkerId,
+        reason: &str,
+        events: &mut Vec<Event>,
+    ) {
+        for id in self.attempts_on(worker).collect::<Vec<_>>() {
+            self.close_part(id, worker, self.node_lost(reason), events);
+        }
+    }
+
+    fn node_lost(&self, reason: &str) -> Ending {
+        Ending { message: Some(reason.to_owned()), ..Ending::new(EndReason::NodeLost, self.now()) }
+    }
+
+    /// Records that an attempt has ended on one worker. Once it has ended on all its workers, ends the attempt as a whole.
+    fn close_part(
+        &mut self,
+        id: AttemptId,
+        worker: WorkerId,
+        ending: Ending,
+        events: &mut Vec<Event>,
+    ) {
+        let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();
+        let TaskStatus::Active(attempt) = &mut task.status else {
+            unreachable!("the attempt is live")
+        };
+        let level = self.counters.feature_level;
+        let blameless = ending.blameless && level >= OOM_CAUSES;
+        let tail = ending.tail.filter(|it| level >= LOG_TAILS && it.text.len() <= Tail::MAX_LEN);
+        let ran_for = ending.ran_for.filter(|_| level >= WORKER_TIMES);
+        let run =
+            ran_for.map(|length| run_interval(length, ending.at, attempt.placed_at, self.now()));
+        let at = run.map_or(self.now(), |(_, end)| end);
+        let metrics = ending.metrics;
+        let ending = Ending { at, blameless, tail, ran_for: None, metrics: None, ..ending };
+        let failed = !has_command_succeeded(&ending, level);
+        self.record_refusal(id.task, worker, &ending);
+        // A part with an exit code or signal did run, even if its start was never reported.
+        let has_run = ending.exit_code.or(ending.signal).is_some() || lacks_results(&ending, level);
+        if has_run && level >= EXIT_IMPLIES_START {
+            if attempt.started_at.is_none() {
+                attempt.started_at = Some(ending.at);
+                self.emit_start(id, attempt);
+            }
+            self.record_job_start(id.task.job);
+            self.mark_waiters(id.task.job, iter::once((id.task.index, id.task.index)));
+        }
+        if let Some((start, _)) = run {
+            self.correct_start(id.task.job, attempt, start);
+        }
+        part_mut(attempt, worker).status = PartStatus::Ended(ending);
+        self.record_metrics(id, attempt, worker, metrics);
+        if attempt.parts.iter().any(Part::is_live) {
+            self.put_task(id.task, task);
+            // A job with steps has its only command on the first node. Its other nodes run until they are stopped.
+            if failed || self.batch_of(id).steps.is_some() {
+                self.stop_attempt(id.task, StopReason::GangFailed, events);
+            }
+            return;
+        }
+        let attempt = attempt.clone();
+        self.put_task(id.task, task);
+        self.close_attempt(id, attempt, events);
+    }
+
+    /// Corrects the start time of an attempt and its job to the time that the worker measured. Until then, they hold the time at
+    /// which the start was recorded in the Raft log. A job with several nodes or tasks keeps the earliest start.
+    fn correct_start(&mut self, id: JobId, attempt: &mut Attempt, start: Timestamp) {
+        let Some(logged) = attempt.started_at else { return };
+        let start = if attempt.parts.len() == 1 { start } else { start.min(logged) };
+        attempt.started_at = Some(start);
+        let job = self.jobs.get(&id).expect("a task's job is in memory");
+        let is_only_run = job.spec.tasks() == 1 && job.started_at == Some(logged);
+        if is_only_run || job.started_at > Some(start) {
+            self.put_job(id, Job { started_at: Some(start), ..job.clone() });
+        }
+    }
+
+    /// If a GPU fault ended the attempt, records the fault on the job. Returns whether the job has now had so many GPU faults
+    /// that it must end instead of being retried.
+    fn count_gpu_fault(&mut self, id: JobId, attempt: &Attempt) -> bool {
+        let mut endings = attempt.parts.iter().filter_map(Part::ending);
+        let is_counted = self.counters.feature_level >= GPU_FAULT_LIMIT
+            && !matches!(attempt.stop, Some(StopReason::User | StopReason::Requeue))
+            && endings.any(|ending| ending.reason == EndReason::GpuFault);
+        if !is_counted {
+            return false;
+        }
+        let job = self.jobs.get(&id).expect("a task's job is in memory");
+        let faults = gpu_faults::record(job.gpu_faults.as_deref(), attempt, self.now());
+        let is_fatal = faults == GpuFaults::LimitReached;
+        self.put_job(id, Job { gpu_faults: Some(Box::new(faults)), ..job.clone() });
+        is_fatal
+    }
+
+    /// Finishes or requeues a task after its attempt has ended on all workers.
+    fn close_attempt(&mut self, id: AttemptId, attempt: Attempt, events: &mut Vec<Event>) {
+        let level = self.counters.feature_level;
+        let mut ending = attempt_outcome(&attempt, self.batch_of(id).steps.is_some(), level);
+        let succeeded = ending.reason == EndReason::Success;
+        if let Some(refusal) = self.deciding_refusal(&attempt).filter(|_| !succeeded) {
+            ending = Ending { at: ending.at, ..refusal };
+        }
+        let tries_elsewhere = self.is_refusal(&ending) && std::mem::take(&mut ending.blameless);
+        let cannot_start = self.is_refusal(&ending)
+            && !tries_elsewhere
+            && matches!(attempt.stop, None | Some(StopReason::GangFailed));
+        if cannot_start {
+            self.blame_task(id.task, &mut ending);
+        }
+        events.push(Event::AttemptEnded(id, ending.clone()));
+        if attempt.stop == Some(StopReason::User) && !succeeded {
+            ending.reason = EndReason::User;
+        }
+        let is_fatal = self.count_gpu_fault(id.task.job, &attempt);
+        if is_fatal {
+            ending.append_message("two GPUs failed under this job, so the job is not retried; if the hardware was at fault, use `drigs requeue`");
+        }
+        let mut task = self.tasks.get(&id.task).expect("put by the caller").clone();
+        let job = self.jobs.get(&id.task.job).expect("a task's job is in memory");
+        let demand = self.demand_after(&ending, &attempt, &job.spec);
+        let retry = &job.spec.retry;
+        let next = match tries_elsewhere && attempt.stop != Some(StopReason::User) {
+            true => Some(self.now()),
+            false => next_retry(&mut task, &attempt, &ending, retry, demand, self.now(), level),
+        };
+        let is_interrupted = ending.is_clusters_fault()
+            || attempt.stop == Some(StopReason::Preempted)
+            || (tries_elsewhere && attempt.parts.len() > 1);
+        let forbids_requeue = job.spec.batch().no_requeue
+            && is_interrupted
+            && attempt.started_at.is_some()
+            && attempt.stop != Some(StopReason::Requeue);
+        let next = next.filter(|_| !is_fatal && !forbids_requeue);
+        // A reinstated attempt was charged when it was given up.
+        if !attempt.reinstated {
+            self.charge(id.task.job, &attempt, next.is_some() || ending.is_clusters_fault());
+            self.charge_share(id.task.job, &attempt);
+        }
+        self.emit_end(id, &attempt, &ending, next.is_some());
+        match next {
+            Some(not_before) => {
+                if let Demand::More(memory) = demand {
+                    self.raise_vram(id.task.job, memory);
+                    ending.append_message(&format!("its next try asks for {memory} of VRAM"));
+                }
+                task.status = TaskStatus::Queued { not_before, last: Some(ending) };
+                task.given_up = self.keep_if_given_up(attempt);
+                self.put_task(id.task, task);
+                events.push(Event::TaskRequeued(id.task));
+            }
+            None => {
+                if demand == Demand::Unsatisfiable {
+                    ending.append_message("no GPU has more VRAM than it had");
+                }
+                self.put_task(id.task, task);
+                self.record_task_end(id.task, Some(attempt), ending, events);
+                if cannot_start {
+                    self.fail_unstartable(id.task.job, events);
+                }
+                self.finish_if_done(id.task.job, events);
+            }
+        }
+        self.fail_blocked_tasks(id.task.job, events);
+    }
+
+    /// Gives a worker's freed resources to the attempts that were sent to it early and are waiting there, in queue order.
+    pub(super) fn promote_prefetched(&mut self, worker: WorkerId, events: &mut Vec<Event>) {
+        loop {
+            let Some(id) = self.prefetched(worker).next() else { return };
+            let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();
+            let TaskStatus::Active(attempt) = &mut task.status else {
+                unreachable!("the attempt is live")
+            };
+            if !self.fits_now(part_mut(attempt, worker)) {
+                return;
+            }
+            attempt.prefetched = false;
+            self.put_task(id.task, task);
+            events.push(Event::AttemptPromoted(id));
+        }
+    }
+
+    /// Whether the resources that an attempt needs on one worker are free there now.
+    pub(super) fn fits_now(&self, part: &Part) -> bool {
+        let id = part.slice.worker;
+        let (Some(worker), Some(free)) = (self.workers.get(&id), self.free(id)) else {
+            return false;
+        };
+        free.has_room_for(&part.slice, worker)
+    }
+
+    fn task_with_live_part(
+        &self,
+        id: AttemptId,
+        worker: WorkerId,
+        epoch: Epoch,
+    ) -> Result<Task, Rejection> {
+        let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
+        let part = attempt.part_on(worker).ok_or(Rejection::NoSuchPart(id, worker))?;
+        if part.slice.epoch != epoch {
+            return Err(Rejection::StaleEpoch(worker));
+        }
+        if !part.is_live() {
+            return Err(Rejection::StaleAttempt(id));
+        }
+        Ok(self.tasks.get(&id.task).expect("a live attempt has a row").clone())
+    }
+}
+
+/// Returns the start and end time of an attempt, from the duration and end time that its worker reported. The worker's clock may be
+/// wrong, so the interval is shifted, and shortened if necessary, to lie between the attempt's placement and the current time.
+fn run_interval(
+    length: Millis,
+    reported_end: Timestamp,
+    placed_at: Timestamp,
+    now: Timestamp,
+) -> (Timestamp, Timestamp) {
+    let length = length.min(now.since(placed_at));
+    let end = reported_end.max(placed_at + length).min(now);
+    (Timestamp(end.0 - length.0), end)
+}
+
+fn part_mut(attempt: &mut Attempt, worker: WorkerId) -> &mut Part {
+    attempt
+        .parts
+        .iter_mut()
+        .find(|part| part.slice.worker == worker)
+        .expect("the caller checked that the part exists")
+}
+
+fn lacks_results(ending: &Ending, level: u32) -> bool {
+    level >= EXACT_RESULTS_LEVEL && ending.lacks_results()
+}
+
+/// Whether the job's command succeeded, whatever became of its artifacts.
+fn has_command_succeeded(ending: &Ending, level: u32) -> bool {
+    ending.reason == EndReason::Success || lacks_results(ending, level)
+}
+
+/// Combines the results of an attempt's nodes into one outcome.
+///
+/// If several nodes failed, returns the failure that most likely caused the others. Exit code 1 is the least likely cause, because
+/// a process also exits with 1 when one of its peers dies.
+///
+/// A job with [steps](crate::model::Steps) runs its command only on the first node, and succeeds if that command does.
+fn attempt_outcome(attempt: &Attempt, has_steps: bool, level: u32) -> Ending {
+    let rank = |ending: &&Ending| match ending.reason {
+        EndReason::Success => 4,
+        EndReason::Exit if lacks_results(ending, level) => 3,
+        EndReason::GangFailed => 2,
+        EndReason::Exit if level >= GANGS && ending.exit_code == Some(1) => 1,
+        // Other ranks often abort before the failure of a machine is reported.
+        EndReason::NodeLost | EndReason::GpuFault | EndReason::SupervisorLost
+            if level >= MACHINE_FAULT_FIRST =>
+        {
+            -1
+        }
+        _ => 0,
+    };
+    let endings = attempt.parts.iter().filter_map(Part::ending);
+    let last_end = endings.clone().map(|ending| ending.at).max().filter(|_| level >= WORKER_TIMES);
+    let success = endings.clone().next().filter(|it| has_steps && has_command_succeeded(it, level));
+    let root_cause = success.or_else(|| endings.min_by_key(|ending| (rank(ending), ending.at)));
+    let root_cause = root_cause.expect("every part ended");
+    // The log tail stays with the part, because millions of requeued tasks can keep their last outcome in memory.
+    Ending { tail: None, at: last_end.unwrap_or(root_cause.at), ..root_cause.clone() }
+}
+
+/// Decides whether a task runs again after an attempt has ended, and updates its failure and preemption counts. Returns the
+/// earliest time for the retry, or `None` for no retry.
+fn next_retry(
+    task: &mut Task,
+    attempt: &Attempt,
+    ending: &Ending,
+    retry: &Retry,
+    demand: Demand,
+    now: Timestamp,
+    level: u32,
+) -> Option<Timestamp> {
+    let end = if level >= WORKER_TIMES { ending.at } else { now };
+    match attempt.stop {
+        Some(StopReason::User) => return None,
+        Some(StopReason::Requeue) => return Some(now),
+        // The results are on the worker, so the command must not run again.
+        _ if lacks_results(ending, level) => return None,
+        Some(StopReason::Preempted) if ending.reason != EndReason::Success => {
+            // A recalled attempt never started, so it does not count as preempted.
+            if let Some(started) = attempt.started_at.filter(|_| level >= RULES) {
+                task.preemptions += 1;
+                task.served = Millis(task.served.0 + end.since(started).0);
+            }
+            return Some(now);
+        }
+        Some(StopReason::Preempted | StopReason::GangFailed) | None => {}
+    }
+    let port_taken = level >= GANGS && ending.reason == EndReason::Rendezvous;
+    if ending.is_clusters_fault() || port_taken {
+        let ran = attempt.started_at.map_or(Millis(0), |started| end.since(started));
+        if level >= FAILURE_RESET && ran >= STABLE_RUN_TIME {
+            task.cluster_failures = 0;
+        }
+        task.cluster_failures += 1;
+        task.avoid =
+            attempt.parts.iter().filter(is_worker_fault).map(|it| it.slice.worker).collect();
+        let tries = task.cluster_failures;
+        return (tries <= MAX_CLUSTER_FAILURES).then(|| now + backoff(tries - 1, 10_000, 600_000));
+    }
+    let should_retry = match demand {
+        Demand::Unchanged => is_retried(ending, retry, level),
+        Demand::More(_) => true,
+        // A retry with the same VRAM would fail again.
+        Demand::Unsatisfiable => false,
+    };
+    if ending.reason == EndReason::Success || !should_retry {
+        return None;
+    }
+    task.failures += 1;
+    (task.failures <= retry.max).then(|| now + backoff(task.failures, 500, 60_000))
+}
+
+/// Whether an attempt's failure on one worker was that worker's fault, so that the next attempt should avoid it.
+fn is_worker_fault(part: &&Part) -> bool {
+    part.ending().is_some_and(|ending| {
+        ending.blameless
+            || matches!(
+                ending.reason,
+                EndReason::NodeLost | EndReason::GpuFault | EndReason::SupervisorLost
+            )
+    })
+}
+
+/// Returns the exponential backoff before a retry: zero with no failures, `first` after one, and twice as long after each further
+/// failure, up to `max`. Both arguments are in milliseconds.
+fn backoff(failures: u32, first: u64, max: u64) -> Millis {
+    match failures {
+        0 => Millis(0),
+        _ => Millis(first.saturating_mul(1 << (failures - 1).min(20)).min(max)),
+    }
+}
+
+fn is_retried(ending: &Ending, retry: &Retry, level: u32) -> bool {
+    let matches = |cause: &RetryCause| match cause {
+        RetryCause::Failure => ending.reason == EndReason::Exit,
+        RetryCause::ExitCode(code) => ending.exit_code == Some(*code),
+        RetryCause::Signal => ending.reason == EndReason::Signal,
+        RetryCause::OutOfMemory => {
+            matches!(ending.reason, EndReason::OutOfMemoryHost | EndReason::OutOfMemoryGpu)
+        }
+        RetryCause::Timeout => ending.reason == EndReason::Timeout,
+        RetryCause::StartFailed => ending.reason == EndReason::StartFailed,
+        RetryCause::OutOfMemoryHost => ending.reason == EndReason::OutOfMemoryHost,
+        RetryCause::OutOfMemoryGpu => ending.reason == EndReason::OutOfMemoryGpu,
+        RetryCause::VramLimit => ending.reason == EndReason::VramLimit,
+    };
+    if retry.on.is_empty() {
+        return level < OOM_CAUSES || ending.reason != EndReason::VramLimit;
+    }
+    retry.on.iter().any(matches)
+}

@@ -1,0 +1,39 @@
+//! The state machine that Raft replicates to every controller.
+
+mod apply;
+mod blob_index;
+mod blob_query;
+mod command;
+mod digest;
+mod event;
+mod feed;
+mod indexes;
+mod invariants;
+mod job_map;
+mod machine;
+mod metrics;
+mod notify_query;
+mod projection;
+mod query;
+mod refusal;
+mod shares;
+mod table;
+mod usage;
+
+pub use self::apply::{MAX_KEYS_IN_MEMORY, MAX_PREFETCHED};
+pub use self::command::spec_level;
+pub use self::command::{Batch, Command, RegisterWorker, SubmitJob, Target};
+pub use self::digest::{Digest, KeyUse};
+pub use self::event::{Event, Outcome, Rejection};
+pub use self::feed::{Bookmark, Touched};
+pub use self::indexes::Free;
+pub(crate) use self::job_map::JobMap;
+pub use self::machine::{Changes, Counters, State};
+pub use self::query::TaskCounts;
+pub use self::refusal::{Conflict, InvalidValue};
+pub use self::table::{Change, Table};
+
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;

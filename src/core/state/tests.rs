@@ -1,0 +1,23 @@
+//! Tests of each command's effects and rejections.
+
+mod attempts;
+mod batch;
+mod cluster_events;
+mod conditions;
+mod dependencies;
+mod failover;
+mod gangs;
+mod generations;
+mod jobs;
+mod lifecycle;
+mod memory;
+mod notify;
+mod prefetch;
+mod remote;
+mod results;
+mod scale;
+mod shares;
+mod tokens;
+mod updates;
+mod usage;
+mod workers;

@@ -1,0 +1,1 @@
+//! The released paths below `drigs::blob`.

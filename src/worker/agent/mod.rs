@@ -1,0 +1,377 @@
+//! The agent is the worker's main process. It keeps a session with the leading controller, runs the attempts assigned to it and
+//! reports their results. It may crash at any time, because all state that must survive is on disk.
+
+mod attempts;
+mod batch;
+mod cleanup;
+mod disk;
+mod health;
+mod launch;
+mod membership;
+#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
+pub mod reconcile;
+mod renewal;
+mod runner;
+mod startup;
+mod tails;
+mod termination;
+mod time_limits;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context as _, bail};
+use futures::StreamExt;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, MissedTickBehavior},
+};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tracing::{info, warn};
+use uuid::Uuid;
+
+use self::{disk::Disk, membership::Membership, renewal::Renewal, runner::Runner};
+use crate::{
+    config::Config,
+    connection::{
+        credential::Credential,
+        identity::Identity,
+        link::{ControllerPicker, Joined, Link, SessionEnd},
+    },
+    gpu::{GpuSnapshot, ReportedGpus},
+    output::logs,
+    staging::{Connection, path_check},
+    stream::Listener,
+    supervisor::Supervisor,
+    system::clock::{self, BootTime},
+};
+use drigs_client::rpc::{
+    dialer::Dialer,
+    hub_client::Session,
+    session::{ControllerMessage, Hello, RegisterWorker, Report, WorkerMessage},
+};
+use drigs_core::model::{Assignments, Capabilities, RenewalReport};
+
+struct Agent {
+    config: Arc<Config>,
+    credential: Credential,
+    dialer: Dialer,
+    streams: Listener,
+    renewal: Renewal,
+    /// Random id of this process, with which the controllers tell apart two processes that claim to be the same worker.
+    incarnation: Uuid,
+    membership: Membership,
+    runner: Runner,
+    shutdown: CancellationToken,
+}
+
+/// Maximum number of status reports that the leader has not yet acknowledged. At this limit, the worker collects further changes
+/// for its next report.
+const MAX_UNACKED: usize = 2;
+/// Interval between status reports to the leader while enough tasks are queued on this worker. The delay batches many results into
+/// one report, and so into one Raft write. The worker does not idle meanwhile, because it starts the queued tasks.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// Minimum number of reports that the worker sends per lease. The lease is the time without contact after which the worker counts as
+/// unreachable; the leader announces it at registration.
+const REPORTS_PER_LEASE: u32 = 8;
+/// How long the worker retries its registration while the controllers reject it with temporary errors. The worker then exits.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(45);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Runs a worker until the `shutdown` token is cancelled. Its jobs keep running afterwards.
+///
+/// # Errors
+/// The worker cannot start, or the controllers reject it permanently.
+pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
+    let config = Arc::new(config);
+    let (supervisor, events, found) = Supervisor::open(&config.data_dir)
+        .await
+        .with_context(|| format!("cannot use the data directory {}", config.data_dir.display()))?;
+    let boot_id = clock::boot_id().context("cannot read the kernel's boot id")?;
+    let root = supervisor.dir().root().to_owned();
+    if !Identity::exists(&root) {
+        startup::ensure_idle(root.clone(), &found).await?;
+    }
+    let identity = Identity::load(&root, &boot_id)?;
+    let (token, connector) = (config.token.clone(), config.ways.clone());
+    let credential = Credential::load(&root, identity.uuid, token, connector)?;
+    let dialer = credential.dialer(config.join.clone())?;
+    let (disk, _monitor) = Disk::monitor(supervisor.dir().clone());
+    let mut agent = Agent {
+        streams: Listener::start(supervisor.dir().clone(), dialer.clone(), &identity),
+        renewal: Renewal::start(supervisor.dir().clone(), disk.clone(), dialer.clone(), &identity).context(
+            "cannot start the worker: cannot write the lease renewal file in its data directory",
+        )?,
+        credential,
+        dialer,
+        runner: Runner::open(&config, &identity, supervisor, events, disk, &found).await?,
+        membership: Membership::new(root, identity),
+        incarnation: Uuid::new_v4(),
+        config,
+        shutdown,
+    };
+    let result = agent.serve().await;
+    agent.runner.close().await;
+    result
+}
+
+impl Agent {
+    /// Connects to the leader, and reconnects whenever a session ends.
+    async fn serve(&mut self) -> anyhow::Result<()> {
+        let mut picker = ControllerPicker::new(self.config.join.clone());
+        let mut rejected_since: Option<Instant> = None;
+        let mut leaderless = false;
+        // The last error logged for each controller, so that repeats are not logged.
+        let mut logged: BTreeMap<String, String> = BTreeMap::new();
+        while !self.runner.has_terminated() && self.wait_for_disk().await {
+            let members = self.membership.identity().controllers.clone();
+            let controller = picker.next(&members, &self.config.ways);
+            let gpus = ReportedGpus::new(self.runner.offered_gpus());
+            let link = Link {
+                address: &controller,
+                members: &members,
+                credential: &self.credential,
+                own_address: self.config.address,
+                hello: self.hello(gpus.first()),
+            };
+            let dialled = tokio::select! {
+                dialled = self.runner.run_during(link.dial()) => dialled,
+                () = self.shutdown.cancelled() => return Ok(()),
+            };
+            let end = match dialled {
+                Ok(joined) => {
+                    rejected_since = None;
+                    leaderless = false;
+                    logged.clear();
+                    picker.connected();
+                    self.dialer.prefer(&controller);
+                    let end = self.run_session(joined, gpus).await;
+                    self.runner.transfers.set_connection(None);
+                    end.unwrap_or_else(|error| SessionEnd::Failed(format!("{error:#}")))
+                }
+                Err(end) => end,
+            };
+            match end {
+                SessionEnd::Shutdown => return Ok(()),
+                SessionEnd::Outdated => picker.redirect(Some(controller)),
+                SessionEnd::Redirect(leader) => {
+                    // Log once: during cluster formation or an election, every controller keeps giving this reply.
+                    if leader.is_none() && !std::mem::replace(&mut leaderless, true) {
+                        info!("the cluster has no leader yet; retrying");
+                    }
+                    picker.redirect(leader);
+                }
+                SessionEnd::Failed(reason) => {
+                    if logged.get(&controller) != Some(&reason) {
+                        warn!(
+                            controller,
+                            reason,
+                            "no session with a controller: the connection failed or was lost; retrying"
+                        );
+                        logged.insert(controller, reason);
+                    }
+                    picker.failed();
+                }
+                SessionEnd::Refused { reason, retry } => {
+                    let since = *rejected_since.get_or_insert_with(Instant::now);
+                    if !retry || since.elapsed() > REJECTION_TIMEOUT {
+                        bail!("the controllers rejected this worker: {reason}");
+                    }
+                    if logged.get(&controller) != Some(&reason) {
+                        warn!(controller, reason, "registration rejected temporarily; retrying");
+                        logged.insert(controller, reason);
+                    }
+                    picker.failed();
+                }
+            }
+            tokio::select! {
+                () = self.runner.run_during(tokio::time::sleep(picker.backoff())) => {}
+                () = self.shutdown.cancelled() => return Ok(()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits while the disk is unavailable, so that the worker's lease expires. Returns `false` if the worker shuts down meanwhile.
+    async fn wait_for_disk(&mut self) -> bool {
+        let disk = &self.runner.disk;
+        disk.is_available() || self.shutdown.run_until_cancelled(disk.available()).await.is_some()
+    }
+
+    fn hello(&self, snapshot: &GpuSnapshot) -> Hello {
+        let (config, identity) = (&self.config, self.membership.identity());
+        Hello {
+            registration: RegisterWorker {
+                uuid: identity.uuid,
+                name: config.name.clone(),
+                epoch: identity.epoch,
+                // `Link` fills in the address once it has reached a controller.
+                address: String::new(),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                cpus: config.cpus,
+                memory: config.memory,
+                gpus: snapshot.gpus.clone(),
+                labels: config.labels.clone(),
+                backends: self.runner.builder.backends(),
+                ephemeral: config.ephemeral,
+                lease: None,
+                topology: config.topology.as_ref().or(snapshot.topology.as_ref()).cloned(),
+                leaves_at: config.leaves_at,
+                capabilities: Capabilities::ALL,
+            },
+            incarnation: self.incarnation,
+            cluster_id: identity.cluster_id.clone(),
+            owed: self.runner.attempts.owed(identity.epoch),
+            clock: clock::wall_clock().0,
+        }
+    }
+
+    /// Runs one session with a leader. An error ends only the session, not the worker.
+    async fn run_session(
+        &mut self,
+        Joined { stream, hub, own_address, welcome }: Joined,
+        mut gpus: ReportedGpus,
+    ) -> anyhow::Result<SessionEnd> {
+        let Session { outbound, mut inbound } = stream;
+        info!(worker = %welcome.worker, cluster = welcome.cluster_id, term = welcome.term, "joined the cluster");
+        // Accept no assignments until the cluster id is on disk. A failed write is retried in the next session.
+        let is_new_cluster = self.membership.join(&welcome.cluster_id)?;
+        self.renewal.update(self.membership.identity());
+        self.set_controllers(welcome.controllers);
+        self.runner.begin_session(is_new_cluster);
+        let uuid = self.membership.identity().uuid;
+        let connection = Connection::new(uuid, welcome.cluster_id.clone(), self.dialer.clone());
+        self.runner.transfers.set_connection(Some(connection));
+        self.runner.builder.begin_session(own_address, welcome.lease);
+        let lease = welcome.lease.to_duration();
+        let mut heartbeat = tokio::time::interval(lease / REPORTS_PER_LEASE);
+        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut prune = tokio::time::interval(PRUNE_INTERVAL);
+        let mut unacked = VecDeque::new();
+        let mut number = 0;
+        let (mut received_at, mut reported_at) = (Instant::now(), Instant::now());
+        let _reporter = report_disk_outages(self.runner.disk.clone(), outbound.clone());
+        while self.wait_for_disk().await {
+            let runner = &mut self.runner;
+            let may_report = runner.attempts.needs_report && unacked.len() < MAX_UNACKED;
+            let is_busy = runner.attempts.can_batch_results();
+            let next_report = if is_busy { reported_at + BATCH_DELAY } else { reported_at };
+            if may_report && Instant::now() >= next_report {
+                number += 1;
+                reported_at = Instant::now();
+                unacked.push_back((number, BootTime::now()));
+                let Identity { boot_id, renewal, .. } = self.membership.identity();
+                let mut report = runner.take_report(number, &mut gpus);
+                report.renewal =
+                    Some(RenewalReport { machine: boot_id.clone(), version: renewal.version });
+                if outbound.send(WorkerMessage::Report(report)).await.is_err() {
+                    bail!("the connection to the controller was closed");
+                }
+            }
+            // Every report counts as a heartbeat, so an extra one is sent only after a period without reports.
+            let is_idle = !runner.attempts.needs_report;
+            let heartbeat_at = reported_at + lease / REPORTS_PER_LEASE;
+            tokio::select! {
+                () = self.shutdown.cancelled() => return Ok(SessionEnd::Shutdown),
+                message = inbound.next() => {
+                    received_at = Instant::now();
+                    match message.context("the controller closed the session")?? {
+                        ControllerMessage::Orders { answers, orders } => self.on_assignments(answers, orders, &mut unacked).await,
+                        ControllerMessage::OpenLog { stream, request } => logs::send(runner.dir().clone(), hub.clone(), stream, request),
+                        ControllerMessage::DeletedJobs(jobs) => runner.delete_jobs(jobs),
+                        ControllerMessage::CheckPaths(query) => path_check::answer(&self.config, query, outbound.clone()),
+                        ControllerMessage::Redirect { leader } => return Ok(SessionEnd::Redirect(leader)),
+                        ControllerMessage::Refused { reason, retry } => return Ok(SessionEnd::Refused { reason, retry }),
+                        ControllerMessage::Welcome(update) => self.set_controllers(update.controllers),
+                    }
+                }
+                Some(event) = runner.events.next() => {
+                    runner.on_event(event);
+                    runner.start_waiting().await;
+                }
+                (attempt, event) = runner.transfers.next() => {
+                    runner.on_transfer(attempt, event);
+                    runner.start_waiting().await;
+                }
+                left = runner.termination.next_notice() => runner.vacate(left).await,
+                () = runner.gpus.changed() => {
+                    if gpus.is_outdated(&runner.offered_gpus()) {
+                        info!("GPU inventory changed; re-registering");
+                        return Ok(SessionEnd::Outdated);
+                    }
+                    runner.guard_vram().await;
+                    runner.guard_idle_gpus().await;
+                    runner.collect_gpu_outcomes().await;
+                    runner.attempts.needs_report = true;
+                }
+                () = runner.builder.docker.changed() => return Ok(SessionEnd::Outdated),
+                _ = heartbeat.tick() => {
+                    if runner.has_terminated() {
+                        return Ok(SessionEnd::Shutdown);
+                    }
+                    if received_at.elapsed() > lease / 2 {
+                        bail!("the controller stopped responding");
+                    }
+                    runner.on_heartbeat().await;
+                }
+                () = tokio::time::sleep_until(next_report), if may_report => {}
+                () = tokio::time::sleep_until(heartbeat_at), if is_idle => runner.attempts.needs_report = true,
+                () = runner.disk.changed() => runner.attempts.needs_report = true,
+                _ = prune.tick() => runner.prune(),
+            }
+        }
+        Ok(SessionEnd::Shutdown)
+    }
+
+    fn set_controllers(&mut self, controllers: Vec<String>) {
+        self.membership.set_controllers(controllers);
+        self.streams.update(self.membership.identity());
+    }
+
+    /// Handles a message from the leader that lists the attempts which this worker should run. The message also acknowledges the
+    /// worker's status reports up to number `acked`, so those are removed from `unacked`.
+    async fn on_assignments(
+        &mut self,
+        acked: u64,
+        assignments: Assignments,
+        unacked: &mut VecDeque<(u64, BootTime)>,
+    ) {
+        // A message from a deposed leader is stale, and does not count as contact either.
+        if self.membership.accept(assignments.stamp) {
+            self.runner.attempts.assign(assignments.orders);
+            // Contact and a new grant both thaw frozen attempts, so those that have moved to another worker are killed first.
+            let may_thaw = self.runner.kill_unassigned().await;
+            while let Some(&(_, sent)) = unacked.front().filter(|(number, _)| *number <= acked) {
+                unacked.pop_front();
+                if may_thaw {
+                    self.runner.record_contact(sent);
+                }
+            }
+            if may_thaw && self.membership.set_renewal(assignments.renewal) {
+                self.renewal.update(self.membership.identity());
+            }
+            self.runner.reconcile().await;
+        }
+    }
+}
+
+/// Tells the leader the cause whenever the disk becomes unavailable. This runs as its own task, because the agent's main loop may be
+/// blocked on the disk by then.
+fn report_disk_outages(
+    mut disk: Disk,
+    leader: mpsc::Sender<WorkerMessage>,
+) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        loop {
+            disk.changed().await;
+            // The number 0 makes the reply acknowledge no other report.
+            let report = Report { number: 0, unwell: disk.problem(), ..Report::default() };
+            if !disk.is_available() && leader.send(WorkerMessage::Report(report)).await.is_err() {
+                return;
+            }
+        }
+    }))
+}

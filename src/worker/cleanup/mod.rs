@@ -1,0 +1,5 @@
+//! Finds and stops the processes that attempts leave behind.
+
+pub(crate) mod orphans;
+pub(crate) mod stop_all;
+pub(crate) mod sweep;

@@ -1,0 +1,109 @@
+//! Checks the controllers, and what they know about this machine's worker.
+
+use std::path::PathBuf;
+
+use super::{Check, check::CONTROLLERS, local_worker};
+use crate::host_name;
+use drigs_client::api::{Api, ApiError, ClusterView, Consistency, ErrorKind, WorkerView};
+
+const WORKER: &str = "worker";
+
+/// Results of the `drigs doctor` checks that query the controllers. Empty with `--local`, which skips those checks.
+#[derive(Debug, Default)]
+pub struct Cluster {
+    pub(super) checks: Vec<Check>,
+    pub(super) worker: Option<WorkerView>,
+    /// Whether no controller answered the first query.
+    is_unknown: bool,
+}
+
+impl Cluster {
+    /// Checks the health of the controllers, and the status that they report for this machine's worker. The worker's name
+    /// defaults to the host name.
+    pub async fn query(api: &dyn Api, name: Option<String>) -> Cluster {
+        let answer = api.cluster().await;
+        let is_unknown = answer.is_err();
+        let check = answer.map_or_else(failed, |view| controllers(&view));
+        let is_down = check.status == super::Status::Error;
+        let mut cluster = Cluster { checks: vec![check], worker: None, is_unknown };
+        if is_down {
+            return cluster;
+        }
+        match api.workers(Consistency::Linearizable).await {
+            Ok(workers) => {
+                let name = name.unwrap_or_else(host_name);
+                cluster.worker = workers.into_iter().find(|worker| worker.name == name);
+                cluster.checks.push(worker(&name, cluster.worker.as_ref()));
+            }
+            Err(error) => cluster.checks = vec![failed(error)],
+        }
+        cluster
+    }
+
+    /// If the controllers could not be queried, reports instead what this machine's worker has recorded about them, if anything.
+    pub(crate) fn or_local_worker(mut self, data_dir: Option<PathBuf>) -> Cluster {
+        if self.is_unknown
+            && let Some(check) = local_worker::check(data_dir)
+        {
+            self.checks = vec![check];
+        }
+        self
+    }
+}
+
+fn failed(error: ApiError) -> Check {
+    let fix = match error.kind == ErrorKind::Denied {
+        true => "set DRIGS_TOKEN_FILE to a file with a valid token",
+        false => {
+            "start a cluster with `drigs server`, or set DRIGS_CONTROLLERS=HOST:7070 and open that port; `--local` skips this check"
+        }
+    };
+    Check::error(CONTROLLERS, error.message, fix)
+}
+
+fn controllers(view: &ClusterView) -> Check {
+    let down = view.members.iter().filter(|member| member.reachable == Some(false));
+    let down: Vec<&str> = down.map(|member| member.address.as_str()).collect();
+    let total = view.members.len();
+    let reachable = format!("{} of {total} reachable", total - down.len());
+    match view.leader {
+        None => Check::error(
+            CONTROLLERS,
+            format!("{reachable}, and there is no leader, so the cluster cannot start jobs"),
+            "start a majority of the controllers; `drigs cluster status` lists them",
+        ),
+        Some(leader) if down.is_empty() => {
+            Check::ok(CONTROLLERS, format!("{reachable}; the leader is {leader}"))
+        }
+        Some(_) => Check::warning(
+            CONTROLLERS,
+            reachable,
+            format!(
+                "start drigs-controller at {}, or use `drigs cluster remove` if that controller is permanently gone",
+                down.join(", ")
+            ),
+        ),
+    }
+}
+
+fn worker(name: &str, view: Option<&WorkerView>) -> Check {
+    let Some(WorkerView { status, reason, .. }) = view else {
+        let message = format!(
+            "the cluster has no worker `{name}`; use --name if this machine's worker has another name"
+        );
+        return Check::skipped(WORKER, message);
+    };
+    let detail = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+    let message = format!("{name} is {status}{detail}");
+    let read_log = "look for the cause in the worker's log: journalctl -u drigs-worker";
+    match status.as_str() {
+        "READY" if reason.is_none() => Check::ok(WORKER, message),
+        "READY" => Check::warning(WORKER, message, read_log),
+        "DRAINING" | "DRAINED" => {
+            let name = shlex::try_quote(name).unwrap_or_default();
+            Check::warning(WORKER, message, format!("drigs worker resume {name}"))
+        }
+        "SILENT" => Check::error(WORKER, message, "systemctl restart drigs-worker"),
+        _ => Check::error(WORKER, message, read_log),
+    }
+}

@@ -1,0 +1,43 @@
+//! The checks of `drigs doctor`. They inspect the machine with the same code as a worker, so they see what a worker would see.
+
+mod check;
+mod cluster;
+mod gpu;
+mod local_worker;
+mod service;
+mod smi;
+mod system;
+
+use futures::future::LocalBoxFuture;
+
+use self::check::{blocking, tool_output};
+use self::cluster::Cluster;
+use drigs_client::doctor::{Check, Doctor, Scope, Status};
+
+/// The [`Doctor`] of a machine that can run a worker.
+#[derive(Debug)]
+pub struct MachineDoctor;
+
+impl Doctor for MachineDoctor {
+    fn run<'a>(&self, scope: Scope<'a>) -> LocalBoxFuture<'a, Vec<Check>> {
+        Box::pin(run(scope))
+    }
+
+    fn describe_gpus(&self) -> LocalBoxFuture<'static, Vec<String>> {
+        Box::pin(gpu::describe_gpus())
+    }
+}
+
+async fn run(scope: Scope<'_>) -> Vec<Check> {
+    let mut cluster = match scope.api {
+        Some(api) => Cluster::query(api, scope.name).await,
+        None => Cluster::default(),
+    };
+    if scope.is_unconfigured {
+        cluster = cluster.or_local_worker(scope.data_dir);
+    }
+    let (mut checks, has_gpus) = gpu::checks().await;
+    checks.extend(blocking(move || system::checks(cluster.worker.as_ref(), has_gpus)).await);
+    checks.extend(cluster.checks);
+    checks
+}

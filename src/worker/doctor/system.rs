@@ -1,0 +1,212 @@
+//! Checks the operating system: cgroups, Docker, logind, resource limits and the clock. Every function here may block.
+
+use std::{env, fs, path::Path};
+
+use super::{Check, service::Service, tool_output};
+use crate::{cgroup, driver::docker::Docker, system::logind};
+use drigs_client::api::WorkerView;
+use drigs_core::model::{Bytes, Isolation};
+
+/// Lowest open-file limit that passes without a warning. It is high because PyTorch's data loaders hold one file descriptor for
+/// each shared tensor.
+const MIN_OPEN_FILES: u64 = 16_384;
+const MIN_SHARED_MEMORY: Bytes = Bytes::from_mib(512);
+const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+const USE_THE_UNIT: &str = "run the worker from deploy/systemd/drigs-worker.service (systemd 254 or newer, cgroup v2), without `--limits false`";
+
+pub fn checks(worker: Option<&WorkerView>, has_gpus: bool) -> Vec<Check> {
+    let service = Service::find();
+    let service = service.as_ref();
+    let mut checks = cgroups(worker, service, has_gpus);
+    checks.extend([docker(service, has_gpus), remove_ipc(service)]);
+    checks.extend([limits(service), shared_memory(), clock()]);
+    checks
+}
+
+fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: bool) -> Vec<Check> {
+    if let Some(reported) = worker.and_then(|worker| worker.confinement.as_ref()) {
+        return vec![isolation("the running worker", reported)];
+    }
+    if service.is_some() {
+        return vec![Check::skipped(
+            "cgroups",
+            "drigs-worker.service is running, but no controller reported which resource limits it enforces",
+        )];
+    }
+    let support = cgroup::probe();
+    let mut checks = vec![isolation("a worker started from this shell", &support.confinement)];
+    checks.extend(has_gpus.then(|| match support.device_filter {
+        Ok(()) => Check::ok("devices", "the kernel can deny jobs access to other jobs' GPUs"),
+        Err(error) => {
+            let message =
+                format!("jobs can open other jobs' GPUs until the worker notices and stops the offending job: {error}");
+            Check::warning("devices", message, USE_THE_UNIT)
+        }
+    }));
+    checks
+}
+
+fn isolation(subject: &str, isolation: &Isolation) -> Check {
+    let missing = match (isolation.memory, isolation.cpus) {
+        (true, true) => {
+            return Check::ok(
+                "cgroups",
+                format!("{subject} enforces memory limits and CPU shares"),
+            );
+        }
+        (true, false) => "CPU shares",
+        (false, true) => "memory limits",
+        (false, false) => "memory limits or CPU shares",
+    };
+    Check::warning("cgroups", format!("{subject} does not enforce {missing}"), USE_THE_UNIT)
+}
+
+fn docker(service: Option<&Service>, has_gpus: bool) -> Check {
+    const NAME: &str = "docker";
+    const JOIN_GROUP: &str = "add the worker's user to the group docker, which grants root access (usermod -aG docker drigs), and restart the worker";
+    let Some(probed) = Docker::probe(has_gpus) else {
+        return Check::skipped(NAME, "Docker is not installed; only jobs with --container need it");
+    };
+    let service = service.filter(|_| env::var_os("DOCKER_HOST").is_none());
+    let service_has_access =
+        service.and_then(|it| Some(it.can_write(&fs::metadata(DOCKER_SOCKET).ok()?)));
+    if service_has_access == Some(false) {
+        return Check::warning(
+            NAME,
+            format!("drigs-worker.service has no permission to use {DOCKER_SOCKET}"),
+            JOIN_GROUP,
+        );
+    }
+    match probed.map_err(|error| error.to_string()) {
+        Ok((docker, version)) if docker.lacks_gpu_toolkit() => Check::warning(
+            NAME,
+            format!("Docker {version} cannot pass GPUs to containers"),
+            "install the NVIDIA Container Toolkit, and restart Docker",
+        ),
+        Ok((_, version)) => Check::ok(NAME, format!("Docker {version} is running")),
+        Err(error) if !error.contains("permission denied") => Check::warning(
+            NAME,
+            error,
+            "start Docker (systemctl enable --now docker), or correct DOCKER_HOST",
+        ),
+        Err(_) if service_has_access.is_some() => Check::skipped(
+            NAME,
+            "drigs-worker.service has access to Docker, but your user does not, so Docker was not checked",
+        ),
+        Err(error) => Check::warning(NAME, error, JOIN_GROUP),
+    }
+}
+
+fn remove_ipc(service: Option<&Service>) -> Check {
+    const NAME: &str = "RemoveIPC";
+    // A worker that runs as root starts jobs as regular users.
+    let is_exempt = service.is_some_and(|it| it.uid != 0 && !logind::applies_to(it.uid));
+    match logind::removes_ipc() {
+        Err(_) => Check::skipped(
+            NAME,
+            "cannot check whether a logout deletes the shared memory of jobs: systemd-logind is not available",
+        ),
+        Ok(false) => Check::ok(NAME, "the shared memory of jobs survives a logout"),
+        Ok(true) if is_exempt => Check::ok(
+            NAME,
+            "jobs run as a system user, so logind keeps their shared memory at logout",
+        ),
+        Ok(true) => Check::warning(NAME, logind::PROBLEM, logind::FIX),
+    }
+}
+
+fn limits(service: Option<&Service>) -> Check {
+    let (subject, path) = match service {
+        Some(service) => ("drigs-worker.service", format!("/proc/{}/limits", service.pid)),
+        None => ("this shell", String::from("/proc/self/limits")),
+    };
+    match fs::read_to_string(&path) {
+        Ok(table) => hard_limits(subject, &table, Path::new("/dev/infiniband").exists()),
+        Err(error) => Check::skipped("limits", format!("cannot read {path}: {error}")),
+    }
+}
+
+/// Checks the open-file and locked-memory limits in the text of `/proc/PID/limits`. Only the hard limits matter, because a worker
+/// raises the soft limits of its jobs.
+fn hard_limits(subject: &str, table: &str, has_infiniband: bool) -> Check {
+    let hard_limit = |name: &str| -> Option<u64> {
+        let row = table.lines().find_map(|line| line.strip_prefix(name))?;
+        row.split_whitespace().nth(1)?.parse().ok()
+    };
+    let (files, locked) = (hard_limit("Max open files"), hard_limit("Max locked memory"));
+    let message = format!(
+        "{subject} allows {} open files and {} locked memory",
+        files.map_or("unlimited".into(), |count| count.to_string()),
+        locked.map_or("unlimited".into(), |bytes| Bytes(bytes).to_string()),
+    );
+    let mut settings = Vec::new();
+    if files.is_some_and(|count| count < MIN_OPEN_FILES) {
+        settings.push("LimitNOFILE=65536 (for data loaders)");
+    }
+    if has_infiniband && locked.is_some() {
+        settings.push("LimitMEMLOCK=infinity (for InfiniBand)");
+    }
+    if settings.is_empty() {
+        return Check::ok("limits", message);
+    }
+    let fix = format!(
+        "set {} in the worker's systemd unit, or the equivalent limits in /etc/security/limits.conf",
+        settings.join(" and ")
+    );
+    Check::warning("limits", message, fix)
+}
+
+fn shared_memory() -> Check {
+    const PATH: &str = "/dev/shm";
+    match rustix::fs::statvfs(PATH).map(|stat| Bytes(stat.f_bavail.saturating_mul(stat.f_frsize))) {
+        Ok(free) if free >= MIN_SHARED_MEMORY => {
+            Check::ok(PATH, format!("{} MiB free", free.0 >> 20))
+        }
+        Ok(free) => Check::warning(
+            PATH,
+            format!(
+                "only {} MiB of shared memory is free; data loaders and NCCL need more",
+                free.0 >> 20
+            ),
+            "enlarge /dev/shm (mount -o remount,size=8G /dev/shm; for a container: --shm-size 8g)",
+        ),
+        Err(error) => Check::warning(
+            PATH,
+            error.to_string(),
+            "mount a tmpfs at /dev/shm, which jobs need for shared memory",
+        ),
+    }
+}
+
+fn clock() -> Check {
+    const NAME: &str = "clock";
+    match tool_output("timedatectl", &["show", "--value", "--property=NTPSynchronized"]) {
+        Ok(answer) if answer.trim() == "yes" => Check::ok(NAME, "synchronized"),
+        Ok(_) => Check::warning(
+            NAME,
+            "the clock is not synchronized; job times and certificate checks may be wrong",
+            "enable NTP (timedatectl set-ntp true), or install chrony",
+        ),
+        Err(_) => Check::skipped(
+            NAME,
+            "cannot check whether the clock is synchronized: timedatectl is not available",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locked_memory_must_be_unlimited_only_with_infiniband() {
+        let fix = |locked: &str, has_infiniband| {
+            let table = format!(
+                "Max open files  1024  524288  files\nMax locked memory  0  {locked}  bytes\n"
+            );
+            hard_limits("this shell", &table, has_infiniband).fix
+        };
+        assert_eq!((fix("8388608", false), fix("unlimited", true)), (None, None));
+        assert!(fix("8388608", true).unwrap().starts_with("set LimitMEMLOCK=infinity"));
+    }
+}

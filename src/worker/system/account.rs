@@ -1,0 +1,202 @@
+//! Chooses the Unix account that a job runs as.
+
+use std::{
+    collections::BTreeMap,
+    ffi::CString,
+    io,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, ensure};
+use nix::unistd::{User, getgrouplist};
+use rustix::process::geteuid;
+use serde::{Deserialize, Serialize};
+use tokio::{task::spawn_blocking, time::timeout};
+
+use drigs_core::model::{UserName, WorkerName};
+
+/// Which Unix account jobs run as, according to the worker's `--run-as` flag.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RunAs {
+    /// Jobs run as the agent's own user.
+    Agent,
+    /// Each job runs as the local user with the submitter's name.
+    SameName,
+    /// All jobs run as the named user.
+    User(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Account {
+    pub name: String,
+    pub uid: u32,
+    pub gid: u32,
+    /// The gids of all groups that the user belongs to.
+    pub groups: Vec<u32>,
+    pub home: String,
+    pub shell: String,
+}
+
+/// The reason why a job cannot run under the required account.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// Permanent failure: the account is missing or not allowed on this worker.
+    Never(String),
+    /// The Unix account cannot be determined right now, so the job can be retried on another worker.
+    NotNow(String),
+}
+
+/// Looks up accounts and caches the results, because a lookup may query a remote directory such as LDAP.
+#[derive(Debug)]
+pub struct Accounts {
+    worker: WorkerName,
+    run_as: RunAs,
+    cache: BTreeMap<String, (Instant, Account)>,
+}
+
+const CACHE_TTL: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl RunAs {
+    /// Parses `--run-as`. A worker started by root defaults to `same-name`, so jobs do not run as root by accident.
+    ///
+    /// # Errors
+    /// The user does not exist, or switching users is requested and the worker is not root.
+    pub fn parse(text: Option<&str>) -> anyhow::Result<RunAs> {
+        let is_root = geteuid().is_root();
+        let run_as = match text {
+            None if is_root => RunAs::SameName,
+            None | Some("agent") => RunAs::Agent,
+            Some("same-name") => RunAs::SameName,
+            Some(name) => RunAs::User(name.to_owned()),
+        };
+        if let RunAs::User(name) = &run_as {
+            Account::find(name)?
+                .with_context(|| format!("user `{name}` does not exist on this machine"))?;
+        }
+        ensure!(
+            is_root || run_as == RunAs::Agent,
+            "the worker must be started as root to run jobs as other users"
+        );
+        Ok(run_as)
+    }
+}
+
+impl Account {
+    pub fn find(name: &str) -> io::Result<Option<Account>> {
+        let Some(user) = User::from_name(name)? else { return Ok(None) };
+        let groups = getgrouplist(&CString::new(name)?, user.gid)?;
+        Ok(Some(Account {
+            uid: user.uid.as_raw(),
+            gid: user.gid.as_raw(),
+            groups: groups.into_iter().map(|group| group.as_raw()).collect(),
+            home: user.dir.to_string_lossy().into_owned(),
+            shell: user.shell.to_string_lossy().into_owned(),
+            name: user.name,
+        }))
+    }
+
+    /// Returns the environment variables that a login sets for this account.
+    pub fn env(&self) -> [(String, String); 4] {
+        [
+            ("HOME", &self.home),
+            ("LOGNAME", &self.name),
+            ("SHELL", &self.shell),
+            ("USER", &self.name),
+        ]
+        .map(|(name, value)| (name.to_owned(), value.clone()))
+    }
+}
+
+impl Accounts {
+    pub fn new(worker: WorkerName, run_as: RunAs) -> Accounts {
+        Accounts { worker, run_as, cache: BTreeMap::new() }
+    }
+
+    /// Looks up the Unix account under which a job submitted by `user` runs. Returns `None` if jobs run as the worker's own user.
+    /// Times out after a few seconds.
+    ///
+    /// # Errors
+    /// The account is missing or not allowed, or the lookup fails.
+    pub async fn of(&mut self, user: Option<&UserName>) -> Result<Option<Account>, Refusal> {
+        let name = match (&self.run_as, user) {
+            (RunAs::Agent, _) => return Ok(None),
+            (RunAs::User(name), _) => name.clone(),
+            (RunAs::SameName, Some(user)) => user.to_string(),
+            (RunAs::SameName, None) => {
+                let reason = "the controllers are too old to tell this worker which user submitted the job; upgrade them";
+                return Err(Refusal::NotNow(reason.to_owned()));
+            }
+        };
+        let account = self.find(&name).await?;
+        if account.uid == 0 && self.run_as == RunAs::SameName {
+            return Err(Refusal::Never(format!(
+                "{} does not run jobs as `{name}`, which has root privileges: submit as another user, or start the worker with --run-as agent",
+                self.worker
+            )));
+        }
+        Ok(Some(account))
+    }
+
+    async fn find(&mut self, name: &str) -> Result<Account, Refusal> {
+        self.cache.retain(|_, (at, _)| at.elapsed() < CACHE_TTL);
+        if let Some((_, account)) = self.cache.get(name) {
+            return Ok(account.clone());
+        }
+        let wanted = name.to_owned();
+        let found = timeout(LOOKUP_TIMEOUT, spawn_blocking(move || Account::find(&wanted))).await;
+        let failed = |reason: String| {
+            Refusal::NotNow(format!("cannot look up user accounts on this worker: {reason}"))
+        };
+        let found = found.map_err(|_| failed(format!("timed out after {LOOKUP_TIMEOUT:?}")))?;
+        let found = found.map_err(io::Error::from).flatten();
+        let account = found.map_err(|error| failed(error.to_string()))?.ok_or_else(|| {
+            Refusal::Never(format!(
+                "{} has no user `{name}` to run the job as; create the account, or change the worker's --run-as",
+                self.worker
+            ))
+        })?;
+        self.cache.insert(name.to_owned(), (Instant::now(), account.clone()));
+        Ok(account)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn resolve(run_as: RunAs, user: Option<&str>) -> Result<Option<String>, Refusal> {
+        let mut accounts = Accounts::new(WorkerName::from("gpu1"), run_as);
+        let account = accounts.of(user.map(UserName::from).as_ref()).await?;
+        Ok(account.map(|account| format!("{} {}", account.name, account.home)))
+    }
+
+    fn never(reason: &str) -> Result<Option<String>, Refusal> {
+        Err(Refusal::Never(reason.to_owned()))
+    }
+
+    #[tokio::test]
+    async fn run_as_selects_the_account() {
+        assert_eq!(resolve(RunAs::Agent, Some("ann")).await, Ok(None));
+        let daemon = Ok(Some(String::from("daemon /usr/sbin")));
+        assert_eq!(resolve(RunAs::SameName, Some("daemon")).await, daemon);
+        assert_eq!(resolve(RunAs::User("daemon".into()), None).await, daemon);
+        assert_eq!(
+            resolve(RunAs::SameName, Some("no-such")).await,
+            never(
+                "gpu1 has no user `no-such` to run the job as; create the account, or change the worker's --run-as"
+            )
+        );
+        assert!(matches!(resolve(RunAs::SameName, None).await, Err(Refusal::NotNow(_))));
+    }
+
+    #[tokio::test]
+    async fn same_name_rejects_root() {
+        assert_eq!(
+            resolve(RunAs::SameName, Some("root")).await,
+            never(
+                "gpu1 does not run jobs as `root`, which has root privileges: submit as another user, or start the worker with --run-as agent"
+            )
+        );
+    }
+}

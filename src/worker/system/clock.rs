@@ -1,0 +1,55 @@
+//! The clocks that all of a worker's processes share: time since boot, and wall-clock time.
+
+use std::{
+    fs, io,
+    ops::Add,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+
+use crate::system::sys;
+use drigs_core::model::{Millis, Timestamp};
+
+/// Milliseconds since boot, including suspend (`CLOCK_BOOTTIME`). All of a worker's processes share this clock, which cannot be
+/// set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct BootTime(pub u64);
+
+impl BootTime {
+    pub fn now() -> BootTime {
+        let time = clock_gettime(ClockId::Boottime);
+        BootTime(time.tv_sec.unsigned_abs() * 1000 + time.tv_nsec.unsigned_abs() / 1_000_000)
+    }
+
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
+    pub fn since(self, earlier: BootTime) -> Millis {
+        Millis(self.0.saturating_sub(earlier.0))
+    }
+
+    /// Converts to clock ticks, the unit of process start times in `/proc`.
+    pub fn to_ticks(self) -> u64 {
+        self.0 * sys::ticks_per_second() / 1000
+    }
+}
+
+impl Add<Millis> for BootTime {
+    type Output = BootTime;
+
+    fn add(self, length: Millis) -> BootTime {
+        BootTime(self.0.saturating_add(length.0))
+    }
+}
+
+/// Returns the kernel's boot id. Pids and boot times are comparable only under the same boot id.
+pub fn boot_id() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+}
+
+/// Returns the wall-clock time, for display and for timestamps sent to other machines.
+pub fn wall_clock() -> Timestamp {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
+}
