@@ -1,0 +1,18 @@
+"""Ports for servers that cannot report which port they chose."""
+
+import contextlib
+import socket
+
+
+@contextlib.contextmanager
+def reserved_address():
+    """Yields a loopback `HOST:PORT` that the kernel assigns to no other socket until the block ends, also while its server restarts.
+
+    The reservation is a socket that is bound but does not listen. Linux lets a server that also sets `SO_REUSEADDR`, as DRIGS does,
+    listen on the same port (socket(7)). Until one does, connections are refused.
+    """
+    with socket.socket() as reservation:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        host, port = reservation.getsockname()
+        yield f"{host}:{port}"
