@@ -14,8 +14,10 @@ import sys
 import time
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/remote"))
-from cluster import TIMEOUT, Cluster, wait_for
+from cluster import Cluster
+from drigs_testing import TIMEOUT, wait_for
 from tunnels import Forward, prepare_ssh
 
 MIB = 1 << 20

@@ -15,7 +15,6 @@ import contextlib
 import ctypes
 import functools
 import os
-import shlex
 import statistics
 import subprocess
 import sys
@@ -27,11 +26,12 @@ from typing import Any, NamedTuple
 
 import hyperqueue
 
-ROOT = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(ROOT / "python"))
-import drigs  # noqa: E402
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "python"))
+import drigs
+from drigs_testing import Lab, drigs_program, wait_for
 
-DRIGS = Path(os.environ.get("DRIGS_BIN", ROOT / "target/release/drigs")).resolve()
+DRIGS = drigs_program("release")
 TARGET_RATIO = 1.0
 TIMEOUT = 600
 CLONE_NEWNET = 0x40000000
@@ -70,7 +70,6 @@ class StatusReceived(Exception):
 
 @contextlib.contextmanager
 def drigs_cluster(directory: Path, cpus: int, limits: bool) -> Iterator[RunJob]:
-    lab = directory / "lab"
     size = ["--controllers", "3", "--workers", "1", "--cpus", str(cpus), "--gpus", "none"]
     env = {"PATH": os.environ["PATH"], "HOME": str(directory), "DRIGS_LIMITS": str(limits).lower()}
 
@@ -83,13 +82,9 @@ def drigs_cluster(directory: Path, cpus: int, limits: bool) -> Iterator[RunJob]:
             sys.exit(f"DRIGS did not complete all {tasks} tasks: {job.tasks}")
         return seconds
 
-    subprocess.run([DRIGS, "lab", "--detach", "--dir", lab, *size], env=env, stdout=subprocess.DEVNULL, check=True)
-    try:
-        settings = dict(word.split("=", 1) for word in shlex.split((lab / "lab.env").read_text()) if "=" in word)
-        client = drigs.Client(settings["DRIGS_URL"], settings["DRIGS_TOKEN"])
+    with Lab(*size, program=DRIGS, env=env, directory=directory / "lab") as lab:
+        client = drigs.Client(lab.url, lab.secret)
         yield run_job
-    finally:
-        subprocess.run([DRIGS, "lab", "stop", "--dir", lab], env=env, stdout=subprocess.DEVNULL, check=True)
 
 
 @contextlib.contextmanager
@@ -104,8 +99,12 @@ def hyperqueue_cluster(directory: Path, cpus: int, keeps_output: bool) -> Iterat
         description = job._build(client)
         start = time.perf_counter()
         job_id = client.connection.submit_job(description)
-        while not (status := hyperqueue_status(client, job_id))["completed"] and time.perf_counter() < start + TIMEOUT:
-            time.sleep(ARRAY_POLL if tasks > 1 else SINGLE_POLL)
+
+        def final_status() -> Any:
+            status = hyperqueue_status(client, job_id)
+            return status["completed"] and status
+
+        status = wait_for("HyperQueue's job to end", final_status, TIMEOUT, ARRAY_POLL if tasks > 1 else SINGLE_POLL)
         seconds = time.perf_counter() - start
         if status["finished"] != tasks:
             sys.exit(f"HyperQueue did not complete all {tasks} tasks: {status}")

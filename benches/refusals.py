@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import re
 import resource
-import socket
 import subprocess
 import sys
 import tempfile
@@ -20,6 +19,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
+from drigs_testing import reserved_address, wait_for
 
 MIB = 1 << 20
 MAX_SECONDS, MAX_MIB = 1.0, 100
@@ -118,21 +120,20 @@ class Controller:
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return f"127.0.0.1:{server.getsockname()[1]}"
-
-
 @contextmanager
 def controller(drigs: str) -> Iterator[Controller]:
-    grpc, http = free_address(), free_address()
-    with tempfile.TemporaryDirectory() as directory:
+    with reserved_address() as grpc, reserved_address() as http, tempfile.TemporaryDirectory() as directory:
         command = [drigs, "controller", "--listen", grpc, "--http", http, "--data-dir", directory]
         process = subprocess.Popen(command, env=ENV, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        try:
-            probe = [drigs, "-H", grpc, "submit", "--hold", "--", "true"]
-            if all(subprocess.run(probe, env=ENV, capture_output=True, check=False).returncode for _ in range(20)):
+
+        def accepts_job() -> bool:
+            if process.poll() is not None:
                 sys.exit("the controller did not start")
+            probe = [drigs, "-H", grpc, "submit", "--hold", "--", "true"]
+            return subprocess.run(probe, env=ENV, capture_output=True, check=False).returncode == 0
+
+        try:
+            wait_for("the controller to start", accepts_job)
             yield Controller(process.pid, grpc, http)
         finally:
             process.kill()

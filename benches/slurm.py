@@ -17,8 +17,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/slurm"))
-from harness import SlurmCluster, wait_for
+from drigs_testing import wait_for
+from harness import SlurmCluster
 from real_slurm import RealSlurm
 
 TARGET_RATIO = 1.0

@@ -9,16 +9,16 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import importlib
 import random
 import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/remote"))
-harness = importlib.import_module("cluster")
+from cluster import Cluster, shell
+from drigs_testing import DRIGS, wait_for
 
 MB = 1_000_000
 MAX_RESUBMISSION_BYTES = MB
@@ -28,9 +28,9 @@ TIMEOUT = 3600
 CLIENT_GID = 54321
 
 
-def submit_counted(cluster: Any, project: Path) -> tuple[int, float]:
+def submit_counted(cluster: Cluster, project: Path) -> tuple[int, float]:
     """Submits a directory. Returns the bytes that the client sent, with TLS, TCP and IP headers, and the seconds that it took."""
-    harness.shell(f"iptables -w -F OUTPUT; iptables -w -A OUTPUT -m owner --gid-owner {CLIENT_GID}")
+    shell(f"iptables -w -F OUTPUT; iptables -w -A OUTPUT -m owner --gid-owner {CLIENT_GID}")
     started = time.monotonic()
     cluster.drigs("submit", "--hold", "--files", ".", "--", "true", cwd=project, group=CLIENT_GID, timeout=TIMEOUT)
     seconds = time.monotonic() - started
@@ -39,7 +39,7 @@ def submit_counted(cluster: Any, project: Path) -> tuple[int, float]:
 
 def resubmission(size: int, files: int) -> bool:
     """Uploads random data, inserts a line in the middle of the middle file, and uploads it again."""
-    with harness.Cluster(tls=True) as cluster:
+    with Cluster(tls=True) as cluster:
         rng, file_size = random.Random(files), size // files
         for number in range(files):
             with (cluster.cwd / f"module_{number:06}.py").open("wb") as file:
@@ -60,7 +60,7 @@ def resubmission(size: int, files: int) -> bool:
 class Memory:
     """The peak RSS of every DRIGS process in MiB. All the memory of a process that starts later counts as growth."""
 
-    def __init__(self, cluster: Any) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.names: dict[int, str] = {it.process.pid: it.name for it in cluster.controllers + cluster.workers}
         self.before = self.sample("VmRSS")
@@ -71,7 +71,7 @@ class Memory:
         for pid in {*self.names, *self.cluster.workers[0].pids()}:
             with contextlib.suppress(OSError, KeyError):
                 status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-                if Path(f"/proc/{pid}/exe").resolve().parent == harness.DRIGS.parent:
+                if Path(f"/proc/{pid}/exe").resolve().parent == DRIGS.parent:
                     sizes[pid] = int(status[field].split()[0]) / 1024
                     self.names.setdefault(pid, f"{status['Name'].strip()} on the worker")
         return sizes
@@ -79,22 +79,25 @@ class Memory:
     def run(self, *args: str) -> float:
         """Runs a client command while sampling, and returns the seconds that it took."""
         started = time.monotonic()
-        client = self.cluster.spawn(harness.DRIGS, *args, stdout=subprocess.DEVNULL)
+        client = self.cluster.spawn(DRIGS, *args, stdout=subprocess.DEVNULL)
         self.names[client.pid] = f"drigs {args[0]}"
-        while client.poll() is None and time.monotonic() < started + TIMEOUT:
-            time.sleep(0.1)
+
+        def sample_until_exit() -> bool:
             self.peak.update(self.sample("VmHWM"))
-        assert client.returncode == 0, f"drigs {args[0]} failed or timed out"
+            return client.poll() is not None
+
+        wait_for(f"drigs {args[0]} to end", sample_until_exit, TIMEOUT, interval=0.1)
+        assert client.returncode == 0, f"drigs {args[0]} failed"
         return time.monotonic() - started
 
 
-def raft_term(cluster: Any) -> int:
+def raft_term(cluster: Cluster) -> int:
     return int(cluster.json("cluster", "status")["term"])
 
 
 def large_artifact(size: int) -> bool:
     """Runs a job that writes random data, and copies the data back."""
-    with harness.Cluster(tls=True) as cluster:
+    with Cluster(tls=True) as cluster:
         first_term, memory = raft_term(cluster), Memory(cluster)
         script = f"head -c {size} /dev/urandom | tee model | cksum >sum"
         job_seconds = memory.run("submit", "--wait", "--artifacts", ".", "--", "sh", "-ec", script)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 import os
-from pathlib import Path
+
+from drigs_testing import DRIGS
 
 import drigs
 
-BUILT = Path(__file__).parents[2] / "target/debug/drigs"
-os.environ.setdefault("DRIGS_BIN", str(BUILT))
+os.environ.setdefault("DRIGS_BIN", str(DRIGS))
 
 
 @functools.cache

@@ -10,6 +10,7 @@ import tempfile
 import unittest
 from unittest import mock
 
+from drigs_testing import reserved_address
 from fake import Fake
 
 import drigs
@@ -28,9 +29,8 @@ def task(status: str, **more: object) -> tuple[int, list[dict[str, object]]]:
 
 
 def nobody() -> str:
-    """An address at which nobody listens any more."""
-    with Fake() as fake:
-        return fake.url
+    """An address at which nobody listens."""
+    return f"http://{unittest.enterModuleContext(reserved_address())}"
 
 
 class Failures(unittest.TestCase):

@@ -7,11 +7,11 @@ import os
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 from pathlib import Path
 from unittest import mock
 
+from drigs_testing import wait_for
 from local import controller
 
 import drigs
@@ -68,10 +68,7 @@ class Original(unittest.TestCase):
         program += "import sys; sys.stdout.flush(); os.kill(os.getpid(), 9)"
         with tempfile.TemporaryDirectory() as directory:
             url = self.run_in(directory, program).stdout.strip()
-            deadline = time.monotonic() + 60
-            while os.listdir(directory) and time.monotonic() < deadline:
-                time.sleep(0.05)
-            self.assertEqual(os.listdir(directory), [])
+            wait_for(lambda: f"the removal of {os.listdir(directory)}", lambda: not os.listdir(directory))
             with self.assertRaises(drigs.Unreachable):
                 drigs.Client(url, patience=0).status()
 

@@ -8,11 +8,11 @@ import select
 import shutil
 import signal
 import tempfile
-import time
 from pathlib import Path
 
+from drigs_testing import TIMEOUT, wait_for
+
 NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
-PATIENCE = 20
 
 
 def find():
@@ -60,7 +60,7 @@ class Browser:
 
     def read(self):
         while b"\0" not in self.buffer:
-            if not select.select([self.answers], [], [], PATIENCE)[0]:
+            if not select.select([self.answers], [], [], TIMEOUT)[0]:
                 raise TimeoutError(f"the browser is silent; its log: {Path(self.home, 'log').read_text()[-2000:]}")
             piece = os.read(self.answers, 1 << 20)
             if not piece:
@@ -89,12 +89,8 @@ class Browser:
 
     def wait(self, script):
         """Until the expression is true; what it came to."""
-        deadline = time.monotonic() + PATIENCE
-        while time.monotonic() < deadline:
-            if value := self.run(script):
-                return value
-            time.sleep(0.03)
-        raise AssertionError(f"this never came true: {script}\nThe page says:\n{self.run('document.body.innerText')[:3000]}")
+        what = lambda: f"{script}\nThe page says:\n{self.run('document.body.innerText')[:3000]}"
+        return wait_for(what, lambda: self.run(script), interval=0.03)
 
     def sees(self, text):
         return self.wait(f"document.body?.innerText.includes({json.dumps(text)})")

@@ -255,6 +255,7 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def begin_stream(self, kind):
+        self.server.stream_sockets.append(self.connection)
         self.send_response(200)
         self.send_header("Content-Type", kind)
         self.send_header("Connection", "close")
@@ -303,12 +304,18 @@ class Server(ThreadingHTTPServer):
     def __init__(self, port=0, cluster=None):
         self.cluster = cluster or Cluster()
         self.is_open = True
+        self.stream_sockets = []
         super().__init__(("127.0.0.1", port), Handler)
         self.url = f"http://127.0.0.1:{self.server_port}/"
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def handle_error(self, *_):
         """Browsers break connections off whenever they like."""
+
+    def open_streams(self):
+        """Counts the streams that are open. A stream notices that its reader has gone only when it writes, so this makes all write."""
+        self.cluster.change()
+        return sum(it.fileno() != -1 for it in self.stream_sockets)
 
     def close(self):
         self.is_open = False

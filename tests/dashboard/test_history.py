@@ -7,20 +7,15 @@ import json
 import math
 import os
 import re
-import shutil
-import signal
 import sqlite3
-import subprocess
-import tempfile
 import time
 import unittest
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import browser
-from test_lab import DRIGS
+from drigs_testing import DRIGS, Lab, wait_for
 
 MINUTE = 60_000
 WEEK = 7 * 24 * 60
@@ -39,40 +34,17 @@ def past_load(minute: int) -> tuple[int, int, int]:
 @unittest.skipUnless(DRIGS.exists(), f"{DRIGS} is missing (cargo build): the dashboard of a real cluster is not tested")
 class LargeCluster(unittest.TestCase):
     def setUp(self) -> None:
-        self.dir = Path(tempfile.mkdtemp(prefix="drigs-lab-"))
-        self.addCleanup(shutil.rmtree, self.dir)
-        machines = ("--workers", "30", "--cpus", "16", "--gpus", "simulated:8xA100")
-        self.drigs("lab", "--dir", str(self.dir), "--detach", *machines, "--lease", "10s")
-        self.addCleanup(self.drigs, "lab", "stop", "--dir", str(self.dir))
-        self.lab = json.loads((self.dir / "lab.json").read_text())
+        self.lab = Lab("--workers", 30, "--cpus", 16, "--gpus", "simulated:8xA100", "--lease", "10s")
+        self.addCleanup(self.lab.close)
         self.page = browser.Browser()
         self.addCleanup(self.page.close)
         self.page.size(1500, 1150)
 
-    def drigs(self, *arguments: str) -> str:
-        file = self.dir / "lab.env"
-        env = dict(re.findall(r"export (\w+)=(.*)", file.read_text())) if file.exists() else {}
-        done = subprocess.run([DRIGS, *arguments], env={**os.environ, **env}, capture_output=True, text=True, timeout=120)
-        self.assertEqual(done.returncode, 0, f"drigs {arguments}: {done.stderr}")
-        return done.stdout
-
-    def query(self, *arguments: str) -> Any:
-        return json.loads(self.drigs(*arguments, "-o", "json"))
-
-    def wait(self, what: str, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + 60
-        while not condition():
-            self.assertLess(time.monotonic(), deadline, f"timed out waiting until {what}")
-            time.sleep(0.2)
-
     def wait_for_tasks(self, **expected: int) -> None:
-        self.wait(f"the tasks are {expected}", lambda: expected.items() <= self.query("status")["tasks"].items())
-
-    def kill(self, kind: str, name: object) -> None:
-        os.kill(json.loads((self.dir / "pids.json").read_text())[kind][str(name)], signal.SIGKILL)
+        wait_for(f"the tasks to be {expected}", lambda: expected.items() <= self.lab.json("status")["tasks"].items())
 
     def restart_with_a_week_of_history(self) -> None:
-        files = {id: self.dir / f"controller-{id}/history.db" for id in (1, 2, 3)}
+        files = {id: self.lab.dir / f"controller-{id}/history.db" for id in (1, 2, 3)}
 
         def has_samples(file: Path) -> bool:
             try:
@@ -81,9 +53,9 @@ class LargeCluster(unittest.TestCase):
             except sqlite3.OperationalError:
                 return False
 
-        self.wait("every controller has stored a sample", lambda: all(map(has_samples, files.values())))
+        wait_for("a stored sample on every controller", lambda: all(map(has_samples, files.values())))
         for id in files:
-            self.kill("controllers", id)
+            self.lab.kill(f"controller-{id}")
         first = int(time.time() * 1000) // MINUTE - WEEK
         for id, file in files.items():
             minutes = [it for it in range(WEEK) if it not in OUTAGE and (id == 3 or it not in ONE_CONTROLLER)]
@@ -91,25 +63,25 @@ class LargeCluster(unittest.TestCase):
             rows = [((first + at) * MINUTE, 6, 6 * 240, 6 * held, 6 * 240, 6 * 240 * busy, 6 * queue) for at, held, busy, queue in loads]
             with closing(sqlite3.connect(file)) as db, db:
                 db.executemany("INSERT OR REPLACE INTO utilization VALUES (?, ?, ?, ?, ?, ?, ?)", rows)
-        self.drigs("lab", "start", "--dir", str(self.dir))
+        self.lab.restart()
 
     def submit_load(self) -> None:
         """Allocates 232 GPUs to 36 tasks. Leaves 35 tasks of two jobs queued, and 3 tasks of one job held."""
-        self.drigs("queue-set", "night")
+        self.lab.drigs("queue-set", "night")
         sleep = ("--lost-after", "1h", "--", "sleep", "3600")
-        self.drigs("submit", "-J", "pretrain", "-G", "8", "-a", "0-27", *sleep)
+        self.lab.drigs("submit", "-J", "pretrain", "-G", "8", "-a", "0-27", *sleep)
         self.wait_for_tasks(running=28)
-        self.drigs("worker", "drain", next(it["name"] for it in self.query("workers") if not it["gpus_used"]))
-        self.drigs("submit", "-J", "sweep", "--queue", "night", "-G", "1", "-a", "0-41", *sleep)
+        self.lab.drigs("worker", "drain", next(it["name"] for it in self.lab.json("workers") if not it["gpus_used"]))
+        self.lab.drigs("submit", "-J", "sweep", "--queue", "night", "-G", "1", "-a", "0-41", *sleep)
         self.wait_for_tasks(running=36)
-        self.drigs("submit", "-J", "large", "-G", "8", *sleep)
-        self.drigs("submit", "-J", "later", "--hold", "-a", "0-2", *sleep)
+        self.lab.drigs("submit", "-J", "large", "-G", "8", *sleep)
+        self.lab.drigs("submit", "-J", "later", "--hold", "-a", "0-2", *sleep)
         self.wait_for_tasks(running=36, scheduled=0, queued=35, pending=3)
 
     def sign_in(self, controller: dict[str, Any]) -> None:
         self.page.call("Page.navigate", url=f"http://{controller['http']}/")
         self.page.wait("!!document.querySelector('dialog')")
-        self.page.type(self.lab["token"])
+        self.page.type(self.lab.secret)
         self.page.press("Enter")
 
     def show(self, view: str, text: str) -> None:
@@ -131,7 +103,7 @@ class LargeCluster(unittest.TestCase):
     def check_counts(self, name: str, *, workers: int, running: int, recovering: int, allocated: int) -> None:
         """Checks every page against the same numbers. `workers` and `allocated` count only reachable workers."""
         gpus, active = 8 * workers, running + recovering
-        status = self.query("status")
+        status = self.lab.json("status")
         self.assertEqual((status["gpus"], status["gpus_used"], status["tasks"]["running"]), (gpus, allocated, running))
 
         self.show("", "Waiting jobs by reason")
@@ -199,14 +171,14 @@ class LargeCluster(unittest.TestCase):
         self.restart_with_a_week_of_history()
         self.submit_load()
         # Controller 3 is the only one that has the whole week, so it must stay, and must not serve the page.
-        if self.query("status")["leader"] != 1:
-            self.drigs("cluster", "transfer-leader", "1")
-        self.sign_in(self.lab["controllers"][1])
+        if self.lab.json("status")["leader"] != 1:
+            self.lab.drigs("cluster", "transfer-leader", "1")
+        self.sign_in(self.lab.controllers[1])
         self.check_chart("healthy")
         self.check_counts("healthy", workers=30, running=36, recovering=0, allocated=232)
 
-        self.kill("workers", next(it["name"] for it in self.query("workers") if it["running"] == 1))
-        self.kill("controllers", 1)
+        self.lab.kill(next(it["name"] for it in self.lab.json("workers") if it["running"] == 1))
+        self.lab.kill("controller-1")
         self.wait_for_tasks(running=35, recovering=1)
         self.page.call("Page.reload")
         self.page.sees("Cluster events")
@@ -214,7 +186,7 @@ class LargeCluster(unittest.TestCase):
         self.assertEqual(self.column("Controllers", 4)[0], "–", "a dead controller has no lag")
         self.check_chart("degraded")
         self.assertEqual(self.page.complaints, [])
-        joined = [it for it in self.query("events", "--no-jobs", "-n", "1000") if it["event"] == "WORKER_JOINED"]
+        joined = [it for it in self.lab.json("events", "--no-jobs", "-n", "1000") if it["event"] == "WORKER_JOINED"]
         self.assertEqual(len(joined), 30, "events from before the restart are listed once")
 
 

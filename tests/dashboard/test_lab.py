@@ -1,19 +1,13 @@
 """The dashboard of a real cluster: `drigs lab` on this machine, whose leader is killed while the page looks on."""
 
-import json
-import os
 import re
 import signal
-import subprocess
-import tempfile
 import unittest
 import urllib.request
-from pathlib import Path
 
 import browser
-
-ROOT = Path(__file__).parents[2]
-DRIGS = Path(os.environ.get("DRIGS_BIN", Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug/drigs"))
+import drigs_testing
+from drigs_testing import DRIGS, ROOT
 
 
 @unittest.skipUnless(browser.find(), "Chromium is missing (apt-get install chromium): the dashboard is not tested")
@@ -21,44 +15,27 @@ DRIGS = Path(os.environ.get("DRIGS_BIN", Path(os.environ.get("CARGO_TARGET_DIR",
 class Lab(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        place = tempfile.TemporaryDirectory(prefix="drigs-lab-")
-        cls.addClassCleanup(place.cleanup)
-        cls.dir = Path(place.name, "lab")
-        cls.drigs("lab", "--dir", cls.dir, "--detach")
-        cls.addClassCleanup(cls.drigs, "lab", "stop", "--dir", cls.dir)
-        cls.lab = json.loads((cls.dir / "lab.json").read_text())
+        cls.lab = drigs_testing.Lab()
+        cls.addClassCleanup(cls.lab.close)
         cls.page = browser.Browser()
         cls.addClassCleanup(cls.page.close)
 
-    @classmethod
-    def drigs(cls, *arguments):
-        lab = cls.dir / "lab.env"
-        env = dict(re.findall(r"export (\w+)=(.*)", lab.read_text())) if lab.exists() else {}
-        done = subprocess.run([DRIGS, *arguments], env={**os.environ, **env}, capture_output=True, text=True, timeout=120)
-        if done.returncode:
-            raise AssertionError(f"drigs {arguments} ended with {done.returncode}: {done.stderr}")
-        return done.stdout
-
-    def submit(self, *arguments):
-        return str(json.loads(self.drigs("submit", "-o", "json", *arguments))["job_id"])
-
     def signal(self, controller, number):
-        pids = json.loads((self.dir / "pids.json").read_text())
-        os.kill(pids["controllers"][str(controller["id"])], number)
+        self.lab.kill(f"controller-{controller['id']}", number)
 
     def open(self, controller, view):
         self.page.complaints.clear()
         self.page.call("Page.navigate", url=f"http://{controller['http']}/#/{view}")
         self.page.wait("document.querySelector('main h1') || document.querySelector('dialog')")
         if self.page.run("!!document.querySelector('dialog')"):
-            self.page.type(self.lab["token"])
+            self.page.type(self.lab.secret)
             self.page.press("Enter")
         self.page.wait("!!document.querySelector('main h1')")
 
     def test_a_job_is_watched_while_controllers_die(self):
-        job = self.submit("-G", "1", "--", "sh", "-c", "for i in $(seq 1000); do echo tick $i; sleep 0.2; done")
-        leads = json.loads(self.drigs("cluster", "status", "-o", "json"))["leader"]
-        leader, here, third = sorted(self.lab["controllers"], key=lambda it: it["id"] != leads)
+        job = self.lab.submit("-G", "1", "--", "sh", "-c", "for i in $(seq 1000); do echo tick $i; sleep 0.2; done")
+        leads = self.lab.json("cluster", "status")["leader"]
+        leader, here, third = sorted(self.lab.controllers, key=lambda it: it["id"] != leads)
         self.open(here, f"jobs/{job}")
         self.page.sees("tick 3\n")
         self.page.sees(f"Leader: controller {leads}")
@@ -84,59 +61,60 @@ class Lab(unittest.TestCase):
 
     def test_progress_bars_of_all_ranks_are_live(self) -> None:
         script = 'echo start; i=0; while [ $i -lt 1000 ]; do i=$((i+1)); printf "\\rstep $i" >&2; sleep 0.2; done'
-        job = self.submit("-G", "2", "--backend", "distributed", "--", "sh", "-c", script)
-        self.addCleanup(self.drigs, "cancel", job)
-        self.open(self.lab["controllers"][-1], f"jobs/{job}")
+        job = self.lab.submit("-G", "2", "--backend", "distributed", "--", "sh", "-c", script)
+        self.addCleanup(self.lab.drigs, "cancel", job)
+        self.open(self.lab.controllers[-1], f"jobs/{job}")
         output = "document.querySelector('job-output pre')?.innerText"
         self.page.wait(rf"/start\n\[0\] step \d\d+\n\[1\] step \d\d+$/.test({output})")
         self.page.run(f"location.hash = '#/jobs/{job}?rank=1'")
         self.page.wait(rf"/start\nstep \d+$/.test({output})")
+        self.assertEqual(self.lab.state(job), "RUNNING")
         self.assertEqual(self.page.complaints, [])
 
     def test_the_job_page_plots_what_a_job_used(self) -> None:
-        job = self.submit("--nodes", "2", "--", "sleep", "600")
-        self.open(self.lab["controllers"][-1], f"jobs/{job}")
+        job = self.lab.submit("--nodes", "2", "--", "sleep", "600")
+        self.open(self.lab.controllers[-1], f"jobs/{job}")
         self.page.sees("one line for each of 2 nodes")
         lines = "[...document.querySelectorAll('.metrics path')].filter((it) => it.getBBox().width > 0).length"
         self.page.wait(f"{lines} === 4")
-        self.drigs("cancel", job)
+        self.lab.drigs("cancel", job)
         self.page.wait("document.querySelector('h1 .badge').innerText === 'Cancelled'")
         self.page.wait(f"{lines} === 4")
         self.assertRegex(self.page.run("document.querySelector('.metrics').innerText"), r"Memory [\d.]+ [KM]iB at peak")
         self.assertEqual(self.page.complaints, [])
 
     def test_figures_name_their_units_and_dates_show_their_time(self) -> None:
-        job = self.submit("--begin", "2099-01-04T11:37", "--", "true")
+        job = self.lab.submit("--begin", "2099-01-04T11:37", "--", "true")
         for view, text in {f"jobs/{job}": "11:37", "queues": "Waiting jobs", "": "VRAM allocated"}.items():
-            self.open(self.lab["controllers"][-1], view)
+            self.open(self.lab.controllers[-1], view)
             self.page.sees(text)
         self.page.wait("/^\\d+ tasks?$/.test(document.querySelector('#nav .note')?.textContent)")
         # The chart starts at its left edge, with the controllers' history from before the tab was opened.
         self.page.wait("document.querySelector('usage-chart path.held')?.getAttribute('d').startsWith('M0.0 ')")
 
     def test_every_view_knows_what_controllers_answer(self):
-        self.submit("-a", "0-2", "--hold", "--", "true")
+        self.lab.submit("-a", "0-2", "--hold", "--", "true")
         for view, text in {"": "Waiting jobs by reason", "jobs": "on hold", "workers": "worker-1", "gpus": "T4", "queues": "default", "cluster": "serves this page"}.items():
             with self.subTest(view=view):
-                self.open(self.lab["controllers"][-1], view)
+                self.open(self.lab.controllers[-1], view)
                 self.page.sees(text)
                 self.assertNotRegex(self.page.run("document.body.innerText"), r"undefined|NaN|null|\[object|Invalid")
                 self.assertEqual(self.page.complaints, [])
 
     def test_the_job_file_on_the_page_can_be_submitted(self):
         script = "set -e\n# a comment: with {braces}\n  echo 'indented' \"quoted\"\n"
-        job = self.submit("-G", "1", "-t", "1h", "--env", "EMPTY=", "--env", "NUMBER=007", "--", "sh", "-c", script, "yes", "- no", "1.5", "")
-        self.open(self.lab["controllers"][-1], f"jobs/{job}")
+        job = self.lab.submit("-G", "1", "-t", "1h", "--env", "EMPTY=", "--env", "NUMBER=007", "--", "sh", "-c", script, "yes", "- no", "1.5", "")
+        self.open(self.lab.controllers[-1], f"jobs/{job}")
         self.page.sees(f"Jobs / {job}")
-        file = self.dir / "again.yaml"
+        file = self.lab.dir / "again.yaml"
         file.write_text(self.page.run("document.querySelector('pre.spec').textContent"))
-        again = self.submit(file)
-        spec = lambda id: json.loads(self.drigs("inspect", id, "-o", "json"))["spec"]
+        again = self.lab.submit(file)
+        spec = lambda id: self.lab.json("inspect", id)["spec"]
         self.assertEqual(spec(again), spec(job))
 
     def test_alerts_and_panels_ask_for_metrics_that_are_there(self):
-        request = urllib.request.Request(f"http://{self.lab['controllers'][-1]['http']}/metrics", headers={"Authorization": f"Bearer {self.lab['token']}"})
-        with urllib.request.urlopen(request, timeout=30) as answer:
+        request = urllib.request.Request(f"http://{self.lab.controllers[-1]['http']}/metrics", headers={"Authorization": f"Bearer {self.lab.secret}"})
+        with urllib.request.urlopen(request, timeout=drigs_testing.TIMEOUT) as answer:
             there = set(re.findall(r"^# TYPE (\w+)", answer.read().decode(), re.M))
         # These are only there where a driver tells them.
         there |= {f"drigs_gpu_{name}" for name in re.findall(r'\bgauge\(\s*"(\w+)"', (ROOT / "src/controller/metrics.rs").read_text())}

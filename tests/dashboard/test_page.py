@@ -4,6 +4,7 @@ import unittest
 
 import browser
 import fake
+from drigs_testing import reserved_address, wait_for
 
 VIEWS = ["", "jobs", "jobs?tab=all", "jobs/9998", "jobs/10000", "workers", "gpus", "queues", "cluster"]
 
@@ -16,7 +17,8 @@ class Page(unittest.TestCase):
         cls.addClassCleanup(cls.page.close)
 
     def setUp(self):
-        self.server = fake.Server()
+        # One test restarts the server on its port.
+        self.server = fake.Server(int(self.enterContext(reserved_address()).split(":")[1]))
         self.addCleanup(self.server.close)
         self.cluster = self.server.cluster
         self.page.complaints.clear()
@@ -43,6 +45,12 @@ class Page(unittest.TestCase):
         for _ in range(7):
             self.open(f"jobs/{running}")
             self.page.sees("still at it")
+        self.page.run("globalThis.isSamePage = true")
+        self.page.call("Page.navigate", url="about:blank")
+        wait_for("the streams to close", lambda: not self.server.open_streams())
+        self.page.run("history.back()")
+        self.page.sees("still at it")
+        self.assertTrue(self.page.run("globalThis.isSamePage"), "the streams closed only because the browser discarded the page")
 
     def test_a_new_leader_is_seen_without_a_reload(self):
         self.page.sees("Leader: controller 1")

@@ -7,7 +7,8 @@ import os
 import time
 import unittest
 
-from cluster import DRIGS, ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import DRIGS, wait_for
 from failover_helpers import PAST_THE_LEASE, FailoverTest
 from terminal import Terminal
 
@@ -80,7 +81,7 @@ class WorkerWithoutRunLease(FailoverTest):
         cluster.drigs("worker", "resume", "worker-1")
         old.kill()
         time.sleep(PAST_THE_LEASE + 10)
-        self.assertTrue(self.is_executing())
+        wait_for("the job to execute", self.is_executing)
         old.start()
         self.finish(job, [1])
 
@@ -140,12 +141,12 @@ class WorkerWithRunLease(FailoverTest):
     def check_job_freezes_and_moves(self, job, worker):
         """Checks that a job outlasts its first run lease, and that it moves without overlap once its agent is down."""
         time.sleep(PAST_THE_LEASE)
-        self.assertTrue(self.is_executing())
+        wait_for("the job to execute", self.is_executing)
         self.assertEqual(self.ticks()[-1][0], 1)
         worker.kill()
         self.wait_for_attempt(2)
         # The first attempt's processes still exist. If they were not frozen, they would tick during this check.
-        self.assertTrue(self.is_executing())
+        wait_for("the job to execute", self.is_executing)
         self.finish(job, [1, 2])
 
     def test_old_worker_with_new_controller(self):

@@ -15,27 +15,13 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-DRIGS = Path(os.environ.get("DRIGS_BIN", Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug/drigs")).resolve()
-# The virtual environment with the training libraries, openai and jupyterlab that `.ci/extended remote` creates.
-VENV = Path(os.environ.get("DRIGS_TEST_CACHE", ROOT / "target/test-cache")) / "venv"
-TIMEOUT = 180
+from drigs_testing import DRIGS, TIMEOUT, Client, wait_for
+
 CLONE_NEWNET = 0x40000000
 LIBC = ctypes.CDLL(None, use_errno=True)
-
-
-def wait_for(what, condition, timeout=TIMEOUT):
-    """Returns the first true value of `condition()`."""
-    deadline = time.monotonic() + timeout
-    while not (value := condition()):
-        if time.monotonic() > deadline:
-            raise AssertionError(f"timed out waiting for {what}")
-        time.sleep(0.2)
-    return value
 
 
 def shell(script, prefix=()):
@@ -147,7 +133,7 @@ class Worker(Daemon):
         return pids
 
 
-class Cluster(contextlib.ExitStack):
+class Cluster(Client):
     """Use in a `with` statement. Client commands run in `cwd`, as an admin unless they are given a `token`."""
 
     def __init__(
@@ -229,52 +215,6 @@ class Cluster(contextlib.ExitStack):
             return f'"{worker.name}"' in self.drigs("workers", "-o", "json", check=False).stdout
 
         wait_for(f"{worker.name} to join", has_joined)
-
-    def _options(self, token=None, env=None, **options):
-        return {"cwd": self.cwd, "text": True, "env": {**self.env, "DRIGS_TOKEN": token or self.secret, **(env or {})}, **options}
-
-    def drigs(self, *args, check=True, timeout=TIMEOUT, **options):
-        """Runs a client command. Takes `token`, extra `env` and the options of `subprocess.run`."""
-        if "input" not in options:
-            options.setdefault("stdin", subprocess.DEVNULL)
-        done = subprocess.run([DRIGS, *map(str, args)], capture_output=True, timeout=timeout, **self._options(**options))
-        assert not (check and done.returncode), f"drigs {args} exited with {done.returncode}:\n{done.stdout}\n{done.stderr}"
-        return done
-
-    def error(self, *args, **options):
-        """Returns the stderr of a client command that must fail."""
-        done = self.drigs(*args, check=False, **options)
-        assert done.returncode, f"drigs {args} succeeded:\n{done.stdout}\n{done.stderr}"
-        return done.stderr
-
-    def spawn(self, *command, **options):
-        """Starts any program as the client. The program is killed when the cluster closes."""
-        process = self.enter_context(subprocess.Popen(list(map(str, command)), **self._options(**options)))
-        self.callback(process.kill)
-        return process
-
-    def json(self, *args, **options):
-        return json.loads(self.drigs("-o", "json", *args, **options).stdout)
-
-    def submit(self, *args, **options):
-        return self.json("submit", *args, **options)["job_id"]
-
-    def state(self, job):
-        return self.json("inspect", job)["status"]
-
-    def wait_for_state(self, job, state):
-        def has_state():
-            now = self.state(job)
-            assert now == state or now not in ("COMPLETED", "FAILED", "CANCELLED"), self.drigs("explain", job).stdout
-            return now == state
-
-        wait_for(f"job {job} to be {state}", has_state)
-
-    def wait_for_output(self, job, text):
-        wait_for(f"job {job} to print {text!r}", lambda: text in self.drigs("logs", job, check=False).stdout)
-
-    def token(self, user, role="user"):
-        return self.drigs("token", "create", "--user", user, "--role", role).stdout.strip()
 
     def leader(self):
         def current():

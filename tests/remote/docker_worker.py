@@ -6,7 +6,7 @@ import unittest
 from pathlib import Path
 from subprocess import DEVNULL
 
-from cluster import TIMEOUT, wait_for
+from drigs_testing import TIMEOUT, wait_for
 
 
 def add_docker_worker(cluster):

@@ -7,7 +7,8 @@ import unittest
 import uuid
 from pathlib import Path
 
-from cluster import Cluster, wait_for
+from cluster import Cluster
+from drigs_testing import wait_for
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 # Longer than the run lease of `--failover 30s`, plus the time to freeze.

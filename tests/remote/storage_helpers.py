@@ -7,7 +7,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from cluster import TIMEOUT, wait_for
+from drigs_testing import TIMEOUT, wait_for
 
 MIB = 1 << 20
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))

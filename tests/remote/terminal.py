@@ -7,7 +7,7 @@ import struct
 import termios
 from pathlib import Path
 
-from cluster import DRIGS, TIMEOUT, wait_for
+from drigs_testing import DRIGS, TIMEOUT, wait_for
 
 
 def is_running(*argv):

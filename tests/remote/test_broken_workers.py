@@ -2,7 +2,8 @@
 
 import time
 
-from cluster import ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import wait_for
 from loop_disk import hung, loop_disk, make_read_only
 
 UNTIL_STOP = 'echo started; until [ -e "$0" ]; do sleep 0.1; done; echo loss is NaN; exit 3'

@@ -3,7 +3,8 @@
 import shutil
 import signal
 
-from cluster import ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import wait_for
 
 
 class CheckpointTest(ClusterTest):

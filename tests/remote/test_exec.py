@@ -7,8 +7,9 @@ import signal
 import subprocess
 from subprocess import DEVNULL, PIPE
 
-from cluster import DRIGS, TIMEOUT, ClusterTest, wait_for
+from cluster import ClusterTest
 from docker_worker import add_docker_worker
+from drigs_testing import DRIGS, TIMEOUT, wait_for
 from terminal import Terminal, is_running
 
 SECRETS = {"API_KEY": "first line\nsecond line", "DOCKER_PASSWORD": "p4ss w0rd='#"}

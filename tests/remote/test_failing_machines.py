@@ -7,7 +7,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from cluster import Cluster, ClusterTest, wait_for
+from cluster import Cluster, ClusterTest
+from drigs_testing import wait_for
 from failover_helpers import PAST_THE_LEASE, has_job_processes
 from loop_disk import hung, loop_disk, make_read_only
 

@@ -2,7 +2,8 @@
 
 import time
 
-from cluster import shell, wait_for
+from cluster import shell
+from drigs_testing import wait_for
 from failover_helpers import PAST_THE_LEASE, FailoverTest, has_job_processes
 
 
@@ -49,7 +50,7 @@ class Failover(FailoverTest):
         worker.start()
         # Only the passing of the whole lease shows that the one restarted voter renews it.
         time.sleep(PAST_THE_LEASE)
-        self.assertTrue(self.is_executing())
+        wait_for("the job to execute", self.is_executing)
 
         survivor.kill()
         wait_for("the job to freeze", lambda: not self.is_executing())

@@ -10,7 +10,8 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from cluster import DRIGS, TIMEOUT, ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import DRIGS, TIMEOUT, wait_for
 
 RESULTS = r"mkdir -p out/empty; echo model >out/model; ln -s model out/latest; echo x >out/$(printf '\377'); chmod 4755 out/model"
 

@@ -2,7 +2,8 @@
 
 import sys
 
-from cluster import ROOT, ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import ROOT, wait_for
 
 sys.path.append(str(ROOT / "tests/dashboard"))
 from browser import Browser

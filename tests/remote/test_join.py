@@ -8,7 +8,8 @@ import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import DRIGS, ROOT, TIMEOUT, Cluster, ClusterTest, wait_for
+from cluster import Cluster, ClusterTest
+from drigs_testing import DRIGS, ROOT, TIMEOUT, wait_for
 
 
 class Joining(ClusterTest):

@@ -5,7 +5,6 @@ import email.policy
 import http.server
 import importlib
 import json
-import os
 import socket
 import subprocess
 import sys
@@ -15,12 +14,12 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from cluster import ROOT, TIMEOUT, Cluster, ClusterTest, wait_for
+from cluster import Cluster, ClusterTest
+from drigs_testing import ROOT, TIMEOUT, TOOLS, wait_for
 
 sys.path.insert(0, str(ROOT / "python"))
 drigs = importlib.import_module("drigs")
 
-TOOLS = Path(os.environ.get("DRIGS_TEST_TOOLS", ROOT / "target/test-tools"))
 # An address of the cluster's private network namespace.
 HOST = "10.77.0.9"
 MAIL = ["--all-users", "--from", "drigs@example.org", "--domains", "example.org"]

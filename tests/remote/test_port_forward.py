@@ -9,7 +9,8 @@ import socket
 import subprocess
 from pathlib import Path
 
-from cluster import DRIGS, TIMEOUT, ClusterTest, shell, wait_for
+from cluster import ClusterTest, shell
+from drigs_testing import DRIGS, TIMEOUT, wait_for
 from tunnels import Forward, prepare_ssh
 
 # Prints its port. The first byte of a connection selects what the server does.

@@ -16,7 +16,8 @@ import urllib.request
 from pathlib import Path
 from unittest import mock
 
-from cluster import DRIGS, ROOT, TIMEOUT, ClusterTest
+from cluster import ClusterTest
+from drigs_testing import DRIGS, ROOT, TIMEOUT
 
 sys.path.insert(0, str(ROOT / "python"))
 drigs = importlib.import_module("drigs")

@@ -6,7 +6,8 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from cluster import ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import wait_for
 
 
 class Results(ClusterTest):

@@ -13,7 +13,8 @@ import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import DRIGS, TIMEOUT, Cluster, ClusterTest, wait_for
+from cluster import Cluster, ClusterTest
+from drigs_testing import DRIGS, TIMEOUT, wait_for
 
 VALUE = "hf_made-up-4f1c9e77"
 

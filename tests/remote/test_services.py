@@ -10,7 +10,8 @@ import ssl
 import sys
 from urllib.parse import urlsplit
 
-from cluster import DRIGS, ROOT, TIMEOUT, ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import DRIGS, ROOT, TIMEOUT, wait_for
 
 sys.path.append(str(ROOT / "tests/dashboard"))
 from browser import Browser

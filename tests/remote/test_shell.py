@@ -3,7 +3,8 @@
 import signal
 from subprocess import DEVNULL, PIPE
 
-from cluster import DRIGS, TIMEOUT, ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import DRIGS, TIMEOUT, wait_for
 from terminal import Terminal
 
 

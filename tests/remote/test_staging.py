@@ -2,7 +2,8 @@
 
 import os
 
-from cluster import ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import wait_for
 
 
 class StagingTest(ClusterTest):

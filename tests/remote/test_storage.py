@@ -9,7 +9,8 @@ import unittest
 import urllib.error
 import urllib.request
 
-from cluster import TIMEOUT, Cluster, ClusterTest, wait_for
+from cluster import Cluster, ClusterTest
+from drigs_testing import TIMEOUT, wait_for
 from storage_helpers import HTTP, MIB, assert_stored, chunks, collect, metric, project, restore, store, upload_during_collections
 
 

@@ -2,7 +2,8 @@
 
 import shutil
 
-from cluster import ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import wait_for
 
 
 class StoredLogs(ClusterTest):

@@ -5,7 +5,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from cluster import DRIGS, TIMEOUT, wait_for
+from drigs_testing import DRIGS, TIMEOUT, wait_for
 
 
 class Forward:

@@ -13,7 +13,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from harness import TIMEOUT, wait_for
+from drigs_testing import TIMEOUT, wait_for
 
 DIRECTORY = Path(__file__).resolve().parent / "differential"
 RECORDING = DIRECTORY / "recording.jsonl"

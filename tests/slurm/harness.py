@@ -8,15 +8,15 @@ import contextlib
 import ctypes
 import os
 import shlex
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "remote"))
-from cluster import DRIGS, LIBC, ROOT, TIMEOUT, Cluster, ClusterTest, private_network, shell, wait_for
+from cluster import LIBC, Cluster, ClusterTest, private_network, shell
+from drigs_testing import wait_for
 
-__all__ = ["DRIGS", "NODES", "ROOT", "TIMEOUT", "SlurmCluster", "SlurmTest", "private_hosts", "private_network", "shell", "wait_for"]
+__all__ = ["NODES", "SlurmCluster", "SlurmTest", "private_hosts", "private_network", "shell"]
 
 NODES = {"worker-1": "10.77.1.2", "worker-2": "10.77.2.2"}
 # The differential test gives the nodes these features.
@@ -85,14 +85,6 @@ class SlurmCluster(Cluster):
         self.cwd = Path(tempfile.mkdtemp(dir=self.shared))
         self.cwd.chmod(0o777)
         return self.cwd
-
-    def run(self, *command, check=True, timeout=TIMEOUT, **options):
-        """Runs a program such as `squeue`. Takes `token`, extra `env` and the options of `subprocess.run`, such as `input`."""
-        if "input" not in options:
-            options.setdefault("stdin", subprocess.DEVNULL)
-        done = subprocess.run(list(map(str, command)), capture_output=True, timeout=timeout, **self._options(**options))
-        assert not (check and done.returncode), f"{command} exited with {done.returncode}:\n{done.stdout}\n{done.stderr}"
-        return done
 
     def out(self, *command, **options):
         """Returns the stdout of a program that must succeed, without the final newline."""

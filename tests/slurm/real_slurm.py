@@ -14,7 +14,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from harness import FEATURES, NODE_CPUS, NODE_GPUS, NODE_MEMORY_MIB, NODES, TIMEOUT, private_hosts, private_network, shell, wait_for
+from drigs_testing import TIMEOUT, wait_for
+from harness import FEATURES, NODE_CPUS, NODE_GPUS, NODE_MEMORY_MIB, NODES, private_hosts, private_network, shell
 
 # Slurm reserves the name `default`, which the default queue of DRIGS has. This name has the same width.
 DEFAULT_PARTITION = "primary"

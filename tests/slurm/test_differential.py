@@ -10,7 +10,8 @@ from concurrent.futures import ProcessPoolExecutor
 
 import tomllib
 from comparison import DIRECTORY, FIRST_ID, cases, read_recording, run_case
-from harness import FEATURES, TIMEOUT, SlurmCluster
+from drigs_testing import TIMEOUT
+from harness import FEATURES, SlurmCluster
 
 # A case needs an idle cluster, so several clusters share the cases.
 CLUSTERS = 3

@@ -6,7 +6,8 @@ import resource
 import time
 from pathlib import Path
 
-from harness import DRIGS, SlurmTest
+from drigs_testing import DRIGS
+from harness import SlurmTest
 
 # Like Lmod's, this profile replaces BASH_ENV.
 PROFILE = "PATH=/usr/bin:/bin\nexport BASH_ENV=$HOME/init\n"

@@ -5,7 +5,8 @@ import socket
 import subprocess
 import unittest
 
-from harness import DRIGS, TIMEOUT, SlurmCluster, SlurmTest, wait_for
+from drigs_testing import DRIGS, TIMEOUT, wait_for
+from harness import SlurmCluster, SlurmTest
 
 SAVE_TOKEN = "echo $DRIGS_TOKEN >token.new; mv token.new token"
 WAIT = "until [ -e go ]; do sleep 0.1; done"
@@ -127,7 +128,7 @@ class WithoutClusterSecret(unittest.TestCase):
     def test_a_job_of_root_is_no_admin(self):
         for flags in (), ("--insecure",):
             with self.subTest(flags), SlurmCluster(controllers=0, workers=0) as cluster:
-                cluster.secret = ""
+                cluster.env["DRIGS_TOKEN"] = ""
                 data = cluster.dir / "server"
                 server = [DRIGS, "server", "--gpus", "none", "--run-as", "agent", "--data-dir", data, *flags]
                 cluster.callback(cluster.drigs, "worker", "stop-all", "--data-dir", data / "worker", check=False)

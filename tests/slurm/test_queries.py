@@ -4,7 +4,8 @@ import json
 import unittest
 from datetime import datetime, timedelta
 
-from harness import SlurmCluster, SlurmTest, wait_for
+from drigs_testing import wait_for
+from harness import SlurmCluster, SlurmTest
 
 
 class QueryTest(SlurmTest):

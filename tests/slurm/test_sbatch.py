@@ -5,7 +5,8 @@ import shutil
 import subprocess
 import tempfile
 
-from harness import DRIGS, TIMEOUT, SlurmTest
+from drigs_testing import DRIGS, TIMEOUT
+from harness import SlurmTest
 
 COMMANDS = ["sacct", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun"]
 

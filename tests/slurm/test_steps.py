@@ -9,7 +9,8 @@ import time
 import unittest
 from pathlib import Path
 
-from harness import NODES, TIMEOUT, SlurmCluster, SlurmTest, wait_for
+from drigs_testing import TIMEOUT, wait_for
+from harness import NODES, SlurmCluster, SlurmTest
 
 # The harness adds the directory of these modules to the search path.
 from docker_worker import add_docker_worker  # isort: skip

@@ -1,15 +1,14 @@
 """submitit and dask-jobqueue from PyPI, each with the leader killed midway."""
 
 import json
-import os
-from pathlib import Path
 
-from harness import NODES, ROOT
+from drigs_testing import TOOLS
+from harness import NODES
 from tool_test import PROGRAMS, ToolTest
 
 
 class Tools(ToolTest):
-    venv = Path(os.environ.get("DRIGS_TEST_TOOLS", ROOT / "target/test-tools")) / "slurm"
+    venv = TOOLS / "slurm"
 
     def submitit(self, scenario, paused):
         return json.loads(self.run_with_failover("python3", PROGRAMS / "with_submitit.py", scenario, paused=paused))

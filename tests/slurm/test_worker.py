@@ -9,7 +9,8 @@ import threading
 import unittest
 from pathlib import Path
 
-from harness import DRIGS, NODES, SlurmCluster, SlurmTest, shell, wait_for
+from drigs_testing import DRIGS, wait_for
+from harness import NODES, SlurmCluster, SlurmTest, shell
 
 # The harness adds the directory of this module to the search path.
 from docker_worker import add_docker_worker  # isort: skip

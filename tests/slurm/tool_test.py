@@ -4,7 +4,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from harness import TIMEOUT, SlurmTest, wait_for
+from drigs_testing import TIMEOUT, wait_for
+from harness import SlurmTest
 
 PROGRAMS = Path(__file__).resolve().parent / "programs"
 

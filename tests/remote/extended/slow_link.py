@@ -2,7 +2,8 @@
 
 import contextlib
 
-from cluster import shell, wait_for
+from cluster import shell
+from drigs_testing import wait_for
 
 # The short queue lets heartbeats pass.
 SHAPE = "root tbf rate 2mbit burst 64k latency 200ms"

@@ -1,6 +1,6 @@
 """Services whose only thread works on a request for longer than a readiness check may take."""
 
-from cluster import wait_for
+from drigs_testing import wait_for
 from test_services import GatewayTest, wait_until_ready
 
 # `HTTPServer` has one thread, and five places in its listen queue. The request for /generate ends when the file `done` exists.

@@ -6,7 +6,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from cluster import VENV, ClusterTest
+from cluster import ClusterTest
+from drigs_testing import VENV
 
 BACKENDS = {"setuptools": "setuptools.build_meta", "hatchling": "hatchling.build", "uv_build": "uv_build"}
 

@@ -3,8 +3,9 @@
 import signal
 import time
 
-from cluster import shell, wait_for
+from cluster import shell
 from docker_worker import add_docker_worker
+from drigs_testing import wait_for
 from failover_helpers import PAST_THE_LEASE, FailoverTest, has_job_processes
 
 TRAINING = """
@@ -101,7 +102,7 @@ class FailoverFaults(FailoverTest):
         job, _ = self.submit_ticker()
         cluster.controllers[0].kill()
         time.sleep(PAST_THE_LEASE)
-        self.assertTrue(self.is_executing())
+        wait_for("the job to execute", self.is_executing)
         cluster.controllers[0].start()
         self.finish(job, [1])
 

@@ -4,7 +4,8 @@ import os
 import sys
 from unittest import mock
 
-from cluster import ROOT, TIMEOUT, VENV, ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import ROOT, VENV, wait_for
 from tunnels import Forward
 
 sys.path.append(str(ROOT / "tests/dashboard"))
@@ -22,8 +23,6 @@ class JupyterLab(ClusterTest):
         job = cluster.submit("--chdir", home, "-e", f"HOME={home}", "--", *lab, *offline, "--expose-app-in-browser")
         cluster.wait_for_output(job, "is running at")
         forward = Forward(cluster, job, 8888)
-        # JupyterLab's scripts keep the page busy for much longer than the dashboard's.
-        self.enterContext(mock.patch("browser.PATIENCE", TIMEOUT))
         no_dbus = {f"DBUS_{bus}_BUS_ADDRESS": f"unix:path={cluster.dir}/no-dbus" for bus in ("SYSTEM", "SESSION")}
         with mock.patch.dict(os.environ, {**cluster.base_env, "HOME": str(cluster.cwd), **no_dbus}, clear=True):
             browser = Browser()

@@ -8,7 +8,8 @@ import shutil
 import signal
 from pathlib import Path
 
-from cluster import VENV, ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import VENV, wait_for
 
 # About how often one save of each library changes the directory.
 LIBRARIES = {"transformers": 14, "lightning": 3, "accelerate": 10, "dcp": 35}

@@ -4,7 +4,7 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-from cluster import TIMEOUT, wait_for
+from drigs_testing import TIMEOUT, wait_for
 from test_port_forward import NOT_LISTENING, UNPRIVILEGED, ForwardTest, ask, read_all
 
 # A stand-in for `torchrun` that executes the job's program once.

@@ -8,7 +8,8 @@ import signal
 import subprocess
 import unittest
 
-from cluster import TIMEOUT, Cluster, wait_for
+from cluster import Cluster
+from drigs_testing import TIMEOUT, wait_for
 from storage_helpers import MIB, assert_stored, chunks, collect, project, restore, store, upload_during_collections
 
 ENDPOINT = "http://127.0.0.1:8333"

@@ -11,7 +11,8 @@ import time
 import unittest
 import urllib.request
 
-from cluster import ROOT, TIMEOUT, VENV, Cluster, wait_for
+from cluster import Cluster
+from drigs_testing import ROOT, TIMEOUT, VENV, wait_for
 from test_services import GatewayTest, serve, wait_until_ready
 
 sys.path.append(str(ROOT / "tests/dashboard"))

@@ -6,7 +6,8 @@ import shutil
 import signal
 import subprocess
 
-from cluster import shell, wait_for
+from cluster import shell
+from drigs_testing import wait_for
 from slow_link import slow_link, transferred, wait_for_traffic
 from test_staging import StagingTest
 

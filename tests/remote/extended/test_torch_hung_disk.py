@@ -4,7 +4,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from cluster import wait_for
+from drigs_testing import wait_for
 from failover_helpers import FailoverTest, has_job_processes
 from loop_disk import hung, loop_disk
 

@@ -4,7 +4,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from cluster import wait_for
+from drigs_testing import wait_for
 from test_checkpoint_sync import CheckpointTest
 
 PYTHON = "/usr/bin/python3"

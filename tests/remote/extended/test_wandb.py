@@ -2,7 +2,8 @@
 
 import os
 
-from cluster import VENV, ClusterTest
+from cluster import ClusterTest
+from drigs_testing import VENV
 
 TRAIN = """
 import pathlib, wandb

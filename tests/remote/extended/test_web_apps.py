@@ -8,7 +8,8 @@ import shlex
 import sys
 from unittest import mock
 
-from cluster import ROOT, TIMEOUT, VENV, ClusterTest, wait_for
+from cluster import ClusterTest
+from drigs_testing import ROOT, VENV, wait_for
 from test_services import wait_until_ready
 
 sys.path.append(str(ROOT / "tests/dashboard"))
@@ -40,7 +41,6 @@ class WebApps(ClusterTest):
 
     def setUp(self) -> None:
         self.token, self.home = self.cluster.token("ann"), self.cluster.workers[0].dir
-        self.enterContext(mock.patch("browser.PATIENCE", TIMEOUT))
 
     def submit(self, service: str, *flags: str) -> int:
         place = ["--chdir", self.home, "-e", f"HOME={self.home}", "-e", f"PATH={VENV}/bin:/usr/bin:/bin"]

@@ -1,11 +1,9 @@
 """Hydra, Snakemake, Lightning and torchrun from PyPI, each with the leader killed midway. `.ci/extended slurm` installs them."""
 
 import json
-import os
 import re
-from pathlib import Path
 
-from harness import ROOT
+from drigs_testing import VENV
 from tool_test import PROGRAMS, ToolTest
 
 LIGHTNING = f"""#!/bin/bash
@@ -22,7 +20,7 @@ srun torchrun --nnodes "$SLURM_NNODES" --nproc-per-node "$SLURM_GPUS_ON_NODE" --
 
 
 class Workflows(ToolTest):
-    venv = Path(os.environ.get("DRIGS_TEST_CACHE", ROOT / "target/test-cache")) / "venv"
+    venv = VENV
 
     def sbatch(self, script):
         (self.cluster.cwd / "job.sbatch").write_text(script)

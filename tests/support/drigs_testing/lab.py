@@ -17,7 +17,8 @@ class Lab(Client):
     The lab and the client commands start from the variables in `env`, by default those of this process. The lab's files are in a
     temporary directory, or in `directory`, which is kept.
 
-    `controllers` lists the `id` and the `grpc` and `http` address of each controller. `secret` is the admin's token.
+    `controllers` lists the `id` and the `grpc` and `http` address of each controller, and `workers` the workers' names. `secret` is
+    the admin's token.
     """
 
     def __init__(self, *flags, program=DRIGS, env=None, directory=None):
@@ -28,14 +29,15 @@ class Lab(Client):
             self.drigs("lab", "--dir", self.dir, "--detach", *flags)
             self.callback(self.drigs, "lab", "stop", "--dir", self.dir)
             self.env.update(re.findall(r"export (\w+)=(.*)", (self.dir / "lab.env").read_text()))
-            self.controllers = json.loads((self.dir / "lab.json").read_text())["controllers"]
+            layout = json.loads((self.dir / "lab.json").read_text())
+            self.controllers, self.workers = layout["controllers"], layout["workers"]
             self.url, self.secret = self.env["DRIGS_URL"], self.env["DRIGS_TOKEN"]
         except BaseException:
             self.close()
             raise
 
     def pids(self):
-        """Returns the pid of each process by name, such as `controller-1` or `worker-1`. The controllers come first."""
+        """Returns the pid of each process by name, such as `controller-1` or `worker-1`."""
         pids = json.loads((self.dir / "pids.json").read_text())
         return {f"controller-{number}": pid for number, pid in pids["controllers"].items()} | pids["workers"]
 
