@@ -274,7 +274,7 @@ mod tests {
 
     use super::*;
 
-    const DAEMONS: &str = include_str!("../docs/DAEMONS.md");
+    const DAEMONS: &str = include_str!("../docs/reference/daemons.md");
 
     #[track_caller]
     fn check<A: Args>(role: &str) {
@@ -288,7 +288,7 @@ mod tests {
             assert_eq!(known, Some(variable.as_str()), "{role} --{long}");
             let row = format!("| `--{long}` | `{variable}` |");
             let row = DAEMONS.lines().find(|line| line.starts_with(&row));
-            let row = row.unwrap_or_else(|| panic!("no row for --{long} in DAEMONS.md"));
+            let row = row.unwrap_or_else(|| panic!("no row for --{long} in daemons.md"));
             assert!(row.contains(role), "the row of --{long} does not name the {role}");
         }
     }

@@ -19,7 +19,7 @@ def find() -> str:
     found = next((path for place in [*scripts, beside] if (path := shutil.which("drigs", path=place))), None)
     found = found or shutil.which("drigs")
     if found is None:
-        raise FileNotFoundError("cannot find the `drigs` program: install the DRIGS wheel (docs/INSTALL.md), or set DRIGS_BIN to its path")
+        raise FileNotFoundError("cannot find the `drigs` program: install the DRIGS wheel (docs/administration/install.md), or set DRIGS_BIN to its path")
     return found
 
 

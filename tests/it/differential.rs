@@ -2,7 +2,7 @@
 //!
 //! The programs are in `differential/*.txt`. Each starts with a line `=== PATH EXIT_CODE`. The exit code guards against a program
 //! that is broken in the same way on both sides. A line `# As a script, exits with N and prints: TEXT` (or `command`) records
-//! a known difference, which `docs/JOBS.md` must list.
+//! a known difference, which `docs/guide/environment.md` must list.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! Runs every command in docs/TASKS.md verbatim.
+//! Runs every command in docs/guide/common-tasks.md verbatim.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use crate::lab::{DEADLINE, DRIGS, Lab, signal, text, wait_until};
 
 /// Returns the number and command of each table row.
 fn tasks() -> Vec<(String, String)> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/TASKS.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guide/common-tasks.md");
     let page = fs::read_to_string(path).expect("the page can be read");
     let table = page.split("\n## ").next().expect("there is a first part");
     let rows = table.lines().filter(|line| line.starts_with("| ") && line.ends_with("` |"));

@@ -134,10 +134,10 @@ fn the_docker_image_is_built_from_every_member() {
     }
 }
 
-/// Every test named in `docs/GPU_REPORTS.md` must exist, and every `report_N` test must be named in row N.
+/// Every test named in `tests/GPU_REPORTS.md` must exist, and every `report_N` test must be named in row N.
 #[test]
 fn gpu_reports_name_their_tests() {
-    let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/GPU_REPORTS.md");
+    let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/GPU_REPORTS.md");
     let table = fs::read_to_string(table).expect("the table can be read");
     let rows = table.lines().filter(|line| line.starts_with('|'));
     let rows: Vec<&str> = rows.skip(2).collect();

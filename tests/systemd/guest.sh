@@ -49,7 +49,7 @@ log_in_and_out() {
     wait_until prints 'not logged in' loginctl show-user ann
 }
 
-# The steps of deploy/systemd/README.md, for one machine with two simulated GPUs.
+# Sets up the services, for one machine with two simulated GPUs.
 units_install_and_start() {
     [ "$(stat -fc %T /sys/fs/cgroup)" = cgroup2fs ]
     # Enough swap to hide a missing limit on swap.

@@ -1,5 +1,5 @@
 //! Blob storage: keeps job files, artifacts, checkpoints and logs as content-addressed chunks, on the controllers' disks or in an
-//! S3 bucket. `docs/decisions/0041-blobs.md` explains why it is safe.
+//! S3 bucket. `docs/internals/decisions/0041-blobs.md` explains why it is safe.
 //!
 //! The main modules, lowest layer first:
 //! - `backend` reads and writes chunks as files or S3 objects.

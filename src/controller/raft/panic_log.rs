@@ -1,5 +1,5 @@
 //! Logs the entry on which `apply` or the planner panics. Both are deterministic, so such a panic recurs on every controller, and
-//! the operator needs the entry for the procedure in `docs/RUNBOOKS.md`.
+//! the operator needs the entry for the procedure in `docs/administration/runbooks.md`.
 //!
 //! Release builds abort without unwinding, so a panic hook does the logging.
 
@@ -75,7 +75,7 @@ pub(super) fn plant(stage: Stage, state: &State) {
 }
 
 fn log((stage, index, entries): (Stage, u64, Vec<Logged>)) {
-    let runbook = "see `Every controller panics` in RUNBOOKS.md";
+    let runbook = "see `Every controller panics` in docs/administration/runbooks.md";
     match stage {
         Stage::Apply => error!(index, "panic while applying a log entry; {runbook}"),
         Stage::Plan => error!(index, "panic while planning after a log entry; {runbook}"),

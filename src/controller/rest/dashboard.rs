@@ -1,4 +1,4 @@
-//! Serves the dashboard's embedded static files. See `docs/decisions/0029-dashboard.md`.
+//! Serves the dashboard's embedded static files. See `docs/internals/decisions/0029-dashboard.md`.
 
 use axum::{
     Router,

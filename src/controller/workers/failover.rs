@@ -5,7 +5,7 @@
 //! must durably record that it no longer will.
 //!
 //! This module chooses which controllers may renew each lease, and determines when a lease has certainly expired. See
-//! `docs/decisions/0043-fast-failover.md`.
+//! `docs/internals/decisions/0043-fast-failover.md`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -4,7 +4,7 @@
 //! `$0` or `__file__`, so for shells and Python, DRIGS sets these to the path of the original script.
 //!
 //! That is not done for other interpreters, or if the original has been edited, because a script may read its own file. The script
-//! then sees the path of a hidden copy next to the original or, in a job with steps, of the temporary copy. See `docs/JOBS.md`.
+//! then sees the path of a hidden copy next to the original or, in a job with steps, of the temporary copy. See `docs/guide/environment.md`.
 
 use std::{
     fs::{self, DirBuilder, OpenOptions},

@@ -1,4 +1,4 @@
-"""Real JupyterLab and Gradio as services, started with the commands in docs/SERVICES.md and used from Chromium."""
+"""Real JupyterLab and Gradio as services, started with the commands in docs/guide/services.md and used from Chromium."""
 
 import json
 import os
@@ -32,7 +32,7 @@ JUPYTER_CONFIG = {
 
 def documented_arguments(service: str) -> list[str]:
     """Returns the arguments of the manual's `drigs submit` for a service, without its GPU."""
-    manual = (ROOT / "docs/SERVICES.md").read_text().replace("\\\n", "")
+    manual = (ROOT / "docs/guide/services.md").read_text().replace("\\\n", "")
     return shlex.split(re.search(rf"^drigs submit (?:-G 1 )?(--service {service} .*)", manual, re.M)[1])
 
 

@@ -217,7 +217,7 @@ fn scripts() {
             ! bin/job.sh:7: `scontrol` is a Slurm command: use `$MASTER_ADDR` for the first node's address, and `drigs requeue` to run a job again
             ! bin/job.sh:7: `SLURM_JOB_NODELIST` is not set: `$MASTER_ADDR` is the first node
             ! bin/job.sh:8: `srun` is a Slurm command: it works only with `--script-mode sbatch`; this script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`
-            ! bin/job.sh:8: `SLURM_WHATEVER` is not set: docs/TASKS.md lists the job variables
+            ! bin/job.sh:8: `SLURM_WHATEVER` is not set: docs/reference/job-variables.md lists the job variables
         "##]],
     );
     script(

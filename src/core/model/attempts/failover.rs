@@ -1,5 +1,5 @@
 //! Fast failover: a worker that cannot reach any controller freezes its attempts, so that their tasks can soon restart elsewhere.
-//! See `docs/decisions/0043-fast-failover.md`.
+//! See `docs/internals/decisions/0043-fast-failover.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
