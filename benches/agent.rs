@@ -10,12 +10,12 @@ use common::{
     lab::{self, Lab, LabSize},
     process::Memory,
     table::{self, ResultTable},
-    wait::wait_until,
 };
 use drigs::{
     model::{Array, IndexSet, JobSpec},
     worker::{clock::BootTime, process::Stat},
 };
+use test_support::wait::try_wait_until_async;
 
 /// Measure the overhead of an idle and a busy worker
 #[derive(Parser, Debug)]
@@ -57,7 +57,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
         ..JobSpec::default()
     };
     lab::submit(&lab.client()?, sleepers).await?;
-    wait_until("all attempts are running", START_DEADLINE, async || {
+    try_wait_until_async("all attempts are running", START_DEADLINE, async || {
         worker.processes()[SHIMS].1.len() == attempts as usize
     })
     .await?;

@@ -21,7 +21,6 @@ use common::{
     peers::Peers,
     stall::Stall,
     table::{self, ResultTable},
-    wait::wait_until,
 };
 use drigs::{
     api::{Api, Consistency, SubmitRequest},
@@ -30,6 +29,7 @@ use drigs::{
 };
 use rand::RngExt;
 use rustix::process::Signal;
+use test_support::wait::try_wait_until_async;
 use tokio::{sync::watch, task::JoinSet};
 
 /// Repeatedly fail the leader while clients submit jobs
@@ -332,7 +332,7 @@ impl Plan {
     ) -> anyhow::Result<()> {
         let quiet = injected_at + self.pause + Duration::from_millis(20);
         let flows = async || journal.last_sent_at().is_some_and(|sent_at| sent_at > quiet);
-        wait_until("writes resume", WRITE_DEADLINE, flows).await?;
+        try_wait_until_async("writes resume", WRITE_DEADLINE, flows).await?;
         if self.stall.is_planted() {
             // The hardest case: the stall begins after the first acknowledgement and outlasts the measured interval.
             cluster.plant(self.stall)?;
@@ -492,7 +492,7 @@ impl Drigs {
             jobs.insert(name, lab::submit(&client, spec).await?);
         }
         let all_started = async || witness.read().is_ok_and(|starts| starts.len() == LONG_JOBS);
-        wait_until("the long jobs start", Duration::from_secs(30), all_started).await?;
+        try_wait_until_async("the long jobs start", Duration::from_secs(30), all_started).await?;
         let starts = witness.read()?;
         let long_jobs = jobs
             .into_iter()
@@ -561,7 +561,7 @@ impl Drigs {
             if task.status != TaskState::Running || attempt != start.attempt {
                 violations.push(format!("{name} is {:?} as attempt {attempt}", task.status));
             }
-            let argv = common::process::argv(start.pid);
+            let argv = test_support::process::argv(start.pid);
             if argv.first().is_none_or(|word| word != "sleep") {
                 violations.push(format!("the process of {name} is gone"));
             }
@@ -606,7 +606,7 @@ impl Cluster for Drigs {
 
     /// A new leader reports a worker's heartbeat age only after it has received a heartbeat.
     async fn wait_for_workers(&self) -> anyhow::Result<bool> {
-        wait_until("the workers find the next leader", WRITE_DEADLINE, async || {
+        try_wait_until_async("the workers find the next leader", WRITE_DEADLINE, async || {
             let workers = self.client.workers(Consistency::Linearizable).await;
             workers.is_ok_and(|all| all.iter().all(|it| it.heard_ms_ago.is_some()))
         })

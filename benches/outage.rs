@@ -21,13 +21,13 @@ use common::{
     load::closed_loop,
     stall::Stall,
     table,
-    wait::wait_until,
 };
 use drigs::{
     model::{JobId, JobSpec, TaskState},
     rpc::client::Client,
 };
 use rustix::process::Signal;
+use test_support::wait::try_wait_until_async;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -136,7 +136,7 @@ async fn start_long_jobs(
         jobs.push((name, lab::submit(client, spec).await?));
     }
     let all_started = async || witness.read().is_ok_and(|starts| starts.len() == count);
-    wait_until("the long jobs start", START_DEADLINE, all_started).await?;
+    try_wait_until_async("the long jobs start", START_DEADLINE, all_started).await?;
     let starts = witness.read()?;
     let with_start = |(name, job): (String, JobId)| {
         let start = starts.get(&name)?.first()?.clone();
@@ -179,7 +179,7 @@ async fn fill_queue(lab: &Lab, witness: &Witness, count: usize) -> anyhow::Resul
     };
     tokio::select! {
         filled = &mut filling => { filled?; }
-        waited = wait_until("the queue is full", DRAIN_DEADLINE, all_accepted) => waited?,
+        waited = try_wait_until_async("the queue is full", DRAIN_DEADLINE, all_accepted) => waited?,
     }
     Ok(std::mem::take(&mut *acknowledged.lock().unwrap_or_else(PoisonError::into_inner)))
 }
@@ -216,7 +216,7 @@ impl RetryingClients {
 
     async fn first_after(&self, restarted_at: Instant) -> anyhow::Result<Duration> {
         let mut first = None;
-        wait_until("a submission is acknowledged", SUBMIT_DEADLINE, async || {
+        try_wait_until_async("a submission is acknowledged", SUBMIT_DEADLINE, async || {
             let accepted = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
             first = accepted.iter().map(|(.., at)| *at).find(|at| *at > restarted_at);
             first.is_some()
@@ -285,7 +285,7 @@ async fn check_jobs_intact(
             start.attempt
         );
         ensure!(starts.get(name).is_some_and(|it| it.len() == 1), "{name} was started again");
-        let argv = common::process::argv(start.pid);
+        let argv = test_support::process::argv(start.pid);
         ensure!(argv.first().is_some_and(|word| word == "sleep"), "the process of {name} is gone");
     }
     Ok(())

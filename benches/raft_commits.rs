@@ -219,7 +219,7 @@ impl Cluster {
     /// Waits until every replica has caught up with the leader.
     async fn wait_until_caught_up(&self) -> anyhow::Result<()> {
         let last = self.nodes[&self.leader().await?].raft.status().applied;
-        common::wait::wait_until("the replicas agree", DEADLINE, async || {
+        test_support::wait::try_wait_until_async("the replicas agree", DEADLINE, async || {
             self.nodes.values().all(|node| node.raft.status().applied >= last)
         })
         .await

@@ -17,7 +17,6 @@ use common::{
     load::for_each_concurrent,
     stall::Stall,
     table,
-    wait::wait_until,
 };
 use drigs::{
     api::{Api as _, Consistency},
@@ -25,6 +24,7 @@ use drigs::{
     rpc::client::Client,
     state::FEATURE_LEVEL,
 };
+use test_support::wait::try_wait_until_async;
 
 /// Fill a cluster with jobs, restart all controllers, then replace one
 #[derive(Parser, Debug)]
@@ -152,7 +152,7 @@ async fn first_acknowledgement(
     restarted_at: Instant,
 ) -> anyhow::Result<Duration> {
     let mut accepted: Option<JobId> = None;
-    wait_until("a submission is acknowledged", START_DEADLINE, async || {
+    try_wait_until_async("a submission is acknowledged", START_DEADLINE, async || {
         accepted = lab::submit(client, job(name, &["true"])).await.ok();
         accepted.is_some()
     })

@@ -13,10 +13,10 @@ use common::{
     latency::{Latencies, ms, ratio},
     load::for_each_concurrent,
     table::{self, ResultTable},
-    wait::wait_until,
     workers::{GPUS_PER_WORKER, Workers, gpu_job},
 };
 use drigs::api::{Api as _, Consistency, TaskCountsView};
+use test_support::wait::try_wait_until_async;
 use tokio::time::Instant;
 
 /// Compare the placement rates of a small and a large cluster, and kill the large cluster's leader
@@ -183,8 +183,10 @@ impl Cluster {
     async fn check(&self) -> anyhow::Result<()> {
         let client = self.lab.client()?;
         let mut last = None;
-        let agreed =
-            wait_until("the controllers agree with the workers", SETTLE_DEADLINE, async || {
+        let agreed = try_wait_until_async(
+            "the controllers agree with the workers",
+            SETTLE_DEADLINE,
+            async || {
                 let Ok(status) = client.status(Consistency::Linearizable).await else {
                     return false;
                 };
@@ -195,8 +197,9 @@ impl Cluster {
                 let found = (status.tasks, status.workers_ready as usize);
                 last = Some((expected, found));
                 expected == found
-            })
-            .await;
+            },
+        )
+        .await;
         self.workers.check()?;
         agreed.with_context(|| format!("expected and found tasks and ready workers: {last:?}"))
     }

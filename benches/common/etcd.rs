@@ -13,6 +13,7 @@ use std::{
 
 use anyhow::Context as _;
 use tempfile::TempDir;
+use test_support::{ports, wait::try_wait_until_async};
 use tonic::{
     Request, Status,
     client::Grpc,
@@ -23,8 +24,7 @@ use tonic_prost::ProstCodec;
 
 use super::{
     namespace::Namespace,
-    process::{Member, Memory, free_addresses},
-    wait::wait_until,
+    process::{Member, Memory},
 };
 
 const MEMBERS: u64 = 3;
@@ -90,7 +90,7 @@ impl Etcd {
             .prefix("etcd-")
             .tempdir_in(root)
             .with_context(|| format!("cannot create a directory in {}", root.display()))?;
-        let addresses = free_addresses(2 * MEMBERS as usize)?;
+        let addresses: Vec<_> = (0..2 * MEMBERS).map(|_| ports::reserve()).collect();
         let urls: Vec<String> = addresses.iter().map(|it| format!("http://{it}")).collect();
         let cluster: Vec<String> =
             (1..=MEMBERS).map(|id| format!("m{id}={}", urls[2 * id as usize - 1])).collect();
@@ -131,7 +131,7 @@ impl Etcd {
 
     pub async fn leader(&self) -> anyhow::Result<u64> {
         let mut leader = None;
-        wait_until("etcd has a leader", START_DEADLINE, async || {
+        try_wait_until_async("etcd has a leader", START_DEADLINE, async || {
             for id in self.ids() {
                 if let Ok(status) = self.status(id).await
                     && status.header.is_some_and(|header| header.member_id == status.leader)
@@ -147,7 +147,7 @@ impl Etcd {
 
     pub async fn wait_until_caught_up(&self, id: u64) -> anyhow::Result<()> {
         let what = format!("etcd member {id} catches up");
-        wait_until(&what, START_DEADLINE, async || {
+        try_wait_until_async(&what, START_DEADLINE, async || {
             let Ok(status) = self.status(id).await else { return false };
             let mut highest = 0;
             for other in self.ids() {

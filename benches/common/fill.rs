@@ -17,9 +17,10 @@ use drigs::{
     state::{Batch, Command, Event, RegisterWorker, State, SubmitJob},
     store::{Applied, DataDir, LogDb, Rows, StateDb},
 };
+use test_support::wait::try_wait_until_async;
 use uuid::Uuid;
 
-use super::{lab::Lab, wait::wait_until};
+use super::lab::Lab;
 
 /// The jobs to write. Each is a separate submission with a unique name, command and key.
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +73,7 @@ pub async fn fill_lab(lab: &mut Lab, jobs: Jobs) -> anyhow::Result<()> {
         let path = lab.data_dir(id);
         // A killed process releases its directory lock after a short delay.
         let is_free = async || DataDir::open(&path, id).is_ok();
-        wait_until("the directory is free", UNLOCK_DEADLINE, is_free).await?;
+        try_wait_until_async("the directory is free", UNLOCK_DEADLINE, is_free).await?;
         let dir = DataDir::open(&path, id)?;
         let (db, loaded) = StateDb::open(&dir, &BlockingExecutor::Threads)?;
         stores.push((dir, db, loaded));

@@ -4,7 +4,6 @@ use std::{
     collections::BTreeMap,
     ffi::OsString,
     fs,
-    net::TcpListener,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     time::{Duration, Instant},
@@ -18,13 +17,16 @@ use drigs::{
     rpc::client::{Client, ClientConfig},
 };
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
 use tempfile::TempDir;
+use test_support::{
+    lab::detached::{self, Access, Pids},
+    ports::reserve_address,
+    wait::try_wait_until_async,
+};
 
 use super::{
     process::{Member, Memory},
     rest::RestClient,
-    wait::wait_until,
 };
 
 /// Timeout of a call. It is longer than any election.
@@ -75,26 +77,20 @@ impl Lab {
             .with_context(|| format!("cannot create a directory in {}", root.display()))?;
         let dir = scratch.path().canonicalize()?.join("lab");
         Starting::begin(&dir, scratch.path(), size, flags)?.finish().await?;
-        let pids = read_pids(&dir)?;
-        let env = fs::read_to_string(dir.join("lab.env")).context("the lab left no lab.env")?;
-        let variable = |name: &str| {
-            let prefix = format!("export {name}=");
-            let value = env.lines().find_map(|line| line.strip_prefix(&prefix));
-            value.map(str::to_owned).with_context(|| format!("lab.env does not set {name}"))
-        };
+        let (pids, access) = (Pids::read(&dir)?, Access::read(&dir)?);
         let mut lab = Lab {
-            addresses: variable("DRIGS_CONTROLLERS")?.split(',').map(str::to_owned).collect(),
-            token: variable("DRIGS_TOKEN")?,
+            addresses: access.controllers.split(',').map(str::to_owned).collect(),
+            token: access.token,
             controllers: BTreeMap::new(),
             workers: Vec::new(),
             dir,
             scratch,
         };
-        for (id, pid) in pids_of(&pids, "controllers")? {
+        for (id, pid) in pids.controllers {
             let member = Member::adopt(pid, lab.dir.join(format!("controller-{id}.log")))?;
-            lab.controllers.insert(id.parse()?, member);
+            lab.controllers.insert(id, member);
         }
-        for (name, pid) in pids_of(&pids, "workers")? {
+        for (name, pid) in pids.workers {
             lab.workers.push(Member::adopt(pid, lab.dir.join(format!("{name}.log")))?);
         }
         Ok(lab)
@@ -154,7 +150,7 @@ impl Lab {
     pub async fn cluster(&self) -> anyhow::Result<ClusterView> {
         let client = self.client()?;
         let mut view = client.cluster().await;
-        wait_until("the cluster has a leader", CLUSTER_DEADLINE, async || {
+        try_wait_until_async("the cluster has a leader", CLUSTER_DEADLINE, async || {
             if !matches!(&view, Ok(view) if view.leader.is_some()) {
                 view = client.cluster().await;
             }
@@ -169,10 +165,7 @@ impl Lab {
         let member = self.controller(id)?;
         member.restart()?;
         let pid = member.pid();
-        // Update the pid file so that `drigs lab stop` finds the new process.
-        let mut pids = read_pids(&self.dir)?;
-        pids["controllers"][id.to_string()] = pid.into();
-        fs::write(self.dir.join("pids.json"), pids.to_string()).context("cannot write pids.json")
+        Pids::set_controller(&self.dir, id, pid)
     }
 
     /// Sends SIGKILL to all controllers, and waits until they have exited.
@@ -196,7 +189,7 @@ impl Lab {
         old.kill();
         let (mut argv, data) = (old.argv().to_vec(), self.data_dir(lost));
         fs::remove_dir_all(&data).with_context(|| format!("cannot wipe {}", data.display()))?;
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+        let address = reserve_address();
         let name = format!("controller-{newcomer}");
         let peers = flag_value(&argv, "--peers")?.to_owned();
         replace_value(&mut argv, "--peers", &format!("{peers},{newcomer}={address}"))?;
@@ -224,7 +217,7 @@ impl Lab {
     pub async fn wait_until_caught_up(&self, id: u64) -> anyhow::Result<()> {
         let client = self.client()?;
         let what = format!("controller {id} catches up");
-        wait_until(&what, CLUSTER_DEADLINE, async || {
+        try_wait_until_async(&what, CLUSTER_DEADLINE, async || {
             let Ok(view) = client.cluster().await else { return false };
             let member = view.members.iter().find(|member| member.id == id);
             member.is_some_and(|member| member.has_caught_up(MAX_LAG))
@@ -236,15 +229,19 @@ impl Lab {
     pub async fn wait_until_all_applied(&self) -> anyhow::Result<()> {
         let client = self.client()?;
         let mut before = Vec::new();
-        wait_until("all controllers have the same applied index", CLUSTER_DEADLINE, async || {
-            tokio::time::sleep(QUIET).await;
-            let Ok(view) = client.cluster().await else { return false };
-            let now: Vec<_> = view.members.iter().map(|member| member.applied).collect();
-            let agree = now.iter().all(|applied| *applied == now[0] && applied.is_some());
-            let is_stable = agree && now == before;
-            before = now;
-            is_stable
-        })
+        try_wait_until_async(
+            "all controllers have the same applied index",
+            CLUSTER_DEADLINE,
+            async || {
+                tokio::time::sleep(QUIET).await;
+                let Ok(view) = client.cluster().await else { return false };
+                let now: Vec<_> = view.members.iter().map(|member| member.applied).collect();
+                let agree = now.iter().all(|applied| *applied == now[0] && applied.is_some());
+                let is_stable = agree && now == before;
+                before = now;
+                is_stable
+            },
+        )
         .await
     }
 
@@ -267,19 +264,7 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        let stopped = Command::new(program())
-            .args(["lab", "stop", "--dir"])
-            .arg(&self.dir)
-            .stdin(Stdio::null())
-            .output();
-        match stopped {
-            Ok(output) if output.status.success() => {}
-            Ok(output) => {
-                let printed = String::from_utf8_lossy(&output.stderr);
-                eprintln!("the lab in {} did not stop cleanly:\n{printed}", self.dir.display());
-            }
-            Err(error) => eprintln!("cannot run {}: {error}", program().display()),
-        }
+        detached::stop(program(), &self.dir);
         // Kill any process that `drigs lab stop` does not know or could not stop.
         for member in self.controllers.values_mut().chain(&mut self.workers) {
             member.kill();
@@ -321,7 +306,7 @@ impl Starting {
 
     async fn finish(mut self) -> anyhow::Result<()> {
         let mut ended: Option<ExitStatus> = None;
-        wait_until("the lab is ready", 2 * CLUSTER_DEADLINE, async || {
+        try_wait_until_async("the lab is ready", 2 * CLUSTER_DEADLINE, async || {
             ended = self.child.try_wait().ok().flatten();
             ended.is_some()
         })
@@ -361,22 +346,6 @@ fn replace_value(argv: &mut [OsString], flag: &str, value: &str) -> anyhow::Resu
     let at = flag_index(argv, flag)?;
     argv[at] = value.into();
     Ok(())
-}
-
-fn read_pids(dir: &Path) -> anyhow::Result<Value> {
-    let text = fs::read_to_string(dir.join("pids.json")).context("the lab left no pids.json")?;
-    serde_json::from_str(&text).context("pids.json is damaged")
-}
-
-fn pids_of(pids: &Value, role: &str) -> anyhow::Result<Vec<(String, u32)>> {
-    let of_role = pids[role].as_object().with_context(|| format!("pids.json has no {role}"))?;
-    of_role
-        .iter()
-        .map(|(name, pid)| {
-            let pid = pid.as_u64().and_then(|pid| u32::try_from(pid).ok());
-            Ok((name.clone(), pid.with_context(|| format!("pids.json: {name} has no pid"))?))
-        })
-        .collect()
 }
 
 /// Files to which jobs append a line when they start. They show what ran, independently of DRIGS.
@@ -436,7 +405,7 @@ pub async fn occupy(client: &Client) -> anyhow::Result<()> {
         ..JobSpec::default()
     };
     let job = submit(client, spec).await?;
-    wait_until("the blocking job is running", Duration::from_secs(30), async || {
+    try_wait_until_async("the blocking job is running", Duration::from_secs(30), async || {
         let task = only_task(client, job).await;
         task.is_ok_and(|task| task.status == TaskState::Running)
     })

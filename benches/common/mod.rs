@@ -15,7 +15,6 @@ pub mod process;
 pub mod rest;
 pub mod stall;
 pub mod table;
-pub mod wait;
 pub mod workers;
 
 use std::{

@@ -14,13 +14,13 @@ use anyhow::Context as _;
 use hyper::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use test_support::{ports, wait::try_wait_until_async};
 use tokio::time::timeout;
 
 use super::{
     http::HttpClient,
     namespace::Namespace,
-    process::{Member, Memory, free_addresses},
-    wait::wait_until,
+    process::{Member, Memory},
 };
 
 const SERVERS: usize = 3;
@@ -64,7 +64,7 @@ impl Nomad {
             .prefix("nomad-")
             .tempdir_in(root)
             .with_context(|| format!("cannot create a directory in {}", root.display()))?;
-        let free = free_addresses(3 * SERVERS)?;
+        let free: Vec<_> = (0..3 * SERVERS).map(|_| ports::reserve()).collect();
         let all: Vec<Addresses> =
             free.chunks(3).map(|it| Addresses { http: it[0], rpc: it[1], serf: it[2] }).collect();
         let mut nomad = Nomad { servers: BTreeMap::new(), dir };
@@ -104,7 +104,7 @@ impl Nomad {
 
     pub async fn leader(&self) -> anyhow::Result<u64> {
         let mut leader = None;
-        wait_until("Nomad has a leader", START_DEADLINE, async || {
+        try_wait_until_async("Nomad has a leader", START_DEADLINE, async || {
             leader = self.statuses().await.into_iter().find(|(_, it)| it.is_leader).map(|it| it.0);
             leader.is_some()
         })
@@ -115,7 +115,7 @@ impl Nomad {
     /// Waits until a server has the leader's log, and all servers vote.
     pub async fn wait_until_caught_up(&self, id: u64) -> anyhow::Result<()> {
         let what = format!("Nomad server {id} catches up");
-        let caught_up = wait_until(&what, START_DEADLINE, async || {
+        let caught_up = try_wait_until_async(&what, START_DEADLINE, async || {
             let all = self.statuses().await;
             let (Some(own), Some(leader)) = (all.get(&id), all.values().find(|it| it.is_leader))
             else {

@@ -3,8 +3,7 @@
 use std::{
     ffi::OsString,
     fs::{self, File},
-    net::{SocketAddr, TcpListener},
-    os::unix::{ffi::OsStringExt as _, process::CommandExt as _},
+    os::unix::process::CommandExt as _,
     path::PathBuf,
     process::{Child, Command, Stdio},
     time::Duration,
@@ -12,8 +11,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-
-use super::wait::wait_until;
+use test_support::{process::argv, wait::try_wait_until_async};
 
 /// Time allowed for a process to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -112,7 +110,7 @@ impl Member {
 
     pub async fn wait_until_gone(&mut self) -> anyhow::Result<()> {
         let what = format!("process {} exits", self.pid);
-        wait_until(&what, EXIT_TIMEOUT, async || !self.is_alive()).await?;
+        try_wait_until_async(&what, EXIT_TIMEOUT, async || !self.is_alive()).await?;
         self.reap();
         Ok(())
     }
@@ -143,22 +141,4 @@ impl Member {
         let ticks: Result<u32, _> = rest.split(' ').skip(11).take(2).map(str::parse::<u32>).sum();
         Ok(CLOCK_TICK * ticks?)
     }
-}
-
-/// A process's command line; empty when it is gone or a zombie.
-pub fn argv(pid: u32) -> Vec<OsString> {
-    let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let line = line.strip_suffix(&[0]).unwrap_or(&line);
-    if line.is_empty() {
-        return Vec::new();
-    }
-    line.split(|byte| *byte == 0).map(|word| OsString::from_vec(word.to_vec())).collect()
-}
-
-/// Returns loopback addresses with distinct free ports. All ports stay bound until the last one is chosen.
-pub fn free_addresses(count: usize) -> anyhow::Result<Vec<SocketAddr>> {
-    let held: Vec<TcpListener> = (0..count)
-        .map(|_| TcpListener::bind("127.0.0.1:0").context("no free port on 127.0.0.1"))
-        .collect::<anyhow::Result<_>>()?;
-    held.iter().map(|port| Ok(port.local_addr()?)).collect()
 }

@@ -28,6 +28,7 @@ use drigs::{
 };
 use futures::StreamExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use test_support::wait::try_wait_until_async;
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -35,7 +36,7 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use super::{lab::Lab, wait::wait_until};
+use super::lab::Lab;
 
 pub const GPUS_PER_WORKER: usize = 8;
 const EPOCH: Epoch = Epoch(1);
@@ -148,7 +149,7 @@ impl Workers {
         condition: impl Fn(&Observed) -> bool,
     ) -> anyhow::Result<()> {
         let is_decided = |it: &Observed| condition(it) || !it.violations.is_empty();
-        wait_until(what, DEADLINE, async || self.observe(is_decided)).await?;
+        try_wait_until_async(what, DEADLINE, async || self.observe(is_decided)).await?;
         self.check()
     }
 

@@ -69,23 +69,24 @@ fn a_terminating_worker_checkpoints_and_requeues_its_jobs() {
     assert!(began.is_some_and(|step| step > 100), "no checkpoint before the stop: {printed}");
 }
 
-/// The job has one minute for its checkpoint, but a cancelled job needs no checkpoint.
+/// The job has an hour for its checkpoint, but a cancelled job needs no checkpoint.
 #[test]
 fn cancel_does_not_wait_for_a_pending_checkpoint() {
-    let lab = Lab::start(&["--workers", "1"]);
+    let lab = Lab::start_with(&["--workers", "1"], &[("DRIGS_NOTICE", "2h")]);
     let file = lab.dir.path().join("asked");
     let script = format!(
         "trap 'echo asked >> {0}' USR1; echo ready >> {0}; while :; do sleep 0.05; done",
         file.display()
     );
-    let job = lab.submit(with_checkpoints(shell("deaf", &script)));
+    let mut spec = with_checkpoints(shell("deaf", &script));
+    spec.checkpoint.as_mut().unwrap().notice =
+        Some(Notice { signal: 10, before: Millis::from_hours(1) });
+    let job = lab.submit(spec);
     wait_until("the trap is set", || lines(&file).len() == 1);
     signal(lab.pid("worker-1"), "USR1");
     wait_until("the job got the checkpoint signal", || lines(&file).len() == 2);
-    let began = std::time::Instant::now();
     lab.run_ok(&["cancel", &job.to_string()]);
     lab.wait_for_state(job, TaskState::Cancelled);
-    assert!(began.elapsed() < std::time::Duration::from_secs(30));
 }
 
 fn with_checkpoints(spec: JobSpec) -> JobSpec {

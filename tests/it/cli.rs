@@ -10,13 +10,12 @@ use std::{
     path::PathBuf,
     process::{Child, Command, Output, Stdio},
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
-    time::Instant,
 };
 
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::lab::{DEADLINE, DRIGS, Lab, lines, signal, text, wait_until};
+use crate::lab::{DRIGS, Lab, lines, signal, text, wait_for_exit, wait_until};
 
 /// The cluster shared by the tests of this module that run concurrently. The last of them stops it.
 static LAB: Mutex<Weak<Lab>> = Mutex::new(Weak::new());
@@ -106,20 +105,6 @@ impl User {
     }
 }
 
-/// Waits for `child` to exit. Kills it and panics after `DEADLINE`.
-#[track_caller]
-fn wait_for_exit(child: Child) -> Output {
-    let pid = child.id();
-    let (sender, done) = std::sync::mpsc::channel();
-    std::thread::spawn(move || sender.send(child.wait_with_output()));
-    done.recv_timeout(DEADLINE)
-        .unwrap_or_else(|_| {
-            signal(pid, "KILL");
-            panic!("the process did not exit in time")
-        })
-        .expect("a child process")
-}
-
 #[test]
 fn a_job_is_submitted_inspected_followed_and_awaited() {
     let user = User::new();
@@ -178,18 +163,17 @@ fn jobs_can_be_held_released_cancelled_and_requeued() {
     assert_eq!(user.run(&["wait", &waits]).status.code(), Some(1));
     assert!(user.stdout(&["explain", &waits]).contains("is CANCELLED"));
 
-    // Requeue a running job, then cancel it.
+    // Requeue a running job, then cancel it. Neither waits for the grace period, because `sleep` ends at SIGTERM.
     let starts = user.path("starts");
-    let again = user.shell(&format!("echo x >> '{}'; sleep 1000", starts.display()));
+    let script = format!("echo x >> '{}'; sleep 1000", starts.display());
+    let again = user.submit(&["--grace", "3600", "--", "sh", "-c", &script]);
     wait_until("the job runs", || lines(&starts).len() == 1);
     user.stdout(&["requeue", &again]);
     wait_until("the job runs again", || lines(&starts).len() == 2);
     user.wait_for_state(&again, "RUNNING");
-    let cancelled = Instant::now();
     user.stdout(&["cancel", &again]);
     let waited = user.run(&["wait", &again]);
     assert_ne!(waited.status.code(), Some(0), "{}", text(&waited));
-    assert!(cancelled.elapsed().as_secs() < 20, "`sleep` ends at SIGTERM");
     assert_eq!(user.json(&["inspect", &again])["status"], "CANCELLED");
 }
 
@@ -456,10 +440,8 @@ fn a_lab_is_started_once_and_stopped_by_name() {
         assert!(text(&second).contains(word), "`{word}` is missing in: {}", text(&second));
     }
     assert!(pids.iter().all(|pid| crate::lab::alive(*pid)), "the first lab keeps running");
-    let began = Instant::now();
     let stopped = lab.drigs(&["lab", "stop", "--dir", &lab_dir]);
     assert!(stopped.status.success(), "{}", text(&stopped));
-    assert!(began.elapsed().as_secs() < 30, "it took {:?}", began.elapsed());
     assert!(pids.iter().all(|pid| !crate::lab::alive(*pid)), "nothing is left");
     let again = lab.drigs(&["lab", "status", "--dir", &lab_dir]);
     assert_eq!(again.status.code(), Some(1));

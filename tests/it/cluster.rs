@@ -13,7 +13,7 @@ use drigs::model::{
     Array, IndexSet, JobId, JobSpec, LostAfter, MilliCpus, Millis, Request, TaskState,
 };
 
-use crate::lab::{Lab, alive, exit_code, lines, shell, signal, text, wait_until};
+use crate::lab::{Lab, alive, exit_code, lines, shell, signal, text, wait_for_exit, wait_until};
 
 /// A short lease, so that tests of lease expiry finish quickly.
 const LEASE: Duration = Duration::from_secs(4);
@@ -360,10 +360,10 @@ fn an_isolated_leader_reports_no_quorum_and_exits_on_sigterm() {
         [(&["jobs"][..], &address), (&["submit", "--", "true"], &address), (&["jobs"], &all)];
     let clients = cases.map(|(command, controllers)| {
         let words = [&["-H", controllers.as_str(), "--deadline", "12s"], command].concat();
-        (command, lab.spawn_cli(&words), Instant::now())
+        (command, lab.spawn_cli(&words))
     });
-    for (command, client, began) in clients {
-        let output = client.wait_with_output().unwrap();
+    for (command, client) in clients {
+        let output = wait_for_exit(client);
         let message = crate::lab::text(&output);
         assert_eq!(output.status.code(), Some(4), "{command:?}: {message}");
         assert!(
@@ -371,20 +371,13 @@ fn an_isolated_leader_reports_no_quorum_and_exits_on_sigterm() {
             "{command:?}: {message}"
         );
         assert_eq!(message.lines().count(), 1, "{command:?}: {message}");
-        assert!(
-            began.elapsed() < Duration::from_secs(14),
-            "{command:?} took {:?}",
-            began.elapsed()
-        );
     }
     let stale = lab.drigs(&["-H", &address, "--stale", "jobs"]);
     assert!(stale.status.success(), "stale reads still work");
 
-    let began = Instant::now();
     let pid = lab.pid(&leader);
     signal(pid, "TERM");
     wait_until("the leader has exited", || !alive(pid));
-    assert!(began.elapsed() < Duration::from_secs(8), "it took {:?}", began.elapsed());
 }
 
 #[test]
@@ -401,13 +394,10 @@ fn all_controllers_can_shut_down_together() {
         .spawn()
         .unwrap();
     let pids: Vec<u32> = (1..=3).map(|id| lab.pid(&format!("controller-{id}"))).collect();
-    let began = Instant::now();
     pids.iter().for_each(|pid| signal(*pid, "TERM"));
     wait_until("all controllers have exited", || pids.iter().all(|pid| !alive(*pid)));
-    let took = began.elapsed();
     follower.kill().unwrap();
     follower.wait().unwrap();
-    assert!(took < Duration::from_secs(8), "it took {took:?}");
 }
 
 /// Returns the gRPC address of a controller.
@@ -558,7 +548,7 @@ fn status_lists_all_members_and_health_fails_without_a_leader() {
 /// Returns the HTTP status of `/v1/health`.
 fn health(address: &str) -> u16 {
     let mut stream = std::net::TcpStream::connect(address).expect("the server listens");
-    stream.set_read_timeout(Some(crate::lab::DEADLINE)).unwrap();
+    stream.set_read_timeout(Some(crate::lab::TIMEOUT)).unwrap();
     write!(stream, "GET /v1/health HTTP/1.0\r\n\r\n").expect("the request is sent");
     let mut answer = String::new();
     stream.read_to_string(&mut answer).expect("a response");

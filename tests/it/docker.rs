@@ -291,7 +291,7 @@ fn only_a_failure_of_the_daemon_is_the_workers() {
     };
 
     let mut spec = in_container(&lab, "true");
-    spec.container.as_mut().unwrap().image = format!("{}/image", crate::lab::free_address());
+    spec.container.as_mut().unwrap().image = format!("{}/image", crate::lab::reserve_address());
     let ended = failure(spec);
     assert_eq!(ended.reason, "START_FAILED");
     assert!(ended.message.unwrap().contains("connection refused"));

@@ -11,7 +11,7 @@ use expect_test::expect;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::lab::{DRIGS, Lab, free_address, text, wait_until};
+use crate::lab::{DRIGS, Lab, reserve_address, text, wait_until};
 
 /// A directory with a simulated driver, and with the only tools that `drigs` finds.
 struct Machine(TempDir);
@@ -49,7 +49,7 @@ impl Machine {
         let variables = ["PATH", "LD_LIBRARY_PATH", "HOME"].map(|name| (name, self.0.path()));
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", command, DRIGS]).env_clear().envs(variables);
-        shell.env("DRIGS_CONTROLLERS", free_address()).output().unwrap()
+        shell.env("DRIGS_CONTROLLERS", reserve_address()).output().unwrap()
     }
 
     /// The exit code of `drigs doctor`, and the results of the check `name`.

@@ -6,7 +6,7 @@ use drigs::api::{Api, Consistency, EventCursor, EventFilter, EventPage, Utilizat
 use drigs::model::{JobId, JobSpec, Millis, TaskState, Timestamp};
 use serde_json::Value;
 
-use crate::lab::{DEADLINE, DRIGS, Lab, alive, shell, signal, text, wait_until};
+use crate::lab::{DRIGS, Lab, TIMEOUT, alive, shell, signal, text, wait_until};
 use crate::mount::move_onto_tmpfs;
 
 const CONTROLLERS: [&str; 3] = ["controller-1", "controller-2", "controller-3"];
@@ -247,7 +247,7 @@ fn submissions_do_not_wait_for_a_locked_history_file() {
     submit_held(&lab, "first");
     wait_until("the event is stored", || count() == 1);
     let lock = rusqlite::Connection::open(history_file(&lab, "controller-1")).unwrap();
-    lock.busy_timeout(DEADLINE).unwrap();
+    lock.busy_timeout(TIMEOUT).unwrap();
     lock.execute_batch("BEGIN IMMEDIATE").unwrap();
     for _ in 0..20 {
         submit_held(&lab, "buffered");

@@ -37,6 +37,7 @@ mod simulation;
 mod skips;
 mod startup_errors;
 mod supervision;
+mod support;
 mod surface;
 mod tasks;
 mod third_party;

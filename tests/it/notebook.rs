@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{Read as _, Write as _},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Child, Command},
@@ -67,7 +67,7 @@ fn a_notebook_worker_joins_and_its_successor_takes_over_the_job() {
     fs::set_permissions(tools.join("ssh"), fs::Permissions::from_mode(0o755)).unwrap();
     let join_token = token(&lab, "--role worker --uses 2");
 
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = test_support::ports::reserve().port();
     let server = format!("SERVER=exec python3 -m http.server --bind 127.0.0.1 {port}");
     let port_variable = format!("PORT={port}");
     let serve = script("serve.sh").display().to_string();

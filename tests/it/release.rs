@@ -25,7 +25,7 @@ use drigs::state::FEATURE_LEVEL;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::lab::{DRIGS, Lab, free_address, text, wait_until};
+use crate::lab::{DRIGS, Lab, reserve_address, text, wait_until};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const SMALL_LAB: &[&str] = &["--controllers", "1", "--workers", "1"];
@@ -195,7 +195,7 @@ struct Installation {
 impl Installation {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        Installation { dir, address: free_address(), processes: Vec::new() }
+        Installation { dir, address: reserve_address(), processes: Vec::new() }
     }
 
     fn unpack(archive: &Path) -> Self {
@@ -231,7 +231,7 @@ impl Installation {
     }
 
     fn start_controller(&mut self) {
-        let (listen, http) = (&self.address, free_address());
+        let (listen, http) = (&self.address, reserve_address());
         self.spawn(&format!(
             "controller --data-dir controller --listen {listen} --http {http} --lease 6s"
         ));

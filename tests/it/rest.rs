@@ -4,7 +4,6 @@ use std::{
     fmt::Write as _,
     io::{Read as _, Write as _},
     net::TcpStream,
-    time::Duration,
 };
 
 use drigs::api::{Api as _, ErrorKind, LogRequest};
@@ -15,7 +14,7 @@ use serde_json::{Value, json};
 use ureq::http::Request;
 
 use crate::access::{client, token};
-use crate::lab::{DEADLINE, Lab, shell, wait_until};
+use crate::lab::{Lab, TIMEOUT, shell, wait_until};
 
 struct Reply {
     status: u16,
@@ -51,7 +50,7 @@ fn call_with(
     let agent = ureq::Agent::config_builder()
         .http_status_as_error(false)
         .allow_non_standard_methods(true)
-        .timeout_global(Some(DEADLINE))
+        .timeout_global(Some(TIMEOUT))
         .build()
         .new_agent();
     let mut request = Request::builder().method(method).uri(format!("http://{address}{path}"));
@@ -439,7 +438,7 @@ impl EventStream {
     fn new(lab: &Lab, controller: u64, token: &str, path: &str) -> EventStream {
         let address = lab.flag(&format!("controller-{controller}"), "--http");
         let mut stream = TcpStream::connect(address).expect("the server listens");
-        stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         write!(
             stream,
             "GET {path} HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nX-API-Key: {token}\r\n\r\n"

@@ -4,8 +4,7 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
     path::Path,
-    process::{Child, Command, Output, Stdio},
-    time::{Duration, Instant},
+    process::{Command, Output, Stdio},
 };
 
 use drigs::model::{Epoch, TaskState, WorkerName};
@@ -15,9 +14,10 @@ use drigs::rpc::{
 };
 use drigs::state::RegisterWorker;
 use futures::StreamExt;
+use test_support::wait::try_wait_until;
 use uuid::Uuid;
 
-use crate::lab::{DEADLINE, DRIGS, Lab, shell, text, wait_until};
+use crate::lab::{DRIGS, Lab, TIMEOUT, reserve_address, shell, text, wait_for_exit, wait_until};
 use crate::mount::{Mount, copy_all, move_onto_tmpfs};
 
 /// Runs `drigs` until it exits.
@@ -30,19 +30,6 @@ fn run_to_exit(arguments: &[&str]) -> Output {
         .spawn()
         .expect("drigs starts");
     wait_for_exit(child)
-}
-
-fn wait_for_exit(mut child: Child) -> Output {
-    let deadline = Instant::now() + DEADLINE;
-    while child.try_wait().expect("a child process").is_none() {
-        if Instant::now() > deadline {
-            child.kill().expect("a child process");
-            let output = child.wait_with_output().expect("a child process");
-            panic!("the process did not exit in time:\n{}", text(&output));
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    child.wait_with_output().expect("a child process")
 }
 
 /// Asserts the exit code, and that the last error line contains all of `expected`.
@@ -151,9 +138,7 @@ fn the_connection_error_lists_the_addresses_tried() {
 #[test]
 fn a_forming_cluster_names_its_missing_members() {
     let dir = tempfile::tempdir().unwrap();
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = port.local_addr().unwrap().to_string();
-    drop(port);
+    let address = reserve_address();
     let peers = format!("1={address},2=127.0.0.1:1");
     let mut waiting = Command::new(DRIGS)
         .args(controller("1", &peers, dir.path()))
@@ -163,18 +148,16 @@ fn a_forming_cluster_names_its_missing_members() {
         .spawn()
         .unwrap();
     let ask = || run_to_exit(&["-H", &address, "--deadline", "2s", "jobs"]);
-    let deadline = Instant::now() + DEADLINE;
-    let output = loop {
-        let output = ask();
-        if text(&output).contains("cannot contact") || Instant::now() > deadline {
-            break output;
-        }
-    };
+    let mut output = None;
+    let named = try_wait_until("the error names a missing member", TIMEOUT, || {
+        text(output.insert(ask())).contains("cannot contact")
+    });
     let status = run_to_exit(&["-H", &address, "cluster", "status"]);
     waiting.kill().unwrap();
     waiting.wait().unwrap();
     let awaited = "cannot contact controller 2 at 127.0.0.1:1";
-    check(&output, 4, &["has not joined a cluster yet", awaited]);
+    check(&output.expect("asked at least once"), 4, &["has not joined a cluster yet", awaited]);
+    named.unwrap();
     let printed = text(&status);
     let is_unreachable = |line: &str| line.contains(" 127.0.0.1:1 ") && line.contains(" no ");
     assert!(printed.contains(awaited) && printed.lines().any(is_unreachable), "{printed}");

@@ -6,12 +6,12 @@ use std::{
     path::Path,
     process::{Child, Command, Stdio},
     sync::mpsc,
-    time::Instant,
 };
 
 use tempfile::TempDir;
+use test_support::wait::try_wait_until;
 
-use crate::lab::{DEADLINE, DRIGS, Lab, signal, text, wait_until};
+use crate::lab::{DRIGS, Lab, TIMEOUT, signal, text, wait_for_exit, wait_until};
 
 /// Returns the number and command of each table row.
 fn tasks() -> Vec<(String, String)> {
@@ -57,15 +57,7 @@ impl Shell<'_> {
 
     /// Runs a non-interactive command and returns its output.
     fn run(&self, command: &str) -> String {
-        let child = self.start(command);
-        let pid = child.id();
-        let (sender, done) = mpsc::channel();
-        std::thread::spawn(move || sender.send(child.wait_with_output()));
-        let output = done.recv_timeout(DEADLINE).unwrap_or_else(|_| {
-            signal(pid, "KILL");
-            panic!("`{command}` does not end")
-        });
-        let output = output.expect("a child process");
+        let output = wait_for_exit(self.start(command));
         assert!(output.status.success(), "`{command}`:\n{}", text(&output));
         text(&output)
     }
@@ -82,15 +74,16 @@ impl Shell<'_> {
                 let _ = sender.send(bytes[..count].to_vec());
             }
         });
-        let (began, mut seen) = (Instant::now(), Vec::new());
+        let mut seen = Vec::new();
         let is_there = |seen: &[u8]| {
             let text = String::from_utf8_lossy(seen);
             expected.iter().any(|expected| text.contains(expected))
         };
-        while !is_there(&seen) {
-            assert!(began.elapsed() < DEADLINE, "`{command}` shows {seen:?}");
-            seen.extend(shown.recv_timeout(DEADLINE).expect("more terminal output"));
-        }
+        let appeared = try_wait_until("the expected text appears", TIMEOUT, || {
+            seen.extend(shown.try_iter().flatten());
+            is_there(&seen)
+        });
+        assert!(appeared.is_ok(), "`{command}` shows {:?}", String::from_utf8_lossy(&seen));
         let mut keys = child.stdin.take().expect("piped");
         keys.write_all(typed.as_bytes()).expect("stdin is open");
         assert!(child.wait().expect("a child process").success(), "`{command}`");

@@ -10,6 +10,7 @@ use std::{
 };
 
 use tempfile::TempDir;
+use test_support::wait::wait_until;
 
 const WORDS: usize = 10;
 const DELAY: u64 = 0;
@@ -88,14 +89,6 @@ fn feed(child: &mut Child, bytes: &[u8]) {
 fn finish(mut child: Child) -> Output {
     drop(child.stdin.take());
     child.wait_with_output().unwrap()
-}
-
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out after 30 s waiting for {what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
 }
 
 fn length(path: &Path) -> u64 {

@@ -156,6 +156,12 @@ pub fn usable_cpus(node: &AllocatedNode) -> u32 {
     u32::try_from(node.cpus.0 / 1000).unwrap_or(u32::MAX).max(1)
 }
 
+impl<Out: Serialize, In: DeserializeOwned> Default for Channel<Out, In> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl<Out: Serialize, In: DeserializeOwned> Channel<Out, In> {
     pub fn new() -> Self {
         Channel {

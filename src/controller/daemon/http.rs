@@ -255,7 +255,8 @@ mod tests {
     /// Reads until the server closes the connection.
     async fn read_to_close(stream: &mut TcpStream) -> String {
         let mut answer = Vec::new();
-        let read = tokio::time::timeout(Duration::from_secs(20), stream.read_to_end(&mut answer));
+        let read =
+            tokio::time::timeout(test_support::wait::TIMEOUT, stream.read_to_end(&mut answer));
         // A connection reset also counts as closed.
         let _ = read.await.expect("the server closes the connection");
         String::from_utf8(answer).expect("HTTP/1 is text")

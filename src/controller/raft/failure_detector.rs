@@ -157,7 +157,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_refused_connections_count_as_dead() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = tokio::net::TcpListener::bind(test_support::ports::reserve()).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         assert!(!is_refused(&Connector::Tcp, &address).await, "the port is still open");
         drop(listener);

@@ -12,7 +12,8 @@ use std::{
 
 use expect_test::expect;
 use futures::StreamExt as _;
-use tokio::{sync::watch, task::JoinHandle, time::Instant};
+use test_support::wait::{TIMEOUT, wait_until_async};
+use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::{self, Fatal, Raft};
@@ -38,8 +39,6 @@ use drigs_core::model::{
 };
 use drigs_core::state::{Command, RegisterWorker, SubmitJob, Target};
 
-const DEADLINE: Duration = Duration::from_secs(60);
-
 struct TestNode {
     local: Arc<LocalApi>,
     terms: watch::Sender<Option<Arc<Term>>>,
@@ -60,11 +59,7 @@ impl TestNode {
         };
         let clock = config.clock.clone();
         let raft = Raft::open(config).await.unwrap();
-        let deadline = Instant::now() + DEADLINE;
-        while raft.linearize().await.is_err() {
-            assert!(Instant::now() < deadline, "the controller did not become leader");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        wait_until_async("the controller leads", async || raft.linearize().await.is_ok()).await;
         let (sender, terms) = watch::channel(None);
         let sessions = Sessions::new(raft.clone(), terms.clone());
         let audit = AuditLog::new(|| Timestamp(7));
@@ -82,7 +77,7 @@ impl TestNode {
         let run =
             leader::run(raft, lease, clock, planner, metrics, self.terms.clone(), stopping.clone());
         let leading = tokio::spawn(run);
-        let led = tokio::time::timeout(DEADLINE, terms.wait_for(Option::is_some)).await;
+        let led = tokio::time::timeout(TIMEOUT, terms.wait_for(Option::is_some)).await;
         assert!(led.expect("the controller becomes leader").is_ok());
         leading
     }
@@ -537,11 +532,7 @@ async fn a_stuck_leader_loop_is_fatal() {
         });
     });
     let changing = tokio::spawn(async move { raft.propose(vec![put_queue()]).await.map(drop) });
-    let deadline = Instant::now() + DEADLINE;
-    while fatals.lock().unwrap().is_empty() {
-        assert!(Instant::now() < deadline, "the watchdog did not fire");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait_until_async("the watchdog fires", async || !fatals.lock().unwrap().is_empty()).await;
     let fatal = fatals.lock().unwrap()[0].clone();
     assert_eq!(fatal.exit_code, Fatal::CORE);
     assert!(fatal.message.contains("made no progress"), "{}", fatal.message);
@@ -572,15 +563,11 @@ async fn reading_leases_does_not_deadlock() {
         })
         .collect();
     for _ in 0..500 {
-        let done = tokio::time::timeout(DEADLINE, raft.propose(vec![put_queue()])).await;
+        let done = tokio::time::timeout(TIMEOUT, raft.propose(vec![put_queue()])).await;
         done.expect("proposals still commit").unwrap();
     }
     let rounds = term.rounds();
-    let deadline = Instant::now() + DEADLINE;
-    while term.rounds() < rounds + 10 {
-        assert!(Instant::now() < deadline, "the leader loop is stuck");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait_until_async("the leader loop goes on", async || term.rounds() >= rounds + 10).await;
     stop.store(true, Ordering::Relaxed);
     readers.into_iter().for_each(|reader| reader.join().unwrap());
     stopping.cancel();
@@ -638,12 +625,10 @@ async fn events_that_left_memory_are_read_from_the_history_file() {
     // Each entry has more events than one write stores, and all together have more than the buffer holds.
     for _ in 0..6 {
         let index = raft.propose(vec![put_queue(); 1500]).await.unwrap().index;
-        let stored = async {
-            while feed.file.call(|db| db.position()).await.unwrap() < end_of_entry(index) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::time::timeout(DEADLINE, stored).await.expect("the events are stored");
+        wait_until_async("the events are stored", async || {
+            feed.file.call(|db| db.position()).await.unwrap() >= end_of_entry(index)
+        })
+        .await;
     }
     recorder.finish().await;
     assert!(raft.events().complete_after() > (0, 0), "the buffer must have dropped events");

@@ -229,8 +229,8 @@ mod tests {
     async fn an_empty_output_yields_a_first_chunk() {
         let root = TempDir::new().unwrap();
         let (_, mut chunks) = follow(&root, "");
-        let first = tokio::time::timeout(Duration::from_secs(10), chunks.next()).await;
-        assert_eq!(first.expect("the first chunk arrives promptly").unwrap().unwrap().bytes, b"");
+        let first = tokio::time::timeout(test_support::wait::TIMEOUT, chunks.next()).await;
+        assert_eq!(first.expect("the first chunk arrives").unwrap().unwrap().bytes, b"");
     }
 
     /// A follower must get the output written just before archiving, and then the end of the stream.
@@ -244,7 +244,7 @@ mod tests {
         fs::write(active.output(), "one, two").unwrap();
         dir.settle(ATTEMPT).unwrap();
         assert_eq!(chunks.next().await.unwrap().unwrap().bytes, b", two");
-        let end = tokio::time::timeout(Duration::from_secs(10), chunks.next()).await;
+        let end = tokio::time::timeout(test_support::wait::TIMEOUT, chunks.next()).await;
         assert!(end.expect("the stream ends").is_none());
     }
 }

@@ -30,7 +30,7 @@ use self::{
     workers::{Victim, Worker},
 };
 use crate::access::token;
-use crate::lab::{DRIGS, Lab, alive, free_address, shell, text, wait_until};
+use crate::lab::{DRIGS, Lab, alive, reserve_address, shell, text, wait_until};
 
 /// A request that must be rejected. If it is not, the outcome is an error that contains the response.
 pub struct Attack {
@@ -281,7 +281,7 @@ fn rate_limited_callers_get_a_retry_delay() {
 #[test]
 fn cross_site_requests_are_rejected_when_no_token_is_needed() {
     let dir = tempfile::tempdir().unwrap();
-    let (grpc, http) = (free_address(), free_address());
+    let (grpc, http) = (reserve_address(), reserve_address());
     let mut server = Command::new(DRIGS)
         .args(["controller", "--listen", &grpc, "--http", &http, "--data-dir"])
         .arg(dir.path())

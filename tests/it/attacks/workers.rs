@@ -17,6 +17,7 @@ use drigs::{
     },
 };
 use futures::{StreamExt as _, stream};
+use test_support::wait::TIMEOUT;
 use uuid::Uuid;
 
 use super::{Attack, Fixture};
@@ -36,8 +37,6 @@ pub struct Worker {
     pub uuid: Uuid,
     pub token: String,
 }
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Worker {
     /// Enrols a new worker with a join token.

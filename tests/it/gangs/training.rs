@@ -1,13 +1,9 @@
 //! Distributed PyTorch training on CPUs.
 
-use std::{
-    fs,
-    path::Path,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use drigs::model::{Distribution, JobSpec, Launcher, LostAfter, Millis, TaskState};
+use test_support::wait::try_wait_until;
 
 use super::{distribution, gang};
 use crate::{
@@ -98,11 +94,7 @@ fn the_torchrun_launcher_starts_the_ranks() {
 
 /// Like `wait_until`, with a longer timeout: four ranks can take minutes to import PyTorch on a busy machine.
 fn wait_long(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(600);
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    try_wait_until(what, Duration::from_secs(600), holds).unwrap();
 }
 
 fn pid_of_rank(rank: u32, checkpoint: &Path) -> u32 {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::url;
-use crate::lab::{DEADLINE, Lab, exit_code};
+use crate::lab::{Lab, TIMEOUT, exit_code};
 
 /// Stays at 1/3 on rank 0 and at 2/3 on rank 1 until a file appears.
 const PROGRAM: &str = "
@@ -53,7 +53,7 @@ fn bars_of_all_ranks_are_live_on_the_command_line_and_over_http() {
         let request = request.header("x-api-key", &lab.token).header("accept", accept);
         request
             .config()
-            .timeout_global(Some(DEADLINE))
+            .timeout_global(Some(TIMEOUT))
             .build()
             .call()
             .unwrap()

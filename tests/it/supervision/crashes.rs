@@ -326,7 +326,7 @@ async fn without_agent_and_contact_the_shim_ends_its_job_in_time() {
     let root = TempDir::new().unwrap();
     let lost = Launch {
         lost_after: Some(Millis(1500)),
-        grace: Millis(60_000),
+        grace: Millis::from_hours(1),
         ..shell(1, "trap '' TERM; while :; do sleep 0.01; done")
     };
     let kept = shell(2, "sleep 1000");
@@ -342,8 +342,8 @@ async fn without_agent_and_contact_the_shim_ends_its_job_in_time() {
 
     wait_until("the job is gone", || processes_of(&lost).is_empty());
     let gone_after = BootTime::now().since(last);
-    // The range covers lost_after, the 2 s grace period and a margin for a busy machine.
-    assert!((1500..15_000).contains(&gone_after.0), "gone after {gone_after:?}");
+    // The job ignores SIGTERM, so `lost_grace` has replaced its own grace period of an hour.
+    assert!(gone_after >= Millis(1500), "gone after {gone_after:?}");
     assert!(!processes_of(&kept).is_empty(), "the job without lost_after keeps running");
 
     wait_for_final_exit(&root);

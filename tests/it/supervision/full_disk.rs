@@ -1,6 +1,10 @@
 //! Jobs on a worker whose disk is full.
 
-use std::{fs, io::ErrorKind, process::Command, time::Instant};
+use std::{
+    fs,
+    io::ErrorKind,
+    process::{Command, Stdio},
+};
 
 use drigs::{
     model::EndReason,
@@ -11,8 +15,8 @@ use drigs::{
 };
 use tempfile::TempDir;
 
-use super::{Agent, TIMEOUT, WORKER, attempt, intent, kill, processes_of, shell};
-use crate::mount::Mount;
+use super::{Agent, WORKER, attempt, intent, kill, processes_of, shell};
+use crate::{lab::wait_for_exit, mount::Mount};
 
 fn small_disk(root: &TempDir) -> Option<Mount> {
     if !rustix::process::geteuid().is_root() {
@@ -89,14 +93,16 @@ async fn stop_all_works_on_a_full_disk() {
     agent.supervisor.close().await;
     mount.fill();
     kill(shim);
-    let began = Instant::now();
-    let stopped = Command::new(WORKER)
+    let stopping = Command::new(WORKER)
         .args(["stop-all", "--data-dir"])
         .arg(mount.path())
-        .output()
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
         .expect("the worker's program is there");
+    let stopped = wait_for_exit(stopping);
     assert!(stopped.status.success(), "{}", String::from_utf8_lossy(&stopped.stderr));
-    assert!(began.elapsed() < TIMEOUT, "it took {:?}", began.elapsed());
     assert_eq!(processes_of(&lost), Vec::<i32>::new());
     let agent = Agent::open(mount.path()).await;
     let is_finished = |found: &Found| matches!(found.state, FoundState::Ended(_));

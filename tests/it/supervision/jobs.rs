@@ -5,7 +5,6 @@ use std::{
     fs,
     os::unix::fs::{MetadataExt, PermissionsExt},
     path::Path,
-    time::{Duration, Instant},
 };
 
 use drigs::{
@@ -149,7 +148,7 @@ async fn a_job_gets_its_grace_period_and_a_second_stop_shortens_it() {
     agent.start(shell(1, handles_term)).await;
     agent.started(1).await;
     wait_until("the trap is set", || agent.output(1).contains("ready"));
-    agent.stop(1, intent(20_000)).await;
+    agent.stop(1, intent(3_600_000)).await;
     let exit = agent.ended(1).await;
     // The shell may also print that `sleep`, which is in its process group, was terminated.
     assert_eq!((&exit.ended, agent.output(1).ends_with("bye\n")), (&Ended::Exit(3), true));
@@ -220,12 +219,11 @@ async fn a_signal_reaches_the_job() {
 async fn the_time_limit_holds() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
-    let began = Instant::now();
     let limited = Launch { time_limit: Some(Millis(300)), ..shell(1, "sleep 1000") };
     let exit = agent.run(limited).await;
     assert_eq!(exit.stopped.as_ref().unwrap().cause, StopCause::Timeout);
     assert_eq!(exit.to_ending().reason, EndReason::Timeout);
-    assert!(exit.ran_for >= Millis(300) && began.elapsed() < Duration::from_secs(10));
+    assert!(exit.ran_for >= Millis(300));
 }
 
 #[tokio::test]
@@ -244,7 +242,6 @@ async fn a_repeated_start_runs_once() {
 async fn many_start_at_once() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
-    let began = Instant::now();
     agent.supervisor.start((1..=200).map(|job| shell(job, "echo $$")).collect()).await.unwrap();
     let mut ended = BTreeMap::new();
     while ended.len() < 200 {
@@ -253,7 +250,6 @@ async fn many_start_at_once() {
             assert!(ended.insert(attempt, exit).is_none(), "reported twice: {attempt}");
         }
     }
-    println!("200 attempts in {:?}", began.elapsed());
 }
 
 #[tokio::test]

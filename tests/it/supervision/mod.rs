@@ -11,12 +11,7 @@ mod settings;
 mod shutdown;
 mod watchdog;
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use drigs::{
     model::{AttemptId, EndReason, JobId, Millis, TaskId},
@@ -29,10 +24,10 @@ use drigs::{
     },
 };
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::wait::{TIMEOUT, wait_until};
 use tokio::time::timeout;
 
 const WORKER: &str = env!("CARGO_BIN_EXE_drigs-worker");
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// Held by tests that cause or rule out an OOM kill: without a memory cgroup, the shim reads the machine-wide OOM counter.
 static OOM_COUNTER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
@@ -162,14 +157,6 @@ fn processes_of(launch: &Launch) -> Vec<i32> {
         environment.split(|byte| *byte == 0).any(|entry| entry == marker.as_bytes())
     };
     pids.filter(is_marked).collect()
-}
-
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 fn kill(process: Process) {

@@ -35,12 +35,15 @@ async fn the_checkpoint_signal_precedes_the_time_limit() {
 async fn a_stop_with_notice_gives_the_job_its_time() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
-    agent.start(listener(1, 60_000, "exit 0")).await;
+    agent.start(listener(1, 3_600_000, "exit 0")).await;
     agent.started(1).await;
     wait_until("the trap is set", || agent.output(1).contains("ready"));
-    let preempted =
-        |notice| Intent { reason: EndReason::Preempted, notice: Millis(notice), ..intent(20_000) };
-    agent.stop(1, preempted(60_000)).await;
+    let preempted = |notice| Intent {
+        reason: EndReason::Preempted,
+        notice: Millis(notice),
+        ..intent(3_600_000)
+    };
+    agent.stop(1, preempted(3_600_000)).await;
     let exit = agent.ended(1).await;
     assert_eq!(exit.stopped.as_ref().unwrap().cause, StopCause::Intent(EndReason::Preempted));
     assert_eq!(exit.to_ending().reason, EndReason::Preempted, "the job will be requeued");

@@ -51,7 +51,7 @@ async fn every_rank_gets_the_full_grace_period() {
     agent.start(two_ranks(script)).await;
     agent.started(1).await;
     wait_until("both are ready", || [4, 5].iter().all(|rank| !output_of(&agent, *rank).is_empty()));
-    agent.stop(1, intent(20_000)).await;
+    agent.stop(1, intent(3_600_000)).await;
     let exit = agent.ended(1).await;
     assert_eq!((&exit.ended, exit.to_ending().reason), (&Ended::Exit(0), EndReason::User));
     assert!(output_of(&agent, 5).ends_with("saved\n"));

@@ -80,7 +80,7 @@ async fn a_stop_of_a_finished_task_does_not_reach_the_next_task_of_its_shim() {
     for finished in shims.into_values() {
         agent.supervisor.stop(finished, intent(0)).await.unwrap();
     }
-    agent.supervisor.stop(long, intent(20_000)).await.unwrap();
+    agent.supervisor.stop(long, intent(3_600_000)).await.unwrap();
     let exit = ended(&mut agent, long).await;
     assert_eq!((exit.to_ending().reason, exit.ended), (EndReason::User, Ended::Signal(15)));
     wait_until("the shim has exited", || !shim.is_alive());

@@ -4,7 +4,6 @@ use std::{
     fs,
     os::unix::fs::{MetadataExt as _, PermissionsExt},
     path::{Path, PathBuf},
-    time::{Duration, Instant},
 };
 
 use drigs::{
@@ -16,9 +15,9 @@ use drigs::{
     },
 };
 use tempfile::TempDir;
-use tokio::time::timeout;
+use test_support::wait::wait_until_async;
 
-use super::{Agent, TIMEOUT, attempt, intent, kill, processes_of, shell, wait_until};
+use super::{Agent, attempt, intent, kill, processes_of, shell, wait_until};
 
 fn script(dir: &Path, name: &str, text: &str) -> Option<String> {
     let path = dir.join(name);
@@ -91,19 +90,17 @@ async fn a_job_that_never_starts_has_an_epilog_too() {
     let ended = dir.path().join("ended");
     let epilog = format!("echo $DRIGS_END_REASON > {}", ended.display());
     let epilog = script(dir.path(), "epilog", &epilog);
-    agent.start(with_hooks(shell(1, "echo started"), slow, epilog.clone())).await;
-    let begins = async {
-        while !began.exists() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, begins).await.expect("the prolog begins");
-    let stopped_at = Instant::now();
-    agent.stop(1, intent(60_000)).await;
+    // The stop waits for neither the prolog's timeout nor the grace period.
+    let hour = Millis::from_hours(1);
+    let mut launch = with_hooks(shell(1, "echo started"), slow, epilog.clone());
+    launch.hooks.patience = hour;
+    agent.start(launch).await;
+    wait_until_async("the prolog begins", async || began.exists()).await;
+    agent.stop(1, intent(hour.0)).await;
     let exit = agent.ended(1).await;
     assert_eq!(exit.ended, Ended::NeverStarted);
     assert_eq!(exit.stopped.unwrap().cause, StopCause::Intent(EndReason::User));
-    assert!(stopped_at.elapsed() < Duration::from_secs(15) && !agent.dir(1).output().exists());
+    assert!(!agent.dir(1).output().exists());
     assert_eq!(fs::read_to_string(&ended).unwrap(), "USER\n");
 
     let mut missing = with_hooks(shell(2, ""), None, epilog);

@@ -54,9 +54,9 @@ impl Ticker {
     }
 
     fn wait_for_tick(&self, mut meanwhile: impl FnMut()) {
-        let (before, meanwhile) = (self.count(), std::cell::RefCell::new(&mut meanwhile));
+        let before = self.count();
         wait_until("the job executes", || {
-            meanwhile.borrow_mut()();
+            meanwhile();
             self.count() > before
         });
     }

@@ -1,4 +1,10 @@
-//! Skip reporting and sweep sizes for all tests in the workspace.
+//! Shared code for all tests and benchmarks in the workspace.
+
+#[cfg(feature = "lab")]
+pub mod lab;
+pub mod ports;
+pub mod process;
+pub mod wait;
 
 use std::{env, fs::File, io::Write as _, path::Path};
 

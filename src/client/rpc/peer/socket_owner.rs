@@ -101,8 +101,6 @@ fn search_proc(client: SocketAddr, server: SocketAddr) -> Option<Entry> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::{io::AsyncReadExt as _, net::TcpListener, time::timeout};
 
     use super::*;
@@ -123,7 +121,7 @@ mod tests {
             assert_eq!((client_uid(&accepted), owners()), (uid, [uid; 2]), "{dial} to {bind}");
 
             drop(stream);
-            timeout(Duration::from_secs(60), accepted.read_u8()).await.unwrap().unwrap_err();
+            timeout(test_support::wait::TIMEOUT, accepted.read_u8()).await.unwrap().unwrap_err();
             assert_eq!((client_uid(&accepted), owners()), (None, [None; 2]), "{dial} to {bind}");
         }
     }

@@ -8,11 +8,13 @@ use std::{
     time::Duration,
 };
 
-use tokio::{net::TcpListener, time::Instant};
-
-use super::fake::{
-    Fake, any_port, client, client_within, dead_address, run, services, start, start_with_drain,
+use test_support::{
+    ports::reserve_address,
+    wait::{TIMEOUT, wait_until_async},
 };
+use tokio::{net::TcpListener, time::timeout};
+
+use super::fake::{Fake, any_port, client, client_within, run, services, start, start_with_drain};
 use crate::api::{Acted, Api, ApiError, ErrorKind, JobAction, TargetRef};
 use crate::rpc::samples;
 use crate::rpc::{
@@ -26,7 +28,7 @@ async fn the_client_stays_with_the_working_controller() {
     let follower = Arc::new(Fake::refusing(ErrorKind::Unavailable, "no leader"));
     let leader = Arc::new(Fake::default());
     let (first, second) = (run(follower.clone()).await, run(leader.clone()).await);
-    let api = client(&[&dead_address().await, &first.address, &second.address]);
+    let api = client(&[&reserve_address(), &first.address, &second.address]);
     for _ in 0..3 {
         assert_eq!(api.submit(samples::submit()).await, Ok(samples::submitted()));
     }
@@ -35,11 +37,9 @@ async fn the_client_stays_with_the_working_controller() {
 
 #[tokio::test]
 async fn the_error_lists_unreachable_addresses() {
-    let (one, two) = (dead_address().await, dead_address().await);
+    let (one, two) = (reserve_address(), reserve_address());
     let api = client_within(&[&one, &two], Duration::from_secs(1));
-    let began = Instant::now();
-    let error = api.cluster().await.unwrap_err();
-    assert!(began.elapsed() < Duration::from_secs(5));
+    let error = timeout(TIMEOUT, api.cluster()).await.expect("the call gives up").unwrap_err();
     assert_eq!(
         error,
         ApiError::new(
@@ -54,7 +54,7 @@ async fn the_error_lists_unreachable_addresses() {
 
 #[tokio::test]
 async fn the_slow_call_callback_runs_once() {
-    let api = client_within(&[&dead_address().await], Duration::from_millis(3500));
+    let api = client_within(&[&reserve_address()], Duration::from_millis(3500));
     let (sender, notices) = std::sync::mpsc::channel();
     api.on_slow_call(move |left| sender.send(left).unwrap());
     assert_eq!(api.cluster().await.unwrap_err().kind, ErrorKind::Unavailable);
@@ -65,7 +65,7 @@ async fn the_slow_call_callback_runs_once() {
 #[tokio::test]
 async fn the_error_reports_a_missing_leader() {
     let server = run(Arc::new(Fake::refusing(ErrorKind::Unavailable, "no leader"))).await;
-    let dead = dead_address().await;
+    let dead = reserve_address();
     let api = client_within(&[&server.address, &dead], Duration::from_secs(3));
     assert_eq!(
         api.cluster().await,
@@ -89,7 +89,7 @@ async fn the_error_includes_a_slow_controllers_reply() {
         ..Fake::default()
     }))
     .await;
-    let (one, two) = (dead_address().await, dead_address().await);
+    let (one, two) = (reserve_address(), reserve_address());
     let api = client_within(&[&living.address, &one, &two], Duration::from_secs(3));
     let error = api.submit(samples::submit()).await.unwrap_err();
     let expected = format!("{} (no leader)", living.address);
@@ -121,7 +121,7 @@ async fn an_unreachable_worker_is_not_blamed_on_the_controllers() {
     let refusal = ApiError::new(ErrorKind::Unavailable, "worker w is down").with_reason(reason);
     let fake = Fake { refusal: std::sync::Mutex::new(Some(refusal)), ..Fake::default() };
     let server = run(Arc::new(fake)).await;
-    let api = client_within(&[&dead_address().await, &server.address], Duration::from_secs(3));
+    let api = client_within(&[&reserve_address(), &server.address], Duration::from_secs(3));
     let error = api.cluster().await.unwrap_err();
     assert_eq!(error.message, "worker w is down; see `drigs workers`");
     assert_eq!((error.kind, error.reason), (ErrorKind::Unavailable, Some(reason)));
@@ -156,7 +156,7 @@ async fn a_hung_controller_does_not_use_up_the_deadline() {
     // Each try may take a third of the deadline, but a hedged request goes to the next controller much sooner.
     for deadline in [Duration::from_secs(3), Duration::from_secs(24 * 3600)] {
         let api = client_within(&[&hanging.address, &silent_address, &good.address], deadline);
-        let answered = tokio::time::timeout(Duration::from_secs(60), api.cluster());
+        let answered = timeout(TIMEOUT, api.cluster());
         assert_eq!(
             answered.await.expect("the call finishes long before the deadline"),
             Ok(samples::cluster())
@@ -183,7 +183,8 @@ async fn calls_go_on_while_controllers_are_killed_and_restarted() {
         })
         .collect();
     for kill in 1..=KILLS {
-        until(|| done.load(Ordering::SeqCst) >= kill * 20 * CALLS / (KILLS + 1)).await;
+        let calls = kill * 20 * CALLS / (KILLS + 1);
+        wait_until_async("more calls succeed", async || done.load(Ordering::SeqCst) >= calls).await;
         let server = &mut servers[kill % 2];
         server.task.abort();
         let _ = (&mut server.task).await;
@@ -199,19 +200,18 @@ const KILLS: usize = 10;
 
 /// Binds `socket`, retrying until the previous server has released it.
 async fn bind(socket: std::net::SocketAddr) -> TcpListener {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    loop {
-        match TcpListener::bind(socket).await {
-            Ok(listener) => return listener,
-            Err(error) => assert!(Instant::now() < deadline, "{error}"),
-        }
-        tokio::task::yield_now().await;
-    }
+    let mut listener = None;
+    wait_until_async("the port is released", async || {
+        listener = TcpListener::bind(socket).await.ok();
+        listener.is_some()
+    })
+    .await;
+    listener.expect("waited for")
 }
 
 #[tokio::test]
 async fn forwarding_does_not_retry() {
-    let dead = dead_address().await;
+    let dead = reserve_address();
     let config = ClientConfig {
         controllers: vec![dead.clone()],
         token: None,
@@ -225,17 +225,18 @@ async fn forwarding_does_not_retry() {
 #[tokio::test]
 async fn shutdown_drains_calls_and_closes_the_port() {
     let fake = Arc::new(Fake { delay: Duration::from_millis(100), ..Fake::default() });
-    let long = Duration::from_secs(60);
+    let long = Duration::from_secs(3600);
     let server = start_with_drain(any_port().await, services(fake.clone()), long).await;
     let api = client_within(&[&server.address], Duration::from_secs(3));
     let in_flight = tokio::spawn(api.clone().submit(samples::submit()));
-    until(|| !fake.requests().is_empty()).await;
+    wait_until_async("the call arrives", async || !fake.requests().is_empty()).await;
     server.shutdown.cancel();
     let socket = server.socket();
-    until_refused(socket).await;
+    let is_refused = async || tokio::net::TcpStream::connect(socket).await.is_err();
+    wait_until_async("the port is closed", is_refused).await;
     assert_eq!(in_flight.await.unwrap(), Ok(samples::submitted()));
     assert_eq!(api.cluster().await.unwrap_err().kind, ErrorKind::Unavailable);
-    server.task.await.unwrap().unwrap();
+    timeout(TIMEOUT, server.task).await.expect("the server stops").unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -270,7 +271,7 @@ async fn requeue(api: &Client) -> Result<Acted, ApiError> {
 #[tokio::test]
 async fn a_client_finds_the_controllers_that_took_over() {
     let successor = run(Arc::new(Fake::default())).await;
-    let members = vec![dead_address().await, successor.address.clone()];
+    let members = vec![reserve_address(), successor.address.clone()];
     let given = run(Arc::new(Fake { members, ..Fake::default() })).await;
     let api = client(&[&given.address]);
     assert_eq!(api.cluster().await, Ok(samples::cluster()));
@@ -284,26 +285,8 @@ async fn shutdown_aborts_hung_calls() {
     let server = run(fake.clone()).await;
     let api = client_within(&[&server.address], Duration::from_secs(2));
     let hanging = tokio::spawn(api.cluster());
-    until(|| !fake.requests().is_empty()).await;
-    let began = Instant::now();
+    wait_until_async("the call arrives", async || !fake.requests().is_empty()).await;
     server.shutdown.cancel();
-    server.task.await.unwrap().unwrap();
-    assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
+    timeout(TIMEOUT, server.task).await.expect("the server stops").unwrap().unwrap();
     assert_eq!(hanging.await.unwrap().unwrap_err().kind, ErrorKind::Unavailable);
-}
-
-async fn until(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while !condition() {
-        assert!(Instant::now() < deadline);
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-}
-
-async fn until_refused(socket: std::net::SocketAddr) {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while tokio::net::TcpStream::connect(socket).await.is_ok() {
-        assert!(Instant::now() < deadline, "the port stays open");
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
 }

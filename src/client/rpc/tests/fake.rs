@@ -237,13 +237,9 @@ fn check_token(credential: Option<&str>) -> Result<(), ApiError> {
     }
 }
 
+/// Listens on a port that stays reserved after the listener is closed.
 pub async fn any_port() -> TcpListener {
-    TcpListener::bind("127.0.0.1:0").await.unwrap()
-}
-
-/// Returns a loopback address that refuses connections.
-pub async fn dead_address() -> String {
-    any_port().await.local_addr().unwrap().to_string()
+    TcpListener::bind(test_support::ports::reserve()).await.unwrap()
 }
 
 pub async fn start(listener: TcpListener, services: Services) -> Running {

@@ -7,16 +7,12 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, stream};
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::Instant,
-};
+use test_support::{ports::reserve_address, wait::wait_until_async};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use uuid::Uuid;
 
-use super::fake::{
-    Fake, TOKEN, WorkerAdmission, any_port, client, client_within, dead_address, run, start,
-};
+use super::fake::{Fake, TOKEN, WorkerAdmission, any_port, client, client_within, run, start};
 use crate::api::{Answer, Api, ApiError, ErrorKind, LogChunk};
 use crate::rpc::samples;
 use crate::rpc::{
@@ -279,7 +275,7 @@ async fn worker_connection_errors_give_the_cause() {
     let hub = HubClient::dial(&fixture.server.address, Some("guess")).await.unwrap();
     assert_eq!(hub.session().await.unwrap_err().kind, ErrorKind::Denied);
 
-    let dead = dead_address().await;
+    let dead = reserve_address();
     let error = HubClient::dial(&dead, None).await.unwrap_err();
     let message = format!("controller {dead}: connection refused");
     assert_eq!(error, ApiError::new(ErrorKind::Unavailable, message));
@@ -331,9 +327,5 @@ async fn uploads_stop_when_either_end_closes() {
     drop((upload, done));
     let error = uploading.await.unwrap().unwrap_err();
     assert_eq!(error, ApiError::new(ErrorKind::NotFound, "the reader disconnected"));
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while alive.upgrade().is_some() {
-        assert!(Instant::now() < deadline);
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    wait_until_async("the log stream is dropped", async || alive.upgrade().is_none()).await;
 }

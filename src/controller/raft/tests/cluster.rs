@@ -5,10 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use test_support::wait::{TIMEOUT, wait_until_async};
+
 use crate::raft::{
     Clock, NodeId, ProposeError,
     failure_detector::FailureDetector,
-    tests::harness::{Cluster, DEADLINE, eventually, submission, submit},
+    tests::harness::{Cluster, submission, submit},
 };
 use drigs_client::rpc::connector::Connector;
 use drigs_core::model::{Layout, Millis};
@@ -46,7 +48,11 @@ async fn acknowledged_writes_reach_all_replicas() {
     let status = cluster.raft(leader).status();
     assert_eq!(status.members.len(), 3);
     assert!(status.members.iter().all(|member| member.voter && member.reachable == Some(true)));
-    assert!(cluster.raft(leader).quorum_age().unwrap() < Duration::from_secs(1));
+    wait_until_async("a quorum has recently confirmed the leader", async || {
+        let raft = cluster.raft(cluster.leader().await);
+        raft.quorum_age().is_some_and(|age| age < Duration::from_secs(1))
+    })
+    .await;
     let follower = cluster.follower().await;
     assert_eq!(cluster.raft(follower).cluster_id(), status.cluster_id);
     assert_eq!(
@@ -71,15 +77,14 @@ async fn a_leader_whose_clock_is_a_day_ahead_expires_no_key() {
     .await;
     let job = submission();
     let first = cluster.propose(job.clone()).await;
-    let deadline = Instant::now() + DEADLINE;
-    loop {
+    wait_until_async("the skewed controller is the leader", async || {
         let leader = cluster.leader().await;
-        if leader == AHEAD {
-            break;
+        if leader != AHEAD {
+            let _ = cluster.raft(leader).transfer_leadership(Some(AHEAD)).await;
         }
-        let _ = cluster.raft(leader).transfer_leadership(Some(AHEAD)).await;
-        assert!(Instant::now() < deadline, "the skewed controller did not become the leader");
-    }
+        leader == AHEAD
+    })
+    .await;
     cluster.submit(3).await;
     assert_eq!(cluster.propose(job).await, first, "the job was submitted twice");
     let (now, real) = (cluster.raft(AHEAD).read(|state| state.counters.now), Clock::start().wall());
@@ -180,7 +185,7 @@ async fn stale_fence_is_rejected() {
 
 #[tokio::test]
 async fn settle_waits_for_in_flight_proposals() {
-    let mut cluster = Cluster::tuned(3, |config| config.patience = DEADLINE).await;
+    let mut cluster = Cluster::tuned(3, |config| config.patience = TIMEOUT).await;
     let leader = cluster.leader().await;
     let raft = cluster.raft(leader).clone();
     raft.settle().await;
@@ -191,16 +196,16 @@ async fn settle_waits_for_in_flight_proposals() {
     let before = raft.status().last_log;
     let proposing = raft.clone();
     let proposed = tokio::spawn(async move { proposing.propose(vec![submission()]).await });
-    eventually("the proposal is in the log", || raft.status().last_log > before).await;
+    wait_until_async("the proposal is in the log", async || raft.status().last_log > before).await;
     let settling = tokio::time::timeout(Duration::from_millis(300), raft.settle()).await;
     assert!(settling.is_err(), "the proposal cannot commit without a quorum");
     assert!(!proposed.is_finished());
     for id in others {
         cluster.start(id).await;
     }
-    tokio::time::timeout(DEADLINE, raft.settle()).await.unwrap();
+    tokio::time::timeout(TIMEOUT, raft.settle()).await.unwrap();
     // The proposal either commits or is discarded by a new leader that never received it.
-    let _ = tokio::time::timeout(DEADLINE, proposed).await.unwrap().unwrap();
+    let _ = tokio::time::timeout(TIMEOUT, proposed).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -217,7 +222,7 @@ async fn reads_and_writes_fail_without_a_quorum() {
     let raft = cluster.raft(leader);
     assert!(raft.propose(vec![submission()]).await.is_err());
     assert!(raft.linearize().await.is_err());
-    eventually("the leader notices the loss of its quorum", || {
+    wait_until_async("the leader notices the loss of its quorum", async || {
         raft.quorum_age().is_none_or(|age| age > Duration::from_millis(400))
     })
     .await;
@@ -256,8 +261,8 @@ async fn full_restart_skips_the_election_timeout() {
     cluster.converge().await;
     cluster.stop_all().await;
     cluster.tune = |config| {
-        config.election_min = 2 * DEADLINE;
-        config.election_max = 3 * DEADLINE;
+        config.election_min = 2 * TIMEOUT;
+        config.election_max = 3 * TIMEOUT;
     };
     for id in 1..=3 {
         cluster.start(id).await;

@@ -8,10 +8,8 @@ use std::{
 };
 
 use tempfile::TempDir;
-use tokio::{
-    net::{TcpListener, TcpSocket},
-    time::{Instant, sleep},
-};
+use test_support::wait::{TIMEOUT, try_wait_until_async, wait_until_async};
+use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::{Config, Fatal, NodeId, OpenError, ProposeError, Raft};
@@ -40,8 +38,6 @@ pub fn short_log(config: &mut Config) {
     config.keep_entries = 5;
     config.longest_log = 60;
 }
-
-pub const DEADLINE: Duration = Duration::from_secs(180);
 
 impl Cluster {
     /// Reserves addresses for controllers 1 to `size`, and starts none.
@@ -129,7 +125,7 @@ impl Cluster {
         let stop = CancellationToken::new();
         let (never, closed) = (std::future::pending(), CancellationToken::new());
         let connections =
-            connection::accept(listener, None, false, DEADLINE, never, closed, stop.clone());
+            connection::accept(listener, None, false, TIMEOUT, never, closed, stop.clone());
         let server = tonic::transport::Server::builder()
             .add_routes(raft.peer_service())
             .serve_with_incoming(connections);
@@ -164,38 +160,39 @@ impl Cluster {
 
     /// Waits for a leader that has a quorum and returns its ID.
     pub async fn leader(&self) -> NodeId {
-        let deadline = Instant::now() + DEADLINE;
-        loop {
+        let mut leader = None;
+        wait_until_async("a leader is elected", async || {
             for (id, node) in &self.nodes {
                 let leads = node.raft.leadership().borrow().is_me;
                 if leads && node.raft.linearize().await.is_ok() {
-                    return *id;
+                    leader = Some(*id);
+                    break;
                 }
             }
-            assert!(Instant::now() < deadline, "no leader was elected");
-            sleep(Duration::from_millis(5)).await;
-        }
+            leader.is_some()
+        })
+        .await;
+        leader.expect("waited for")
     }
 
     /// Adds a learner and promotes it, as `drigs cluster add` does.
     pub async fn add(&self, id: NodeId, address: &str) {
-        let deadline = Instant::now() + DEADLINE;
-        loop {
-            let leader = self.leader().await;
-            let raft = self.raft(leader);
+        let mut refusal = None;
+        let joined = try_wait_until_async("the controller is a voter", TIMEOUT, async || {
+            let raft = self.raft(self.leader().await);
             let added = raft.add_learner(id, address.to_owned()).await;
-            match added.and(raft.promote(id).await) {
-                Ok(()) => return,
-                Err(reason) => assert!(Instant::now() < deadline, "controller {id}: {reason}"),
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
+            refusal = added.and(raft.promote(id).await).err();
+            refusal.is_none()
+        })
+        .await;
+        assert!(joined.is_ok(), "controller {id}: {refusal:?}");
     }
 
     /// Waits for the first fatal error of controller `id`.
     pub async fn await_fatal(&self, id: NodeId) -> Fatal {
         let fatals = &self.nodes[&id].fatals;
-        eventually("a fatal error is reported", || !fatals.lock().unwrap().is_empty()).await;
+        wait_until_async("a fatal error is reported", async || !fatals.lock().unwrap().is_empty())
+            .await;
         fatals.lock().unwrap()[0].clone()
     }
 
@@ -226,40 +223,41 @@ impl Cluster {
     }
 
     pub async fn propose(&self, submission: Command) -> JobId {
-        let deadline = Instant::now() + DEADLINE;
-        loop {
+        let mut job = None;
+        wait_until_async("a leader commits the proposal", async || {
             // No quorum check is needed, because the proposal itself fails without one.
             let Some(leader) = self.nodes.values().find(|it| it.raft.leadership().borrow().is_me)
             else {
-                assert!(Instant::now() < deadline, "no leader was elected");
-                sleep(Duration::from_millis(5)).await;
-                continue;
+                return false;
             };
             match leader.raft.propose(vec![submission.clone()]).await {
-                Ok(written) => return submitted(&written.outcomes),
+                Ok(written) => job = Some(submitted(&written.outcomes)),
                 Err(ProposeError::NotLeader { .. } | ProposeError::Unknown) => {}
                 Err(error) => panic!("{error}"),
             }
-        }
+            job.is_some()
+        })
+        .await;
+        job.expect("waited for")
     }
 
     /// Waits until all replicas have caught up, and asserts that their states are equal.
     pub async fn converge(&self) {
         let leader = self.leader().await;
         let applied = self.raft(leader).status().applied;
-        let deadline = Instant::now() + DEADLINE;
-        while self.nodes.values().any(|node| node.raft.status().applied < applied) {
-            let summary = |node: &Node| {
-                let status = node.raft.status();
-                (status.id, status.role, status.last_log, status.applied, node.fatals.clone())
-            };
-            assert!(
-                Instant::now() < deadline,
-                "not all replicas have applied {applied:?}: {:?}",
-                self.nodes.values().map(summary).collect::<Vec<_>>()
-            );
-            sleep(Duration::from_millis(5)).await;
-        }
+        let caught_up = try_wait_until_async("the replicas catch up", TIMEOUT, async || {
+            self.nodes.values().all(|node| node.raft.status().applied >= applied)
+        })
+        .await;
+        let summary = |node: &Node| {
+            let status = node.raft.status();
+            (status.id, status.role, status.last_log, status.applied, node.fatals.clone())
+        };
+        assert!(
+            caught_up.is_ok(),
+            "not all replicas have applied {applied:?}: {:?}",
+            self.nodes.values().map(summary).collect::<Vec<_>>()
+        );
         let statuses: Vec<_> = self.nodes.values().map(|node| node.raft.status()).collect();
         for status in &statuses {
             if status.applied == statuses[0].applied {
@@ -291,14 +289,6 @@ pub fn submission() -> Command {
         user: UserName::from("someone"),
         key: IdempotencyKey::new(uuid::Uuid::new_v4().to_string()),
     }))
-}
-
-pub async fn eventually(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + DEADLINE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        sleep(Duration::from_millis(5)).await;
-    }
 }
 
 pub fn wipe(path: &Path) {

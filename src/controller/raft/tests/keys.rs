@@ -1,6 +1,8 @@
 //! Tests of idempotency keys that have left memory.
 
-use super::harness::{Cluster, DEADLINE, submission};
+use test_support::wait::TIMEOUT;
+
+use super::harness::{Cluster, submission};
 use drigs_core::level::FEATURE_LEVEL;
 use drigs_core::model::{IdempotencyKey, JobId};
 use drigs_core::state::{Command, MAX_KEYS_IN_MEMORY, Rejection};
@@ -13,7 +15,7 @@ fn set_priority(key: &str, job: JobId, priority: u32) -> Command {
 #[tokio::test]
 async fn an_archived_key_still_recognizes_a_retry() {
     const BATCH: usize = 2_000;
-    let mut cluster = Cluster::tuned(1, |config| config.patience = DEADLINE).await;
+    let mut cluster = Cluster::tuned(1, |config| config.patience = TIMEOUT).await;
     let raise = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
     cluster.raft(1).propose(vec![raise]).await.unwrap();
     let first = submission();

@@ -3,13 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use openraft::{BasicNode, EntryPayload};
+use test_support::wait::{TIMEOUT, wait_until_async};
 use tokio::net::TcpSocket;
 
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     MemberError, OpenError,
     address_check::AddressCheck,
-    tests::harness::{Cluster, DEADLINE, eventually, wipe},
+    tests::harness::{Cluster, wipe},
     types::{Entry, Membership},
     wire,
 };
@@ -54,7 +55,7 @@ async fn removed_controller_and_its_id_cannot_return() {
     // Stop the controller first, so that it misses its removal.
     cluster.stop(removed).await;
     let leader = cluster.leader().await;
-    eventually("the stopped controller is unreachable", || {
+    wait_until_async("the stopped controller is unreachable", async || {
         let members = cluster.raft(leader).status().members;
         members.iter().any(|member| member.id == removed && member.reachable == Some(false))
     })
@@ -117,7 +118,7 @@ async fn a_member_moves_to_another_address() {
     cluster.converge().await;
     let mut members = cluster.raft(moves).members();
     let updated = members.wait_for(|members| members[&moves] == new);
-    tokio::time::timeout(DEADLINE, updated).await.expect("the new address replicates").unwrap();
+    tokio::time::timeout(TIMEOUT, updated).await.expect("the new address replicates").unwrap();
 }
 
 /// A controller restarted at a new address can win an election, but calls forwarded to it go to its old address.
@@ -131,7 +132,7 @@ async fn unreachable_leader_steps_down() {
     let new = cluster.start_new(2).await;
     assert_eq!(cluster.leader().await, 2, "only controller 2 can get two votes");
     cluster.start(3).await;
-    eventually("controller 2 learns of a new leader", || {
+    wait_until_async("controller 2 learns of a new leader", async || {
         let now = cluster.raft(2).leadership().borrow().clone();
         !now.is_me && now.leader.is_some()
     })
@@ -170,8 +171,10 @@ async fn replication_errors_are_recorded() {
     cluster.start(stopped).await;
     let error_contains =
         |what: &str| failures.get(stopped).is_some_and(|reason| reason.contains(what));
-    eventually("the token is rejected", || error_contains("does not present this cluster's token"))
-        .await;
+    wait_until_async("the token is rejected", async || {
+        error_contains("does not present this cluster's token")
+    })
+    .await;
 }
 
 /// Simulates a leader that failed after the first of the two entries of a membership change.
@@ -215,8 +218,8 @@ async fn probe_waits_for_a_starting_controller() {
     let address = socket.local_addr().unwrap().to_string();
     cluster.peers.insert(2, address.clone());
     let mut peer = cluster.raft(1).inner.network.peer(2, &address).unwrap();
-    assert!(peer.probe(DEADLINE).await.is_err(), "the connection should be refused");
-    let mut probes = tokio::spawn(async move { peer.probe_with_retry(DEADLINE).await });
+    assert!(peer.probe(TIMEOUT).await.is_err(), "the connection should be refused");
+    let mut probes = tokio::spawn(async move { peer.probe_with_retry(TIMEOUT).await });
     let answer = tokio::time::timeout(Duration::from_millis(200), &mut probes).await;
     assert!(answer.is_err(), "{answer:?}");
     cluster.listen(2, socket);
@@ -255,7 +258,7 @@ async fn removal_that_loses_the_quorum_is_rejected() {
     cluster.stop(down).await;
     let leader = cluster.leader().await;
     let other = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
-    eventually("the stopped controller is unreachable", || {
+    wait_until_async("the stopped controller is unreachable", async || {
         let members = cluster.raft(leader).status().members;
         members.iter().any(|member| member.id == down && member.reachable == Some(false))
     })

@@ -3,11 +3,12 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 use openraft::EntryPayload;
+use test_support::wait::wait_until_async;
 
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Fatal, Raft, offline,
-    tests::harness::{Cluster, eventually, submission},
+    tests::harness::{Cluster, submission},
     types::{Encoded, Entry},
     wire,
 };
@@ -114,7 +115,7 @@ async fn stalled_backup_download_times_out() {
     let raft = cluster.raft(1);
     let mut stalled = raft.backup().unwrap();
     assert!(raft.backup().is_none(), "only one backup runs at a time");
-    eventually("another backup can start", || raft.backup().is_some()).await;
+    wait_until_async("another backup can start", async || raft.backup().is_some()).await;
     let mut end = None;
     while let Some(chunk) = stalled.recv().await {
         end = Some(chunk);
@@ -125,7 +126,7 @@ async fn stalled_backup_download_times_out() {
         let names = fs::read_dir(cluster.path(1)).unwrap().flatten().map(|it| it.file_name());
         names.filter(|name| name.to_string_lossy().starts_with("incoming-")).count()
     };
-    eventually("the temporary copy is removed", || copies() == 0).await;
+    wait_until_async("the temporary copy is removed", async || copies() == 0).await;
 }
 
 #[tokio::test]
@@ -255,7 +256,10 @@ async fn backups_are_kept_by_count() {
     let mut last = None;
     for _ in 0..5 {
         cluster.submit(1).await;
-        eventually("the job is stored", || raft.status().applied == raft.status().last_log).await;
+        wait_until_async("the job is stored", async || {
+            raft.status().applied == raft.status().last_log
+        })
+        .await;
         last = raft.keep_backup(dir.clone(), 2).await.unwrap();
     }
     assert_eq!(raft.keep_backup(dir.clone(), 2).await.unwrap(), None, "nothing has changed");

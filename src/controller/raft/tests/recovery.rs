@@ -2,11 +2,12 @@
 
 use std::{fs, os::unix::fs::FileExt as _, time::Duration};
 
+use test_support::wait::wait_until_async;
 use tokio::sync::oneshot;
 
 use crate::raft::{
     Fatal, Status, offline,
-    tests::harness::{Cluster, Node, eventually, short_log, submission},
+    tests::harness::{Cluster, Node, short_log, submission},
 };
 use drigs_core::model::{JobId, UserName};
 use drigs_core::state::{Command, Target};
@@ -30,7 +31,10 @@ async fn keep_log_preserves_every_entry() {
     cluster.start(1).await;
     cluster.leader().await;
     let jobs = cluster.submit(400).await;
-    eventually("the state is durable", || cluster.raft(1).status().snapshot > Some(300)).await;
+    wait_until_async("the state is durable", async || {
+        cluster.raft(1).status().snapshot > Some(300)
+    })
+    .await;
     let status = cluster.raft(1).status();
     assert_eq!(status.purged, None);
     cluster.stop(1).await;
@@ -59,8 +63,10 @@ async fn the_log_is_purged_and_replicas_start_again() {
     for id in 1..=3 {
         cluster.start(id).await;
         cluster.raft(id).read(|state| assert!(*state == before));
-        eventually("the purge position is loaded", || cluster.raft(id).status().purged.is_some())
-            .await;
+        wait_until_async("the purge position is loaded", async || {
+            cluster.raft(id).status().purged.is_some()
+        })
+        .await;
     }
     cluster.submit(5).await;
     cluster.converge().await;
@@ -85,7 +91,7 @@ async fn log_is_compacted_by_size() {
     // On a busy machine, compaction keeps up with these 10 MiB, so the peak can be far lower.
     assert!(peak > LIMIT, "the log never exceeded the limit: {peak}");
     let small = |now: &Status| now.log_bytes < 3 * LIMIT && now.purged.is_some();
-    eventually("the log is compacted", || small(&cluster.raft(1).status())).await;
+    wait_until_async("the log is compacted", async || small(&cluster.raft(1).status())).await;
     let kept = cluster.raft(1).status();
     assert!(kept.purged <= kept.snapshot, "{kept:?}");
     assert!(kept.log_bytes > LIMIT / 2, "recent entries must be retained: {kept:?}");
@@ -104,7 +110,7 @@ async fn lagging_follower_receives_a_snapshot() {
     purge_beyond(&cluster, last_index + 10).await;
     cluster.start(lagging).await;
     cluster.converge().await;
-    eventually("the follower installs a snapshot", || {
+    wait_until_async("the follower installs a snapshot", async || {
         cluster.raft(lagging).status().purged > Some(last_index)
     })
     .await;
@@ -240,7 +246,7 @@ async fn stalled_leader_hands_over() {
     held.await.unwrap();
     tokio::spawn(async move { raft.propose(vec![submission()]).await });
     let leads = |id| id != old && cluster.raft(id).leadership().borrow().is_me;
-    eventually("another controller leads", || (1..=3).any(leads)).await;
+    wait_until_async("another controller leads", async || (1..=3).any(leads)).await;
     drop(release);
     assert!(reader.join().is_ok());
     cluster.submit(1).await;

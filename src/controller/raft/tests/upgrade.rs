@@ -1,8 +1,10 @@
 //! Tests of mixed-version clusters, in which the third replica supports only feature level 1.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
-use super::harness::{Cluster, DEADLINE, eventually, short_log};
+use test_support::wait::wait_until_async;
+
+use super::harness::{Cluster, short_log};
 use crate::raft::{Config, Fatal, OpenError, ProposeError, Raft};
 use drigs_core::level::FEATURE_LEVEL;
 use drigs_core::state::Command;
@@ -32,17 +34,16 @@ async fn next_level(cluster: &Cluster) -> Option<u32> {
 
 /// Raises the feature level without checking that all members support it.
 async fn raise(cluster: &Cluster) {
-    let deadline = Instant::now() + DEADLINE;
-    while Instant::now() < deadline {
+    wait_until_async("a leader raises the feature level", async || {
         let leader = cluster.leader().await;
         let raised = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
         match cluster.raft(leader).propose(vec![raised]).await {
-            Ok(_) => return,
-            Err(ProposeError::NotLeader { .. } | ProposeError::Unknown) => {}
+            Ok(_) => true,
+            Err(ProposeError::NotLeader { .. } | ProposeError::Unknown) => false,
             Err(error) => panic!("{error}"),
         }
-    }
-    panic!("no leader raised the feature level in time");
+    })
+    .await;
 }
 
 fn level(cluster: &Cluster, id: u64) -> u32 {
@@ -131,7 +132,10 @@ async fn old_controller_cannot_join_an_upgraded_cluster() {
     raise(&cluster).await;
     cluster.tune = |config| config.feature_level = 1;
     let address = cluster.start_new(2).await;
-    eventually("controller 1 is the leader", || cluster.raft(1).leadership().borrow().is_me).await;
+    wait_until_async("controller 1 is the leader", async || {
+        cluster.raft(1).leadership().borrow().is_me
+    })
+    .await;
     let refused = cluster.raft(1).add_learner(2, address).await.unwrap_err();
     assert!(refused.to_string().contains("upgrade it first"), "{refused}");
 }

@@ -142,7 +142,7 @@ fn checkpoint_error_stops_the_writer() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("log.db");
     let (log, failures) = open_with_failures(&path);
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + test_support::wait::TIMEOUT;
     let mut next = 0;
     let error = loop {
         // Truncating the WAL breaks checkpoints but not commits, which only append to it.

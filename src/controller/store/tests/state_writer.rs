@@ -2,6 +2,8 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
+use test_support::wait::wait_until_async;
+
 use crate::blocking::BlockingExecutor;
 use crate::store::{
     Applied, DataDir, History, Pending, Position, Progress, Rows, StateDb, StateWriter,
@@ -93,14 +95,7 @@ async fn only_a_busy_controller_defers_its_writes() {
     }
     assert!(replica.history.job(JobId(40)).await.unwrap().is_some(), "a query flushes");
     replica.apply(START, submit("41"));
-    let flushed = async {
-        while replica.written() < 41 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), flushed)
-        .await
-        .expect("the background task flushes");
+    wait_until_async("the background task flushes", async || replica.written() >= 41).await;
 
     replica.apply(START, submit("lost in a crash"));
     drop(replica);

@@ -1,0 +1,376 @@
+//! A test cluster of real processes (`drigs lab --detach`), with functions to kill and restart them.
+
+pub mod detached;
+
+use std::{
+    collections::BTreeMap,
+    env, fmt, fs,
+    path::{Path, PathBuf},
+    process::{Child, Command, Output, Stdio},
+    time::Duration,
+};
+
+use drigs_client::{
+    api::{Api, ApiError, Consistency, JobDetail, SubmitRequest, TaskFilter, TaskView, WorkerView},
+    rpc::{
+        client::{Client, ClientConfig},
+        tls::Tls,
+    },
+};
+use drigs_core::{
+    level::FEATURE_LEVEL,
+    model::{IdempotencyKey, JobId, JobSpec, TaskState, UserName},
+};
+use tempfile::TempDir;
+
+use self::detached::{Access, Pids};
+use crate::{
+    ports::reserve_address,
+    process::{alive, argv, signal, text},
+    wait::{TIMEOUT, try_wait_until, wait_until},
+};
+
+/// A running cluster in a temporary directory. Dropping it stops its processes and jobs.
+pub struct Lab {
+    pub dir: TempDir,
+    pub client: Client,
+    pub controllers: String,
+    pub token: String,
+    env: Vec<(String, String)>,
+    /// The command line of each process, by name, for restarts.
+    commands: BTreeMap<String, Vec<String>>,
+    runtime: tokio::runtime::Runtime,
+    /// Processes that the test itself started.
+    restarted: BTreeMap<String, Child>,
+}
+
+impl Lab {
+    /// Starts `drigs lab` with `flags`.
+    pub fn start(flags: &[&str]) -> Lab {
+        Lab::start_with(flags, &[])
+    }
+
+    /// Like [`Lab::start`], with environment variables for all processes.
+    pub fn start_with(flags: &[&str], env: &[(&str, &str)]) -> Lab {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let lab_dir = dir.path().join("lab");
+        let output = Command::new(program())
+            .args(["lab", "--detach", "--dir"])
+            .arg(&lab_dir)
+            .args(flags)
+            .envs(env.iter().copied())
+            .stdin(Stdio::null())
+            .output()
+            .expect("drigs starts");
+        let own = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        let own: Vec<(String, String)> = own.collect();
+        assert!(output.status.success(), "the lab did not start:\n{}", text(&output));
+        let Access { controllers, token } = Access::read(&lab_dir).expect("the lab has started");
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        let client = {
+            let _guard = runtime.enter();
+            let ca = own.iter().find(|(name, _)| name == "DRIGS_TLS_CA");
+            let tls = ca.map(|(_, file)| Tls::for_client(file.into()).expect("a certificate"));
+            let config = ClientConfig {
+                controllers: controllers.split(',').map(str::to_owned).collect(),
+                token: Some(token.clone()),
+                deadline: Duration::from_secs(20),
+            };
+            Client::over(tls.into(), config).expect("valid controller addresses")
+        };
+        let mut lab = Lab {
+            dir,
+            client,
+            controllers,
+            token,
+            env: own,
+            commands: BTreeMap::new(),
+            runtime,
+            restarted: BTreeMap::new(),
+        };
+        for (name, pid) in lab.recorded_pids() {
+            lab.commands.insert(name, command_line(pid));
+        }
+        if flags.contains(&"--fake-nvml") {
+            lab.wait_for_gpu_readings();
+        }
+        lab
+    }
+
+    /// Waits until the leader has a driver reading from every worker. A worker joins without one if its driver is slow.
+    fn wait_for_gpu_readings(&self) {
+        wait_until("every worker has reported its GPUs", || {
+            let workers = self.wait(self.client.workers(Consistency::Linearizable));
+            let gpus = self.wait(self.client.gpus(Consistency::Linearizable));
+            let (Ok(workers), Ok(gpus)) = (workers, gpus) else { return false };
+            let mut names = workers.iter().map(|worker| &worker.name);
+            names.all(|name| gpus.iter().any(|it| it.worker == *name && it.vram_guard.is_some()))
+        });
+    }
+
+    pub fn lab_dir(&self) -> PathBuf {
+        self.dir.path().join("lab")
+    }
+
+    fn recorded_pids(&self) -> BTreeMap<String, u32> {
+        let pids = Pids::read(&self.lab_dir()).expect("the lab has started");
+        let controllers =
+            pids.controllers.into_iter().map(|(id, pid)| (format!("controller-{id}"), pid));
+        controllers.chain(pids.workers).collect()
+    }
+
+    /// Returns the current pid of the process `name`, whether the lab or the test started it.
+    pub fn pid(&self, name: &str) -> u32 {
+        match self.restarted.get(name) {
+            Some(child) => child.id(),
+            None => self.recorded_pids()[name],
+        }
+    }
+
+    pub fn kill(&mut self, name: &str) {
+        let pid = self.pid(name);
+        signal(pid, "KILL");
+        if let Some(mut child) = self.restarted.remove(name) {
+            child.wait().expect("a child process");
+        }
+        wait_until("the process has exited", || !alive(pid));
+    }
+
+    /// Kills a process that the lab started, and that may be exiting by itself.
+    pub fn kill_if_alive(&mut self, name: &str) {
+        let pid = self.pid(name);
+        Command::new("kill").args(["-KILL", &pid.to_string()]).output().expect("kill starts");
+        wait_until("the process has exited", || !alive(pid));
+    }
+
+    /// Restarts a killed process with its recorded command line.
+    pub fn restart(&mut self, name: &str) {
+        let child = self.spawn(name, &[]);
+        self.restarted.insert(name.to_owned(), child);
+    }
+
+    /// Spawns the command line of `name` with additional flags.
+    pub fn spawn(&self, name: &str, more: &[&str]) -> Child {
+        let command = &self.commands[name];
+        let log = fs::File::options()
+            .append(true)
+            .create(true)
+            .open(self.lab_dir().join(format!("{name}.log")))
+            .expect("the log opens");
+        Command::new(&command[0])
+            .args(&command[1..])
+            .args(more)
+            .envs(self.env.iter().cloned())
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().expect("the log is shared"))
+            .stderr(log)
+            .spawn()
+            .expect("the program starts")
+    }
+
+    /// Starts another controller with an empty data directory, and returns its address.
+    pub fn start_controller(&mut self, id: u64) -> String {
+        let listen = reserve_address();
+        let name = format!("controller-{id}");
+        let dir = self.lab_dir().join(&name).display().to_string();
+        let members = self.flag("controller-1", "--peers");
+        let peers = format!("{members},{id}={listen}");
+        let (number, http) = (id.to_string(), reserve_address());
+        let flags = [
+            ("--data-dir", dir.as_str()),
+            ("--id", &number),
+            ("--peers", &peers),
+            ("--listen", &listen),
+            ("--http", &http),
+        ];
+        self.change_command("controller-1", &name, &flags);
+        self.restart(&name);
+        listen
+    }
+
+    /// Records the command line of `template`, with `flags` replaced or added, as that of `name`.
+    pub fn change_command(&mut self, template: &str, name: &str, flags: &[(&str, &str)]) {
+        let mut command = self.commands[template].clone();
+        for (flag, value) in flags {
+            match command.iter().position(|word| word == flag) {
+                Some(index) => command[index + 1] = (*value).to_owned(),
+                None => command.extend([(*flag).to_owned(), (*value).to_owned()]),
+            }
+        }
+        self.commands.insert(name.to_owned(), command);
+    }
+
+    /// Returns the `--listen` address of the process `name`.
+    pub fn address(&self, name: &str) -> String {
+        self.flag(name, "--listen")
+    }
+
+    /// Returns the value of `flag` in the command line of the process `name`.
+    pub fn flag(&self, name: &str, flag: &str) -> String {
+        let mut words = self.commands[name].iter().skip_while(|word| *word != flag);
+        words.nth(1).unwrap_or_else(|| panic!("{name} has {flag}")).clone()
+    }
+
+    /// Returns the log of the process `name`.
+    pub fn log(&self, name: &str) -> String {
+        fs::read_to_string(self.lab_dir().join(format!("{name}.log"))).unwrap_or_default()
+    }
+
+    /// Runs `drigs`, which must succeed, and returns what it prints.
+    #[track_caller]
+    pub fn run_ok(&self, arguments: &[&str]) -> String {
+        let output = self.drigs(arguments);
+        assert!(output.status.success(), "drigs {}: {}", arguments.join(" "), text(&output));
+        text(&output)
+    }
+
+    /// Spawns `drigs` as a client of this lab.
+    pub fn spawn_cli(&self, arguments: &[&str]) -> Child {
+        self.cli(arguments)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("drigs starts")
+    }
+
+    /// Returns the command line of the process `name`.
+    pub fn command(&self, name: &str) -> Vec<String> {
+        self.commands[name].clone()
+    }
+
+    pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
+    }
+
+    pub fn submit(&self, spec: JobSpec) -> JobId {
+        self.try_submit(spec).expect("the job is accepted")
+    }
+
+    pub fn try_submit(&self, spec: JobSpec) -> Result<JobId, ApiError> {
+        self.try_submit_as("test", spec)
+    }
+
+    pub fn submit_as(&self, user: &str, spec: JobSpec) -> JobId {
+        self.try_submit_as(user, spec).expect("the job is accepted")
+    }
+
+    fn try_submit_as(&self, user: &str, spec: JobSpec) -> Result<JobId, ApiError> {
+        let key = format!("{:x}", rand::random::<u128>());
+        let request = SubmitRequest {
+            spec,
+            user: UserName::from(user),
+            key: IdempotencyKey::new(key),
+            strict: false,
+            dry_run: false,
+            user_is_meant: false,
+        };
+        let submitted = self.wait(self.client.submit(request))?;
+        Ok(submitted.job_id.expect("no dry run"))
+    }
+
+    pub fn job(&self, id: JobId) -> JobDetail {
+        self.wait(self.client.job(id, Consistency::Linearizable)).expect("the job is known")
+    }
+
+    pub fn task(&self, job: JobId, index: u32) -> TaskView {
+        let filter =
+            TaskFilter { job, index: Some(index), states: Vec::new(), limit: 1, after: None };
+        let page = self.wait(self.client.tasks(filter, Consistency::Linearizable));
+        page.expect("the tasks are listed").tasks.remove(0)
+    }
+
+    pub fn worker(&self, name: &str) -> WorkerView {
+        let all = self.wait(self.client.workers(Consistency::Linearizable));
+        let all = all.expect("the workers are listed");
+        all.into_iter().find(|worker| worker.name == name).expect("the worker is listed")
+    }
+
+    #[track_caller]
+    pub fn wait_for_state(&self, job: JobId, state: TaskState) {
+        let what = format!("job {job} is {state}");
+        if let Err(error) = try_wait_until(&what, TIMEOUT, || self.job(job).job.status == state) {
+            let run = |words: &[&str]| String::from_utf8(self.drigs(words).stdout);
+            let why = (run(&["explain", &job.to_string()]), run(&["workers"]));
+            panic!("{error}\n{why:?}");
+        }
+    }
+
+    /// Waits until the cluster has reached the current feature level.
+    pub fn wait_for_feature_level(&self) {
+        wait_until("the feature level has risen", || {
+            self.wait(self.client.cluster()).is_ok_and(|it| it.feature_level == FEATURE_LEVEL)
+        });
+    }
+
+    pub fn leader(&self) -> u64 {
+        let mut leader = None;
+        wait_until("there is a leader", || {
+            leader = self.wait(self.client.cluster()).ok().and_then(|view| view.leader);
+            leader.is_some()
+        });
+        leader.expect("waited for")
+    }
+
+    /// Runs `drigs` as a client of this lab.
+    pub fn drigs(&self, arguments: &[&str]) -> Output {
+        self.cli(arguments).output().expect("drigs starts")
+    }
+
+    fn cli(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(program());
+        command
+            .args(arguments)
+            .envs(self.env.iter().cloned())
+            .env("DRIGS_CONTROLLERS", &self.controllers)
+            .env("DRIGS_TOKEN", &self.token)
+            .stdin(Stdio::null());
+        command
+    }
+}
+
+impl fmt::Debug for Lab {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Lab").field("dir", &self.dir).finish_non_exhaustive()
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        for (_, mut child) in std::mem::take(&mut self.restarted) {
+            // The process may have exited already.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+        detached::stop(program(), &self.lab_dir());
+    }
+}
+
+/// A job that runs `script` in a shell.
+pub fn shell(name: &str, script: &str) -> JobSpec {
+    JobSpec {
+        name: name.to_owned(),
+        command: vec![String::from("/bin/sh"), String::from("-c"), script.to_owned()],
+        ..JobSpec::default()
+    }
+}
+
+/// Returns the lines of a file, or none if it does not exist yet.
+pub fn lines(path: &Path) -> Vec<String> {
+    fs::read_to_string(path).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+/// Returns the `drigs` program that Cargo built with the running test. Older versions of Cargo name it only at compile time, and
+/// only to the `drigs` package; they put it above the test's `deps` directory.
+pub fn program() -> PathBuf {
+    if let Some(path) = env::var_os("CARGO_BIN_EXE_drigs") {
+        return path.into();
+    }
+    let test = env::current_exe().expect("/proc is mounted");
+    test.parent().expect("a file has a directory").with_file_name("drigs")
+}
+
+fn command_line(pid: u32) -> Vec<String> {
+    let words = argv(pid);
+    assert!(!words.is_empty(), "process {pid} is gone");
+    words.iter().map(|word| word.to_string_lossy().into_owned()).collect()
+}
