@@ -135,7 +135,8 @@ fn warning(word: &str) -> Option<String> {
         return None;
     }
     let known = VARIABLE_HINTS.iter().find(|(variable, _)| *variable == word);
-    let hint = known.map_or("docs/reference/job-variables.md lists the job variables", |(_, hint)| *hint);
+    let hint =
+        known.map_or("docs/reference/job-variables.md lists the job variables", |(_, hint)| *hint);
     Some(format!("`{word}` is not set: {hint}"))
 }
 
