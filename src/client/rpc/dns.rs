@@ -127,7 +127,7 @@ fn start_lookup(name: &str) -> watch::Receiver<NameState> {
 /// Concurrent calls for the same name share one DNS lookup, and `timeout` counts from the start of that lookup. During a DNS
 /// outage, only the first call therefore waits for the whole timeout.
 ///
-/// A new lookup is always given a short time to answer ([`HEAD_START`]). If it takes longer and the name has cached addresses,
+/// A new lookup is always given a short time to answer (`HEAD_START`). If it takes longer and the name has cached addresses,
 /// those are returned instead.
 pub async fn resolve(name: &str, timeout: Duration) -> Resolved {
     if let Ok(address) = name.parse() {

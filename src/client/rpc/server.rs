@@ -77,7 +77,7 @@ impl Services {
         Services { routes: self.routes.add_service(service), ..self }
     }
 
-    /// Adds gRPC services that do their own authentication, using [`credentials`] to read the caller's token.
+    /// Adds gRPC services that do their own authentication, using `credentials` to read the caller's token.
     pub fn mount(self, routes: Routes) -> Services {
         let added = routes.into_axum_router().reset_fallback();
         Services { routes: self.routes.into_axum_router().merge(added).into(), ..self }
