@@ -31,7 +31,7 @@ pub mod json {
     }
 }
 
-/// The requests and responses of the calls that report the resource usage of jobs and their attempts (runs of a task).
+/// The requests and responses of the calls that report the resource usage of jobs and their attempts.
 pub mod metrics {
     pub use drigs_client::api::metrics::{
         JobUsageFilter, JobUsageReport, MAX_ATTEMPTS, MetricsFilter, MetricsReport,
@@ -80,7 +80,7 @@ pub mod stamps {
     pub use drigs_client::api::stamps::Stamps;
 }
 
-/// Byte streams between a client and a running attempt (one run of a task).
+/// Byte streams between a client and a running attempt.
 pub mod stream {
     pub use drigs_client::api::stream::{Duplex, StreamRequest, StreamTarget, api_error};
 }

@@ -19,7 +19,7 @@ use drigs_core::model::{BlobHash, BlobKey, BlobKind, JobId};
 const CONCURRENT_TREES: usize = 8;
 
 /// Selects which of a job's uploaded artifacts or checkpoints to read. By default it selects all tasks and nodes, and the latest
-/// attempt (run of a task) that uploaded something.
+/// attempt that uploaded something.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredFilter {
     pub job: JobId,

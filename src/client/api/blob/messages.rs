@@ -30,7 +30,7 @@ pub enum Scope {
     User(Option<UserName>),
     /// Read-only access to the data of the user who owns this job. The caller must be that user or an admin.
     Job(JobId),
-    /// A worker's access to the data of the user whose job it runs. `attempt` (one run of a task) must be assigned to `worker`.
+    /// A worker's access to the data of the user whose job it runs. `attempt` must be assigned to `worker`.
     Attempt { worker: Uuid, attempt: AttemptId },
 }
 
