@@ -19,7 +19,7 @@ pub mod blob {
     };
 }
 
-/// The protocol between a client and a job's worker for `drigs exec`, `drigs shell` and steps (groups of processes that `srun` starts).
+/// The protocol between a client and a job's worker for `drigs exec`, `drigs shell` and steps.
 pub mod exec {}
 
 /// Formats API responses as JSON for the CLI and the REST API.

@@ -204,6 +204,9 @@ impl Crate {
             "super" => Some(Target::Module(scope.split_last()?.1.to_vec())),
             // A module and a function may have the same name. Only the module can be followed by `::`.
             _ if is_child && !is_last => Some(Target::Module(child)),
+            _ if is_last && module.definitions.contains(name) => {
+                Some(Target::Item(module.file.clone(), name.to_owned()))
+            }
             _ if module.imports.get(name).is_some_and(|path| *path != [name]) => {
                 self.follow(scope, &module.imports[name], depth)
             }

@@ -135,11 +135,14 @@ impl Surface {
     fn add(&mut self, module: &str, name: &str, hidden: bool, target: &[String]) {
         let mut line = format!("{module}::{name}{}", if hidden { " (hidden)" } else { "" });
         if let Some(inner) = target.first().and_then(|it| self.crates.get(it)) {
-            let Some(Target::Item(file, name)) = inner.modules.resolve(&[], &target[1..]) else {
-                panic!("{line} is not a single item of an internal crate; list the names in it");
-            };
-            if let Some(members) = inner.members.get(&(file, name)).filter(|_| !hidden) {
-                line.extend(members.iter().map(|member| format!(" .{member}")));
+            match inner.modules.resolve(&[], &target[1..]) {
+                Some(Target::Module(_)) => panic!("{line} is a whole module; list the names in it"),
+                Some(Target::Item(file, name)) if !hidden => {
+                    let members = inner.members.get(&(file, name)).into_iter().flatten();
+                    line.extend(members.map(|member| format!(" .{member}")));
+                }
+                // Hidden, or defined in a lower crate.
+                _ => {}
             }
         }
         self.lines.insert(line + "\n");

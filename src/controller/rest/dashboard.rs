@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn every_file_is_served() {
-        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/src/controller/rest/dashboard");
+        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/rest/dashboard");
         let entries = fs::read_dir(dir).unwrap();
         let on_disk = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let served = FILES.iter().map(|file| file.name.to_owned());
