@@ -430,7 +430,7 @@ fn openb_pods_strand_gpu_capacity() {
 
 /// Reads a public trace from the data directory next to the repository, if present.
 fn shared(name: &str) -> Option<String> {
-    std::fs::read_to_string(format!("../shared/data/{name}")).ok()
+    std::fs::read_to_string(test_support::root().join("../shared/data").join(name)).ok()
 }
 
 #[test]
