@@ -67,7 +67,8 @@ pub struct ServerArgs {
     /// Action to take when a job exceeds its VRAM share or uses a GPU that it was not allocated
     #[arg(long, env = "DRIGS_VRAM_GUARD", help_heading = "Worker", value_enum, default_value_t)]
     pub vram_guard: guard::Mode,
-    /// User that jobs run as: same-name (the local account with the submitter's name), agent (the server's user), or a user name
+    /// User that jobs run as: same-name (the local account with the submitter's name), per-user (the same, but creates a private
+    /// account for a user without a regular one), agent (the server's user), or a user name
     /// [default: same-name if the server runs as root, otherwise agent]
     #[arg(long, env = "DRIGS_RUN_AS", help_heading = "Worker", value_name = "USER")]
     pub run_as: Option<String>,
@@ -218,6 +219,7 @@ fn runs_jobs_as_admin(run_as: &RunAs) -> bool {
     match run_as {
         RunAs::Agent => true,
         RunAs::SameName => false,
+        RunAs::User(_) if run_as.is_per_user() => false,
         RunAs::User(name) => !matches!(Account::find(name), Ok(Some(account)) if account.uid != 0),
     }
 }

@@ -117,8 +117,9 @@ pub struct WorkerArgs {
     #[arg(long, env = "DRIGS_LIMITS", default_value_t = true, action = ArgAction::Set, value_name = "BOOL",
           value_parser = BoolishValueParser::new(), visible_alias = "enforce-limits", help_heading = JOBS)]
     pub limits: bool,
-    /// Account that jobs run as: same-name (the local user with the submitter's name), agent (the worker's own user), or a user
-    /// name [default: same-name if the worker runs as root, otherwise agent]
+    /// Account that jobs run as: same-name (the local user with the submitter's name), per-user (the same, but creates a private
+    /// account for a user without a regular one), agent (the worker's own user), or a user name
+    /// [default: same-name if the worker runs as root, otherwise agent]
     #[arg(long, env = "DRIGS_RUN_AS", value_name = "USER", help_heading = JOBS)]
     pub run_as: Option<String>,
     /// Program to run as the worker's user before each job. The job starts only if the program succeeds
@@ -282,7 +283,7 @@ impl WorkerArgs {
 }
 
 /// Reads the value of `--join -`: one line from a terminal, or else all of standard input.
-fn read_stdin() -> anyhow::Result<String> {
+pub fn read_stdin() -> anyhow::Result<String> {
     let (mut input, mut bytes) = (io::stdin().lock().take(join::MAX_LEN), Vec::new());
     match io::stdin().is_terminal() {
         true => input.read_until(b'\n', &mut bytes)?,
@@ -332,7 +333,8 @@ fn parse_label(text: &str) -> anyhow::Result<(String, String)> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-fn check_name(flag: &str, name: &str) -> anyhow::Result<()> {
+/// Fails unless `name` is a valid worker name or label key.
+pub fn check_name(flag: &str, name: &str) -> anyhow::Result<()> {
     let fits = (1..=MAX_NAME_BYTES).contains(&name.len());
     let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     ensure!(

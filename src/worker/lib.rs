@@ -24,7 +24,7 @@ pub mod system;
 
 pub use self::agent::run;
 pub use self::config::WorkerAction;
-pub use self::config::{Config, WorkerArgs};
+pub use self::config::{Config, WorkerArgs, check_name, read_stdin};
 pub use self::doctor::MachineDoctor;
 pub(crate) use self::system::machine::host_name;
 pub use self::system::machine::outer_address;

@@ -84,7 +84,8 @@ impl Identity {
     }
 
     /// Reads the identity in `dir` without changing anything.
-    pub(crate) fn read(dir: &Path) -> std::io::Result<Identity> {
+    #[doc(hidden)]
+    pub fn read(dir: &Path) -> std::io::Result<Identity> {
         Ok(serde_json::from_slice(&fs::read(dir.join(FILE))?)?)
     }
 

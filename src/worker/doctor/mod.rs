@@ -1,7 +1,9 @@
 //! The checks of `drigs doctor`. They inspect the machine with the same code as a worker, so they see what a worker would see.
 
+mod accounts;
 mod check;
 mod cluster;
+mod daemons;
 mod gpu;
 mod local_worker;
 mod service;
@@ -38,6 +40,7 @@ async fn run(scope: Scope<'_>) -> Vec<Check> {
     }
     let (mut checks, has_gpus) = gpu::checks().await;
     checks.extend(blocking(move || system::checks(cluster.worker.as_ref(), has_gpus)).await);
+    checks.extend(blocking(accounts::checks).await);
     checks.extend(cluster.checks);
     checks
 }

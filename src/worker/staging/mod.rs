@@ -15,7 +15,7 @@ mod plan;
 mod space;
 mod transfers;
 mod upload;
-mod user;
+pub mod user;
 mod working_dir;
 
 pub use self::{

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     ffi::CString,
+    fmt::Display,
     io,
     time::{Duration, Instant},
 };
@@ -13,6 +14,7 @@ use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::timeout};
 
+use super::private_account::{self, CONTROLLER};
 use drigs_core::model::{UserName, WorkerName};
 
 /// Which Unix account jobs run as, according to the worker's `--run-as` flag.
@@ -22,7 +24,8 @@ pub enum RunAs {
     Agent,
     /// Each job runs as the local user with the submitter's name.
     SameName,
-    /// All jobs run as the named user.
+    /// All jobs run as the named user. The name `per-user` instead selects [that mode](RunAs::is_per_user), because a new variant
+    /// would break programs that match this released enum.
     User(String),
 }
 
@@ -54,6 +57,7 @@ pub struct Accounts {
     cache: BTreeMap<String, (Instant, Account)>,
 }
 
+const PER_USER: &str = "per-user";
 const CACHE_TTL: Duration = Duration::from_secs(60);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -61,7 +65,7 @@ impl RunAs {
     /// Parses `--run-as`. A worker started by root defaults to `same-name`, so jobs do not run as root by accident.
     ///
     /// # Errors
-    /// The user does not exist, or switching users is requested and the worker is not root.
+    /// The user does not exist or is the controller's, or switching users is requested and the worker is not root.
     pub fn parse(text: Option<&str>) -> anyhow::Result<RunAs> {
         let is_root = geteuid().is_root();
         let run_as = match text {
@@ -70,15 +74,32 @@ impl RunAs {
             Some("same-name") => RunAs::SameName,
             Some(name) => RunAs::User(name.to_owned()),
         };
-        if let RunAs::User(name) = &run_as {
-            Account::find(name)?
+        if let Some(name) = run_as.shared_account() {
+            let account = Account::find(name)?
                 .with_context(|| format!("user `{name}` does not exist on this machine"))?;
+            ensure!(
+                !account.is_controller()?,
+                "jobs cannot run as `{name}`, which can read the controller's files; choose another user, or per-user"
+            );
         }
         ensure!(
             is_root || run_as == RunAs::Agent,
             "the worker must be started as root to run jobs as other users"
         );
         Ok(run_as)
+    }
+
+    /// Whether each job runs as its submitter's regular account, or else as a private account that the worker creates.
+    pub fn is_per_user(&self) -> bool {
+        matches!(self, RunAs::User(name) if name == PER_USER)
+    }
+
+    /// Returns the name of the account that all jobs switch to, if there is one.
+    pub(crate) fn shared_account(&self) -> Option<&str> {
+        match self {
+            RunAs::User(name) if !self.is_per_user() => Some(name),
+            RunAs::User(_) | RunAs::Agent | RunAs::SameName => None,
+        }
     }
 }
 
@@ -106,6 +127,10 @@ impl Account {
         ]
         .map(|(name, value)| (name.to_owned(), value.clone()))
     }
+
+    fn is_controller(&self) -> io::Result<bool> {
+        Ok(User::from_name(CONTROLLER)?.is_some_and(|it| it.uid.as_raw() == self.uid))
+    }
 }
 
 impl Accounts {
@@ -119,11 +144,13 @@ impl Accounts {
     /// # Errors
     /// The account is missing or not allowed, or the lookup fails.
     pub async fn of(&mut self, user: Option<&UserName>) -> Result<Option<Account>, Refusal> {
-        let name = match (&self.run_as, user) {
-            (RunAs::Agent, _) => return Ok(None),
-            (RunAs::User(name), _) => name.clone(),
-            (RunAs::SameName, Some(user)) => user.to_string(),
-            (RunAs::SameName, None) => {
+        if self.run_as == RunAs::Agent {
+            return Ok(None);
+        }
+        let name = match (self.run_as.shared_account(), user) {
+            (Some(name), _) => name.to_owned(),
+            (None, Some(user)) => user.to_string(),
+            (None, None) => {
                 let reason = "the controllers are too old to tell this worker which user submitted the job; upgrade them";
                 return Err(Refusal::NotNow(reason.to_owned()));
             }
@@ -143,22 +170,42 @@ impl Accounts {
         if let Some((_, account)) = self.cache.get(name) {
             return Ok(account.clone());
         }
-        let wanted = name.to_owned();
-        let found = timeout(LOOKUP_TIMEOUT, spawn_blocking(move || Account::find(&wanted))).await;
-        let failed = |reason: String| {
-            Refusal::NotNow(format!("cannot look up user accounts on this worker: {reason}"))
-        };
-        let found = found.map_err(|_| failed(format!("timed out after {LOOKUP_TIMEOUT:?}")))?;
-        let found = found.map_err(io::Error::from).flatten();
-        let account = found.map_err(|error| failed(error.to_string()))?.ok_or_else(|| {
-            Refusal::Never(format!(
-                "{} has no user `{name}` to run the job as; create the account, or change the worker's --run-as",
-                self.worker
-            ))
-        })?;
+        let (worker, run_as, wanted) = (self.worker.clone(), self.run_as.clone(), name.to_owned());
+        let lookup = spawn_blocking(move || look_up(&worker, &run_as, wanted));
+        let found = timeout(LOOKUP_TIMEOUT, lookup).await;
+        let found =
+            found.map_err(|_| lookup_failed(format!("timed out after {LOOKUP_TIMEOUT:?}")))?;
+        let account = found.map_err(lookup_failed)??;
         self.cache.insert(name.to_owned(), (Instant::now(), account.clone()));
         Ok(account)
     }
+}
+
+fn look_up(worker: &WorkerName, run_as: &RunAs, mut name: String) -> Result<Account, Refusal> {
+    if run_as.is_per_user()
+        && !private_account::has_regular_account(&name).map_err(lookup_failed)?
+    {
+        name = private_account::ensure(&name).map_err(|error| {
+            Refusal::Never(format!(
+                "{worker} cannot set up an account for `{name}`: {error:#}; correct that, or create a regular account for the user"
+            ))
+        })?;
+    }
+    let account = Account::find(&name).map_err(lookup_failed)?.ok_or_else(|| {
+        Refusal::Never(format!(
+            "{worker} has no user `{name}` to run the job as; create the account, or change the worker's --run-as"
+        ))
+    })?;
+    if account.is_controller().map_err(lookup_failed)? {
+        return Err(Refusal::Never(format!(
+            "{worker} does not run jobs as `{name}`, which can read the controller's files: submit as another user"
+        )));
+    }
+    Ok(account)
+}
+
+fn lookup_failed(reason: impl Display) -> Refusal {
+    Refusal::NotNow(format!("cannot look up user accounts on this worker: {reason}"))
 }
 
 #[cfg(test)]

@@ -37,6 +37,7 @@ pub fn warn_about_remove_ipc(run_as: &RunAs) {
     let applies = match run_as {
         RunAs::SameName => true,
         RunAs::Agent => applies_to(rustix::process::geteuid().as_raw()),
+        RunAs::User(_) if run_as.is_per_user() => true,
         RunAs::User(name) => matches!(Account::find(name), Ok(Some(user)) if applies_to(user.uid)),
     };
     if applies && removes_ipc().unwrap_or(false) {

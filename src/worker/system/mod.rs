@@ -3,7 +3,8 @@
 pub mod account;
 pub mod clock;
 pub(crate) mod logind;
-pub(crate) mod machine;
+pub mod machine;
+pub(crate) mod private_account;
 pub mod process;
 pub(crate) mod sys;
 pub(crate) mod token_bucket;

@@ -1,0 +1,97 @@
+//! Finds this machine's running controllers and workers, and reads their settings from `/proc`.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    Controller,
+    Worker,
+    Server,
+}
+
+pub struct Daemon {
+    pub role: Role,
+    pub uid: u32,
+    /// The process's directory in `/proc`.
+    pub proc: PathBuf,
+    arguments: Vec<String>,
+    /// `None` if the calling user may not read it.
+    environment: Option<Vec<String>>,
+}
+
+impl Daemon {
+    /// Returns the daemons in the caller's network namespace, which leaves out those in containers.
+    pub fn all() -> Vec<Daemon> {
+        let network = |proc: &Path| proc.join("ns/net").read_link().ok();
+        let own = network(Path::new("/proc/thread-self"));
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let paths = entries.map(|entry| entry.path());
+        let local = paths.filter(|proc| network(proc).is_none_or(|it| Some(it) == own));
+        local.filter_map(Daemon::read).collect()
+    }
+
+    pub fn has_readable_settings(&self) -> bool {
+        self.environment.is_some()
+    }
+
+    /// Returns the value of the flag `--NAME`, or else of its variable.
+    pub fn setting(&self, name: &str) -> Option<&str> {
+        self.flag(name).or_else(|| self.variable(name))
+    }
+
+    pub fn flag(&self, name: &str) -> Option<&str> {
+        self.arguments.iter().enumerate().find_map(|(index, argument)| {
+            match argument.strip_prefix("--")?.strip_prefix(name)? {
+                "" => self.arguments.get(index + 1).map(String::as_str),
+                rest => rest.strip_prefix('='),
+            }
+        })
+    }
+
+    fn variable(&self, name: &str) -> Option<&str> {
+        let prefix = format!("DRIGS_{}=", name.to_uppercase().replace('-', "_"));
+        self.environment.iter().flatten().find_map(|entry| entry.strip_prefix(&prefix))
+    }
+
+    /// Resolves `path` against the daemon's working directory.
+    pub fn resolve(&self, path: &str) -> PathBuf {
+        self.proc.join("cwd").read_link().unwrap_or_default().join(path)
+    }
+
+    fn read(proc: PathBuf) -> Option<Daemon> {
+        // Unlike `cmdline`, this file can be read while a process hangs in a driver.
+        let status = fs::read_to_string(proc.join("status")).ok()?;
+        let field = |name: &str| {
+            status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next())
+        };
+        field("Name:").filter(|name| name.starts_with("drigs"))?;
+        let strings = |file: &str| -> Option<Vec<String>> {
+            let bytes = fs::read(proc.join(file)).ok()?;
+            Some(String::from_utf8_lossy(&bytes).split_terminator('\0').map(String::from).collect())
+        };
+        let arguments = strings("cmdline")?;
+        let (role, uid) = (role(&arguments)?, field("Uid:")?.parse().ok()?);
+        Some(Daemon { role, uid, arguments, environment: strings("environ"), proc })
+    }
+}
+
+fn role(arguments: &[String]) -> Option<Role> {
+    let mut arguments = arguments.iter().map(String::as_str);
+    let name = match arguments.next()?.rsplit('/').next()? {
+        "drigs" => arguments.next()?,
+        program => program.strip_prefix("drigs-")?,
+    };
+    // A subcommand or a helper process is no daemon.
+    if arguments.next().is_some_and(|next| !next.starts_with("--")) {
+        return None;
+    }
+    match name {
+        "controller" => Some(Role::Controller),
+        "worker" => Some(Role::Worker),
+        "server" => Some(Role::Server),
+        _ => None,
+    }
+}

@@ -1,0 +1,226 @@
+//! Gives each DRIGS user a Unix account of their own, for `--run-as per-user`. Every function here may block.
+//!
+//! A *private account* is one that a worker creates for a user without a regular account. Its uid derives from the user's name, so
+//! that machines agree on it. Each step of the creation can be repeated, so the next job completes an interrupted one.
+
+use std::{
+    fs::{self, DirBuilder, File, Permissions},
+    io::{self, ErrorKind, Write as _},
+    ops::{Range, RangeInclusive},
+    os::unix::fs::{
+        DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown,
+    },
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context as _, bail, ensure};
+use nix::unistd::{Group, User};
+use rustix::fs::{Access, access};
+use tracing::info;
+
+use super::tool;
+
+/// The system account of the packaged controller.
+pub const CONTROLLER: &str = "drigs-controller";
+/// The uids and gids of private accounts: above the default ranges of subordinate ids, systemd-nspawn and SSSD, and below 2^31.
+pub const IDS: Range<u32> = 2_010_000_000..2_140_000_000;
+
+/// Holds the homes. It is outside the worker's data directory, because the accounts outlive that.
+const ROOT: &str = "/var/lib/drigs-users";
+/// Has a file for each uid that was ever given out, which contains the DRIGS user's name.
+const RECORDS: &str = "/var/lib/drigs-users/.uids";
+/// Starts the comment in the passwd entry of a private account.
+const COMMENT: &str = "DRIGS user ";
+/// Uids above `UID_MIN` that belong to services: systemd's dynamic users, Debian's static allocations, and `nobody`.
+const HIGH_SYSTEM_UIDS: RangeInclusive<u32> = 60_578..=65_535;
+const DEFAULT_UID_MIN: u32 = 1000;
+const CANDIDATE_IDS: u32 = 8;
+const MAX_NAME_BYTES: usize = 32;
+/// `useradd` waits up to 15 s for the lock of each file.
+const TOOL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Whether `user` names a person's account, and is that account's only name.
+pub fn has_regular_account(user: &str) -> io::Result<bool> {
+    let Some(entry) = User::from_name(user)? else { return Ok(false) };
+    let uid = entry.uid.as_raw();
+    let is_system = uid < uid_min()?.max(1)
+        || HIGH_SYSTEM_UIDS.contains(&uid)
+        || ["drigs", CONTROLLER].contains(&user);
+    let is_private = IDS.contains(&uid)
+        && (entry.gecos.to_bytes().starts_with(COMMENT.as_bytes())
+            || recorded_user(uid)?.is_some());
+    // Entries can share a uid, and a directory service can ignore case or a domain.
+    let is_alias = User::from_uid(entry.uid)?.is_none_or(|first| first.name != user);
+    Ok(!is_system && !is_private && !is_alias)
+}
+
+/// Returns the name of the private account of `user`. Creates the account and its home if they are missing.
+pub fn ensure(user: &str) -> anyhow::Result<String> {
+    let _lock = lock().with_context(|| format!("cannot write to {ROOT}"))?;
+    let id = choose_id(user)?;
+    record(id, user).with_context(|| format!("cannot write to {RECORDS}"))?;
+    let entry = match User::from_uid(id.into())? {
+        Some(entry) => entry,
+        None => create(user, id)?,
+    };
+    ensure!(
+        belongs_to(&entry, user),
+        "its uid {id} now belongs to `{}`, which lacks the comment `{}`",
+        entry.name,
+        comment(user)
+    );
+    create_home(&entry).with_context(|| format!("cannot use {}", entry.dir.display()))?;
+    Ok(entry.name)
+}
+
+/// Excludes other threads and other workers of this machine.
+fn lock() -> io::Result<File> {
+    DirBuilder::new().recursive(true).mode(0o700).create(RECORDS)?;
+    fs::set_permissions(ROOT, Permissions::from_mode(0o755))?;
+    let path = Path::new(RECORDS).join("lock");
+    let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+    file.lock()?;
+    Ok(file)
+}
+
+/// Returns the id that `user` already has, or else the first unused candidate.
+fn choose_id(user: &str) -> anyhow::Result<u32> {
+    let candidates = (0..CANDIDATE_IDS).map(|index| candidate_id(user, index));
+    for id in candidates.clone() {
+        if recorded_user(id)?.as_deref() == Some(user)
+            || User::from_uid(id.into())?.is_some_and(|entry| belongs_to(&entry, user))
+        {
+            return Ok(id);
+        }
+    }
+    for id in candidates {
+        if !is_taken(id)? {
+            return Ok(id);
+        }
+    }
+    bail!("all uids that it tried in {IDS:?} are in use, or listed in /etc/subuid or /etc/subgid")
+}
+
+/// Files on shared disks carry these ids, so this function must never change.
+fn candidate_id(user: &str, index: u32) -> u32 {
+    let [a, b, c, d, ..] = *blake3::hash(format!("{index}:{user}").as_bytes()).as_bytes();
+    IDS.start + u32::from_le_bytes([a, b, c, d]) % (IDS.end - IDS.start)
+}
+
+fn is_taken(id: u32) -> io::Result<bool> {
+    let delegates = |line: &str| {
+        let numbers: Vec<u64> = line.split(':').skip(1).flat_map(str::parse).collect();
+        matches!(numbers[..], [first, count] if (first..first.saturating_add(count)).contains(&id.into()))
+    };
+    for path in ["/etc/subuid", "/etc/subgid"] {
+        if read_optional(path.as_ref())?.is_some_and(|text| text.lines().any(delegates)) {
+            return Ok(true);
+        }
+    }
+    Ok(recorded_user(id)?.is_some()
+        || User::from_uid(id.into())?.is_some()
+        || Group::from_gid(id.into())?.is_some())
+}
+
+fn create(user: &str, id: u32) -> anyhow::Result<User> {
+    access("/etc", Access::WRITE_OK).context(
+        "cannot write to /etc (a systemd unit needs ProtectSystem=yes instead of full or strict)",
+    )?;
+    let (name, number) = (account_name(user, id)?, id.to_string());
+    match Group::from_gid(id.into())? {
+        Some(group) => ensure!(group.name == name, "its gid {id} now belongs to `{}`", group.name),
+        None => run("groupadd", &["--gid", &number, &name])?,
+    }
+    let shell = if Path::new("/bin/bash").exists() { "/bin/bash" } else { "/bin/sh" };
+    let (home, comment) = (format!("{ROOT}/{name}"), comment(user));
+    let arguments = [
+        ["--uid", &number],
+        ["--gid", &number],
+        ["--comment", &comment],
+        ["--home-dir", &home],
+        ["--shell", shell],
+        // An expired account cannot log in, even with an SSH key that a job has put in the home.
+        ["--expiredate", "1970-01-02"],
+        // `lastlog` is indexed by uid, and would grow to hundreds of gigabytes.
+        ["--no-log-init", "--no-create-home"],
+    ];
+    run("useradd", &[arguments.as_flattened(), &[name.as_str()]].concat())?;
+    info!(user, account = name, uid = id, "created a private account");
+    User::from_uid(id.into())?.context("the account is missing after useradd")
+}
+
+/// The prefix keeps the account from hiding one in a directory service, and from matching rules such as `%admin` in sudoers.
+fn account_name(user: &str, id: u32) -> io::Result<String> {
+    let name = format!("drigs-{user}");
+    let is_usable = name.len() <= MAX_NAME_BYTES
+        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
+        && name != CONTROLLER
+        && User::from_name(&name)?.is_none()
+        && Group::from_name(&name)?.is_none_or(|group| group.gid.as_raw() == id);
+    Ok(if is_usable { name } else { format!("drigs_{id}") })
+}
+
+fn create_home(User { dir, uid, gid, .. }: &User) -> anyhow::Result<()> {
+    // A home that an administrator has moved is theirs to manage.
+    if dir.parent() != Some(Path::new(ROOT)) {
+        return Ok(());
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    match fs::metadata(dir)?.uid() {
+        0 => chown(dir, Some(uid.as_raw()), Some(gid.as_raw()))?,
+        owner => ensure!(owner == uid.as_raw(), "it belongs to uid {owner} instead of {uid}"),
+    }
+    Ok(())
+}
+
+/// Identifies `user` in a passwd entry, which cannot hold every name.
+fn comment(user: &str) -> String {
+    format!("{COMMENT}{}", &blake3::hash(user.as_bytes()).to_hex()[..32])
+}
+
+fn belongs_to(entry: &User, user: &str) -> bool {
+    // `chfn` lets users append further fields.
+    entry.gecos.to_bytes().starts_with(comment(user).as_bytes())
+}
+
+fn record(id: u32, user: &str) -> io::Result<()> {
+    if record_path(id).try_exists()? {
+        return Ok(());
+    }
+    let mut file = tempfile::NamedTempFile::new_in(RECORDS)?;
+    file.write_all(user.as_bytes())?;
+    file.as_file().sync_all()?;
+    file.persist(record_path(id))?;
+    File::open(RECORDS)?.sync_all()
+}
+
+fn recorded_user(id: u32) -> io::Result<Option<String>> {
+    read_optional(&record_path(id))
+}
+
+fn record_path(id: u32) -> PathBuf {
+    Path::new(RECORDS).join(id.to_string())
+}
+
+fn uid_min() -> io::Result<u32> {
+    let text = read_optional("/etc/login.defs".as_ref())?.unwrap_or_default();
+    let value = |line: &str| line.trim().strip_prefix("UID_MIN")?.trim().parse().ok();
+    Ok(text.lines().rev().find_map(value).unwrap_or(DEFAULT_UID_MIN))
+}
+
+fn read_optional(path: &Path) -> io::Result<Option<String>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        read => Ok(Some(String::from_utf8_lossy(&read?).into_owned())),
+    }
+}
+
+fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
+    // After `su` without a login, root's PATH lacks the sbin directories.
+    let path = tool::on_path(program).unwrap_or_else(|| Path::new("/usr/sbin").join(program));
+    ensure!(path.exists(), "{program} is not installed (package passwd or shadow-utils)");
+    tool::output(Command::new(path).args(arguments), TOOL_TIMEOUT)?;
+    Ok(())
+}
