@@ -16,7 +16,7 @@ from urllib.parse import quote
 from drigs.context import with_context
 from drigs.download import Artifact, extract, reporting_interruption
 from drigs.errors import JobFailed, NotFound, Unavailable, Unreachable
-from drigs.login import saved_login
+from drigs.login import SavedUrls, saved_login
 from drigs.models import ComputeDevice, Job, JobStatus, WorkerInfo, read
 from drigs.services import Service
 from drigs.spec import Work, command_words, job_file
@@ -64,6 +64,8 @@ class Client:
         self._access_token = token
         urls = url.split(",") if isinstance(url, str) else url
         self._transport = Transport(urls, token, ca, patience if timeout is None else timeout, proxy)
+        if token and token == login.get("token"):
+            self._transport.saved = SavedUrls(login)
 
     def submit(
         self,

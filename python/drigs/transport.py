@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlencode, urlsplit
 
 from drigs.errors import DrigsError, Unavailable, Unreachable, of_status
+from drigs.login import SavedUrls
 from drigs.proxy import Proxy, is_direct
 from drigs.resolver import HEAD_START, LookupPending, connect, resolve
 
@@ -47,6 +48,7 @@ class Transport:
     def __init__(self, urls: Iterable[str], token: str | None, ca: str | None, patience: float, proxy: str | None = None) -> None:
         self.proxy = Proxy(proxy) if proxy else None
         self.urls = [_checked(url) for url in urls]
+        self.saved: SavedUrls | None = None
         self.token = token
         self.patience = patience
         is_encrypted = any(url.startswith("https") for url in self.urls)
@@ -103,8 +105,11 @@ class Transport:
                     failure = error
                     pause = max(pause, error.retry_after if isinstance(error, Unavailable) else 0)
                 else:
+                    if self.saved and self.saved.refresh():
+                        self._reload_urls()
                     self._prefer(url)
                     return answer
+            self._reload_urls()
             if time.monotonic() + pause < deadline:
                 urls = self.urls
             elif unresolved and time.monotonic() < started + CONNECT:
@@ -166,8 +171,12 @@ class Transport:
     def _identity(self) -> dict[str, str]:
         return {"Authorization": f"Bearer {self.token}"} if self.token else {}
 
+    def _reload_urls(self) -> None:
+        if self.saved:
+            self.urls = [_checked(url) for url in self.saved.read()]
+
     def _prefer(self, url: str) -> None:
-        if self.urls[0] != url:
+        if url in self.urls[1:]:
             self.urls = [url, *(it for it in self.urls if it != url)]
 
 

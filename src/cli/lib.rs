@@ -27,14 +27,14 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 pub use self::slurm::fuzz as fuzz_slurm;
 pub use self::slurm::run_if_asked as run_slurm_command;
 use self::{
-    admin::{cluster, notify, settings, storage, token},
+    admin::{cluster, notify, settings, storage, token, user},
     attach::{exec, outage, port_forward, services, shell},
     context::connect,
     data::{artifacts, cp, secret},
     job::{explain, inspect, job_actions, jobs, logs, run, submit, update, wait},
-    monitor::{events, gpus, status, top, usage, utilization, workers},
+    monitor::{dashboard, events, gpus, status, top, usage, utilization, workers},
     scheduling::{queues, rules, share, simulate},
-    setup::{doctor, help, login},
+    setup::{doctor, help, login, whoami},
 };
 use self::{
     context::{
@@ -135,6 +135,12 @@ enum Command {
     Reserve(rules::ReserveArgs),
     /// List reservations
     Reservations,
+    /// Add, list or remove users
+    User(user::UserArgs),
+    /// Show your user name and role in the cluster
+    Whoami,
+    /// Open the dashboard in your browser, signed in
+    Dashboard(dashboard::DashboardArgs),
     /// Manage access tokens
     Token(token::TokenArgs),
     /// Show a live view of workers, GPUs and jobs
@@ -294,21 +300,31 @@ fn run(arguments: Arguments, offline: &dyn Offline, doctor: &dyn Doctor) -> Resu
     let connect_to = &|address| Ok(Box::new(connection.client_for(address)?) as Box<dyn Api>);
     // Create the client inside the runtime that owns its connections.
     let _entered = runtime.enter();
-    let api = &connection.client()?;
+    let client = &connection.client()?;
     if shows_retries {
         let controllers = connection.controllers();
-        api.on_slow_call(move |left| {
+        client.on_slow_call(move |left| {
             let _ = writeln!(io::stderr(), "{}", connect::retry_notice(&controllers, left));
         });
     }
     let user = connection.user.clone();
-    let remote = Some((api, &connection));
-    let retrying = outage::RetryingClient::new(api.clone());
-    let stays_with_job =
-        matches!(arguments.command, Command::Run(_) | Command::Shell(_) | Command::Exec(_));
-    let api: &dyn Api = if stays_with_job { &retrying } else { api };
+    let remote = Some((client, &connection));
+    let retrying = outage::RetryingClient::new(client.clone());
+    let outlasts_outages = matches!(
+        arguments.command,
+        Command::Run(_) | Command::Shell(_) | Command::Exec(_) | Command::Worker(_)
+    );
+    let api: &dyn Api = if outlasts_outages { &retrying } else { client };
     let session = Session { api, connect_to, screen, user, consistency, offline, doctor, remote };
-    runtime.block_on(dispatch(arguments.command, session))
+    let may_be_offline = matches!(
+        arguments.command,
+        Command::Simulate(_) | Command::Doctor(_) | Command::Cluster(_)
+    );
+    let result = runtime.block_on(dispatch(arguments.command, session));
+    if let Some(login) = &connection.login {
+        runtime.block_on(login.follow(client, result.is_ok() && !may_be_offline));
+    }
+    result
 }
 
 async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Failure> {
@@ -337,6 +353,9 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Share(args) => share::run(args, session).await,
         Command::Reserve(args) => rules::reserve(args, session).await,
         Command::Reservations => rules::reservations(session).await,
+        Command::User(args) => user::run(args, session).await,
+        Command::Whoami => whoami::run(session).await,
+        Command::Dashboard(args) => dashboard::run(args, session).await,
         Command::Token(args) => token::run(args, session).await,
         Command::Status(args) => status::run(args, session).await,
         Command::Doctor(args) => doctor::run(args, session).await,

@@ -5,3 +5,4 @@ pub(crate) mod notify;
 pub(crate) mod settings;
 pub(crate) mod storage;
 pub(crate) mod token;
+pub(crate) mod user;

@@ -9,7 +9,9 @@ use drigs_client::rpc::{
     join::{self, Audience, JoinString},
     pinned_ca::fingerprint,
 };
-use drigs_core::model::{Grant, Millis, Role, TokenChange, TokenHash, TokenName, UserName};
+use drigs_core::model::{
+    Grant, Millis, Role, Timestamp, TokenChange, TokenHash, TokenName, UserName,
+};
 
 #[derive(Args, Clone, Debug)]
 pub struct TokenArgs {
@@ -48,6 +50,13 @@ struct CreateArgs {
     /// Token name [default: generated]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
+    #[command(flatten)]
+    public: PublicAddresses,
+}
+
+// The flags that choose the addresses in a join string.
+#[derive(Args, Clone, Debug)]
+pub(super) struct PublicAddresses {
     /// Controller addresses to put in the join string, such as public ones, comma-separated [default: those that this client
     /// and the controllers use]
     #[arg(long = "address", value_name = "HOST:PORT", value_delimiter = ',', value_parser = join::parse_address)]
@@ -72,7 +81,7 @@ enum TokenRole {
 /// Default lifetime of a join token. It is short because the token is needed only during setup.
 const JOIN_LIFETIME: Millis = Millis::from_hours(1);
 
-fn lifetime(text: &str) -> Result<Millis, String> {
+pub(super) fn lifetime(text: &str) -> Result<Millis, String> {
     match Millis::parse(text, Millis::from_hours(24)) {
         Ok(Millis(0)) => {
             Err(String::from("a token's lifetime must be more than 0, such as 12h or 30d"))
@@ -106,43 +115,60 @@ pub async fn run(args: TokenArgs, session: &mut Session<'_>) -> Result<(), Failu
     }
 }
 
-/// Runs `drigs token create`. The client generates the secret and sends only its hash. A retried request carries the same hash,
-/// so it cannot create a second token.
 async fn create(args: CreateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let grant = grant(&args)?;
-    let secret: [u8; 32] = rand::random();
-    let name = args.name.clone().unwrap_or_else(|| {
+    let (audience, lifetime) = match args.role == TokenRole::Worker {
+        true => (Audience::Worker, args.expires.or(Some(JOIN_LIFETIME))),
+        false => (Audience::User, args.expires),
+    };
+    let (name, token) = issue(grant(&args)?, args.name, lifetime, session).await?;
+    let until = validity(lifetime);
+    session.screen.note(format!("created token {name}, valid {until}; copy the token now, because it will not be shown again:"));
+    let result = json!({ "name": name, "token": token });
+    session.screen.show(&result, |_| format!("{token}\n"))?;
+    if session.remote.is_some() {
+        // The line goes to stderr, because scripts read the token from stdout.
+        let line = join_line(audience, args.public, token, session)?;
+        session.screen.note(line);
+    }
+    Ok(())
+}
+
+pub(super) fn validity(lifetime: Option<Millis>) -> String {
+    lifetime.map_or(String::from("until revoked"), |it| format!("for {it}"))
+}
+
+/// Creates a token, and returns its name and text. The client generates the secret and sends only its hash. A retried request
+/// carries the same hash, so it cannot create a second token.
+pub(super) async fn issue(
+    grant: Grant,
+    name: Option<String>,
+    lifetime: Option<Millis>,
+    session: &Session<'_>,
+) -> Result<(TokenName, String), Failure> {
+    let name = TokenName::new(name.unwrap_or_else(|| {
         let prefix = match &grant {
             Grant::Person { user, .. } => user.as_str(),
             Grant::Join { .. } | Grant::Worker { .. } => "join",
         };
         let prefix: String = prefix.chars().filter(char::is_ascii_alphanumeric).collect();
+        let prefix = if prefix.is_empty() { "user" } else { &prefix };
         format!("{prefix}-{}", &uuid::Uuid::new_v4().simple().to_string()[..6])
-    });
-    let name = TokenName::new(name);
-    let token = name.token(secret);
-    let lifetime = match grant {
-        Grant::Join { .. } => args.expires.or(Some(JOIN_LIFETIME)),
-        Grant::Person { .. } | Grant::Worker { .. } => args.expires,
-    };
+    }));
+    let token = name.token(rand::random());
     let hash = TokenHash::of(&token);
     let change = TokenChange::Create { name: name.clone(), hash, grant, lifetime };
     session.api.change_tokens(change).await?;
-    let until = lifetime.map_or(String::from("until revoked"), |it| format!("for {it}"));
-    session.screen.note(format!("created token {name}, valid {until}; copy the token now, because it will not be shown again:"));
-    let result = json!({ "name": name, "token": token });
-    session.screen.show(&result, |_| format!("{token}\n"))?;
-    print_join_line(args, token, session)
+    Ok((name, token))
 }
 
-/// Prints the command that a new token's holder runs to connect to the cluster. It goes to stderr, because scripts read the token
-/// from stdout.
-fn print_join_line(
-    args: CreateArgs,
+/// Returns the command that a new token's holder runs to connect to the cluster.
+pub(super) fn join_line(
+    audience: Audience,
+    args: PublicAddresses,
     token: String,
     session: &mut Session<'_>,
-) -> Result<(), Failure> {
-    let Ok(connection) = session.connection() else { return Ok(()) };
+) -> Result<String, Failure> {
+    let connection = session.connection()?;
     let ca = connection.connector().tls().map(|tls| tls.ca_certificates());
     let ca = ca.transpose().map_err(usage_error)?.iter().flatten().map(fingerprint).collect();
     let mut controllers = args.addresses;
@@ -152,7 +178,6 @@ fn print_join_line(
             session.client()?.dialer().addresses(),
         );
     }
-    let audience = if args.role == TokenRole::Worker { Audience::Worker } else { Audience::User };
     let join = JoinString { audience, controllers, urls: args.urls, ca, token };
     if let Some(warning) = join.loopback_warning() {
         session.screen.note(format!("note: {warning}"));
@@ -161,8 +186,7 @@ fn print_join_line(
             "note: this cluster does not use TLS, so connect only over a network that you trust",
         );
     }
-    session.screen.note(format!("{} {}", audience.command(), join.encode()));
-    Ok(())
+    Ok(format!("{} {}", audience.command(), join.encode()))
 }
 
 /// Returns the controller addresses to give to a new token's holder: all configured and discovered ones, except loopback addresses.
@@ -193,6 +217,14 @@ fn grant(args: &CreateArgs) -> Result<Grant, Failure> {
     }
 }
 
+pub(super) fn expiry(expires_at: Option<Timestamp>, screen: &Screen<'_>) -> String {
+    match expires_at {
+        None => String::from("never"),
+        Some(at) if at <= screen.now() => String::from("EXPIRED"),
+        Some(at) => screen.time(at),
+    }
+}
+
 fn table(tokens: &[TokenView], screen: &Screen<'_>) -> String {
     let role_and_user = |token: &TokenView| match &token.grant {
         Grant::Person { user, role } => (role.to_string(), user.to_string()),
@@ -205,10 +237,6 @@ fn table(tokens: &[TokenView], screen: &Screen<'_>) -> String {
         .column("ROLE", |token| role_and_user(token).0)
         .column("USER", |token| role_and_user(token).1)
         .column("CREATED", |token| screen.time(token.created_at))
-        .column("EXPIRES", |token| match token.expires_at {
-            None => String::from("never"),
-            Some(at) if at <= screen.now() => String::from("EXPIRED"),
-            Some(at) => screen.time(at),
-        })
+        .column("EXPIRES", |token| expiry(token.expires_at, screen))
         .draw(screen)
 }

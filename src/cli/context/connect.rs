@@ -9,7 +9,7 @@ use std::{
 use clap::{Args, FromArgMatches as _};
 use serde::Deserialize;
 
-use crate::{Failure, Format};
+use crate::{Failure, Format, context::saved_login::SavedLogin};
 use drigs_client::api::Consistency;
 use drigs_client::rpc::{
     account::current_user,
@@ -78,6 +78,8 @@ const DEFAULT_CONTROLLER: &str = "127.0.0.1:7070";
 pub struct Connection {
     client: ClientConfig,
     connector: Connector,
+    /// The config file, unless a flag or variable overrides its addresses, token or CA.
+    pub login: Option<SavedLogin>,
     pub user: UserName,
     pub format: Format,
     pub no_header: bool,
@@ -145,12 +147,14 @@ impl GlobalArgs {
             })?,
             (None, None) => Format::default(),
         };
+        let given = self.secret.read().map_err(usage_error)?;
+        let is_overridden = self.controllers.is_some() || given.is_some() || self.tls_ca.is_some();
+        let login = config_path().zip(config.token.clone()).filter(|_| !is_overridden);
         let controllers = match (self.controllers, config.controllers) {
             (Some(list), _) | (None, Some(Controllers::Text(list))) => split(&list),
             (None, Some(Controllers::List(list))) => list,
             (None, None) => vec![DEFAULT_CONTROLLER.to_owned()],
         };
-        let given = self.secret.read().map_err(usage_error)?;
         let token = match (given, config.token, config.token_file) {
             (Some(token), _, _) | (None, Some(token), _) => Some(token),
             (None, None, Some(file)) => Some(secret::read_file(&file).map_err(usage_error)?),
@@ -165,6 +169,7 @@ impl GlobalArgs {
         let controllers = controllers.map_err(|error| Failure::usage(error.to_string()))?;
         let proxy = self.proxy.or(config.proxy).unwrap_or_default();
         Ok(Connection {
+            login: login.map(|(path, token)| SavedLogin { path, token, uses_tls: tls.is_some() }),
             connector: Connector::new(tls, Proxy::parse(&proxy).map_err(usage_error)?),
             client: ClientConfig {
                 controllers,

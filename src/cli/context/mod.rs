@@ -2,5 +2,6 @@
 
 pub(crate) mod connect;
 pub(crate) mod failure;
+pub(crate) mod saved_login;
 pub(crate) mod session;
 pub(crate) mod signals;

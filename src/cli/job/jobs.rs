@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::{Cell, Failure, Screen, Session, Table, Watch};
+use crate::{Cell, Failure, Screen, Session, Table, Watch, setup::whoami};
 use drigs_client::api::{EndingView, JobFilter, JobPage, JobView};
 use drigs_client::spec;
 use drigs_core::model::{JobId, Millis, StateSet, TaskState};
@@ -21,6 +21,9 @@ pub struct JobsArgs {
     /// Filter by user
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
+    /// Show only your own jobs
+    #[arg(long, conflicts_with = "user")]
+    me: bool,
     /// Filter by queue
     #[arg(short = 'p', long, alias = "partition", value_name = "QUEUE")]
     queue: Option<String>,
@@ -45,7 +48,11 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failur
     let filter = JobFilter {
         ids: args.ids,
         states: args.states.into_iter().flat_map(StateSet::iter).collect(),
-        user: args.user,
+        user: if args.me {
+            Some(whoami::fetch(session).await?.job_owner.to_string())
+        } else {
+            args.user
+        },
         queue: args.queue,
         name: args.name,
         finished: args.all || since.is_some(),

@@ -1,5 +1,6 @@
 //! Commands that show the state of the cluster.
 
+pub(crate) mod dashboard;
 pub(crate) mod events;
 pub(crate) mod gpus;
 pub(crate) mod status;

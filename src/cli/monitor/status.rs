@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use crate::{Failure, Session, Watch};
-use drigs_client::api::{Api, StatusView, TaskCountsView};
+use drigs_client::api::{Api, MemberView, StatusView, TaskCountsView};
 use drigs_core::model::counted;
 
 /// Timeout for checking whether any controller responds. `drigs status` uses that check to tell a cluster without a leader from
 /// one that is unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const HOW_TO_START: &str = "\
+To set up a cluster for a lab:       sudo drigs init
 To start a cluster on this machine:  drigs server
 To try DRIGS with simulated GPUs:    drigs lab
 To use an existing cluster:          export DRIGS_CONTROLLERS=HOST:7070
@@ -19,7 +20,11 @@ pub async fn run(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure>
     let result = watch
         .run(session, async |session| {
             let status = session.api.status(session.consistency).await?;
-            session.screen.show(&status, |_| text(&status))
+            if !session.screen.is_table() {
+                return session.screen.report(&status);
+            }
+            let members = session.api.cluster().await?.members;
+            session.screen.print(&text(&status, &members))
         })
         .await;
     if session.screen.is_table()
@@ -38,7 +43,26 @@ async fn has_controller(api: &dyn Api) -> bool {
     matches!(tokio::time::timeout(PROBE_TIMEOUT, api.cluster()).await, Ok(Ok(_)))
 }
 
-fn text(status: &StatusView) -> String {
+/// Says how many more voters can fail before the cluster loses its quorum.
+fn redundancy(members: &[MemberView]) -> String {
+    let is_up = |member: &&MemberView| member.reachable == Some(true);
+    let (learners, voters): (Vec<_>, Vec<_>) = members.iter().partition(|it| it.role == "LEARNER");
+    let (all, up) = (voters.len(), voters.into_iter().filter(is_up).count());
+    let more = if up < all { "more " } else { "" };
+    let verdict = match up.checked_sub(all / 2 + 1) {
+        None => String::from("no quorum"),
+        Some(0) => format!("survives no {more}controller failures"),
+        Some(spare) => format!("survives {}", counted(spare, &format!("{more}controller failure"))),
+    };
+    let copies = match learners.into_iter().filter(is_up).filter(|it| it.applied.is_some()).count()
+    {
+        0 => String::new(),
+        count => format!(", with a copy on {}", counted(count, "learner")),
+    };
+    format!("{verdict} ({up} of {} up{copies})", counted(all, "voter"))
+}
+
+fn text(status: &StatusView, members: &[MemberView]) -> String {
     let leader = status.leader.map_or_else(
         || String::from("no leader: no jobs start until one is elected"),
         |leader| format!("leader is {leader}"),
@@ -51,6 +75,7 @@ fn text(status: &StatusView) -> String {
         "Controllers",
         format!("{} of {} reachable, {leader}", status.controllers_reachable, status.controllers),
     );
+    line("Redundancy", redundancy(members));
     line("Workers", format!("{} of {} ready", status.workers_ready, status.workers));
     line("CPUs", format!("{} of {} in use", status.cpus_used, status.cpus));
     line("Memory", format!("{} of {} in use", status.memory_used, status.memory));
@@ -62,4 +87,28 @@ fn text(status: &StatusView) -> String {
     line("Finished", format!("{completed} completed, {failed} failed, {cancelled} cancelled"));
     line("Submitted", format!("{} so far", counted(status.jobs_submitted, "job")));
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_voters_count_towards_redundancy() {
+        // V is a voter and L a learner; lower case means unreachable.
+        let member = |it: char| MemberView {
+            role: String::from(if "Ll".contains(it) { "LEARNER" } else { "VOTER" }),
+            reachable: Some(it.is_uppercase()),
+            applied: Some(1),
+            ..MemberView::default()
+        };
+        for (members, expected) in [
+            ("VL", "survives no controller failures (1 of 1 voter up, with a copy on 1 learner)"),
+            ("Vl", "survives no controller failures (1 of 1 voter up)"),
+            ("VVVVv", "survives 1 more controller failure (4 of 5 voters up)"),
+            ("VvvL", "no quorum (1 of 3 voters up, with a copy on 1 learner)"),
+        ] {
+            assert_eq!(redundancy(&members.chars().map(member).collect::<Vec<_>>()), expected);
+        }
+    }
 }

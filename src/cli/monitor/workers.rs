@@ -1,13 +1,16 @@
 //! `drigs workers`, and `drigs worker drain|resume|forget`.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead as _, IsTerminal as _};
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
 use crate::{Cell, Failure, Screen, Session, Table, Watch};
-use drigs_client::api::{WorkerAction, WorkerView};
-use drigs_core::model::{Isolation, Millis};
+use drigs_client::api::{Consistency, WorkerAction, WorkerView};
+use drigs_core::model::{Isolation, Millis, counted};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = AGENT_HELP)]
@@ -25,6 +28,9 @@ enum Action {
         /// Reason, shown to all users
         #[arg(short, long, default_value = "drained by an operator")]
         reason: String,
+        /// Return only when the worker's jobs have finished
+        #[arg(long)]
+        wait: bool,
     },
     /// Resume scheduling jobs on a drained worker
     Resume {
@@ -109,8 +115,9 @@ pub fn limits(isolation: &Isolation) -> &'static str {
 }
 
 pub async fn act(args: WorkerArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let (name, action, done) = match args.action {
-        Action::Drain { name, reason } => (name, WorkerAction::Drain { reason }, "draining"),
+    let wait = matches!(args.action, Action::Drain { wait: true, .. });
+    let (name, action, mut done) = match args.action {
+        Action::Drain { name, reason, .. } => (name, WorkerAction::Drain { reason }, "draining"),
         Action::Resume { name } => (name, WorkerAction::Resume, "resumed"),
         Action::Forget { name, yes } => {
             if !yes && io::stdin().is_terminal() {
@@ -121,19 +128,51 @@ pub async fn act(args: WorkerArgs, session: &mut Session<'_>) -> Result<(), Fail
     };
     session.api.act_on_worker(name.clone(), action).await?;
     session.screen.note(format!("{done} {name}"));
+    if wait {
+        wait_until_drained(&name, session).await?;
+        done = "drained";
+        session.screen.note(format!("{done} {name}"));
+    }
     session.screen.report(&serde_json::json!({ "worker": name, "done": done }))
+}
+
+async fn wait_until_drained(name: &str, session: &mut Session<'_>) -> Result<(), Failure> {
+    let mut shown = String::new();
+    loop {
+        let workers = session.api.workers(Consistency::Linearizable).await?;
+        let by_name = workers.iter().find(|it| it.name == name);
+        let Some(worker) = by_name.or_else(|| workers.iter().find(|it| it.worker_id == name))
+        else {
+            return Err(Failure::not_found(format!(
+                "{name} was removed while draining; see `drigs events --worker {name}`"
+            )));
+        };
+        if worker.state() == "READY" {
+            return Err(Failure::failed(format!(
+                "{name} was resumed while draining; see `drigs events --worker {name}`"
+            )));
+        }
+        if worker.running == 0 {
+            return Ok(());
+        }
+        let (tasks, state) = (counted(worker.running, "task"), worker.state().to_lowercase());
+        let progress = format!("waiting for {tasks} on {name}, which is {state}");
+        if progress != shown {
+            session.screen.note(&progress);
+            shown = progress;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Prompts for confirmation of `worker forget`. Non-interactive callers are not prompted.
 fn confirm(name: &str, session: &mut Session<'_>) -> Result<(), Failure> {
-    session.screen.note(format!(
+    let question = format!(
         "Continue only if {name} is off or its jobs have been stopped.\n\
-         Otherwise its jobs will run twice until the worker reconnects. Forget the worker? [y/N]"
-    ));
-    let mut answer = String::new();
-    let _ = io::stdin().lock().read_line(&mut answer);
-    match answer.trim().to_ascii_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(Failure::failed("aborted; the worker was not removed")),
+         Otherwise its jobs will run twice until the worker reconnects. Forget the worker?"
+    );
+    match session.screen.confirm(&question) {
+        true => Ok(()),
+        false => Err(Failure::failed("aborted; the worker was not removed")),
     }
 }

@@ -85,6 +85,14 @@ impl Screen<'_> {
         let _ = writeln!(self.err, "{}", sanitize(&text.to_string()));
     }
 
+    /// Asks a question on stderr, and returns whether the answer on stdin is yes.
+    pub fn confirm(&mut self, question: &str) -> bool {
+        self.note(format!("{question} [y/N]"));
+        let mut answer = String::new();
+        let _ = std::io::stdin().read_line(&mut answer);
+        matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
+    }
+
     pub fn is_table(&self) -> bool {
         matches!(self.format, Format::Table | Format::Wide)
     }

@@ -14,15 +14,25 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Manage jobs", &["cancel", "hold", "release", "requeue", "update"]),
     (
         "Monitor the cluster",
-        &["status", "top", "workers", "gpus", "queues", "events", "usage", "utilization"],
+        &[
+            "status",
+            "top",
+            "dashboard",
+            "workers",
+            "gpus",
+            "queues",
+            "events",
+            "usage",
+            "utilization",
+        ],
     ),
     (
         "Scheduling",
         &["queue-set", "policy", "quota", "share", "reserve", "reservations", "simulate"],
     ),
-    ("Run a cluster", &["lab", "server", "controller", "worker"]),
-    ("Administration", &["cluster", "token", "settings", "notify", "storage", "doctor"]),
-    ("Other commands", &["login", "slurm", "completions", "help"]),
+    ("Run a cluster", &["init", "join", "leave", "lab", "server", "controller", "worker"]),
+    ("Administration", &["cluster", "user", "token", "settings", "notify", "storage", "doctor"]),
+    ("Other commands", &["login", "whoami", "slurm", "completions", "help"]),
 ];
 
 /// Makes `drigs --help` list its commands under topic headings. The list includes the commands that run a service, such as

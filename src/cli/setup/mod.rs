@@ -3,3 +3,4 @@
 pub(crate) mod doctor;
 pub(crate) mod help;
 pub(crate) mod login;
+pub(crate) mod whoami;

@@ -1,8 +1,12 @@
 //! The connection to the cluster, and other things that all Slurm commands share.
 
-use std::io::{self, Write as _};
+use std::{
+    cell::RefCell,
+    io::{self, Write as _},
+};
 
 use crate::context::connect::{Connection, GlobalArgs};
+use crate::context::saved_login::SavedLogin;
 use crate::{Failure, attach::outage::RetryingClient, code};
 use drigs_client::rpc::client::Client;
 use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
@@ -12,6 +16,11 @@ use drigs_core::model::{Timestamp, UserName};
 pub const CLUSTER_NAME: &str = "drigs";
 /// The output of `--version`. Tools read the number to choose their flags, so it is the Slurm release that the commands follow.
 pub const VERSION: &str = "slurm 22.05.8";
+
+thread_local! {
+    /// The command's latest client, if it uses a saved login.
+    static LATEST: RefCell<Option<(SavedLogin, Client)>> = const { RefCell::new(None) };
+}
 
 /// A connection to the cluster that the `DRIGS_*` variables and the config file name.
 pub struct Context {
@@ -25,7 +34,9 @@ impl Context {
     pub fn connect() -> Result<Context, Failure> {
         let connect = || {
             let connection = GlobalArgs::from_environment()?.connect()?;
-            Ok(Context { client: connection.client()?, user: connection.user.clone(), connection })
+            let client = connection.client()?;
+            LATEST.set(connection.login.clone().map(|login| (login, client.clone())));
+            Ok(Context { client, user: connection.user.clone(), connection })
         };
         connect().map_err(|failure: Failure| Failure { code: code::FAILED, ..failure })
     }
@@ -33,6 +44,13 @@ impl Context {
     /// Returns an API client that survives a cluster outage by retrying submissions and job queries for several minutes.
     pub fn retrying(&self) -> RetryingClient {
         RetryingClient::new(self.client.clone())
+    }
+}
+
+/// Saves the controllers that the finished command has learned of.
+pub async fn follow_controllers(succeeded: bool) {
+    if let Some((login, client)) = LATEST.take() {
+        login.follow(&client, succeeded).await;
     }
 }
 

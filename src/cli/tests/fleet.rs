@@ -178,6 +178,7 @@ fn cluster_policy_and_queue_commands() {
         expect![[r#"
             Cluster      c-1, version 0.2.0
             Controllers  2 of 3 reachable, leader is 2
+            Redundancy   survives no more controller failures (2 of 3 voters up)
             Workers      2 of 3 ready
             CPUs         1.5 of 64 in use
             Memory       0B of 0B in use

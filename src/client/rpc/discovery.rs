@@ -1,36 +1,115 @@
-//! Finds a controller's HTTP API from its gRPC address, so that `drigs login` can also configure the Python client.
+//! Tells a client where a controller's HTTP API is, and as whom the controller authenticates the client.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use tonic::{Request, Response, Status, service::Routes};
+use futures::future::select_ok;
+use tokio::{net::TcpStream, time::sleep};
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+use tonic::{Code, Request, Response, Status, service::Routes};
 
+use crate::api::{Answer, ApiError, ErrorKind, services::without_port};
 use crate::rpc::{
-    admit::Admit,
+    admit::Credentials,
+    connector::Connector,
     convert,
-    dialer::Dialer,
+    dialer::{Dialer, with_timeout},
+    dns,
     join::is_local,
     proto::{
-        ListenAddresses, Nothing,
+        CallerIdentity, ListenAddresses, Nothing,
         discovery_client::DiscoveryClient,
         discovery_server::{Discovery, DiscoveryServer},
     },
     server::credentials,
 };
+use drigs_core::model::{Role, UserName};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// Time after which [`identity`] also asks the next controller.
+const HEDGE_DELAY: Duration = Duration::from_millis(400);
 
-/// Returns the gRPC service that tells authenticated users the addresses on which this controller listens.
-pub fn routes(clients: Arc<dyn Admit>, grpc: SocketAddr, http: SocketAddr) -> Routes {
+/// A client as a controller authenticates it.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    /// `None` for a caller with the rights of the cluster secret.
+    pub user: Option<UserName>,
+    pub role: Role,
+    /// What authenticated the caller, for display. It contains no secret.
+    pub credential: String,
+}
+
+/// Authenticates a client. The controller implements it.
+pub trait Identify: Send + Sync + 'static {
+    fn identify(&self, caller: Credentials) -> Answer<Identity>;
+}
+
+/// A connection to a controller's HTTP port.
+pub type HttpStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+/// Returns the gRPC service of a controller that listens on the addresses `grpc` and `http`.
+pub fn routes(clients: Arc<dyn Identify>, grpc: SocketAddr, http: SocketAddr) -> Routes {
     let addresses = ListenAddresses { grpc: grpc.to_string(), http: http.to_string() };
     Routes::new(DiscoveryServer::new(Service { clients, addresses }))
 }
 
-/// Returns the `host:port` of the HTTP API of the controller at `address`, or `None` if it cannot be determined.
-pub async fn http_address(dialer: &Dialer, address: &str) -> Option<String> {
-    let mut stub = DiscoveryClient::new(dialer.channel(address).ok()?);
+/// Returns the `host:port` of the HTTP API of the controller at `address`, or `None` if it does not follow from that address.
+///
+/// # Errors
+/// The controller is unreachable, or rejects the token.
+pub async fn http_address(dialer: &Dialer, address: &str) -> Result<Option<String>, ApiError> {
+    let mut stub = DiscoveryClient::new(dialer.channel(address)?);
     let call = stub.get_listen_addresses(dialer.request(Nothing {}));
-    let reply = tokio::time::timeout(TIMEOUT, call).await.ok()?.ok()?.into_inner();
-    derive(address, reply.grpc.parse().ok()?, reply.http.parse().ok()?)
+    let reply = with_timeout(TIMEOUT, address, call).await?.into_inner();
+    let ports = reply.grpc.parse().ok().zip(reply.http.parse().ok());
+    Ok(ports.and_then(|(grpc, http)| derive(address, grpc, http)))
+}
+
+/// Connects to a controller's HTTP port, with the same proxy and certificate checks as to its gRPC port.
+///
+/// # Errors
+/// The connection fails, or the server has no controller certificate.
+pub async fn connect_http(connector: &Connector, address: &str) -> io::Result<HttpStream> {
+    let stream = if let Connector::Proxied(proxy, _) = connector {
+        proxy.connect(address).await?
+    } else {
+        dns::connect(address).await?
+    };
+    let Some(tls) = connector.tls() else { return Ok(Either::Left(stream)) };
+    Ok(Either::Right(Box::new(tls.http_handshake(stream, without_port(address)).await?)))
+}
+
+/// Returns the client's identity from the first controller that answers. `dialer` must have an address.
+///
+/// # Errors
+/// Every controller is unreachable, too old, or rejects the token.
+pub async fn identity(dialer: &Dialer) -> Result<Identity, ApiError> {
+    let calls = dialer.addresses().into_iter().zip(0..).map(|(address, turn)| {
+        Box::pin(async move {
+            sleep(HEDGE_DELAY * turn).await;
+            identity_at(dialer, &address).await
+        })
+    });
+    Ok(select_ok(calls).await?.0)
+}
+
+async fn identity_at(dialer: &Dialer, address: &str) -> Result<Identity, ApiError> {
+    let mut stub = DiscoveryClient::new(dialer.channel(address)?);
+    let call = async {
+        match stub.get_identity(dialer.request(Nothing {})).await {
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            result => result.map(Some),
+        }
+    };
+    let Some(reply) = with_timeout(dialer.timeout(), address, call).await? else {
+        let message = format!("controller {address} is too old to report who you are; upgrade it");
+        return Err(ApiError::new(ErrorKind::Conflict, message));
+    };
+    let CallerIdentity { user, role, credential } = reply.into_inner();
+    let role = Role::from_name(&role).ok_or_else(|| {
+        ApiError::new(ErrorKind::Conflict, format!("unknown role `{role}`; upgrade this client"))
+    })?;
+    Ok(Identity { user: user.map(UserName::new), role, credential })
 }
 
 fn derive(dialled: &str, grpc: SocketAddr, http: SocketAddr) -> Option<String> {
@@ -44,7 +123,7 @@ fn derive(dialled: &str, grpc: SocketAddr, http: SocketAddr) -> Option<String> {
 }
 
 struct Service {
-    clients: Arc<dyn Admit>,
+    clients: Arc<dyn Identify>,
     addresses: ListenAddresses,
 }
 
@@ -54,10 +133,20 @@ impl Discovery for Service {
         &self,
         call: Request<Nothing>,
     ) -> Result<Response<ListenAddresses>, Status> {
-        let caller = credentials(&call);
-        let admitted = self.clients.admit_peer(caller.token.as_deref(), caller.peer).await;
+        let admitted = self.clients.identify(credentials(&call)).await;
         admitted.map_err(|error| convert::to_status(&error))?;
         Ok(Response::new(self.addresses.clone()))
+    }
+
+    async fn get_identity(
+        &self,
+        call: Request<Nothing>,
+    ) -> Result<Response<CallerIdentity>, Status> {
+        let admitted = self.clients.identify(credentials(&call)).await;
+        let Identity { user, role, credential } =
+            admitted.map_err(|error| convert::to_status(&error))?;
+        let (user, role) = (user.map(|user| user.to_string()), role.to_string());
+        Ok(Response::new(CallerIdentity { user, role, credential }))
     }
 }
 

@@ -272,11 +272,29 @@ impl Tls {
         stream: TcpStream,
         host: &str,
     ) -> io::Result<TlsStream<TcpStream>> {
+        Tls::handshake_with(self.configs().client, stream, host).await
+    }
+
+    /// Like [`Self::handshake`], for a controller's HTTP port.
+    pub(super) async fn http_handshake(
+        &self,
+        stream: TcpStream,
+        host: &str,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        let config = client_with_alpn(Arc::unwrap_or_clone(self.configs().client), b"http/1.1");
+        Tls::handshake_with(Arc::new(config), stream, host).await
+    }
+
+    async fn handshake_with(
+        config: Arc<ClientConfig>,
+        stream: TcpStream,
+        host: &str,
+    ) -> io::Result<TlsStream<TcpStream>> {
         let name = match ServerName::try_from(host) {
             Ok(name @ ServerName::DnsName(_)) => name.to_owned(),
             _ => CONTROLLER_NAME.clone(),
         };
-        let connector = TlsConnector::from(self.configs().client);
+        let connector = TlsConnector::from(config);
         connector.connect(name, stream).await.map_err(|error| {
             match error.get_ref().and_then(|cause| cause.downcast_ref()) {
                 Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {

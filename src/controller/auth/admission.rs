@@ -106,6 +106,16 @@ impl Admission {
         self.principal(identity, caller).await
     }
 
+    /// Names the credential of a caller who was authenticated as [`Identity::Cluster`].
+    pub(crate) fn describe_full_access(&self, caller: &Credentials) -> String {
+        match (&self.auth, caller.peer.uid.filter(|uid| is_root_or_self(*uid))) {
+            (Authentication::Secret(_), _) => String::from("cluster secret"),
+            (Authentication::Disabled, _) => String::from("none (--insecure)"),
+            (Authentication::LocalUsers { .. }, Some(uid)) => format!("uid {uid}"),
+            (Authentication::LocalUsers { .. }, None) => String::from("generated token"),
+        }
+    }
+
     /// Returns the check that precedes reading a gRPC request. The call's handler counts it against the rate limit.
     pub(crate) fn gate(self) -> Gate {
         Gate(Arc::new(move |audience, caller| {
@@ -114,6 +124,10 @@ impl Admission {
                 let identity =
                     this.identify_unmetered(caller.token.as_deref(), caller.peer).await?;
                 match audience {
+                    Audience::Admins => {
+                        let principal = this.principal(identity, &caller).await?;
+                        principal.require(Role::Admin, "manage machines")
+                    }
                     Audience::Workers => worker_principal(identity).map(drop),
                     Audience::Controllers if identity != Identity::Cluster => {
                         Err(auth::invalid_token())

@@ -3,7 +3,11 @@
 use std::{fmt, net::IpAddr, sync::Arc};
 
 use crate::{
-    auth::{access::Access, admission::Admission, principal::Principal},
+    auth::{
+        access::{Access, Caller},
+        admission::Admission,
+        principal::Principal,
+    },
     blobs::Storage,
     workers::relay::Relay,
 };
@@ -14,6 +18,7 @@ use drigs_client::api::{
 };
 use drigs_client::rpc::{
     admit::{Admit, Credentials},
+    discovery::{Identify, Identity},
     peer::Peer,
 };
 use drigs_core::model::Role;
@@ -53,6 +58,24 @@ impl Admit for ClientAdmission {
             let principal = backends.admission.authenticate(&credentials).await?;
             let access = principal.restrict(backends.router.clone())?;
             Ok(Arc::new(ClientApi { access, principal, backends }) as Arc<dyn Api>)
+        })
+    }
+}
+
+impl Identify for ClientAdmission {
+    fn identify(&self, credentials: Credentials) -> Answer<Identity> {
+        let admission = self.0.admission.clone();
+        Box::pin(async move {
+            let principal = admission.authenticate(&credentials).await?;
+            let (role, credential) = match principal.caller()? {
+                Caller::Cluster => (Role::Admin, admission.describe_full_access(&credentials)),
+                Caller::Person { token, role, .. } => (*role, format!("token {token}")),
+                Caller::LocalUser { uid, role, .. } => (*role, format!("uid {uid}")),
+                Caller::Job(job) => {
+                    (job.role.min(Role::User), format!("token of attempt {}", job.attempt))
+                }
+            };
+            Ok(Identity { user: principal.user().cloned(), role, credential })
         })
     }
 }

@@ -5,6 +5,18 @@ import { setClock } from "./format.js";
 
 const TOKEN = "drigs-token";
 const PATIENCE = 15_000;
+/** The key that `drigs dashboard` requires instead of a token. It is valid until that command exits, and all tabs share it. */
+const KEY = "drigs-dashboard-key";
+
+/** Moves the key from the address that `drigs dashboard` opened to this origin's storage. */
+function takeKey() {
+  const key = /^#key=(\w+)$/.exec(location.hash)?.[1];
+  if (!key) return;
+  localStorage.setItem(KEY, key);
+  history.replaceState(null, "", "#/");
+}
+takeKey();
+addEventListener("hashchange", takeKey);
 
 // Browsers open six connections to one place, and may keep a page that was left, for "back", together with its streams.
 let presence = new AbortController();
@@ -43,7 +55,8 @@ export async function post(path) {
 export async function ask(path, { headers = {}, signal, patience, ...options } = {}) {
   for (;;) {
     const token = sessionStorage.getItem(TOKEN);
-    const credentials = token ? { Authorization: `Bearer ${token}` } : {};
+    const key = localStorage.getItem(KEY);
+    const credentials = { ...(token && { Authorization: `Bearer ${token}` }), ...(key && { [KEY]: key }) };
     const ends = AbortSignal.any([presence.signal, signal, patience && AbortSignal.timeout(patience)].filter(Boolean));
     const response = await fetch(path, { cache: "no-cache", headers: { ...headers, ...credentials }, signal: ends, ...options });
     setClock(Date.parse(response.headers.get("Date")));
@@ -69,20 +82,28 @@ async function signIn(refused) {
 
 /** Tries it with one request: a controller does not listen for long to whoever shows it many wrong ones. */
 async function askForToken(wrong) {
+  const invalid = "Invalid token. Check it for typos, or ask your administrator for a new one.";
+  let text = wrong ? invalid : "Enter your access token, your “drigs login” line or the cluster secret. It is kept until you close this tab.";
   for (;;) {
-    const answer = await question({
-      title: "Sign in",
-      text: wrong
-        ? "Invalid token. Check it for typos, or ask your administrator for a new one."
-        : "Enter your access token or the cluster secret. It is kept until you close this tab.",
-      field: { label: "Token", type: "password" },
-      yes: "Sign in",
-      mustAnswer: true,
-    });
-    const token = answer.trim();
+    const field = { label: "Token or login line", type: "password" };
+    const { token, problem } = parseCredential(await question({ title: "Sign in", text, field, yes: "Sign in", mustAnswer: true }));
+    text = problem ?? invalid;
+    if (!token) continue;
     const { status } = await fetch("v1/status", { headers: { Authorization: `Bearer ${token}` } });
     if (status !== 401) return sessionStorage.setItem(TOKEN, token);
-    wrong = token;
+  }
+}
+
+/** Returns the `token` in a pasted token or login line, or the `problem` with it. `src/client/rpc/join.rs` defines the line. */
+function parseCredential(text) {
+  const CHECKSUM_BYTES = 4;
+  const encoded = /drigs1_([\w-]*)/.exec(text.replace(/\s/g, ""))?.[1];
+  if (encoded === undefined) return { token: text.trim() };
+  try {
+    const line = JSON.parse(atob(encoded.replaceAll("-", "+").replaceAll("_", "/")).slice(0, -CHECKSUM_BYTES));
+    return line.for === "user" ? { token: line.token } : { problem: "This line joins a machine. Ask your administrator for a “drigs login” line." };
+  } catch {
+    return { problem: "This login line is truncated or damaged. Copy the whole line." };
   }
 }
 

@@ -1,0 +1,275 @@
+//! `drigs user`: adds, lists and removes users. The cluster has no table of users: a user is a name on tokens, jobs and data.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, IsTerminal as _},
+    time::Duration,
+};
+
+use clap::{Args, Subcommand};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde::Serialize;
+use serde_json::json;
+
+use super::token::{self, PublicAddresses};
+use crate::{Cell, Failure, Session, Table, setup::whoami};
+use drigs_client::api::{
+    Api, Consistency::Linearizable, JobAction, JobFilter, SecretOwner, TargetRef,
+};
+use drigs_client::rpc::join::Audience;
+use drigs_core::model::{
+    Bytes, Grant, JobId, Millis, Role, Timestamp, TokenChange, TokenName, UserName, check_user,
+    counted,
+};
+
+const PAGE_SIZE: u32 = 1000;
+const CONCURRENT_CALLS: usize = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Args, Clone, Debug)]
+pub struct UserArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum Action {
+    /// Create a token for a user, and print the user's `drigs login` line
+    Add(AddArgs),
+    /// List the users who have tokens or stored data
+    List,
+    /// Revoke a user's tokens, cancel their jobs, and delete their secrets and stored data
+    Remove {
+        /// User name
+        #[arg(value_parser = name)]
+        name: UserName,
+        /// Skip the confirmation prompt
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+#[derive(Args, Clone, Debug)]
+struct AddArgs {
+    /// User name
+    #[arg(value_parser = name)]
+    name: UserName,
+    /// Role: viewer, user or admin
+    #[arg(long, default_value = "user", value_parser = role)]
+    role: Role,
+    /// Lifetime of the login, such as 12h or 30d [default: unlimited]
+    #[arg(long, value_name = "TIME", value_parser = token::lifetime)]
+    expires: Option<Millis>,
+    #[command(flatten)]
+    public: PublicAddresses,
+}
+
+/// A row of `drigs user list`.
+#[derive(Serialize)]
+struct UserView {
+    name: UserName,
+    /// The highest role among the user's valid tokens.
+    role: Option<Role>,
+    tokens: u32,
+    /// When the user's last token expires.
+    expires_at: Option<Timestamp>,
+    stored_bytes: Bytes,
+}
+
+/// Finds what belongs to one user.
+struct Owner<'a> {
+    api: &'a dyn Api,
+    name: &'a UserName,
+}
+
+pub async fn run(args: UserArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    match args.action {
+        Action::Add(args) => add(args, session).await,
+        Action::List => list(session).await,
+        Action::Remove { name, yes } => {
+            let owner = Owner { api: session.api, name: &name };
+            confirm_removal(&owner, yes, session).await?;
+            remove(&owner, session).await.map_err(|mut failure| {
+                failure.message += &format!("; {name} is partly removed, so repeat this command");
+                failure
+            })?;
+            session.screen.note(format!("removed {name}"));
+            session.screen.report(&json!({ "user": name, "done": "removed" }))
+        }
+    }
+}
+
+fn name(text: &str) -> Result<UserName, String> {
+    check_user(text).map(|()| UserName::new(text)).map_err(|error| error.message)
+}
+
+fn role(text: &str) -> Result<Role, &'static str> {
+    Role::from_name(text).ok_or("expected viewer, user or admin")
+}
+
+async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let AddArgs { name, role, expires, public } = args;
+    let earlier = Owner { api: session.api, name: &name }.tokens().await?;
+    let grant = Grant::Person { user: name.clone(), role };
+    let (token_name, token) = token::issue(grant, None, expires, session).await?;
+    let line = token::join_line(Audience::User, public, token, session)?;
+    if !earlier.is_empty() {
+        let names = earlier.iter().map(TokenName::as_str).collect::<Vec<_>>().join(" ");
+        session.screen.note(format!("note: {name} already exists; to end the earlier logins, run `drigs token revoke {names}`"));
+    }
+    let until = token::validity(expires);
+    session.screen.note(format!("added {name} with the role {role}, {until}. Send this line privately; it will not be shown again:"));
+    let result = json!({ "user": name, "role": role, "token_name": token_name, "login": line });
+    session.screen.show(&result, |_| format!("{line}\n"))
+}
+
+async fn list(session: &mut Session<'_>) -> Result<(), Failure> {
+    let new = |name: &UserName| UserView {
+        name: name.clone(),
+        role: None,
+        tokens: 0,
+        expires_at: None,
+        stored_bytes: Bytes(0),
+    };
+    let mut users = BTreeMap::new();
+    for token in session.api.tokens(session.consistency).await? {
+        let Grant::Person { user, role } = token.grant else { continue };
+        let user = users.entry(user).or_insert_with_key(new);
+        user.expires_at = match user.tokens {
+            0 => token.expires_at,
+            _ => user.expires_at.zip(token.expires_at).map(|(one, other)| one.max(other)),
+        };
+        user.tokens += 1;
+        if token.expires_at.is_none_or(|at| at > session.screen.now()) {
+            user.role = user.role.max(Some(role));
+        }
+    }
+    for usage in session.api.storage_usage(session.consistency).await? {
+        if usage.used > Bytes(0) {
+            users.entry(usage.user).or_insert_with_key(new).stored_bytes = usage.used;
+        }
+    }
+    let users: Vec<UserView> = users.into_values().collect();
+    session.screen.show(&users, |screen| {
+        Table::new(&users)
+            .column("~NAME", |it| it.name.as_str())
+            .column("ROLE", |it| Cell::optional(it.role))
+            .column(">TOKENS", |it| it.tokens)
+            .column("EXPIRES", |it| {
+                Cell::optional((it.tokens > 0).then(|| token::expiry(it.expires_at, screen)))
+            })
+            .column(">STORED", |it| it.stored_bytes)
+            .draw(screen)
+    })
+}
+
+async fn confirm_removal(
+    owner: &Owner<'_>,
+    yes: bool,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let (name, tokens) = (owner.name, owner.tokens().await?.len());
+    if whoami::fetch(session).await?.user.as_ref() == Some(name) {
+        return Err(Failure::failed(format!(
+            "you are logged in as {name}, and cannot remove yourself; ask another admin"
+        )));
+    }
+    let (secrets, jobs) = (owner.secrets().await?.len(), owner.jobs(true).await?.len());
+    let stored = owner.stored().await?;
+    if tokens + secrets + jobs == 0 && stored == Bytes(0) {
+        return Err(Failure::not_found(format!("no user `{name}`; see `drigs user list`")));
+    }
+    session.screen.note(format!(
+        "Removing {name} will:\n  revoke {}\n  cancel {}\n  delete {}\n  delete the files, artifacts, checkpoints and logs of {} ({stored} stored)",
+        counted(tokens, "token"),
+        counted(owner.jobs(false).await?.len(), "unfinished job"),
+        counted(secrets, "secret"),
+        counted(jobs, "job"),
+    ));
+    if !yes && !io::stdin().is_terminal() {
+        return Err(Failure::usage("nothing was removed; pass --yes to confirm"));
+    }
+    match yes || session.screen.confirm("This cannot be undone. Continue?") {
+        true => Ok(()),
+        false => Err(Failure::failed("aborted; nothing was removed")),
+    }
+}
+
+/// Each step lists what is left, so the removal can be repeated. Tokens and jobs go first, because they can create the rest.
+async fn remove(owner: &Owner<'_>, session: &mut Session<'_>) -> Result<(), Failure> {
+    for name in owner.tokens().await? {
+        owner.api.change_tokens(TokenChange::Revoke { name }).await?;
+    }
+    cancel_jobs(owner, session).await?;
+    for name in owner.secrets().await? {
+        owner.api.delete_secret(owner.of_secrets(), name).await?;
+    }
+    let deletions =
+        owner.jobs(true).await?.into_iter().map(|job| owner.api.delete_blobs(job, None));
+    stream::iter(deletions).buffered(CONCURRENT_CALLS).try_collect::<()>().await?;
+    match owner.stored().await? {
+        Bytes(0) => Ok(()),
+        left => Err(Failure::failed(format!("{left} are still stored; see `drigs storage usage`"))),
+    }
+}
+
+/// Cancels the user's jobs, including any that they submit meanwhile, and waits until all have stopped.
+async fn cancel_jobs(owner: &Owner<'_>, session: &mut Session<'_>) -> Result<(), Failure> {
+    let (mut cancelled, mut shown) = (BTreeSet::new(), 0);
+    loop {
+        let jobs = owner.jobs(false).await?;
+        if jobs.is_empty() {
+            return Ok(());
+        }
+        for job in jobs.iter().filter(|job| cancelled.insert(**job)) {
+            let result =
+                owner.api.act(TargetRef::Job(*job), JobAction::Cancel, session.user.clone()).await;
+            if let Err(error) = result
+                && !owner.api.job(*job, Linearizable).await?.job.status.is_final()
+            {
+                return Err(error.into());
+            }
+        }
+        if std::mem::replace(&mut shown, jobs.len()) != jobs.len() {
+            session.screen.note(format!("waiting for {} to stop", counted(shown, "job")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl Owner<'_> {
+    async fn tokens(&self) -> Result<Vec<TokenName>, Failure> {
+        let mut tokens = self.api.tokens(Linearizable).await?;
+        tokens.retain(|it| matches!(&it.grant, Grant::Person { user, .. } if user == self.name));
+        Ok(tokens.into_iter().map(|it| it.name).collect())
+    }
+
+    /// Returns the unfinished jobs, and with `finished` also the others.
+    async fn jobs(&self, finished: bool) -> Result<Vec<JobId>, Failure> {
+        let user = Some(self.name.to_string());
+        let mut filter = JobFilter { user, finished, limit: PAGE_SIZE, ..JobFilter::default() };
+        let mut jobs = Vec::new();
+        loop {
+            let page = self.api.jobs(filter.clone(), Linearizable).await?;
+            jobs.extend(page.jobs.iter().filter(|it| it.user == *self.name).map(|it| it.job_id));
+            filter.before = page.next;
+            if page.next.is_none() {
+                return Ok(jobs);
+            }
+        }
+    }
+
+    fn of_secrets(&self) -> SecretOwner {
+        SecretOwner { user: self.name.clone(), explicit: true }
+    }
+
+    async fn secrets(&self) -> Result<Vec<String>, Failure> {
+        let secrets = self.api.secrets(self.of_secrets(), Linearizable).await?;
+        Ok(secrets.into_iter().map(|it| it.name).collect())
+    }
+
+    async fn stored(&self) -> Result<Bytes, Failure> {
+        let usage = self.api.storage_usage(Linearizable).await?;
+        Ok(usage.iter().find(|it| it.user == *self.name).map_or(Bytes(0), |it| it.used))
+    }
+}
