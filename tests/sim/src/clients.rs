@@ -31,6 +31,8 @@ pub struct Clients {
     pub oracle: Oracle,
     pub journal: Journal,
     pub plant: Option<PlantedBug>,
+    /// The longest pause between a client's requests, in milliseconds.
+    pub max_pause: u64,
     /// Tells the clients to start no new requests.
     pub stopping: Arc<AtomicBool>,
     /// Number of clients still running.
@@ -76,7 +78,7 @@ impl SimulatedClient {
                 85..95 => self.cancel().await,
                 _ => self.read_stale().await,
             }
-            let pause = self.rng.between(5, 250);
+            let pause = self.rng.between(5, self.shared.max_pause);
             sleep(Duration::from_millis(pause)).await;
         }
         self.shared.busy.fetch_sub(1, Ordering::SeqCst);

@@ -14,6 +14,7 @@ mod node;
 mod oracle;
 mod planted;
 mod rng;
+mod roles;
 mod runner;
 mod sweep;
 mod wire;
@@ -21,9 +22,10 @@ mod world;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 
 use self::planted::PlantedBug;
+use self::runner::Scenario;
 use self::sweep::{Case, Failure, Sweep};
 
 #[derive(Parser)]
@@ -38,6 +40,8 @@ enum Command {
     /// Run one seed in this process
     Run {
         seed: u64,
+        #[arg(long, default_value = "faults")]
+        scenario: Scenario,
         #[arg(long)]
         plant: Option<PlantedBug>,
         /// Print the trace
@@ -45,21 +49,9 @@ enum Command {
         story: bool,
     },
     /// Run seeds FIRST to LAST, each in its own process
-    Many {
-        first: u64,
-        last: u64,
-        #[arg(long)]
-        plant: Option<PlantedBug>,
-        /// Number of seeds to run in parallel
-        #[arg(long, default_value_t = 2)]
-        at_once: usize,
-        /// Run each seed twice and require identical traces
-        #[arg(long)]
-        twice: bool,
-        /// Stop at the first failing seed
-        #[arg(long)]
-        until_failure: bool,
-    },
+    Many(Seeds),
+    /// Run seeds FIRST to LAST of the scenario for automatic roles
+    Roles(Seeds),
     /// Check that some seed finds each planted bug
     Plants {
         /// Maximum number of seeds per bug
@@ -90,14 +82,35 @@ enum Command {
     },
 }
 
+#[derive(Args)]
+struct Seeds {
+    first: u64,
+    last: u64,
+    #[arg(long)]
+    plant: Option<PlantedBug>,
+    /// Number of seeds to run in parallel
+    #[arg(long, default_value_t = 2)]
+    at_once: usize,
+    /// Run each seed twice and require identical traces
+    #[arg(long)]
+    twice: bool,
+    /// Stop at the first failing seed
+    #[arg(long)]
+    until_failure: bool,
+}
+
+impl Seeds {
+    fn run(self, scenario: Scenario) -> ExitCode {
+        let Seeds { first, last, plant, at_once: parallel, twice, until_failure } = self;
+        runner::SeedRange { scenario, first, last, plant, parallel, twice, until_failure }.run()
+    }
+}
+
 fn main() -> ExitCode {
     match Arguments::parse().command {
-        Command::Run { seed, plant, story } => runner::run(seed, plant, story),
-        Command::Many { first, last, plant, at_once, twice, until_failure } => {
-            let many =
-                runner::SeedRange { first, last, plant, parallel: at_once, twice, until_failure };
-            many.run()
-        }
+        Command::Run { seed, scenario, plant, story } => runner::run(scenario, seed, plant, story),
+        Command::Many(seeds) => seeds.run(Scenario::Faults),
+        Command::Roles(seeds) => seeds.run(Scenario::Roles),
         Command::Plants { seeds, only } => runner::find_planted_bugs(seeds, &only),
         Command::Sweep(sweep) => sweep.run(),
         Command::SweepCase { call, harm, members, plant, story } => {
@@ -105,6 +118,7 @@ fn main() -> ExitCode {
         }
         Command::Replay { seeds } => {
             let many = runner::SeedRange {
+                scenario: Scenario::Faults,
                 first: 1,
                 last: seeds,
                 plant: None,

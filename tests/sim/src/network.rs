@@ -184,6 +184,12 @@ impl Network {
         inner.cuts.entry((from, to)).or_insert(now);
     }
 
+    /// Whether a call would time out, because of a partition or because `to` has no power.
+    pub fn is_silent(&self, from: HostId, to: HostId) -> bool {
+        let inner = self.lock();
+        inner.cuts.contains_key(&(from, to)) || inner.hosts.get(&to).is_some_and(|it| !it.refuses)
+    }
+
     pub fn heal_all(&self) {
         let mut inner = self.lock();
         inner.cuts.clear();

@@ -16,6 +16,7 @@ use drigs::{
     model::{Millis, Timestamp},
     raft::{Clock, Config, NodeId, Raft},
 };
+use drigs_controller::machines::Autopilot;
 use tokio::{
     runtime::{Builder, Runtime},
     time::Instant,
@@ -24,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::grpc;
 use crate::journal::Journal;
-use crate::network::Network;
+use crate::network::{HostId, Network};
 use crate::planted::PlantedBug;
 use crate::rng::Rng;
 
@@ -47,6 +48,13 @@ pub struct Settings {
     pub lease: Millis,
 }
 
+/// A controller's `--id` and `--peers`.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Identity {
+    pub id: NodeId,
+    pub peers: BTreeMap<NodeId, String>,
+}
+
 /// One controller process, from start to exit.
 pub struct Node {
     runtime: Option<Runtime>,
@@ -64,13 +72,17 @@ pub struct Node {
 #[derive(Default)]
 struct Shared {
     raft: Option<Raft>,
+    autopilot: Option<Arc<Autopilot>>,
     /// The reason for the process's exit.
     exit_reason: Option<String>,
 }
 
 /// Parameters for starting a controller process.
 pub struct StartParams {
-    pub id: NodeId,
+    pub host: HostId,
+    pub identity: Identity,
+    /// Enables the autopilot.
+    pub replace_after: Option<Duration>,
     pub address: String,
     pub data_dir: PathBuf,
     pub settings: Settings,
@@ -127,6 +139,10 @@ impl Node {
         self.shared().raft.clone()
     }
 
+    pub fn autopilot(&self) -> Option<Arc<Autopilot>> {
+        self.shared().autopilot.clone()
+    }
+
     /// Inspects the Raft replica inside the node's runtime, so that the node's own clock applies.
     pub fn inspect<T>(&self, inspect: impl FnOnce(&Raft) -> T) -> Option<T> {
         let _time = self.runtime.as_ref()?.enter();
@@ -159,6 +175,7 @@ impl Drop for Node {
     /// Drops all tasks without warning, like SIGKILL.
     fn drop(&mut self) {
         self.shared().raft = None;
+        self.shared().autopilot = None;
         drop(self.runtime.take());
     }
 }
@@ -169,7 +186,7 @@ async fn run_controller(
     stop: CancellationToken,
     disk_latency: Arc<AtomicU64>,
 ) {
-    let (network, journal, id) = (params.network.clone(), params.journal.clone(), params.id);
+    let (network, journal, id) = (params.network.clone(), params.journal.clone(), params.host);
     let mut arrivals = network.listen(id, &params.address);
     let clock = clock(&params);
     let connector = grpc::connector(&network, id);
@@ -182,7 +199,7 @@ async fn run_controller(
         }
     };
     let (report_exit, plant) = (end.clone(), params.plant);
-    let settings = params.settings;
+    let (settings, identity) = (params.settings, params.identity);
     let config = Config {
         heartbeat: settings.heartbeat,
         election_min: settings.election_min,
@@ -201,7 +218,7 @@ async fn run_controller(
         }),
         hands: BlockingExecutor::Turns(blocking_durations(params.rng, disk_latency)),
         ways: connector.clone(),
-        ..Config::new(id, params.data_dir, settings.peers, Some(String::from(TOKEN)))
+        ..Config::new(identity.id, params.data_dir, identity.peers, Some(String::from(TOKEN)))
     };
     let raft = match Raft::open(config).await {
         Ok(raft) => raft,
@@ -213,6 +230,8 @@ async fn run_controller(
     let token = Some(String::from(TOKEN));
     let controller =
         ControllerServices::start(raft.clone(), clock, lease, token, 0, connector, &stopping);
+    shared.lock().unwrap_or_else(PoisonError::into_inner).autopilot =
+        params.replace_after.map(|after| Autopilot::start(&controller, after, &stopping));
     let routes = controller.services.into_routes();
     loop {
         tokio::select! {

@@ -13,21 +13,46 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::ValueEnum as _;
+use clap::ValueEnum;
 
 use crate::interposed;
 use crate::nemesis;
 use crate::planted::PlantedBug;
+use crate::roles;
 use crate::sweep::Case;
 use crate::world::World;
 
+#[derive(Clone, Copy, ValueEnum)]
+pub enum Scenario {
+    /// Fixed members under disk, network and process faults
+    Faults,
+    /// The autopilot, with machines that join, fail and leave
+    Roles,
+}
+
+impl Scenario {
+    /// Returns the arguments that run one seed.
+    fn arguments(self, seed: u64) -> String {
+        match self {
+            Scenario::Faults => format!("run {seed}"),
+            Scenario::Roles => format!("run {seed} --scenario roles"),
+        }
+    }
+}
+
 /// Runs one seed, prints a one-line result and exits.
-pub fn run(seed: u64, plant: Option<PlantedBug>, verbose: bool) -> ExitCode {
+pub fn run(scenario: Scenario, seed: u64, plant: Option<PlantedBug>, verbose: bool) -> ExitCode {
     show_logs(verbose);
     start_watchdog(format!("seed {seed}"));
     let root = root();
-    let mut world = World::new(seed, plant, verbose, &root);
-    let outcome = world.run(nemesis::inject_faults);
+    let mut world = match scenario {
+        Scenario::Faults => World::new(seed, plant, verbose, &root),
+        Scenario::Roles => World::for_roles(seed, plant, verbose, &root),
+    };
+    let outcome = world.run(match scenario {
+        Scenario::Faults => nemesis::inject_faults,
+        Scenario::Roles => roles::inject_faults,
+    });
     let mut event_counts = world.journal.event_counts();
     event_counts.extend(world.network.event_counts());
     event_counts.extend(interposed::with_disks(|disks| std::mem::take(&mut disks.event_counts)));
@@ -95,6 +120,7 @@ fn show_logs(verbose: bool) {
 
 /// A range of seeds.
 pub struct SeedRange {
+    pub scenario: Scenario,
     pub first: u64,
     pub last: u64,
     pub plant: Option<PlantedBug>,
@@ -116,6 +142,7 @@ pub fn find_planted_bugs(seeds: u64, only: &[PlantedBug]) -> ExitCode {
 
 fn is_found(plant: PlantedBug, seeds: u64) -> bool {
     let range = SeedRange {
+        scenario: Scenario::Faults,
         first: 1,
         last: seeds,
         plant: Some(plant),
@@ -167,7 +194,7 @@ impl SeedRange {
             }
         });
         let totals = totals.into_inner().unwrap_or_else(PoisonError::into_inner);
-        totals.print(began.elapsed().as_secs_f64())
+        totals.print(self.scenario, began.elapsed().as_secs_f64())
     }
 
     /// Runs a seed in a child process, twice if requested, and returns its result line.
@@ -185,7 +212,7 @@ impl SeedRange {
     fn run_once(&self, seed: u64) -> String {
         let program = std::env::current_exe().expect("cannot find this executable");
         let mut command = Command::new(program);
-        command.args(["run", &seed.to_string()]);
+        command.args(self.scenario.arguments(seed).split(' '));
         if let Some(plant) = self.plant {
             command.args(["--plant", &plant.name()]);
         }
@@ -228,7 +255,7 @@ impl Totals {
         passed
     }
 
-    fn print(&self, elapsed: f64) -> ExitCode {
+    fn print(&self, scenario: Scenario, elapsed: f64) -> ExitCode {
         println!("events: {:#?}", self.event_counts);
         println!(
             "{} seeds, {} failed, {} simulated seconds in {elapsed:.1} s: {:.0} seeds per minute",
@@ -238,7 +265,7 @@ impl Totals {
             self.done as f64 * 60.0 / elapsed
         );
         if let Some(seed) = self.failed.keys().next() {
-            println!("first failure: simulation run {seed} --story");
+            println!("first failure: simulation {} --story", scenario.arguments(*seed));
         }
         match self.failed.is_empty() {
             true => ExitCode::SUCCESS,

@@ -20,15 +20,20 @@ use crate::clients::Clients;
 use crate::disk::Disks;
 use crate::interposed;
 use crate::journal::Journal;
-use crate::network::{Latency, Network};
-use crate::node::{EPOCH_MS, Node, Settings, StartParams};
+use crate::network::{HostId, Latency, Network};
+use crate::node::{EPOCH_MS, Identity, Node, Settings, StartParams};
 use crate::oracle::Oracle;
 use crate::planted::PlantedBug;
 use crate::rng::Rng;
+use crate::roles;
 use crate::sweep::{Case, SWEPT_NODE};
 
 pub struct World {
     pub now: u64,
+    /// Each host runs for this many microseconds per step. It is also the minimum network latency.
+    step: u64,
+    /// Set if the controllers run the autopilot.
+    replace_after: Option<Duration>,
     pub rng: Rng,
     versions: Rng,
     pub plant: Option<PlantedBug>,
@@ -47,6 +52,8 @@ pub struct World {
 /// A controller's machine. It holds the state that outlives a process restart.
 pub struct Machine {
     pub address: String,
+    /// The controller whose data is on the disk. Only the autopilot gives it another id than the machine's.
+    pub controller: Option<Identity>,
     pub node: Option<Node>,
     pub starts: u64,
     /// Offset of the wall clock ahead of simulated time, in milliseconds.
@@ -74,7 +81,8 @@ pub enum ProcessState {
 }
 
 pub const SECOND: u64 = 1_000_000;
-/// Each host runs for this many microseconds per step. It is also the minimum network latency.
+/// A downtime that outlasts the run.
+pub const NEVER: u64 = u64::MAX / 2;
 const STEP: u64 = 2_000;
 pub const NORMAL_LATENCY: Latency = Latency { usual: (2_000, 5_000), delayed: 0, delay: 0 };
 const CLIENTS: u64 = 3;
@@ -96,6 +104,22 @@ impl World {
     ) -> World {
         let world = World::build(1, Some(members), plant, verbose, root);
         interposed::with_disks(|disks| disks.sweep(SWEPT_NODE, case));
+        world
+    }
+
+    /// Builds machines of which only the first has a controller. Role changes take minutes, so steps, heartbeats and clients are slower.
+    pub fn for_roles(seed: u64, plant: Option<PlantedBug>, verbose: bool, root: &Path) -> World {
+        let mut world = World::build(seed, Some(roles::HOSTS), plant, verbose, root);
+        world.replace_after = Some(Duration::from_micros(roles::REPLACE_AFTER));
+        (world.step, world.clients.max_pause) = (25_000, 6_000);
+        world.settings.heartbeat *= 3;
+        world.settings.election_min *= 3;
+        world.settings.election_max *= 3;
+        for (host, machine) in &mut world.machines {
+            let peers = BTreeMap::from([(1, machine.address.clone())]);
+            machine.controller = (*host == 1).then_some(Identity { id: 1, peers });
+            machine.state = ProcessState::Down(NEVER);
+        }
         world
     }
 
@@ -132,7 +156,8 @@ impl World {
                 .expect("cannot create a disk's directory");
             let is_older = members.is_none() && versions.percent(OLD_VERSION_PERCENT);
             let level = if is_older { FEATURE_LEVEL - 1 } else { FEATURE_LEVEL };
-            (*id, Machine::new(address.clone(), level, &mut rng))
+            let controller = Identity { id: *id, peers: settings.peers.clone() };
+            (*id, Machine::new(address.clone(), controller, level, &mut rng))
         });
         let machines = machines.collect();
         let clients = Clients {
@@ -140,6 +165,7 @@ impl World {
             oracle: oracle.clone(),
             journal: journal.clone(),
             plant,
+            max_pause: 250,
             stopping: Arc::new(AtomicBool::new(false)),
             busy: Arc::new(AtomicU32::new(0)),
         };
@@ -151,6 +177,8 @@ impl World {
         let client_start = client_runtime.block_on(async { Instant::now() });
         World {
             now: 0,
+            step: STEP,
+            replace_after: None,
             rng,
             versions,
             plant,
@@ -258,7 +286,7 @@ impl World {
 
     /// Advances every host by one time step and checks the invariants.
     pub fn step(&mut self) -> Result<(), String> {
-        let until = self.now + STEP;
+        let until = self.now + self.step;
         self.network.deliver(self.now);
         let ids: Vec<NodeId> = self.machines.keys().copied().collect();
         for id in ids {
@@ -333,7 +361,12 @@ impl World {
         let lost = interposed::with_disks(|disks| disks.has_lost_a_sync(id));
         let start_failed = lost && reason.starts_with("cannot open: ");
         machine.failed_starts = if start_failed { machine.failed_starts + 1 } else { 0 };
+        // The autopilot removed this controller, or gave its id to another machine.
+        let is_no_member = ["was removed from cluster", "must not be used again"]
+            .iter()
+            .any(|it| reason.contains(it));
         let expected = machine.may_exit
+            || (is_no_member && self.replace_after.is_some())
             || start_failed
             || (stopping && (reason == "clean shutdown" || reason.starts_with("failed shutdown")));
         if !expected {
@@ -344,9 +377,24 @@ impl World {
         self.kill(id, broken, true, downtime);
     }
 
+    /// Makes a machine run this controller, or none. The data of any other controller is deleted.
+    pub fn run_controller(&mut self, host: HostId, controller: Option<&Identity>) {
+        if self.machines[&host].controller.as_ref() != controller {
+            self.kill(host, false, true, NEVER);
+            interposed::with_disks(|disks| disks.insert(host))
+                .expect("cannot create a disk's directory");
+            self.machines.entry(host).and_modify(|it| it.controller = controller.cloned());
+        }
+        if self.machines[&host].node.is_none() {
+            self.network.disconnect(host, true);
+            self.start(host);
+        }
+    }
+
     pub fn start(&mut self, id: NodeId) {
         let rng = self.rng.split(id);
         let machine = self.machines.get_mut(&id).expect("every node has a machine");
+        let Some(identity) = machine.controller.clone() else { return };
         machine.starts += 1;
         machine.state = ProcessState::Running;
         machine.may_exit = interposed::with_disks(|disks| disks.is_faulty(id));
@@ -365,7 +413,9 @@ impl World {
             self.journal.trace(format!("{plant:?} at {id}: {tampered:?}"));
         }
         machine.node = Some(Node::start(StartParams {
-            id,
+            host: id,
+            identity,
+            replace_after: self.replace_after,
             address: machine.address.clone(),
             data_dir,
             settings: self.settings.clone(),
@@ -457,7 +507,7 @@ impl Machine {
         self.failed_starts >= 3 && self.inspect(|_| ()).is_none()
     }
 
-    fn new(address: String, feature_level: u32, rng: &mut Rng) -> Machine {
+    fn new(address: String, controller: Identity, feature_level: u32, rng: &mut Rng) -> Machine {
         let clock_rate = match rng.percent(50) {
             true => 1_000_000,
             // Stay within the clock drift that leases tolerate.
@@ -466,6 +516,7 @@ impl Machine {
         let clock_offset = if rng.percent(30) { rng.below(7_200_000) } else { rng.below(50) };
         Machine {
             address,
+            controller: Some(controller),
             node: None,
             starts: 0,
             clock_offset,

@@ -30,6 +30,17 @@ fn regression_seeds_pass() {
     }
 }
 
+/// Seed 99 is a regression: the only voter left a growing cluster, which then kept four voters.
+#[test]
+fn automatic_roles_converge() {
+    for args in
+        [&["roles", "1", "1", "--twice"][..], &["roles", "99", "99"], &["roles", "21", "21"]]
+    {
+        let (passed, printed) = simulation(args);
+        assert!(passed, "{printed}");
+    }
+}
+
 #[test]
 fn runs_are_deterministic() {
     let (passed, printed) = simulation(&["replay", "--seeds", "12"]);
