@@ -72,7 +72,9 @@ fn a_job_that_the_planner_panics_on_is_cancelled_while_scheduling_is_paused() {
     let files = CONTROLLERS.map(|name| lab.lab_dir().join(name).join("pause-scheduling"));
     files.iter().for_each(|file| fs::write(file, "").unwrap());
     CONTROLLERS.into_iter().for_each(|name| lab.restart(name));
-    wait_until("the job is cancelled", || lab.drigs(&["cancel", "3"]).status.success());
+    // One call, because a second one would be refused if the first had timed out after taking effect.
+    lab.run_ok(&["cancel", "3", "--deadline", "3m"]);
+    lab.wait_for_state(JobId(3), TaskState::Cancelled);
     assert!(CONTROLLERS.iter().any(|name| lab.log(name).contains("scheduling is paused")));
     for (name, file) in CONTROLLERS.into_iter().zip(files) {
         fs::remove_file(file).unwrap();

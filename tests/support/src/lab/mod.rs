@@ -168,7 +168,7 @@ impl Lab {
             .expect("the program starts")
     }
 
-    /// Starts another controller with an empty data directory, and returns its address.
+    /// Starts another controller with an empty data directory, and returns its address once it listens.
     pub fn start_controller(&mut self, id: u64) -> String {
         let listen = reserve_address();
         let name = format!("controller-{id}");
@@ -185,6 +185,7 @@ impl Lab {
         ];
         self.change_command("controller-1", &name, &flags);
         self.restart(&name);
+        wait_until("the new controller listens", || self.log(&name).contains("controller started"));
         listen
     }
 
