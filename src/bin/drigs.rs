@@ -25,6 +25,8 @@ enum Role {
     Server(ServerArgs),
     /// Run a local test cluster with simulated GPUs
     Lab(LabArgs),
+    #[command(flatten)]
+    Machine(drigs_machine::MachineCommand),
 }
 
 fn main() -> ExitCode {
@@ -41,6 +43,7 @@ fn main() -> ExitCode {
         Ok(Role::Worker(args)) => role::worker(*args),
         Ok(Role::Server(args)) => role::server(args),
         Ok(Role::Lab(args)) => cli::run_lab(args),
+        Ok(Role::Machine(command)) => drigs_machine::run(command, &Role::command()),
         Err(code) => code,
     }
 }
@@ -53,7 +56,7 @@ fn is_role(args: &[OsString], has_join_env: bool) -> bool {
     let args: Vec<&str> = args.iter().skip(1).filter_map(|arg| arg.to_str()).collect();
     let Some((role, rest)) = args.split_first() else { return false };
     match *role {
-        "controller" | "server" | "lab" => true,
+        "controller" | "server" | "lab" | "init" | "join" | "leave" | "machine" => true,
         "worker" => is_agent(rest, has_join_env),
         _ => false,
     }

@@ -12,6 +12,7 @@ mod gateway;
 mod history;
 pub mod leadership;
 mod logs;
+pub mod machines;
 mod monitoring;
 mod notify;
 pub mod raft;
@@ -48,6 +49,7 @@ use self::{
     },
     gateway::start::Gateway,
     history::recorder::Recorder,
+    machines::service::MachineService,
     monitoring::metrics::Metrics,
     notify::Notifications,
 };
@@ -98,9 +100,11 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let gateway = Gateway::start(&config, &started, look_up_uids).await?;
     Notifications { replica: started.replica.clone(), secrets: started.secrets.clone() }
         .start(&stopping);
+    let machines = Arc::new(MachineService::start(&started, &stopping)?);
     let services = started.secrets.start(started.services, started.admission.clone(), &stopping);
     let services =
         services.mount(discovery::routes(started.clients.clone(), config.listen, config.http));
+    let services = services.mount(drigs_client::rpc::machines::routes(machines.clone()));
     let serving = tokio::spawn(server::serve(
         listener,
         services,
@@ -131,7 +135,8 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         stopping.clone(),
     ));
     info!(id = config.id, listen = %config.listen, http = %config.http, "controller started");
-    if let Some(tls) = config.tls {
+    // The machine agent renews the certificate of a managed controller.
+    if let Some(tls) = config.tls.filter(|_| !machines.is_managed()) {
         tokio::spawn(stopping.clone().run_until_cancelled_owned(tls.monitor_expiry()));
     }
 

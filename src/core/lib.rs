@@ -7,6 +7,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod autopilot;
 mod compat;
 pub mod level;
 pub mod model;

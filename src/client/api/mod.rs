@@ -20,6 +20,7 @@ mod views;
 pub mod blob;
 pub mod exec;
 pub mod json;
+pub mod machines;
 pub mod metrics;
 pub mod notify;
 pub mod offline;

@@ -38,6 +38,8 @@ pub struct JoinString {
 pub enum Audience {
     Worker,
     User,
+    /// A [`JoinLine`](super::join_line::JoinLine) with a permit.
+    Machine,
 }
 
 impl Audience {
@@ -46,6 +48,7 @@ impl Audience {
         match self {
             Audience::Worker => "drigs-worker --join",
             Audience::User => "drigs login",
+            Audience::Machine => "drigs join",
         }
     }
 }

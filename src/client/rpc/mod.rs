@@ -14,6 +14,7 @@ pub mod hub_client;
 pub mod server;
 
 pub mod auth;
+pub mod authority;
 pub mod blob;
 mod codec;
 pub mod convert;
@@ -23,6 +24,8 @@ pub mod dns;
 pub mod failover;
 mod fixed_name;
 pub mod join;
+pub mod join_line;
+pub mod machines;
 pub mod pinned_ca;
 pub mod secret_service;
 pub mod stream;

@@ -63,6 +63,8 @@ const MAX_QUEUED_REQUESTS: usize = 16;
 const MAX_REPORTED_JOBS: usize = 20;
 /// Delay before an unscheduled repair, so that the upload or election that triggered it can finish first.
 const REPAIR_DELAY: Duration = Duration::from_secs(1);
+/// Uploads go only to voters, so a learner keeps its copy current by repairing after this many repair delays.
+const LEARNER_DELAYS: u32 = 10;
 /// Maximum delay from startup to the first scrub (checksum verification of all chunks), so that a controller that restarts often is
 /// still scrubbed.
 const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(3600);
@@ -163,6 +165,9 @@ impl Collector {
             backoff =
                 if result.is_ok() { REPAIR_DELAY } else { config.repair_interval.min(2 * backoff) };
             next_repair = Instant::now() + config.repair_interval.min(retry_after);
+            if !node.peers.voters().contains(&node.peers.id()) {
+                next_repair = next_repair.min(Instant::now() + LEARNER_DELAYS * delay);
+            }
             if grace.is_some() {
                 next_gc = Instant::now() + config.gc_interval.min(retry_after);
             }

@@ -47,10 +47,10 @@ impl Handover {
     pub async fn prepare(
         &self,
         node: &Arc<Node>,
-        action: &MemberAction,
+        change: &(dyn Fn(BTreeSet<NodeId>) -> BTreeSet<NodeId> + Sync),
     ) -> Result<Option<OwnedRwLockWriteGuard<()>>, ApiError> {
         let peers = &node.peers;
-        let voters = voters_after(peers.voters(), action);
+        let voters = change(peers.voters());
         if voters == peers.voters() || !peers.supports_blobs() || voters.is_empty() {
             return Ok(None);
         }
@@ -72,7 +72,7 @@ impl Handover {
         *slot = Some(Transfer::start(node, &voters, copied));
         let guard = guard.map_err(|_| still_copying())?;
         finish(&mut slot).await?;
-        if voters != voters_after(peers.voters(), action) {
+        if voters != change(peers.voters()) {
             return Err(still_copying());
         }
         Ok(Some(guard))
@@ -133,7 +133,7 @@ fn unless_lost<T: Default>(result: Result<T, ApiError>) -> Result<T, ApiError> {
     result.or_else(|error| if is_incomplete(&error) { Ok(T::default()) } else { Err(error) })
 }
 
-fn voters_after(mut voters: BTreeSet<NodeId>, action: &MemberAction) -> BTreeSet<NodeId> {
+pub fn voters_after(mut voters: BTreeSet<NodeId>, action: &MemberAction) -> BTreeSet<NodeId> {
     let (removed, added) = match action {
         MemberAction::Promote { id } => (None, Some(id)),
         MemberAction::Remove { id } => (Some(id), None),

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::{
     config::StorageConfig,
     maintenance::Maintenance,
-    membership::Handover,
+    membership::{Handover, voters_after},
     metrics::StorageMetrics,
     node::Node,
     peers::Peers,
@@ -126,7 +126,16 @@ impl Storage {
         action: &MemberAction,
     ) -> Result<Option<OwnedRwLockWriteGuard<()>>, ApiError> {
         let Some(service) = &self.0 else { return Ok(None) };
-        service.handover.prepare(&service.node, action).boxed().await
+        service.handover.prepare(&service.node, &|old| voters_after(old, action)).boxed().await
+    }
+
+    /// Like [`Self::prepare_member_change`], for a change to exactly these voters.
+    pub async fn prepare_voters(
+        &self,
+        voters: &std::collections::BTreeSet<u64>,
+    ) -> Result<Option<OwnedRwLockWriteGuard<()>>, ApiError> {
+        let Some(service) = &self.0 else { return Ok(None) };
+        service.handover.prepare(&service.node, &|_| voters.clone()).boxed().await
     }
 
     /// Handles a request from another controller.

@@ -47,6 +47,7 @@ pub struct ControllerServices {
     pub(crate) admission: Admission,
     pub(crate) relay: Relay,
     pub(crate) secrets: Secrets,
+    pub(crate) storage: Storage,
     pub(crate) service_registry: Arc<Registry>,
     pub(crate) events: EventFeed,
     pub(crate) router: Arc<Router>,
@@ -143,7 +144,7 @@ impl ControllerServices {
             .hub(Arc::new(Hub { sessions, router: router.clone() }), Arc::new(admission.clone()))
             .mount(stream::server::routes(relay.clone()))
             .merge(raft.peer_service());
-        let services = blob_admission::mount(services, admission.clone(), storage);
+        let services = blob_admission::mount(services, admission.clone(), storage.clone());
         let renewer = Renewer::open(raft.clone(), admission.clone(), clock.steady());
         let services = failover::mount(services, Arc::new(renewer.clone()));
         if let Some(dialer) = dialer {
@@ -170,6 +171,7 @@ impl ControllerServices {
             admission,
             relay,
             secrets,
+            storage,
             service_registry,
             events,
             router,

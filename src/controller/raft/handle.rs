@@ -1,7 +1,7 @@
 //! The public interface of a Raft replica.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::{Arc, PoisonError},
     time::Duration,
@@ -305,7 +305,36 @@ impl Raft {
     /// Adds a controller as a learner, which replicates the log but does not vote. Fails on a follower, or if the new controller
     /// is unreachable, has data or reuses an ID.
     pub async fn add_learner(&self, id: NodeId, address: String) -> Result<(), MemberError> {
-        self.inner.members.add_learner(id, address).await
+        self.inner.members.add_learner(id, address, true).await
+    }
+
+    /// Like [`Raft::add_learner`], also if there is a learner already.
+    pub(crate) async fn add_another_learner(
+        &self,
+        id: NodeId,
+        address: String,
+    ) -> Result<(), MemberError> {
+        self.inner.members.add_learner(id, address, false).await
+    }
+
+    /// Replaces the voters `old` with `new`, which must include this leader. Fails if the voters have changed, if a new one has not
+    /// caught up, or if they would have no quorum.
+    pub(crate) async fn set_voters(
+        &self,
+        old: &BTreeSet<NodeId>,
+        new: &BTreeSet<NodeId>,
+    ) -> Result<(), MemberError> {
+        self.inner.members.set_voters(old, new).await
+    }
+
+    /// Returns an id that no member has or had.
+    pub(crate) fn unused_id(&self) -> NodeId {
+        let members = self.status().members.into_iter().map(|member| member.id);
+        members.fold(self.inner.members.highest_id(), NodeId::max) + 1
+    }
+
+    pub(crate) fn is_committed_member(&self, id: NodeId) -> bool {
+        self.inner.shared.is_member(id)
     }
 
     /// Promotes a learner to a voter. Fails on a follower, or if the learner has not caught up.

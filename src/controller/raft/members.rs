@@ -29,7 +29,7 @@ use crate::raft::{
 };
 
 /// Maximum replication lag, in log entries, at which a learner may become a voter.
-const MAX_PROMOTION_LAG: u64 = 256;
+pub const MAX_PROMOTION_LAG: u64 = 256;
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a membership change waits for the previous one. Shorter than the client's timeout.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(4);
@@ -50,8 +50,13 @@ impl Members {
         Members { peers, shared, proposer, timeout, lock: Mutex::new(()) }
     }
 
-    /// Adds a controller as a learner, which replicates the log but does not vote.
-    pub async fn add_learner(&self, id: NodeId, address: String) -> Result<(), MemberError> {
+    /// Adds a controller as a learner, which replicates the log but does not vote. With `alone`, fails if there is another learner.
+    pub async fn add_learner(
+        &self,
+        id: NodeId,
+        address: String,
+        alone: bool,
+    ) -> Result<(), MemberError> {
         let (_guard, metrics) = self.begin_change().await?;
         let membership = metrics.membership_config.membership();
         let known = membership.get_node(&id).cloned();
@@ -79,7 +84,7 @@ impl Members {
             ));
         }
         let waiting = membership.learner_ids().find(|it| *it != id);
-        if let Some(other) = waiting.filter(|_| known.is_none()) {
+        if let Some(other) = waiting.filter(|_| alone && known.is_none()) {
             return refuse(format!(
                 "controllers are added one at a time: wait until controller {other} is a voter, or run `drigs cluster remove {other}`"
             ));
@@ -132,6 +137,21 @@ impl Members {
             return self.defer_to_next_leader().await;
         }
         self.change(ChangeMembers::ReplaceAllVoters(rest)).await
+    }
+
+    /// Replaces the voters `old` with `new`, which must include this leader, in a single membership change.
+    pub async fn set_voters(
+        &self,
+        old: &BTreeSet<NodeId>,
+        new: &BTreeSet<NodeId>,
+    ) -> Result<(), MemberError> {
+        let (_guard, metrics) = self.begin_change().await?;
+        if voters(&metrics) != *old {
+            return Err(MemberError::Busy);
+        }
+        new.difference(old).try_for_each(|id| self.check_caught_up(&metrics, *id))?;
+        self.check_quorum(&metrics, new, "after the change").await?;
+        self.change(ChangeMembers::ReplaceAllVoters(new.clone())).await
     }
 
     fn check_caught_up(&self, metrics: &Metrics, id: NodeId) -> Result<(), MemberError> {
@@ -257,7 +277,7 @@ impl Members {
         }
     }
 
-    fn highest_id(&self) -> NodeId {
+    pub fn highest_id(&self) -> NodeId {
         self.shared.stored().members_ever.last().copied().unwrap_or(0)
     }
 

@@ -37,6 +37,7 @@ pub use self::config::Config;
 pub use self::error::{Fatal, MemberError, NotLeader, OpenError, ProposeError};
 pub use self::handle::Raft;
 pub use self::leadership::{Fence, Leadership};
+pub(crate) use self::members::MAX_PROMOTION_LAG;
 pub use self::proposer::Written;
 pub use self::status::{Member, Role, Status};
 pub use self::types::NodeId;

@@ -79,16 +79,22 @@ impl Key {
     /// Stores the key in `dir` with mode 600, and syncs it to disk.
     pub fn save(&self, dir: &Path) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let path = dir.join(format!("{}.key", self.id()));
+        let (name, text) = self.file();
+        let path = dir.join(name);
         if !matches!(Key::read(&path), Ok(Some(stored)) if stored.id() == self.id()) {
             let mut file = tempfile::NamedTempFile::new_in(dir)?;
-            writeln!(file, "{}", *Zeroizing::new(BASE64_STANDARD.encode(&self.0.0)))?;
+            writeln!(file, "{}", *text)?;
             file.as_file().sync_all()?;
             file.persist(&path)?;
         }
         [&path, dir, &dir.join("..")]
             .into_iter()
             .try_for_each(|it: &Path| File::open(it)?.sync_all())
+    }
+
+    /// Returns the name and the line of the key's file.
+    pub fn file(&self) -> (String, Zeroizing<String>) {
+        (format!("{}.key", self.id()), Zeroizing::new(BASE64_STANDARD.encode(&self.0.0)))
     }
 
     fn read(path: &Path) -> io::Result<Option<Key>> {

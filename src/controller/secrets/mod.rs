@@ -114,6 +114,13 @@ impl Secrets {
         })
     }
 
+    /// Returns the name and text of the current key's file, if the cluster has a key.
+    pub async fn key_file(&self) -> Result<Option<(String, String)>, ApiError> {
+        let Some(id) = self.keyring.current_id() else { return Ok(None) };
+        let (name, text) = self.keyring.get(&id).await?.file();
+        Ok(Some((name, format!("{}\n", *text))))
+    }
+
     pub fn is_current_key(&self, key_id: &str) -> bool {
         self.keyring.current_id().is_some_and(|current| current == key_id)
     }

@@ -8,14 +8,10 @@ use std::{
 };
 
 use clap::Args;
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, date_time_ymd,
-};
 use serde_json::json;
 
 use crate::{Failure, Session};
-use drigs_client::rpc::tls::CONTROLLER;
+use drigs_client::rpc::authority;
 use drigs_core::model::{Millis, Timestamp};
 
 #[derive(Args, Clone, Debug)]
@@ -28,10 +24,7 @@ pub struct InitArgs {
     hosts: Vec<String>,
 }
 
-const CA_NAME: &str = "DRIGS cluster authority";
-const CA_DAYS: u64 = 3650;
-/// Number of days for which a controller's certificate is valid. Some TLS clients reject certificates that last longer.
-const CONTROLLER_DAYS: u64 = 820;
+const CA_LIFETIME: Millis = Millis::from_hours(3650 * 24);
 
 pub fn init(args: &InitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let InitArgs { dir, hosts } = args;
@@ -44,9 +37,10 @@ pub fn init(args: &InitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let now = session.screen.now();
     let ca = load_or_create_ca(dir, now)?;
     for host in hosts {
-        let (cert, key) = issue_certificate(host, &ca, now).map_err(cert_error)?;
-        write_atomic(&dir.join(format!("{host}.key")), &key, 0o600)?;
-        write_atomic(&dir.join(format!("{host}.pem")), &cert, 0o644)?;
+        let issued =
+            authority::issue(&ca, host, now, authority::MAX_LIFETIME).map_err(cert_error)?;
+        write_atomic(&dir.join(format!("{host}.key")), &issued.key, 0o600)?;
+        write_atomic(&dir.join(format!("{host}.pem")), &issued.certificate, 0o644)?;
     }
     let path = dir.display();
     session.screen.note(format!(
@@ -63,60 +57,18 @@ pub fn init(args: &InitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     })
 }
 
-/// Loads the CA from `dir`, or creates one there.
-fn load_or_create_ca(dir: &Path, now: Timestamp) -> Result<Issuer<'static, KeyPair>, Failure> {
-    let (path, key_path) = (dir.join("ca.pem"), dir.join("ca.key"));
-    let mut params = base_params(Vec::new(), now, CA_DAYS).map_err(cert_error)?;
-    params.distinguished_name.push(DnType::CommonName, CA_NAME);
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+/// Returns the key of the CA in `dir`, which is created if there is none.
+fn load_or_create_ca(dir: &Path, now: Timestamp) -> Result<String, Failure> {
+    let key_path = dir.join("ca.key");
     if let Ok(text) = fs::read_to_string(&key_path) {
-        let key = KeyPair::from_pem(&text).map_err(|error| {
+        return rcgen::KeyPair::from_pem(&text).map(|_| text).map_err(|error| {
             Failure::failed(format!("{} is not a valid private key: {error}", key_path.display()))
-        })?;
-        return Ok(Issuer::new(params, key));
+        });
     }
-    let key = KeyPair::generate().map_err(cert_error)?;
-    write_atomic(&key_path, &key.serialize_pem(), 0o600)?;
-    write_atomic(&path, &params.self_signed(&key).map_err(cert_error)?.pem(), 0o644)?;
-    Ok(Issuer::new(params, key))
-}
-
-/// Returns a controller's certificate and private key in PEM format.
-fn issue_certificate(
-    host: &str,
-    ca: &Issuer<'_, KeyPair>,
-    now: Timestamp,
-) -> Result<(String, String), rcgen::Error> {
-    let names = [CONTROLLER, host, "localhost", "127.0.0.1", "::1"].map(str::to_owned);
-    let mut params = base_params(names.into(), now, CONTROLLER_DAYS)?;
-    params.distinguished_name.push(DnType::CommonName, host);
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    // Controllers are also TLS clients of each other.
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate()?;
-    Ok((params.signed_by(&key, ca)?.pem(), key.serialize_pem()))
-}
-
-/// Returns certificate parameters valid for `days`, backdated by one day to allow for clock skew.
-fn base_params(
-    names: Vec<String>,
-    now: Timestamp,
-    days: u64,
-) -> Result<CertificateParams, rcgen::Error> {
-    let day = Millis::from_hours(24);
-    let date = |at: Timestamp| {
-        let instant = jiff::Timestamp::from_millisecond(at.0 as i64).unwrap_or_default();
-        let date = instant.to_zoned_datetime(jiff::tz::TimeZone::UTC).date();
-        date_time_ymd(date.year().into(), date.month() as u8, date.day() as u8)
-    };
-    let mut params = CertificateParams::new(names)?;
-    params.not_before = date(Timestamp(now.0.saturating_sub(day.0)));
-    params.not_after = date(now + Millis(days * day.0));
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    Ok(params)
+    let ca = authority::create(now, CA_LIFETIME).map_err(cert_error)?;
+    write_atomic(&key_path, &ca.key, 0o600)?;
+    write_atomic(&dir.join("ca.pem"), &ca.certificate, 0o644)?;
+    Ok(ca.key)
 }
 
 /// Writes a certificate or key file atomically, because a controller may reload it at any time.

@@ -2,8 +2,11 @@
 
 mod backup;
 mod certificates;
+mod machines;
 mod members;
+mod package;
 mod recover;
+mod upgrade;
 
 use std::path::PathBuf;
 
@@ -56,6 +59,12 @@ pub struct ClusterArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 enum Action {
+    /// List the machines that `drigs init` and `drigs join` set up, with their roles and backups
+    Machines(Watch),
+    /// Print a `drigs join` line for more machines
+    Invite(machines::InviteArgs),
+    /// Install a new version on all machines, one at a time, while jobs keep running
+    Upgrade(upgrade::UpgradeArgs),
     /// Create or renew the controllers' TLS certificates
     #[command(after_help = INIT_EXAMPLES)]
     Init(InitArgs),
@@ -121,6 +130,9 @@ enum Action {
 
 pub async fn run(args: ClusterArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let (action, done) = match args.action {
+        Action::Machines(watch) => return machines::list(watch, session).await,
+        Action::Invite(args) => return machines::invite(args, session).await,
+        Action::Upgrade(args) => return upgrade::run(args, session).await,
         Action::Init(args) => return certificates::init(&args, session),
         Action::Status(watch) => return status(watch, session).await,
         Action::Add { id, address, wait } => {

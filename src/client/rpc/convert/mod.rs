@@ -12,6 +12,7 @@ mod checks;
 mod failover;
 mod failure;
 mod log;
+mod machines;
 mod metrics;
 mod model;
 mod notify;

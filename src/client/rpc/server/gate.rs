@@ -17,6 +17,7 @@ use crate::rpc::{admit::Credentials, auth, convert::to_status};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Audience {
     Authenticated,
+    Admins,
     Workers,
     Controllers,
 }
@@ -67,7 +68,8 @@ fn audience(path: &str) -> Option<Audience> {
         ("Controller" | "Peer" | "Blobs" | "BlobPeer", _)
         | ("Hub", "Session" | "UploadLog")
         | ("Streams", "Open" | "Accept") => None,
-        ("Hub" | "Streams" | "RunLeases", _) => Some(Audience::Workers),
+        ("Hub" | "Streams" | "RunLeases" | "Machines", _) => Some(Audience::Workers),
+        ("MachineAdmin", _) => Some(Audience::Admins),
         ("Fencing" | "SecretKeys", _) => Some(Audience::Controllers),
         _ => Some(Audience::Authenticated),
     }

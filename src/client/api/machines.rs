@@ -1,0 +1,198 @@
+//! The messages about managed machines: those that `drigs init` and `drigs join` set up, on which a machine agent runs the daemons.
+//!
+//! A *candidate* is a machine that may run a controller. It holds the cluster's [`Management`] file.
+
+use std::{collections::BTreeMap, fmt};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::api::SecretValue;
+use drigs_core::model::{Millis, Timestamp, TokenHash};
+
+/// The credentials and settings that all candidates share. A controller manages machines if its data directory has this file.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Management {
+    pub secret: String,
+    /// The certificate and the key of the cluster's CA, in PEM format.
+    pub ca: String,
+    pub ca_key: String,
+    /// Whether root set up the cluster. Machines without root, whose jobs could read this file, are then no candidates.
+    pub isolated: bool,
+    pub replace_after: Millis,
+    pub certificate_lifetime: Millis,
+    pub backup_every: Millis,
+    /// Variables of all controllers.
+    pub controller_env: BTreeMap<String, String>,
+}
+
+impl Management {
+    pub const FILE: &str = "management.json";
+}
+
+#[derive(Clone, Debug)]
+pub struct MachineJoin {
+    /// A machine has the UUID of its worker.
+    pub machine: Uuid,
+    pub name: String,
+    /// The hash of the worker's own token.
+    pub token_hash: TokenHash,
+    /// Asks to become a candidate; see [`JoinLine`](crate::rpc::join_line::JoinLine).
+    pub permit: Option<TokenHash>,
+    /// The cluster that the machine's existing data belongs to.
+    pub cluster_id: Option<String>,
+    pub now: Timestamp,
+}
+
+#[derive(Clone, Debug)]
+pub struct MachineJoined {
+    pub cluster_id: String,
+    /// The [`Management`] file, for a candidate.
+    pub management: Option<SecretValue>,
+}
+
+/// A machine agent's heartbeat. Controllers keep it only in memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineReport {
+    pub machine: Uuid,
+    pub name: String,
+    pub cluster_id: String,
+    /// Where a candidate's controller listens, or would.
+    pub address: Option<String>,
+    /// The id of the controller whose data the machine has.
+    pub controller: Option<u64>,
+    pub leaving: bool,
+    pub version: String,
+    pub architecture: String,
+    /// The hash of the agent's program.
+    pub program: String,
+    pub accepts_upgrades: bool,
+    pub upgrade: Option<UpgradeResult>,
+    /// When the newest backup on this machine was taken.
+    pub backup_at: Option<Timestamp>,
+    pub problems: Vec<String>,
+}
+
+impl MachineReport {
+    pub const MAX_PROBLEMS: usize = 8;
+    /// Maximum number of characters in a problem, or in an upgrade's error.
+    pub const MAX_TEXT: usize = 2000;
+}
+
+/// A controller's answer to a [`MachineReport`]. Only a leader that has just confirmed its quorum orders changes.
+#[derive(Clone, Debug, Default)]
+pub struct MachineOrders {
+    pub cluster_id: String,
+    pub is_leader: bool,
+    pub members: BTreeMap<u64, String>,
+    /// The addresses of all candidates, at which a machine looks for the cluster when no known member leads.
+    pub candidates: Vec<String>,
+    /// Start an empty controller with this id.
+    pub start_controller: Option<u64>,
+    /// The reported controller is no member: stop it, and never start it again.
+    pub retire_controller: bool,
+    pub take_backups: bool,
+    pub upgrade: Option<UpgradeOrder>,
+    pub view: Option<MachineView>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineView {
+    #[serde(flatten)]
+    pub report: MachineReport,
+    pub online: bool,
+    pub role: MachineRole,
+    /// Whether its controller answers the leader and has caught up.
+    pub controller_ready: bool,
+    pub worker: Option<MachineWorker>,
+    /// Whether the leader has considered this machine, and is changing no roles.
+    pub roles_settled: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineWorker {
+    pub heard_ms_ago: Option<u64>,
+    pub running: u64,
+    /// Why the worker cannot start jobs. Draining is no fault.
+    pub fault: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MachineRole {
+    Voter,
+    /// Runs a learner.
+    Copy,
+    /// A candidate without a controller.
+    Spare,
+    /// No candidate.
+    Worker,
+}
+
+/// A part of a `drigs` program, which is named by its BLAKE3 hash in hexadecimal.
+#[derive(Clone, Debug)]
+pub struct ProgramChunk {
+    pub program: String,
+    pub offset: u64,
+    /// Empty in a request to read, and at the end of the program.
+    pub data: Bytes,
+}
+
+impl ProgramChunk {
+    pub const SIZE: usize = 1 << 20;
+    pub const MAX_PROGRAM_SIZE: u64 = 1 << 30;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UpgradeOrder {
+    /// A random number. A machine carries out each order once.
+    pub id: u64,
+    pub machine: Uuid,
+    pub program: String,
+    pub controller_only: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradeResult {
+    pub id: u64,
+    /// Why the machine kept its previous program.
+    pub error: Option<String>,
+}
+
+/// The files of a controller's `secret-keys` directory, by name.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct KeyFiles {
+    pub files: BTreeMap<String, String>,
+}
+
+impl MachineView {
+    /// Returns why the machine's daemons do not all work.
+    pub fn fault(&self) -> Option<String> {
+        let is_member = matches!(self.role, MachineRole::Voter | MachineRole::Copy);
+        Some(String::from(match &self.worker {
+            _ if !self.online => "offline",
+            _ if is_member && !self.controller_ready => "its controller is unreachable or behind",
+            Some(MachineWorker { fault: Some(fault), .. }) => fault,
+            Some(MachineWorker { heard_ms_ago: Some(_), .. }) => return None,
+            Some(_) | None => "its worker is not connected",
+        }))
+    }
+}
+
+impl MachineRole {
+    pub fn name(self) -> &'static str {
+        match self {
+            MachineRole::Voter => "voter",
+            MachineRole::Copy => "copy",
+            MachineRole::Spare => "spare",
+            MachineRole::Worker => "worker",
+        }
+    }
+}
+
+impl fmt::Debug for Management {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Management").finish_non_exhaustive()
+    }
+}

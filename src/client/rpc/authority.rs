@@ -1,0 +1,74 @@
+//! The cluster's certificate authority (CA).
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose,
+    IsCa, Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
+};
+use rustls::pki_types::CertificateDer;
+
+use crate::rpc::tls::CONTROLLER;
+use drigs_core::model::{Millis, Timestamp};
+
+/// A certificate and its private key, in PEM format.
+pub struct Issued {
+    pub certificate: String,
+    pub key: String,
+}
+
+const NAME: &str = "DRIGS cluster authority";
+/// Maximum lifetime of a controller's certificate. Some TLS clients reject certificates that last longer.
+pub const MAX_LIFETIME: Millis = Millis::from_hours(820 * 24);
+/// Certificates are valid from this long before they are issued, for clocks that are behind.
+const BACKDATING: Millis = Millis::from_hours(24);
+
+/// Whether `key` is the key of one of the `certificates`, and these were made by [`create`].
+pub fn is_key_of(key: &str, certificates: &[CertificateDer<'_>]) -> bool {
+    let Ok(key) = KeyPair::from_pem(key) else { return false };
+    let contains = |der: &[u8], part: &[u8]| der.windows(part.len()).any(|it| it == part);
+    certificates
+        .iter()
+        .any(|it| contains(it, key.public_key_raw()) && contains(it, NAME.as_bytes()))
+}
+
+/// Creates a CA. Fails if no key can be generated.
+pub fn create(now: Timestamp, lifetime: Millis) -> Result<Issued, Error> {
+    let key = KeyPair::generate()?;
+    let certificate = ca_params(now, lifetime)?.self_signed(&key)?.pem();
+    Ok(Issued { certificate, key: key.serialize_pem() })
+}
+
+/// Issues the certificate of the controller on `host`. Fails if the key or the host name is invalid.
+pub fn issue(ca_key: &str, host: &str, now: Timestamp, lifetime: Millis) -> Result<Issued, Error> {
+    let ca = Issuer::new(ca_params(now, lifetime)?, KeyPair::from_pem(ca_key)?);
+    let names = [CONTROLLER, host, "localhost", "127.0.0.1", "::1"].map(str::to_owned);
+    let mut params = params(host, names.into(), now, lifetime)?;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    // Controllers are also TLS clients of each other.
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.use_authority_key_identifier_extension = true;
+    let key = KeyPair::generate()?;
+    Ok(Issued { certificate: params.signed_by(&key, &ca)?.pem(), key: key.serialize_pem() })
+}
+
+fn ca_params(now: Timestamp, lifetime: Millis) -> Result<CertificateParams, Error> {
+    let mut params = params(NAME, Vec::new(), now, lifetime)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(params)
+}
+
+fn params(
+    subject: &str,
+    names: Vec<String>,
+    now: Timestamp,
+    lifetime: Millis,
+) -> Result<CertificateParams, Error> {
+    let now = date_time_ymd(1970, 1, 1) + Millis(now.0).to_duration();
+    let mut params = CertificateParams::new(names)?;
+    params.not_before = now - BACKDATING.to_duration();
+    params.not_after = now + lifetime.to_duration();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, subject);
+    Ok(params)
+}

@@ -1,0 +1,125 @@
+//! Takes backups from which `drigs init --restore` rebuilds the whole cluster. Each is a directory that is named by its time.
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use anyhow::{Context as _, anyhow, ensure};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::info;
+
+use crate::{
+    cluster::Cluster,
+    layout::{Layout, Readers, create_dir, remove, rename, save, write},
+    services::output,
+};
+use drigs_client::api::{Api as _, Consistency, machines::Management};
+use drigs_core::model::{Bytes, Millis, Timestamp};
+use drigs_worker::system::clock::wall_clock;
+
+/// The files of a backup, besides [`Management::FILE`].
+pub const DATA: &str = "cluster.drigs";
+pub const KEYS: &str = "keys.json";
+pub const STATE: &str = "state.json";
+
+pub struct Backups {
+    layout: Layout,
+    running: Option<AbortOnDropHandle<anyhow::Result<()>>>,
+    failure: Option<(Instant, String)>,
+}
+
+const NAME: &str = "%Y%m%dT%H%M%S%z";
+/// The end of the name of a backup that lacks data which the cluster has lost. Such a backup never displaces a complete one.
+const INCOMPLETE: &str = "-incomplete";
+const KEPT: usize = 3;
+const RETRY_AFTER: Duration = Duration::from_secs(600);
+/// Disk space that must remain after the job data is stored.
+const RESERVE: Bytes = Bytes::from_gib(2);
+
+impl Backups {
+    pub fn new(layout: Layout) -> Backups {
+        Backups { layout, running: None, failure: None }
+    }
+
+    /// Returns the time of the newest backup, ignoring any that a wrong clock put in the future.
+    pub fn newest(&self) -> Option<Timestamp> {
+        let all = ["", INCOMPLETE].into_iter().flat_map(|suffix| list(&self.layout, suffix));
+        all.map(|(at, _)| at).max()
+    }
+
+    pub fn begin_if_due(&mut self, every: Millis, cluster: &Cluster) {
+        let pause = RETRY_AFTER.min(every.to_duration());
+        if self.running.is_none()
+            && self.failure.as_ref().is_none_or(|(at, _)| at.elapsed() >= pause)
+            && self.newest().is_none_or(|at| wall_clock().since(at) >= every)
+        {
+            let task = tokio::spawn(take(self.layout.clone(), cluster.clone()));
+            self.running = Some(AbortOnDropHandle::new(task));
+        }
+    }
+
+    /// Fails for as long as the last backup has failed.
+    pub async fn poll(&mut self) -> anyhow::Result<()> {
+        if let Some(task) = self.running.take_if(|task| task.is_finished()) {
+            self.failure = task.await?.err().map(|error| (Instant::now(), format!("{error:#}")));
+        }
+        self.failure.as_ref().map_or(Ok(()), |(_, cause)| Err(anyhow!("backup failed: {cause}")))
+    }
+}
+
+async fn take(layout: Layout, cluster: Cluster) -> anyhow::Result<()> {
+    let draft = layout.backups().join(".draft");
+    create_dir(&layout.backups(), Readers::Owner)?;
+    remove(&draft)?;
+    make_space(&layout, &cluster).await?;
+    create_dir(&draft, Readers::Owner)?;
+    let name = jiff::Timestamp::now().strftime(NAME).to_string();
+    let saved = output(cluster.drigs(["cluster", "backup"]).arg(draft.join(DATA))).await;
+    if !draft.join(DATA).exists() {
+        return saved.map(drop);
+    }
+    let client = &cluster.machines;
+    let keys = client.on_any(|at| client.get_keys(at, &())).await;
+    save(&draft.join(KEYS), &keys.clone().unwrap_or_default(), Readers::Owner)?;
+    for (from, to) in [(layout.management(), Management::FILE), (layout.state(), STATE)] {
+        write(&draft.join(to), fs::read(from)?, Readers::Owner)?;
+    }
+    let result = saved.and(keys.map(drop).context("the key of the secrets is missing"));
+    let suffix = if result.is_ok() { "" } else { INCOMPLETE };
+    let path = layout.backups().join(name + suffix);
+    rename(&draft, &path)?;
+    info!(path = %path.display(), "saved a backup");
+    list(&layout, suffix).iter().rev().skip(KEPT).try_for_each(|(_, old)| remove(old))?;
+    result
+}
+
+/// Deletes old backups, but never the newest, until the next one fits.
+async fn make_space(layout: &Layout, cluster: &Cluster) -> anyhow::Result<()> {
+    let usage = cluster.api.storage_usage(Consistency::Linearizable).await?;
+    let needed = Bytes(usage.iter().map(|it| it.used.0).sum::<u64>() + RESERVE.0);
+    loop {
+        let disk = rustix::fs::statvfs(layout.backups())?;
+        let (free, old) = (Bytes(disk.f_bavail.saturating_mul(disk.f_frsize)), list(layout, ""));
+        if free >= needed {
+            return Ok(());
+        }
+        ensure!(
+            old.len() > 1,
+            "it needs {needed} in {}, which has {free} free; make that a link to a larger disk",
+            layout.backups().display()
+        );
+        remove(&old[0].1)?;
+    }
+}
+
+/// Returns the past backups whose names end with `suffix`, oldest first.
+fn list(layout: &Layout, suffix: &str) -> Vec<(Timestamp, PathBuf)> {
+    let dated = |entry: fs::DirEntry| {
+        let name = entry.file_name();
+        let at = jiff::Timestamp::strptime(NAME, name.to_str()?.strip_suffix(suffix)?).ok()?;
+        Some((Timestamp(at.as_millisecond().try_into().ok()?), entry.path()))
+    };
+    let entries = fs::read_dir(layout.backups()).into_iter().flatten().flatten();
+    let mut found: Vec<_> = entries.filter_map(dated).filter(|it| it.0 <= wall_clock()).collect();
+    found.sort();
+    found
+}

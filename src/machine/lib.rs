@@ -1,0 +1,74 @@
+//! Sets up a [managed machine](drigs_client::api::machines), and runs its machine agent.
+//!
+//! The commands write the machine's settings and start the agent. The agent reports to the controllers, and starts, stops and upgrades
+//! the ordinary controller and worker programs as they order.
+//!
+//! This is an internal crate. Its API is unstable and can change in any release; programs use the `drigs` crate.
+
+mod agent;
+mod args;
+mod cluster;
+mod launch;
+mod layout;
+mod leave;
+mod records;
+mod services;
+mod setup;
+mod systemd;
+
+use std::{io, process::ExitCode};
+
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+pub use self::args::MachineCommand;
+use self::{args::Internal, layout::Layout};
+use drigs_client::telemetry::{self, LogFormat, print_stderr, sanitize::sanitize};
+
+/// Runs a command. `daemons` has the subcommands `controller` and `worker`, whose variables the command may set.
+pub fn run(command: MachineCommand, daemons: &clap::Command) -> ExitCode {
+    // Children get a signal when the thread that started them ends, so that must be the main thread.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    match runtime.map_err(Into::into).and_then(|it| it.block_on(dispatch(command, daemons))) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            note(format!("drigs: {error:#}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn dispatch(command: MachineCommand, daemons: &clap::Command) -> anyhow::Result<()> {
+    match command {
+        MachineCommand::Init(args) => setup::init(args, daemons).await?,
+        MachineCommand::Join(args) => setup::join(args, daemons).await?,
+        MachineCommand::Leave(args) => leave::run(args).await?,
+        MachineCommand::Machine(Internal::Run { service, dir, parent }) => {
+            match launch::exec(&Layout::at(dir), service, parent)? {}
+        }
+        MachineCommand::Machine(Internal::Agent { dir }) => {
+            telemetry::init(LogFormat::default());
+            agent::run(Layout::at(dir)).await?;
+        }
+        MachineCommand::Machine(Internal::Check { dir }) => agent::check(Layout::at(dir)).await?,
+    }
+    Ok(())
+}
+
+fn note(text: impl AsRef<str>) {
+    print_stderr(format_args!("{}", sanitize(text.as_ref())));
+}
+
+/// Returns a token that SIGTERM and SIGINT cancel from now on.
+fn termination() -> io::Result<CancellationToken> {
+    let token = CancellationToken::new();
+    for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
+        let (mut signals, token) = (signal(kind)?, token.clone());
+        tokio::spawn(async move { signals.recv().await.map(|()| token.cancel()) });
+    }
+    Ok(token)
+}
+
+fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}

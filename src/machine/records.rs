@@ -1,0 +1,131 @@
+//! What a machine stores. Later versions read these files, so a new field needs a default.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+};
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use drigs_client::api::machines::{MachineRole, UpgradeResult};
+use drigs_core::model::Timestamp;
+
+pub type Env = BTreeMap<String, String>;
+
+/// The owner's choices. Only the commands write them.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    pub machine: Uuid,
+    pub name: String,
+    /// `None` unless the machine is a candidate.
+    pub endpoint: Option<Endpoint>,
+    /// The addresses in the latest join line.
+    pub seeds: Vec<String>,
+    pub worker_env: Env,
+    pub controller_env: Env,
+    pub accepts_upgrades: bool,
+    pub foreground: bool,
+    /// The machine created a cluster, whose policies are not set yet.
+    pub needs_policies: bool,
+    pub leaving: bool,
+}
+
+/// Where a candidate's controller listens.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoint {
+    pub host: String,
+    pub port: u16,
+    pub http_port: u16,
+    pub gateway_port: Option<u16>,
+}
+
+/// What the agent has learned and done. Commands write it only while the agent is stopped.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct State {
+    pub cluster_id: String,
+    pub members: Vec<String>,
+    pub candidates: BTreeSet<String>,
+    pub controller: Option<Controller>,
+    /// The worker's `--join`. The worker follows the controllers by itself, so this changes only when it has lost them.
+    pub worker_join: Vec<String>,
+    /// The hash of the program of the agent and the worker.
+    pub program: String,
+    pub controller_program: String,
+    pub upgrade: Option<UpgradeResult>,
+    pub certificate_at: Option<Timestamp>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Controller {
+    pub id: u64,
+    pub peers: BTreeMap<u64, String>,
+}
+
+/// What the agent tells a waiting command.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Status {
+    /// The [digest](Settings::digest) of the settings that the agent has applied.
+    pub settings: String,
+    /// `None` while the cluster does not answer.
+    pub role: Option<MachineRole>,
+    pub has_controller: bool,
+    pub roles_settled: bool,
+    /// Why the machine does not work yet.
+    pub fault: Option<String>,
+    /// Whether `fault` is that a daemon cannot start.
+    pub is_failing: bool,
+    pub problems: Vec<String>,
+}
+
+impl Settings {
+    pub fn digest(&self) -> String {
+        blake3::hash(&serde_json::to_vec(self).expect("all keys are strings")).to_string()
+    }
+}
+
+impl Endpoint {
+    pub fn address(&self) -> String {
+        match self.host.parse() {
+            Ok(ip) => SocketAddr::new(ip, self.port).to_string(),
+            Err(_) => format!("{}:{}", self.host, self.port),
+        }
+    }
+
+    /// Returns the address to bind: all interfaces, unless the cluster is on loopback.
+    pub fn listen(&self, port: u16) -> SocketAddr {
+        let ip = match self.host.parse::<IpAddr>() {
+            Ok(ip) if ip.is_loopback() => ip,
+            Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+            Err(_) if self.host == "localhost" => Ipv4Addr::LOCALHOST.into(),
+            Ok(IpAddr::V4(_)) | Err(_) => Ipv4Addr::UNSPECIFIED.into(),
+        };
+        SocketAddr::new(ip, port)
+    }
+}
+
+impl State {
+    /// Makes this machine's controller the only known member.
+    pub fn begin_with(&mut self, id: u64, address: String) {
+        self.controller = Some(Controller { id, peers: BTreeMap::from([(id, address.clone())]) });
+        self.members = vec![address];
+        self.worker_join.clone_from(&self.members);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::launch::Launch;
+    use drigs_client::api::machines::Management;
+
+    #[test]
+    fn the_first_format_of_each_file_is_readable() {
+        let (settings, state, management, launch): (Settings, State, Management, Launch) =
+            serde_json::from_str(include_str!("records-v1.json")).unwrap();
+        assert_eq!(settings.endpoint.unwrap().address(), "[fd00::1]:7070");
+        assert_eq!(state.controller.unwrap().peers[&2], "[fd00::1]:7070");
+        assert_eq!(management.replace_after.to_string(), "15m");
+        assert_eq!(launch.env["DRIGS_ID"], "2");
+    }
+}

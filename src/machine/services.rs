@@ -1,0 +1,126 @@
+//! Starts and stops a machine's services, as systemd units or as child processes.
+
+use std::{collections::BTreeMap, path::PathBuf, process::Stdio, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::{
+    process::{Child, Command},
+    time::timeout,
+};
+
+use crate::{layout::Layout, systemd};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Service {
+    /// The machine agent
+    Machine,
+    Controller,
+    Worker,
+}
+
+pub enum Services {
+    Systemd,
+    Children(Layout, BTreeMap<Service, Child>),
+}
+
+/// The state in which [`Services::start`] found a service.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Found {
+    Running,
+    Stopped,
+    Failed,
+}
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl Service {
+    pub const ALL: [Service; 3] = [Service::Machine, Service::Worker, Service::Controller];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Service::Machine => "machine",
+            Service::Controller => "controller",
+            Service::Worker => "worker",
+        }
+    }
+
+    /// Returns the file with a daemon's [`Launch`](crate::launch::Launch), which exists while the daemon should run.
+    pub fn launch_file(self, layout: &Layout) -> Option<PathBuf> {
+        match self {
+            Service::Machine => None,
+            Service::Controller => Some(layout.controller_launch()),
+            Service::Worker => Some(layout.worker_launch()),
+        }
+    }
+}
+
+impl Services {
+    pub fn new(layout: &Layout, foreground: bool) -> Services {
+        match foreground {
+            true => Services::Children(layout.clone(), BTreeMap::new()),
+            false => Services::Systemd,
+        }
+    }
+
+    /// Starts a service unless it is running.
+    pub async fn start(&mut self, service: Service) -> anyhow::Result<Found> {
+        let Services::Children(layout, children) = self else {
+            return systemd::start(service).await;
+        };
+        let found = match children.get_mut(&service).map(Child::try_wait).transpose()? {
+            Some(None) => return Ok(Found::Running),
+            Some(Some(status)) if !status.success() => Found::Failed,
+            Some(Some(_)) | None => Found::Stopped,
+        };
+        let mut command = Command::new(layout.agent_program());
+        command.args(["machine", "run", service.name(), "--dir"]).arg(&layout.root);
+        command.arg("--parent").arg(std::process::id().to_string());
+        // In a process group of its own, a service is stopped by its parent, and not by the terminal.
+        let child = command.current_dir("/").stdin(Stdio::null()).process_group(0).spawn();
+        let path = layout.agent_program();
+        children.insert(service, child.with_context(|| format!("cannot run {}", path.display()))?);
+        Ok(found)
+    }
+
+    /// Stops a service, and waits until it has ended.
+    pub async fn stop(&mut self, service: Service) -> anyhow::Result<()> {
+        let Services::Children(_, children) = self else { return systemd::stop(service).await };
+        let Some(mut child) = children.remove(&service) else { return Ok(()) };
+        if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+            kill_process(pid, Signal::TERM)?;
+        }
+        if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+            child.kill().await?;
+        }
+        Ok(())
+    }
+
+    pub async fn stop_all(&mut self) -> anyhow::Result<()> {
+        for service in Service::ALL {
+            self.stop(service).await?;
+        }
+        Ok(())
+    }
+
+    /// Says where a service's log is.
+    pub fn log(&self, service: Service) -> String {
+        match self {
+            Services::Systemd => format!("`{}`", systemd::journal(service)),
+            Services::Children(..) => String::from("the output of the --foreground command"),
+        }
+    }
+}
+
+/// Runs a program to its end, and returns its output. The error has its error output.
+pub async fn output(command: &mut Command) -> anyhow::Result<String> {
+    let program = command.as_std().get_program().display().to_string();
+    let done = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let done = done.with_context(|| format!("cannot run {program}"))?;
+    let errors = String::from_utf8_lossy(&done.stderr);
+    match errors.trim().trim_start_matches("drigs: ") {
+        "" => ensure!(done.status.success(), "{program} failed with {}", done.status),
+        errors => ensure!(done.status.success(), "{errors}"),
+    }
+    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+}

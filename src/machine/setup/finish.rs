@@ -1,0 +1,121 @@
+//! The steps after a machine has started.
+
+use std::io;
+
+use anyhow::{Context as _, ensure};
+use nix::unistd::User;
+use tokio::process::Command;
+
+use super::Purpose;
+use crate::{
+    cluster::{self, Cluster},
+    is_root, launch,
+    layout::{Layout, Readers, load, save, user_dir},
+    note,
+    records::{Settings, State, Status},
+    services::output,
+};
+use drigs_client::api::machines::MachineRole;
+use drigs_client::rpc::account::current_user;
+
+/// Gives a new cluster its default policies.
+pub async fn set_policies(layout: &Layout, mut settings: Settings) -> anyhow::Result<Settings> {
+    if std::mem::take(&mut settings.needs_policies) {
+        let cluster = Cluster::new(layout, &settings, &load::<State>(&layout.state())?.members)?;
+        output(&mut cluster.drigs(["settings", "set", "--private-jobs", "true"])).await?;
+        output(&mut cluster.drigs(["policy", "set", "fair-share"])).await?;
+        save(&layout.settings(), &settings, Readers::Owner)?;
+    }
+    Ok(settings)
+}
+
+/// Runs `doctor`, logs the caller in, and says what the machine does.
+pub async fn report(
+    layout: &Layout,
+    settings: &Settings,
+    status: Status,
+    purpose: Purpose,
+) -> anyhow::Result<()> {
+    let State { members, .. } = load(&layout.state())?;
+    let cluster = Cluster::new(layout, settings, &members)?;
+    let is_candidate = settings.endpoint.is_some();
+    let mut doctor = match is_candidate {
+        true => cluster.drigs(["doctor"]),
+        false => cluster::drigs(layout, ["doctor", "--local"]),
+    };
+    doctor.envs(launch::worker_env(layout, settings, &members));
+    // Its findings are advice: the machine works.
+    doctor.stdout(io::stderr()).status().await?;
+    status.problems.iter().chain(&status.fault).for_each(|it| note(format!("warning: {it}")));
+    if !is_root() {
+        let reach =
+            if is_candidate { "the keys that control the cluster" } else { "the worker's token" };
+        note(format!(
+            "warning: without root, all jobs run as {}. They can read your files, each other's, and {reach}, and can open each other's GPUs",
+            current_user()
+        ));
+    }
+    if !is_candidate {
+        note("to use the cluster from here, ask an admin for the line of `drigs user add NAME`");
+    } else if let Err(error) = log_in(layout, &cluster, &members, purpose.rebuilds).await {
+        note(format!("warning: cannot log you in: {error:#}; fix that, and run the command again"));
+    }
+    if purpose.rebuilds {
+        note(
+            "Waiting jobs start once all workers are back. Run `drigs worker forget NAME` for each lost one in `drigs workers`.",
+        );
+    }
+    note(format!("{} is ready: {}", settings.name, describe(status.role)));
+    if purpose.invites {
+        let status = cluster.drigs(["cluster", "invite"]).status().await?;
+        ensure!(status.success(), "cannot create a join line; run `drigs cluster invite`");
+    }
+    Ok(())
+}
+
+fn describe(role: Option<MachineRole>) -> &'static str {
+    match role {
+        Some(MachineRole::Voter) => "it runs jobs and a voting controller",
+        Some(MachineRole::Copy) => "it runs jobs, and keeps a copy of the cluster's data",
+        Some(MachineRole::Spare) => "it runs jobs, and can replace a controller",
+        Some(MachineRole::Worker) | None => "it runs jobs",
+    }
+}
+
+/// Logs in the person behind `sudo` as an admin, unless they have a working login and `is_outdated` is false.
+async fn log_in(
+    layout: &Layout,
+    cluster: &Cluster,
+    members: &[String],
+    is_outdated: bool,
+) -> anyhow::Result<()> {
+    let name = std::env::var("SUDO_USER").ok().filter(|_| is_root());
+    let find = |name: &str| User::from_name(name)?.context("SUDO_USER names no account");
+    let person = name.as_deref().map(find).transpose()?;
+    let config = match (&person, std::env::var_os("DRIGS_CONFIG")) {
+        (_, Some(path)) => path.into(),
+        (Some(person), None) => person.dir.join(".config/drigs/config.yaml"),
+        (None, None) => user_dir("XDG_CONFIG_HOME", ".config")?.join("drigs/config.yaml"),
+    };
+    let run = async |command: &mut Command| {
+        if let Some(person) = &person {
+            command.uid(person.uid.as_raw()).gid(person.gid.as_raw()).env("HOME", &person.dir);
+        }
+        output(command.env("DRIGS_CONFIG", &config)).await
+    };
+    let name = name.unwrap_or_else(|| current_user().to_string());
+    // Root may be unable to see into a home directory on NFS.
+    if run(Command::new("test").arg("-e").arg(&config)).await.is_ok() {
+        let mut probe = cluster::drigs(layout, ["queues", "-H", &members.join(",")]);
+        if !is_outdated && run(&mut probe).await.is_ok() {
+            return Ok(());
+        }
+        let copy = config.with_extension("previous");
+        run(Command::new("cp").arg("-p").args([&config, &copy])).await?;
+        note(format!("saved your previous login as {}", copy.display()));
+    }
+    let line = output(&mut cluster.drigs(["user", "add", &name, "--role=admin"])).await?;
+    run(cluster::drigs(layout, ["login"]).env("DRIGS_LOGIN", line.trim())).await?;
+    note(format!("logged in {name} as an admin; `drigs user add NAME` invites others"));
+    Ok(())
+}

@@ -1,0 +1,210 @@
+//! `drigs init` and `drigs join`. Each prepares the machine's files in its own way; the steps around that are the same.
+
+mod adopt;
+mod create;
+mod enrol;
+mod files;
+mod finish;
+mod options;
+mod restore;
+
+use std::{fs::File, time::Duration};
+
+use anyhow::{Context as _, bail, ensure};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    args::{InitArgs, JoinArgs, MachineArgs},
+    layout::{Layout, Readers, load_if_present, remove, save},
+    leave, note,
+    records::{Settings, Status},
+    services::{Found, Service, Services},
+    systemd, termination,
+};
+
+/// What a command does besides starting the machine.
+#[derive(Clone, Copy)]
+struct Purpose {
+    invites: bool,
+    /// It restores or recovers the cluster, so the worker may have to wait for an admin.
+    rebuilds: bool,
+}
+
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const START_TIMEOUT: Duration = Duration::from_secs(180);
+/// Time for which a working machine waits for its role. Copying job data to a new voter can take longer.
+const ROLE_TIMEOUT: Duration = Duration::from_secs(45);
+const MAX_AGENT_FAILURES: u32 = 10;
+
+pub async fn init(args: InitArgs, daemons: &clap::Command) -> anyhow::Result<()> {
+    let rebuilds = args.recover || args.restore.is_some();
+    let prepare = async |layout: &Layout, known: Option<Settings>| {
+        if rebuilds {
+            return restore::rebuild(layout, &args, known).await;
+        }
+        match known {
+            Some(settings) => create::check_unchanged(layout, &args).map(|()| settings),
+            None => create::cluster(layout, &args).await,
+        }
+    };
+    run(&args.machine, daemons, Purpose { invites: !rebuilds, rebuilds }, prepare).await
+}
+
+pub async fn join(mut args: JoinArgs, daemons: &clap::Command) -> anyhow::Result<()> {
+    let line = args.line.as_deref().map(enrol::read_line).transpose()?;
+    if args.ephemeral {
+        args.machine.worker_env.push(("DRIGS_EPHEMERAL".into(), "true".into()));
+    }
+    let prepare = async |layout: &Layout, known: Option<Settings>| match known {
+        Some(settings) => enrol::again(layout, &args, line, settings),
+        None => enrol::machine(layout, &args, line).await,
+    };
+    run(&args.machine, daemons, Purpose { invites: false, rebuilds: false }, prepare).await
+}
+
+async fn run(
+    args: &MachineArgs,
+    daemons: &clap::Command,
+    purpose: Purpose,
+    prepare: impl AsyncFnOnce(&Layout, Option<Settings>) -> anyhow::Result<Settings>,
+) -> anyhow::Result<()> {
+    let (layout, stop) = (Layout::of(&args.dir)?, termination()?);
+    options::check_variables(args, daemons)?;
+    let existed = layout.root.exists();
+    let (lock, known) = open(&layout, args).await?;
+    let changed = known.clone().map(|known| options::change(known, args)).transpose()?;
+    // A second command only changes the settings of a machine that runs in the foreground.
+    let is_guest = known.as_ref().is_some_and(|it| it.foreground) && layout.is_agent_running();
+    let mut services = (!is_guest).then(|| Services::new(&layout, args.foreground));
+    // After a power cut, the other machines may take any time to return.
+    let resumes = args.foreground && !is_guest && known.is_some() && known == changed;
+    let work = async {
+        let settings = prepare(&layout, changed).await?;
+        activate(&layout, &settings, services.as_mut()).await?;
+        if resumes && !purpose.rebuilds && !settings.needs_policies {
+            note(format!("starting {}", settings.name));
+            return Ok(None);
+        }
+        let status = wait(&layout, &settings, purpose, services.as_mut()).await?;
+        anyhow::Ok(Some((finish::set_policies(&layout, settings).await?, status)))
+    };
+    let finished = match stop.run_until_cancelled(work).await.context("interrupted").flatten() {
+        Ok(None) => Ok(()),
+        Ok(Some((settings, status))) => finish::report(&layout, &settings, status, purpose).await,
+        Err(error) => {
+            if let Err(error) = undo(&layout, args, known).await {
+                note(format!("cannot clean up: {error:#}; run `drigs leave --force`"));
+            }
+            if !existed {
+                let _ = std::fs::remove_dir(&layout.root);
+            }
+            return Err(error);
+        }
+    };
+    drop(lock);
+    let Some(mut services) = services.filter(|_| args.foreground) else { return finished };
+    finished.unwrap_or_else(|error| note(format!("warning: {error:#}")));
+    while stop.run_until_cancelled(sleep(4 * POLL_INTERVAL)).await.is_some()
+        && layout.settings().exists()
+    {
+        services.start(Service::Machine).await?;
+    }
+    services.stop_all().await
+}
+
+/// Locks the directory, and returns the settings of a machine that is already set up.
+async fn open(layout: &Layout, args: &MachineArgs) -> anyhow::Result<(File, Option<Settings>)> {
+    files::check_directory(layout)?;
+    let known: Option<Settings> = load_if_present(&layout.settings())?;
+    match known.as_ref().map(|it| it.foreground) {
+        Some(true) => ensure!(
+            args.foreground || layout.is_agent_running(),
+            "this machine was set up with --foreground, and is not running; add that flag"
+        ),
+        Some(false) if args.foreground => bail!("systemd runs this machine; omit --foreground"),
+        None if args.foreground => {}
+        Some(false) | None => systemd::check(layout, args.adopt.is_some()).await?,
+    }
+    let lock = files::lock_directory(layout)?;
+    let known = load_if_present(&layout.settings())?;
+    if known.is_none() {
+        files::claim(layout, args.adopt.is_some())?;
+    }
+    Ok((lock, known))
+}
+
+/// Stores the settings, and starts the agent.
+async fn activate(
+    layout: &Layout,
+    settings: &Settings,
+    services: Option<&mut Services>,
+) -> anyhow::Result<()> {
+    if settings.endpoint.is_some() {
+        files::create_account().await?;
+    }
+    // In this order, because the marker permits deleting everything.
+    save(&layout.settings(), settings, Readers::Owner)?;
+    remove(&layout.incomplete())?;
+    remove(&layout.status())?;
+    if !settings.foreground {
+        systemd::install(layout).await?;
+    }
+    match services {
+        Some(services) => services.start(Service::Machine).await.map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Waits until the machine works with these settings, and has its role.
+async fn wait(
+    layout: &Layout,
+    settings: &Settings,
+    purpose: Purpose,
+    mut services: Option<&mut Services>,
+) -> anyhow::Result<Status> {
+    let (started, mut failures) = (Instant::now(), 0);
+    note(format!("waiting for {} to start", settings.name));
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if let Some(services) = services.as_mut().filter(|_| !layout.status().exists()) {
+            failures += u32::from(services.start(Service::Machine).await? == Found::Failed);
+            let log = services.log(Service::Machine);
+            ensure!(
+                failures < MAX_AGENT_FAILURES,
+                "the machine agent fails; the cause is in {log}"
+            );
+        }
+        let status = current_status(layout, settings)?.unwrap_or_default();
+        let works = status.role.is_some() && (status.fault.is_none() || purpose.rebuilds);
+        let has_role = status.roles_settled || settings.endpoint.is_none();
+        if works && (has_role || started.elapsed() > ROLE_TIMEOUT) {
+            return Ok(status);
+        }
+        if !works && status.is_failing || started.elapsed() > START_TIMEOUT {
+            let fault = status.fault.unwrap_or_else(|| String::from("its agent does not respond"));
+            status.problems.iter().filter(|it| **it != fault).for_each(note);
+            bail!("{} does not work: {fault}", settings.name);
+        }
+    }
+}
+
+/// Returns the agent's status, once it has applied these settings.
+pub fn current_status(layout: &Layout, settings: &Settings) -> anyhow::Result<Option<Status>> {
+    let status: Option<Status> = load_if_present(&layout.status())?;
+    Ok(status.filter(|it| it.settings == settings.digest()))
+}
+
+async fn undo(layout: &Layout, args: &MachineArgs, known: Option<Settings>) -> anyhow::Result<()> {
+    match (known, load_if_present::<Settings>(&layout.settings())?) {
+        (Some(known), _) => save(&layout.settings(), &known, Readers::Owner).map(drop),
+        (None, None) => files::delete(layout, args.adopt.is_some()),
+        (None, Some(_)) if args.adopt.is_some() => {
+            note("the machine stays adopted, with all its data; run the command again to continue");
+            Ok(())
+        }
+        (None, Some(settings)) => {
+            note("removing this machine again");
+            leave::abandon(layout, settings).await
+        }
+    }
+}

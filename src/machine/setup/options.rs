@@ -1,0 +1,165 @@
+//! Turns the flags into a machine's settings, and checks them before anything is installed.
+
+use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs as _, UdpSocket};
+
+use anyhow::{Context as _, bail, ensure};
+
+use crate::{
+    args::MachineArgs,
+    is_root,
+    launch::RESERVED,
+    layout::{Layout, Readers, create_dir},
+    note,
+    records::{Endpoint, Env, Settings},
+};
+use drigs_worker::{
+    connection::identity::Identity,
+    system::{
+        clock::boot_id,
+        machine::{host_name, interface_with, outer_address},
+    },
+};
+
+pub fn check_variables(args: &MachineArgs, daemons: &clap::Command) -> anyhow::Result<()> {
+    for (daemon, variables) in [("worker", &args.worker_env), ("controller", &args.controller_env)]
+    {
+        let command = daemons.find_subcommand(daemon).context("the program lacks a daemon")?;
+        for (name, _) in variables.iter().filter(|(name, _)| name.starts_with("DRIGS_")) {
+            ensure!(
+                !RESERVED.contains(&name.as_str()),
+                "--{daemon}-env cannot set {name}, which DRIGS manages; see --name, --address, --port and --dir"
+            );
+            let mut known = command.get_arguments().filter_map(clap::Arg::get_env);
+            if name != "DRIGS_LOG" && !known.any(|it| it == name.as_str()) {
+                note(format!("warning: {name} sets no flag that `drigs help {daemon}` lists"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the settings of a new machine that is no candidate, and creates its worker's identity.
+pub fn new(layout: &Layout, args: &MachineArgs, name: Option<String>) -> anyhow::Result<Settings> {
+    let name = args.name.clone().or(name).unwrap_or_else(host_name);
+    drigs_worker::check_name("--name", &name)?;
+    if !layout.worker().exists() {
+        create_dir(&layout.worker(), Readers::Owner)?;
+    }
+    let identity = match Identity::exists(&layout.worker()) {
+        true => Identity::read(&layout.worker())?,
+        false => Identity::load(&layout.worker(), &boot_id()?)?,
+    };
+    let address = args.address.clone().filter(|it| it.parse::<IpAddr>().is_ok());
+    let settings = Settings {
+        machine: identity.uuid,
+        name,
+        endpoint: None,
+        seeds: Vec::new(),
+        worker_env: address.map(|ip| (String::from("DRIGS_ADDRESS"), ip)).into_iter().collect(),
+        controller_env: Env::new(),
+        accepts_upgrades: true,
+        foreground: args.foreground,
+        needs_policies: false,
+        leaving: false,
+    };
+    change(settings, args)
+}
+
+/// Applies the flags to existing settings.
+pub fn change(mut settings: Settings, args: &MachineArgs) -> anyhow::Result<Settings> {
+    const REMEDY: &str = "to change that, run `drigs leave` and join again";
+    let name = &settings.name;
+    ensure!(args.name.as_ref().is_none_or(|it| it == name), "this machine is {name}; {REMEDY}");
+    settings.worker_env.extend(args.worker_env.clone());
+    settings.worker_env.retain(|_, value| !value.is_empty());
+    settings.controller_env.extend(args.controller_env.clone());
+    settings.accepts_upgrades = args.upgrades.unwrap_or(settings.accepts_upgrades);
+    settings.leaving = false;
+    ensure!(
+        !runs_jobs_as_root(&settings.worker_env),
+        "DRIGS_RUN_AS would run jobs as root, which can read this machine's keys; omit it"
+    );
+    if let Some(endpoint) = &mut settings.endpoint {
+        let is_same = args.address.as_ref().is_none_or(|it| *it == endpoint.host)
+            && args.port.is_none_or(|it| it == endpoint.port);
+        ensure!(is_same, "this machine is at {}; {REMEDY}", endpoint.address());
+        endpoint.http_port = args.http_port.unwrap_or(endpoint.http_port);
+        endpoint.gateway_port = args.gateway_port.or(endpoint.gateway_port);
+        if let Some(reason) = unsuitability(&settings.worker_env) {
+            bail!("this machine may run a controller, which is not possible if {reason}; {REMEDY}");
+        }
+    }
+    Ok(settings)
+}
+
+fn runs_jobs_as_root(worker_env: &Env) -> bool {
+    let has_uid_0 =
+        |name| matches!(nix::unistd::User::from_name(name), Ok(Some(it)) if it.uid.is_root());
+    is_root() && worker_env.get("DRIGS_RUN_AS").is_some_and(|it| it == "agent" || has_uid_0(it))
+}
+
+/// Returns why a machine whose worker has these variables cannot be a candidate.
+pub fn unsuitability(worker_env: &Env) -> Option<&'static str> {
+    let is_set = |name: &str| {
+        let is_false = |it: &str| ["false", "f", "no", "n", "off", "0"].contains(&it);
+        worker_env.get(name).is_some_and(|value| !is_false(&value.to_lowercase()))
+    };
+    if ["DRIGS_EPHEMERAL", "DRIGS_LIFETIME", "DRIGS_NOTICE_FILE"].into_iter().any(is_set) {
+        return Some("it is ephemeral");
+    }
+    is_set("DRIGS_PROXY").then_some("it is behind a proxy")
+}
+
+/// Chooses a candidate's address, and checks that its ports are free. `members` are the cluster's addresses, if it exists.
+pub fn endpoint(args: &MachineArgs, members: &[String]) -> anyhow::Result<Endpoint> {
+    let host = match &args.address {
+        Some(host) => {
+            let bound = UdpSocket::bind((host.as_str(), 0)).and_then(|it| it.local_addr());
+            let is_own = bound.is_ok_and(|it| !it.ip().is_unspecified());
+            ensure!(
+                is_own,
+                "--address {host} is not an address of this machine; `ip -brief address` lists them"
+            );
+            host.clone()
+        }
+        None => default_address(members)?.to_string(),
+    };
+    let (port, http_port) = (args.port.unwrap_or(7070), args.http_port.unwrap_or(8000));
+    let endpoint = Endpoint { host, port, http_port, gateway_port: args.gateway_port };
+    check_ports(&endpoint).map(|()| endpoint)
+}
+
+pub fn check_ports(endpoint: &Endpoint) -> anyhow::Result<()> {
+    let ports = [("--port", endpoint.port), ("--http-port", endpoint.http_port)];
+    let gateway = endpoint.gateway_port.map(|port| ("--gateway-port", port));
+    let bind = |(flag, port)| match TcpListener::bind(endpoint.listen(port)) {
+        Ok(listener) => Ok(listener),
+        Err(error) => bail!(
+            "cannot use port {port}: {error}; stop the program that has it, or choose another {flag}"
+        ),
+    };
+    ports.into_iter().chain(gateway).map(bind).collect::<anyhow::Result<Vec<_>>>().map(drop)
+}
+
+fn default_address(members: &[String]) -> anyhow::Result<IpAddr> {
+    // Connecting a UDP socket only looks up the route.
+    let source = |to: SocketAddr| {
+        let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+        socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|it| it.ip())
+    };
+    let (ip, route) = match members {
+        [] => (outer_address(), "default route"),
+        _ => {
+            let mut resolved = members.iter().flat_map(|it| it.to_socket_addrs()).flatten();
+            (resolved.find_map(source), "route to the cluster")
+        }
+    };
+    let ip = ip.with_context(|| {
+        format!("this machine has no {route}; check its network, or pass --address")
+    })?;
+    let interface = interface_with(ip).unwrap_or_default();
+    note(format!(
+        "using the address {ip} of {interface}, which has the {route}; it must not change (--address chooses another)"
+    ));
+    Ok(ip)
+}

@@ -1,0 +1,203 @@
+//! The systemd units of a machine: system units for root, otherwise user units. Only the agent's is enabled; it starts the others.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, bail, ensure};
+use tokio::process::Command;
+
+use crate::{
+    is_root,
+    layout::{ACCOUNT, Layout, Readers, remove, rename, user_dir, write},
+    note,
+    services::{Found, Service, output},
+};
+
+const CONTROLLER: &str = include_str!("../../deploy/systemd/drigs-controller.service");
+const WORKER: &str = include_str!("../../deploy/systemd/drigs-worker.service");
+const AGENT: &str = "\
+[Unit]
+Description=DRIGS machine agent
+Wants=network-online.target
+After=network-online.target drigs-controller.service drigs-worker.service
+StartLimitIntervalSec=0
+
+[Service]
+Restart=always
+RestartSec=1s
+OOMScoreAdjust=-800
+";
+
+/// The first line of a generated unit, before the machine's directory.
+const HEADER: &str = "# Written by `drigs init` or `drigs join` for ";
+/// Prefixes of the packaged settings that a generated unit replaces.
+const REPLACED: [&str; 5] = ["User=", "Group=", "Environment", "ExecStart", "StateDirectory"];
+/// Prefixes of the packaged settings that need no privileges.
+const UNPRIVILEGED: [&str; 10] = [
+    "[",
+    "After=",
+    "Delegate",
+    "Description=",
+    "ExecStopPost=",
+    "KillMode=",
+    "OOMPolicy=",
+    "Restart",
+    "StartLimit",
+    "TimeoutStop",
+];
+
+/// Fails unless systemd runs, and has no other DRIGS installation. With `adopts`, one that an admin made is accepted.
+pub async fn check(layout: &Layout, adopts: bool) -> anyhow::Result<()> {
+    const REMEDY: &str = "add --foreground, and run that command again after each reboot";
+    ensure!(
+        Path::new("/run/systemd/system").exists(),
+        "this machine does not run systemd; {REMEDY}"
+    );
+    for service in Service::ALL {
+        let state = state(service).await;
+        let state =
+            state.with_context(|| format!("cannot reach systemd; use sudo, or {REMEDY}"))?;
+        let text = fs::read_to_string(path(service)?).ok();
+        match text.as_deref().and_then(|text| text.lines().next()?.strip_prefix(HEADER)) {
+            Some(dir) if Path::new(dir) == layout.root => {}
+            Some(dir) => {
+                bail!("this machine is set up in {dir}; run `drigs leave --dir {dir}` first")
+            }
+            None => ensure!(
+                adopts || text.is_none() && state != "active",
+                "{} belongs to another installation; add --adopt to take that over",
+                unit(service)
+            ),
+        }
+    }
+    Ok(())
+}
+
+pub async fn install(layout: &Layout) -> anyhow::Result<()> {
+    fs::create_dir_all(directory()?)?;
+    for service in Service::ALL {
+        if !is_generated(service)? {
+            set_aside(service).await?;
+        }
+        write(&path(service)?, text(layout, service, is_root()), Readers::Everyone)?;
+    }
+    systemctl(&["daemon-reload"]).await?;
+    systemctl(&["enable", &unit(Service::Machine)]).await?;
+    let mut linger = Command::new("loginctl");
+    if !is_root() && output(linger.args(["--no-ask-password", "enable-linger"])).await.is_err() {
+        note(
+            "warning: DRIGS runs only while you are logged in; ask for `sudo loginctl enable-linger $USER`",
+        );
+    }
+    Ok(())
+}
+
+pub async fn uninstall() -> anyhow::Result<()> {
+    for service in Service::ALL {
+        if is_generated(service)? {
+            stop(service).await?;
+            systemctl(&["disable", &unit(service)]).await?;
+            // This fails for a unit that is not loaded.
+            let _ = systemctl(&["reset-failed", &unit(service)]).await;
+            remove(&path(service)?)?;
+        }
+    }
+    systemctl(&["daemon-reload"]).await.map(drop)
+}
+
+pub async fn start(service: Service) -> anyhow::Result<Found> {
+    let found = match state(service).await?.as_str() {
+        "active" => return Ok(Found::Running),
+        // systemd is about to restart it.
+        "activating" => return Ok(Found::Failed),
+        "failed" => Found::Failed,
+        _ => Found::Stopped,
+    };
+    systemctl(&["start", "--no-block", &unit(service)]).await.map(|_| found)
+}
+
+pub async fn stop(service: Service) -> anyhow::Result<()> {
+    if state(service).await? != "inactive" {
+        systemctl(&["stop", &unit(service)]).await?;
+    }
+    Ok(())
+}
+
+/// Returns the command that shows a service's log.
+pub fn journal(service: Service) -> String {
+    format!("journalctl {} drigs-{}", if is_root() { "-eu" } else { "--user -eu" }, service.name())
+}
+
+/// Disables an earlier installation's unit, and renames its files, which could override the account.
+async fn set_aside(service: Service) -> anyhow::Result<()> {
+    if systemctl(&["is-enabled", &unit(service)]).await.is_ok() {
+        systemctl(&["disable", &unit(service)]).await?;
+    }
+    for name in [unit(service), format!("{}.d", unit(service))] {
+        let (old, new) = (directory()?.join(&name), directory()?.join(format!("{name}.previous")));
+        if old.exists() {
+            rename(&old, &new)?;
+            note(format!("{} no longer applies, and is now {}", old.display(), new.display()));
+        }
+    }
+    Ok(())
+}
+
+fn text(layout: &Layout, service: Service, is_root: bool) -> String {
+    let packaged = match service {
+        Service::Machine => AGENT,
+        Service::Controller => CONTROLLER,
+        Service::Worker => WORKER,
+    };
+    let (dir, name) = (layout.root.display(), service.name());
+    let mut text = format!("{HEADER}{dir}\n");
+    for line in packaged.replace("\\\n", "").lines().take_while(|line| *line != "[Install]") {
+        let is_among = |prefixes: &[&str]| prefixes.iter().any(|it| line.starts_with(it));
+        if !line.starts_with('#') && !is_among(&REPLACED) && (is_root || is_among(&UNPRIVILEGED)) {
+            text += &format!("{line}\n");
+        }
+        if line == "[Unit]" && is_root {
+            text += &format!("RequiresMountsFor={dir}\n");
+        }
+    }
+    text += &format!("ExecStart={dir}/drigs machine run {name} --dir {dir}\n");
+    let target = if is_root { "multi-user" } else { "default" };
+    text + &match service {
+        Service::Machine => format!("\n[Install]\nWantedBy={target}.target\n"),
+        // The directory may be below /home or /tmp, which the sandbox hides.
+        Service::Controller if is_root => format!(
+            "User={ACCOUNT}\nProtectHome=tmpfs\nBindReadOnlyPaths={dir}\nBindPaths={dir}/controller\n"
+        ),
+        Service::Controller | Service::Worker => String::new(),
+    }
+}
+
+async fn state(service: Service) -> anyhow::Result<String> {
+    let state = systemctl(&["show", "--value", "--property=ActiveState", &unit(service)]).await?;
+    Ok(state.trim().to_owned())
+}
+
+async fn systemctl(args: &[&str]) -> anyhow::Result<String> {
+    output(Command::new("systemctl").args((!is_root()).then_some("--user")).args(args)).await
+}
+
+fn is_generated(service: Service) -> anyhow::Result<bool> {
+    Ok(fs::read_to_string(path(service)?).is_ok_and(|text| text.starts_with(HEADER)))
+}
+
+fn unit(service: Service) -> String {
+    format!("drigs-{}.service", service.name())
+}
+
+fn path(service: Service) -> anyhow::Result<PathBuf> {
+    Ok(directory()?.join(unit(service)))
+}
+
+fn directory() -> anyhow::Result<PathBuf> {
+    match is_root() {
+        true => Ok(PathBuf::from("/etc/systemd/system")),
+        false => Ok(user_dir("XDG_CONFIG_HOME", ".config")?.join("systemd/user")),
+    }
+}
