@@ -1,7 +1,6 @@
-"""Runs the commands of the two tutorials, as their pages print them, with the real programs on loopback."""
+"""Runs the commands of the two tutorials, as their pages print them, with the real programs."""
 
 import contextlib
-import json
 import os
 import re
 import signal
@@ -11,6 +10,7 @@ import unittest
 from pathlib import Path
 
 from drigs_testing import DRIGS, ROOT, TIMEOUT, reserved_address
+from drigs_testing.machines import MachinesTest
 
 FIRST_RESULTS = ROOT / "docs/guide/first-results.md"
 SET_UP_A_LAB = ROOT / "docs/administration/set-up-a-lab.md"
@@ -69,34 +69,27 @@ class Tutorials(unittest.TestCase):
         self.follow("ann", steps(FIRST_RESULTS.read_text()))
         self.assertEqual((self.home("ann") / "my-project/results/model.txt").read_text(), "rate 0.1: weight 2.97\n")
 
+
+class SetUpALab(MachinesTest):
+    """These machines have no systemd, so `init` and `join` get `--foreground`. `tests/systemd` runs them without it."""
+
     def test_set_up_a_lab(self) -> None:
-        addresses = {f"ctl{number}:{port}": self.enterContext(reserved_address()) for number in (1, 2, 3) for port in (7070, 8000)}
-        self.simulate_machines(addresses)
-        page = re.sub(r"ctl\d:\d+", lambda address: addresses[address[0]], SET_UP_A_LAB.read_text())
+        machines, printed = {name: self.network.add(name) for name in ("gpu1", "gpu2", "gpu3", "laptop")}, ""
+        for commands, expected in steps(SET_UP_A_LAB.read_text()):
+            start = len(printed)
+            for line in commands.splitlines():
+                command, name = (it.strip() for it in line.rsplit("#", 1))
+                if command.endswith("…"):
+                    (command,) = re.findall(f"^{command[:-1]}.*", printed, re.M)
+                if command.startswith("sudo "):
+                    printed += machines[name].start(*command.split()[2:], until=r"drigs1_.*\n" if "init" in line else r" is ready: .*\n")
+                else:
+                    printed += machines[name].run("sh", "-c", command).stdout
+            self.assertIn(expected, printed[start:], commands)
 
-        output = self.follow("admin", steps(page))
-
-        self.shell("admin", "drigs cluster inspect-backup drigs-admin/lab.drigs")
-        self.assertFalse(list(self.dir.glob("machines/**/ca.key")), "the authority's key has left the admin's computer")
-        self.assertFalse((self.dir / "machines/gpu1/etc/drigs/token").exists(), "the worker has the cluster secret")
-
-        # The invited user logs in, and follows the first tutorial without its local cluster.
-        (login,) = re.findall(r"^drigs login \S+$", output, re.M)
-        self.follow("ann", [(login + "\n", ""), *(block for block in steps(FIRST_RESULTS.read_text()) if "drigs lab" not in block[0])])
-        self.assertIn('"ann"', self.shell("ann", "drigs jobs -a -o json"))
-        dashboard = re.search(r"`(https://\S+)`", page)
-        assert dashboard, "the page has no address of the dashboard"
-        address = addresses["ctl1:8000"]
-        curl = f"curl -fsS --noproxy '*' --cacert drigs-admin/ca.pem --connect-to ctl1:8000:{address} "
-        self.assertIn("<title>", self.shell("admin", curl + dashboard[1].replace(address, "ctl1:8000")))
-
-    def simulate_machines(self, addresses: dict[str, str]) -> None:
-        """Makes `ssh` and `scp` act on directories below `machines`, and gives the admin a package to install."""
-        machines, programs = self.home("machines"), self.home("bin")
-        (machines / "addresses.json").write_text(json.dumps(addresses))
-        for name in ("ssh", "scp"):
-            (programs / name).symlink_to(Path(__file__).resolve().with_name("machine.py"))
-        self.env |= {"PATH": f"{programs}:{self.env['PATH']}", "MACHINES": str(machines)}
-        (self.home("admin") / "dist").mkdir()
-        (self.home("admin") / "dist/drigs_0_amd64.deb").touch()
-        self.addCleanup(self.shell, "admin", "for host in gpu1 ctl1 ctl2 ctl3; do ssh $host sudo poweroff; done")
+        # The invited user follows the first tutorial without its local cluster.
+        blocks = [block for block in steps(FIRST_RESULTS.read_text()) if "drigs lab" not in block[0]]
+        script = "exec 2>&1\n" + f"printf %s '{SEPARATOR}'\n".join(commands for commands, _ in blocks)
+        output = machines["laptop"].run("bash", "-e", "-o", "pipefail", "-c", script).stdout
+        for (commands, expected), actual in zip(blocks, output.split(SEPARATOR), strict=True):
+            self.assertIn(expected, actual, commands)

@@ -1,0 +1,175 @@
+"""Machines for `drigs init` and `drigs join`, on one private network. Needs root and `ip`.
+
+Each has its own network, processes, host name, accounts and `/var/lib`, and no systemd or cgroups. Its disk outlasts a power cut.
+"""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+
+from .client import Client
+from .paths import DRIGS
+from .waiting import TIMEOUT, wait_for
+
+DIR = "/var/lib/drigs"
+PATH = "/run/bin:/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"
+RESOURCES = [f"--worker-env=DRIGS_{it}" for it in ("GPUS=simulated:1xT4", "CPUS=8", "MEMORY=32G")]
+BOOT = """
+mount -t tmpfs -o mode=755 run /run; mkdir /run/bin; touch /run/bin/drigs; mount --bind "$1" /run/bin/drigs
+[ -d etc ] || { cp -a /etc etc; mkdir -p lib/home log; mkdir -m 1777 tmp; }
+cat /proc/sys/kernel/random/uuid >/run/boot_id; mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
+mount --bind etc /etc; for dir in lib log tmp; do mount --bind $dir /var/$dir; done
+mount -t tmpfs -o ro none /sys/fs/cgroup
+hostname "$0"
+[ -d /var/lib/home/pat ] || useradd -l -u 41000 -m -d /var/lib/home/pat pat
+echo ready; cat; exit
+"""
+
+
+class Machine(Client):
+    """Commands run as the ordinary user `pat`, who may use `sudo`."""
+
+    program = "drigs"
+
+    def __init__(self, network, number, name):
+        super().__init__()
+        self.network, self.name, self.host = network, name, f"10.78.0.{number}"
+        self.disk = Path(tempfile.mkdtemp(dir=network.dir))
+        self.dir, self.log, self.services = self.disk / "lib/drigs", self.disk.with_suffix(".log"), []
+        self.env = {"PATH": PATH, "HOME": "/var/lib/home/pat", "LANG": "C.UTF-8"}
+        self.boot()
+        self.callback(self.cut_power)
+
+    def boot(self):
+        command = ["unshare", "--net", "--mount", "--uts", "--pid", "--kill-child", "--mount-proc", "bash", "-ec", BOOT, self.name, DRIGS]
+        self.holder = subprocess.Popen(command, cwd=self.disk, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        assert (line := self.holder.stdout.readline()) == b"ready\n", line
+        self.pid = int(subprocess.check_output(["pgrep", "-P", str(self.holder.pid)]))
+        self.prefix = ["nsenter", "--target", str(self.pid), "--net", "--mount", "--uts", "--pid"]
+        self.link = f"m{self.pid}"
+        mac = f"02:00:00:00:00:{int(self.host.split('.')[3]):02x}"
+        self.network.shell(f"ip link add {self.link} up master lan type veth peer name eth0 address {mac} netns {self.pid}")
+        self.shell(f"ip link set lo up; ip addr add {self.host}/24 dev eth0; ip link set eth0 up; ip route add default dev eth0")
+
+    def run(self, *command, root=False, **options):
+        return super().run(*self._as(root), *command, **options)
+
+    def _as(self, root):
+        user = ["setpriv", "--reuid=pat", "--regid=pat", "--clear-groups", "env", "-C", self.env["HOME"]]
+        return [*self.prefix, *(["env", "SUDO_USER=pat", "HOME=/nonexistent"] if root else user)]
+
+    def shell(self, script):
+        return self.run("sh", "-ec", script, root=True).stdout
+
+    def start(self, *args, root=True, until=" is ready: "):
+        """Runs `drigs ARGS --foreground` in the background, and returns its output up to the pattern `until`."""
+        with self.log.open("ab") as log:
+            command, offset = [*self._as(root), "drigs", *map(str, args), "--foreground", *RESOURCES], log.tell()
+            self.services.append(subprocess.Popen(command, env=self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+
+        def output():
+            text = self.log.read_bytes()[offset:].decode(errors="replace")
+            assert self.services[-1].poll() is None, text
+            return re.search(until, text) and text
+
+        return wait_for(f"{self.name} to print {until!r}", output, timeout=2 * TIMEOUT)
+
+    def init(self, *args, **options):
+        """Creates a cluster, and returns its join line."""
+        pattern = r"sudo drigs join (\S+)\n"
+        return re.search(pattern, self.start("init", *args, until=pattern, **options))[1]
+
+    def invite(self, *args):
+        return self.json("cluster", "invite", *args)["line"]
+
+    def cut_power(self):
+        """Unplugs the machine, and kills all its processes. The others get no notice."""
+        if self.holder.returncode is None:
+            self.network.shell(f"ip link del {self.link}")
+            os.kill(self.pid, signal.SIGKILL)
+            self.holder.communicate()
+            for service in self.services:
+                service.wait(TIMEOUT)
+
+    def power_on(self):
+        self.boot()
+        self.start("join", until="starting")
+
+    def destroy(self):
+        self.cut_power()
+        shutil.rmtree(self.disk)
+
+    def machines(self):
+        """Returns the rows of `drigs cluster machines` by name; none while there is no leader."""
+        return {it["name"]: it for it in json.loads(self.drigs("cluster", "machines", "-o", "json", check=False).stdout or "[]")}
+
+    def wait_for_roles(self, **roles):
+        def works(it):
+            is_connected = it["online"] and it["worker"] and it["worker"]["heard_ms_ago"] is not None
+            return is_connected and (it["controller_ready"] or it["role"] in ("spare", "worker"))
+
+        def have_roles():
+            return roles.items() <= {name: it["role"] for name, it in self.machines().items() if works(it)}.items()
+
+        wait_for(lambda: f"{roles}: {self.drigs('cluster', 'machines', check=False)}", have_roles, interval=1)
+
+    def store_data(self):
+        """Stores a secret and an artifact, and returns the job for `check_data`."""
+        self.drigs("secret", "set", "KEY", input="open sesame")
+        job = self.submit("--artifacts", "out", "--", "sh", "-c", "echo weights >out")
+        self.wait_for_state(job, "COMPLETED")
+        return job
+
+    def check_data(self, job):
+        assert self.run("sh", "-ec", f"cd $(mktemp -dp .); drigs cp {job}:out . >&2; cat out").stdout == "weights\n"
+        self.drigs("run", "--secret", "KEY", "--", "sh", "-c", 'test "$KEY" = "open sesame"')
+
+
+class Network(contextlib.ExitStack):
+    def __init__(self):
+        super().__init__()
+        if os.geteuid() != 0:
+            raise unittest.SkipTest("needs root")
+        self.dir, self.machines = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="drigs-machines-"))), []
+        command = ["unshare", "--net", "sh", "-ec", "ip link add lan up type bridge; echo ready; exec cat"]
+        self.switch = self.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        assert self.switch.stdout.readline() == b"ready\n", "cannot create a bridge"
+
+    def shell(self, script):
+        subprocess.run(["nsenter", "--target", str(self.switch.pid), "--net", "sh", "-ec", script], check=True)
+
+    def add(self, name, number=None):
+        self.machines.append(self.enter_context(Machine(self, number or len(self.machines) + 1, name)))
+        return self.machines[-1]
+
+    def print_logs(self):
+        for machine in (it for it in self.machines if it.log.exists()):
+            print(f"--- {machine.name}", *machine.log.read_text(errors="replace").splitlines()[-25:], sep="\n", file=sys.stderr)
+
+
+class MachinesTest(unittest.TestCase):
+    """Gives each test `self.network`. A failure prints the end of the machines' logs."""
+
+    def run(self, result):
+        self.failures = lambda: len(result.failures) + len(result.errors)
+        super().run(result)
+
+    def setUp(self):
+        self.network, before = self.enterContext(Network()), self.failures()
+        self.addCleanup(lambda: self.failures() > before and self.network.print_logs())
+
+    def lab(self, names, *args):
+        """Returns one machine for each letter, in a cluster that the first creates."""
+        first, *others = machines = [self.network.add(name) for name in names]
+        self.line = first.init(*args)
+        for machine in others:
+            machine.start("join", self.line)
+        return machines
