@@ -4,7 +4,7 @@ use std::{fmt, path::PathBuf};
 
 use clap::{Args, Subcommand, builder::BoolishValueParser, value_parser};
 
-use crate::services::Service;
+use crate::service::Service;
 use drigs_client::rpc::authority::MAX_LIFETIME;
 use drigs_core::model::Millis;
 

@@ -14,7 +14,7 @@ use crate::{
     is_root,
     layout::{Layout, account, load},
     records::{Controller, Endpoint, Env, Settings},
-    services::Service,
+    service::Service,
 };
 
 #[derive(Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use nix::unistd::User;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{args::DirArg, is_root};
+use crate::is_root;
 use drigs_worker::system::machine::host_name;
 
 /// The system account of the controller, under which no job runs.
@@ -62,7 +62,7 @@ entries! {
     worker = "worker",
     backups = "backups",
     /// Exists from the first step of a new installation until the settings are written.
-    incomplete = "incomplete",
+    incomplete = "drigs-setup-incomplete",
 }
 
 impl Layout {
@@ -70,8 +70,8 @@ impl Layout {
         Layout { root }
     }
 
-    pub fn of(given: &DirArg) -> anyhow::Result<Layout> {
-        Ok(Layout::at(match &given.dir {
+    pub fn of(given: Option<&Path>) -> anyhow::Result<Layout> {
+        Ok(Layout::at(match given {
             Some(dir) => dir.canonicalize().or_else(|_| std::path::absolute(dir))?,
             None if is_root() => PathBuf::from("/var/lib/drigs"),
             // Lab machines often share their home directories.

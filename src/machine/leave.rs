@@ -10,9 +10,8 @@ use crate::{
     cluster::{Cluster, drigs},
     layout::{Layout, Readers, create_dir, load, remove, rename, save},
     note,
-    records::{Settings, State},
-    services::output,
-    setup::{POLL_INTERVAL, current_status},
+    process::output,
+    records::{POLL_INTERVAL, Settings, State, current_status},
     systemd, termination,
 };
 use drigs_client::api::Api as _;
@@ -24,7 +23,7 @@ const FORCED_TIMEOUT: Duration = Duration::from_secs(90);
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
-    let (layout, stop) = (Layout::of(&args.dir)?, termination()?);
+    let (layout, stop) = (Layout::of(args.dir.dir.as_deref())?, termination()?);
     let dir = layout.root.display();
     if !layout.settings().try_exists().with_context(|| format!("cannot read {dir}"))? {
         let hint = if crate::is_root() { "" } else { "; if root set it up, use sudo" };

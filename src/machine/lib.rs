@@ -11,19 +11,22 @@ mod cluster;
 mod launch;
 mod layout;
 mod leave;
+mod process;
 mod records;
+mod service;
 mod services;
 mod setup;
 mod systemd;
 
-use std::{io, process::ExitCode};
-
-use tokio::signal::unix::{SignalKind, signal};
-use tokio_util::sync::CancellationToken;
+use std::process::ExitCode;
 
 pub use self::args::MachineCommand;
-use self::{args::Internal, layout::Layout};
-use drigs_client::telemetry::{self, LogFormat, print_stderr, sanitize::sanitize};
+use self::{
+    args::Internal,
+    layout::Layout,
+    process::{is_root, note, termination},
+};
+use drigs_client::telemetry::{self, LogFormat};
 
 /// Runs a command. `daemons` has the subcommands `controller` and `worker`, whose variables the command may set.
 pub fn run(command: MachineCommand, daemons: &clap::Command) -> ExitCode {
@@ -53,22 +56,4 @@ async fn dispatch(command: MachineCommand, daemons: &clap::Command) -> anyhow::R
         MachineCommand::Machine(Internal::Check { dir }) => agent::check(Layout::at(dir)).await?,
     }
     Ok(())
-}
-
-fn note(text: impl AsRef<str>) {
-    print_stderr(format_args!("{}", sanitize(text.as_ref())));
-}
-
-/// Returns a token that SIGTERM and SIGINT cancel from now on.
-fn termination() -> io::Result<CancellationToken> {
-    let token = CancellationToken::new();
-    for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
-        let (mut signals, token) = (signal(kind)?, token.clone());
-        tokio::spawn(async move { signals.recv().await.map(|()| token.cancel()) });
-    }
-    Ok(token)
-}
-
-fn is_root() -> bool {
-    rustix::process::geteuid().is_root()
 }

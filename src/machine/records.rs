@@ -3,11 +3,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::layout::{Layout, load_if_present};
 use drigs_client::api::machines::{MachineRole, UpgradeResult};
 use drigs_core::model::Timestamp;
 
@@ -76,6 +78,15 @@ pub struct Status {
     /// Whether `fault` is that a daemon cannot start.
     pub is_failing: bool,
     pub problems: Vec<String>,
+}
+
+/// Interval at which a command reads the [`Status`].
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the agent's status, once it has applied these settings.
+pub fn current_status(layout: &Layout, settings: &Settings) -> anyhow::Result<Option<Status>> {
+    let status: Option<Status> = load_if_present(&layout.status())?;
+    Ok(status.filter(|it| it.settings == settings.digest()))
 }
 
 impl Settings {

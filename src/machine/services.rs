@@ -1,59 +1,26 @@
 //! Starts and stops a machine's services, as systemd units or as child processes.
 
-use std::{collections::BTreeMap, path::PathBuf, process::Stdio, time::Duration};
+use std::{collections::BTreeMap, process::Stdio, time::Duration};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::{Child, Command},
     time::timeout,
 };
 
-use crate::{layout::Layout, systemd};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub enum Service {
-    /// The machine agent
-    Machine,
-    Controller,
-    Worker,
-}
+use crate::{
+    layout::Layout,
+    service::{Found, Service},
+    systemd,
+};
 
 pub enum Services {
     Systemd,
     Children(Layout, BTreeMap<Service, Child>),
 }
 
-/// The state in which [`Services::start`] found a service.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Found {
-    Running,
-    Stopped,
-    Failed,
-}
-
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-
-impl Service {
-    pub const ALL: [Service; 3] = [Service::Machine, Service::Worker, Service::Controller];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Service::Machine => "machine",
-            Service::Controller => "controller",
-            Service::Worker => "worker",
-        }
-    }
-
-    /// Returns the file with a daemon's [`Launch`](crate::launch::Launch), which exists while the daemon should run.
-    pub fn launch_file(self, layout: &Layout) -> Option<PathBuf> {
-        match self {
-            Service::Machine => None,
-            Service::Controller => Some(layout.controller_launch()),
-            Service::Worker => Some(layout.worker_launch()),
-        }
-    }
-}
 
 impl Services {
     pub fn new(layout: &Layout, foreground: bool) -> Services {
@@ -110,17 +77,4 @@ impl Services {
             Services::Children(..) => String::from("the output of the --foreground command"),
         }
     }
-}
-
-/// Runs a program to its end, and returns its output. The error has its error output.
-pub async fn output(command: &mut Command) -> anyhow::Result<String> {
-    let program = command.as_std().get_program().display().to_string();
-    let done = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let done = done.with_context(|| format!("cannot run {program}"))?;
-    let errors = String::from_utf8_lossy(&done.stderr);
-    match errors.trim().trim_start_matches("drigs: ") {
-        "" => ensure!(done.status.success(), "{program} failed with {}", done.status),
-        errors => ensure!(done.status.success(), "{errors}"),
-    }
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }

@@ -12,7 +12,8 @@ use crate::{
     is_root,
     layout::{ACCOUNT, Layout, Readers, remove, rename, user_dir, write},
     note,
-    services::{Found, Service, output},
+    process::output,
+    service::{Found, Service},
 };
 
 const CONTROLLER: &str = include_str!("../../deploy/systemd/drigs-controller.service");

@@ -13,7 +13,7 @@ use syn::{
 };
 
 /// The directories of the internal crates, below `src`.
-pub const CRATES: [&str; 5] = ["core", "client", "controller", "worker", "cli"];
+pub const CRATES: [&str; 6] = ["core", "client", "controller", "worker", "cli", "machine"];
 
 /// The segments of a Rust path. The crate root is the empty path.
 pub type Segments = Vec<String>;

@@ -10,7 +10,7 @@ use tracing::info;
 use crate::{
     cluster::Cluster,
     layout::{Layout, Readers, create_dir, remove, rename, save, write},
-    services::output,
+    process::output,
 };
 use drigs_client::api::{Api as _, Consistency, machines::Management};
 use drigs_core::model::{Bytes, Millis, Timestamp};

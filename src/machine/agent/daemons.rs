@@ -7,7 +7,8 @@ use tokio::time::Instant;
 use crate::{
     launch::Launch,
     layout::{Layout, Readers, remove, save},
-    services::{Found, Service, Services},
+    service::{Found, Service},
+    services::Services,
 };
 use drigs_client::api::machines::MachineView;
 

@@ -13,13 +13,17 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use self::{backups::Backups, daemons::Daemons, upgrade::Upgrade};
+use self::{
+    backups::Backups,
+    daemons::Daemons,
+    upgrade::{Upgrade, shorten},
+};
 use crate::{
     cluster::Cluster,
     launch::{self, Launch},
     layout::{Layout, Readers, link, load, load_if_present, save},
     records::{Controller, Settings, State, Status},
-    services::Service,
+    service::Service,
     termination,
 };
 use drigs_client::api::machines::{MachineOrders, MachineReport, MachineView, Management};
@@ -272,8 +276,4 @@ impl Agent {
         };
         save(&self.layout.status(), &status, Readers::Owner).map(drop)
     }
-}
-
-fn shorten(text: String) -> String {
-    text.chars().take(MachineReport::MAX_TEXT).collect()
 }

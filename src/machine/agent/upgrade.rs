@@ -10,15 +10,15 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
-use super::{daemons::Daemons, shorten};
+use super::daemons::Daemons;
 use crate::{
     cluster::Cluster,
     launch,
     layout::{Layout, remove},
+    process::output,
     records::State,
-    services::output,
 };
-use drigs_client::api::machines::{ProgramChunk, UpgradeOrder, UpgradeResult};
+use drigs_client::api::machines::{MachineReport, ProgramChunk, UpgradeOrder, UpgradeResult};
 
 pub struct Upgrade {
     layout: Layout,
@@ -138,4 +138,9 @@ async fn check(layout: &Layout, hash: &str) -> anyhow::Result<()> {
     let printed = timeout(TIMEOUT, output(&mut command)).await.context("it hangs")??;
     ensure!(printed.trim() == CHECK_PASSED, "it is not DRIGS");
     Ok(())
+}
+
+/// Cuts an error to the length that a report allows.
+pub fn shorten(text: String) -> String {
+    text.chars().take(MachineReport::MAX_TEXT).collect()
 }

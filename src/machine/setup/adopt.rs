@@ -19,8 +19,9 @@ use crate::{
     launch::RESERVED,
     layout::Layout,
     note,
+    process::output,
     records::{Controller, Endpoint, Env, Settings, State},
-    services::{Services, output},
+    services::Services,
 };
 use drigs_client::api::Api as _;
 use drigs_client::rpc::{

@@ -13,8 +13,8 @@ use tokio::process::Command;
 use crate::{
     is_root,
     layout::{ACCOUNT, Layout, Readers, account, create_dir, link, remove, save, write},
+    process::output,
     records::State,
-    services::output,
 };
 use drigs_client::api::machines::Management;
 

@@ -6,17 +6,24 @@ use anyhow::{Context as _, ensure};
 use nix::unistd::User;
 use tokio::process::Command;
 
-use super::Purpose;
 use crate::{
     cluster::{self, Cluster},
     is_root, launch,
     layout::{Layout, Readers, load, save, user_dir},
     note,
+    process::output,
     records::{Settings, State, Status},
-    services::output,
 };
 use drigs_client::api::machines::MachineRole;
 use drigs_client::rpc::account::current_user;
+
+/// What a command does besides starting the machine.
+#[derive(Clone, Copy)]
+pub struct Purpose {
+    pub invites: bool,
+    /// It restores or recovers the cluster, so the worker may have to wait for an admin.
+    pub rebuilds: bool,
+}
 
 /// Gives a new cluster its default policies.
 pub async fn set_policies(layout: &Layout, mut settings: Settings) -> anyhow::Result<Settings> {

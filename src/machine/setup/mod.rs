@@ -13,24 +13,17 @@ use std::{fs::File, time::Duration};
 use anyhow::{Context as _, bail, ensure};
 use tokio::time::{Instant, sleep};
 
+use self::finish::Purpose;
 use crate::{
     args::{InitArgs, JoinArgs, MachineArgs},
     layout::{Layout, Readers, load_if_present, remove, save},
     leave, note,
-    records::{Settings, Status},
-    services::{Found, Service, Services},
+    records::{POLL_INTERVAL, Settings, Status, current_status},
+    service::{Found, Service},
+    services::Services,
     systemd, termination,
 };
 
-/// What a command does besides starting the machine.
-#[derive(Clone, Copy)]
-struct Purpose {
-    invites: bool,
-    /// It restores or recovers the cluster, so the worker may have to wait for an admin.
-    rebuilds: bool,
-}
-
-pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// Time for which a working machine waits for its role. Copying job data to a new voter can take longer.
 const ROLE_TIMEOUT: Duration = Duration::from_secs(45);
@@ -68,7 +61,7 @@ async fn run(
     purpose: Purpose,
     prepare: impl AsyncFnOnce(&Layout, Option<Settings>) -> anyhow::Result<Settings>,
 ) -> anyhow::Result<()> {
-    let (layout, stop) = (Layout::of(&args.dir)?, termination()?);
+    let (layout, stop) = (Layout::of(args.dir.dir.as_deref())?, termination()?);
     options::check_variables(args, daemons)?;
     let existed = layout.root.exists();
     let (lock, known) = open(&layout, args).await?;
@@ -186,12 +179,6 @@ async fn wait(
             bail!("{} does not work: {fault}", settings.name);
         }
     }
-}
-
-/// Returns the agent's status, once it has applied these settings.
-pub fn current_status(layout: &Layout, settings: &Settings) -> anyhow::Result<Option<Status>> {
-    let status: Option<Status> = load_if_present(&layout.status())?;
-    Ok(status.filter(|it| it.settings == settings.digest()))
 }
 
 async fn undo(layout: &Layout, args: &MachineArgs, known: Option<Settings>) -> anyhow::Result<()> {

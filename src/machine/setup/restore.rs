@@ -13,8 +13,10 @@ use crate::{
     cluster::Cluster,
     layout::{Layout, Readers, create_dir, load, remove, rename, save, write},
     note,
+    process::output,
     records::{Settings, State},
-    services::{Service, Services, output},
+    service::Service,
+    services::Services,
 };
 use drigs_client::api::{
     Api as _, Consistency,
