@@ -1,0 +1,120 @@
+# shellcheck shell=bash disable=SC2016
+# `drigs init`, `join` and `leave` from the Debian package, with no file edited or copied. `olga` owns the machine. The DRIGS user
+# `ann` has no account on it, and works from the account `laptop`.
+flags=(--address 127.0.0.1 --worker-env DRIGS_GPUS=simulated:2xT4)
+units=(drigs-machine drigs-controller drigs-worker)
+
+# Runs a command in a login session of the account $1.
+as() { timeout 300 runuser -l "$1" -c "cd $PWD; $(printf '%q ' "${@:2}")"; }
+run_as_ann() { as laptop drigs run "$@"; }
+printed_line() { grep -o 'drigs1_[^ ]*' "$1" | sed -n 1p; }
+units_are() { [ "$(systemctl "${@:2}" is-active "${units[@]}" | sort -u)" = "$1" ]; }
+
+init_starts_the_units_and_logs_in() {
+    dpkg --install /mnt/drigs_*.deb
+    for name in olga laptop; do useradd --create-home --shell /bin/bash $name; done
+    echo 'olga ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/olga
+    as olga sudo drigs init "${flags[@]}" >init.out
+    grep 'drigs join drigs1_' init.out
+    units_are active
+    [ "$(stat -c %U /var/lib/drigs/controller/log.db)" = drigs-controller ]
+    [ "$(as olga drigs run -- id -un)" = olga ]
+}
+
+init_again_is_harmless() {
+    as olga sudo drigs init "${flags[@]}"
+    prints COMPLETED as olga drigs jobs -a
+}
+
+new_user_logs_in_and_runs_a_job() {
+    as olga drigs user add ann >user.out
+    as laptop drigs login "$(printed_line user.out)"
+    [ "$(run_as_ann -G 1 -- sh -c 'id -un | tee ~/kept')" = drigs-ann ]
+}
+
+jobs_read_no_key_token_or_database() {
+    job_reads_no_secret run_as_ann
+    grep controller-config/secret secrets
+    grep controller.pem secrets
+}
+
+job_starts_before_reboot() {
+    as laptop drigs submit -o json -- sh -c 'echo attempt $DRIGS_ATTEMPT $(cat ~/kept); [ $DRIGS_ATTEMPT -gt 1 ] || sleep 3600' |
+        jq -er .job_id >interrupted
+    wait_until prints 'attempt 1' as laptop drigs logs "$(<interrupted)"
+}
+
+cluster_and_job_survive_the_reboot() {
+    wait_until worker_has_joined
+    units_are active
+    as laptop drigs wait "$(<interrupted)"
+    prints 'attempt [2-9] drigs-ann' as laptop drigs logs "$(<interrupted)"
+}
+
+machine_has_left() {
+    units_are inactive
+    [ -z "$(find /etc/systemd/system -name 'drigs-*')" ]
+    [ ! -e /var/lib/drigs/machine.json ]
+    [ ! -e /var/lib/drigs/controller-config ]
+}
+
+last_machine_leaves() {
+    as olga sudo drigs leave --force
+    machine_has_left
+}
+
+machine_joins_another_cluster() {
+    systemd-run --unit first -p "StandardOutput=file:$PWD/first.out" -E HOME=/root \
+        drigs init --foreground --dir /srv/first --name first --address 127.0.0.1 --port 7170 --http-port 8100 --gateway-port 61100
+    wait_until grep drigs1_ first.out
+    as olga sudo drigs join "$(printed_line first.out)" "${flags[@]}"
+    wait_until units_are active
+    as root drigs user add ann >user.out
+    as laptop drigs login "$(printed_line user.out)"
+    [ "$(run_as_ann -G 1 -- sh -c 'echo $DRIGS_WORKER_ID $(cat ~/kept)')" = 'guest drigs-ann' ]
+    job_reads_no_secret run_as_ann -G 1
+}
+
+joined_machine_leaves() {
+    trap 'systemctl stop first' EXIT
+    as olga sudo drigs leave
+    machine_has_left
+    as root drigs run -- true
+}
+
+init_without_root_uses_user_units() {
+    # The guest has no polkit, which would let olga do this herself.
+    loginctl enable-linger olga
+    as olga drigs init "${flags[@]}"
+    units_are active --user --machine olga@
+    units_are inactive
+    [ "$(as olga drigs run -G 1 -- id -un)" = olga ]
+    accounts_check_is 'warning: jobs run as .olga.'
+    as olga drigs leave --force
+    units_are inactive --user --machine olga@
+}
+
+removing_the_package_stops_all_units() {
+    as olga sudo drigs init "${flags[@]}"
+    dpkg --remove drigs
+    units_are inactive
+}
+
+first_boot() {
+    run_test init_starts_the_units_and_logs_in
+    [ ! -e failures ] || exit 1
+    run_test init_again_is_harmless
+    run_test new_user_logs_in_and_runs_a_job
+    run_test jobs_read_no_key_token_or_database
+    run_test job_starts_before_reboot
+}
+
+second_boot() {
+    run_test cluster_and_job_survive_the_reboot
+    run_test jobs_read_no_key_token_or_database
+    run_test last_machine_leaves
+    run_test machine_joins_another_cluster
+    run_test joined_machine_leaves
+    run_test init_without_root_uses_user_units
+    run_test removing_the_package_stops_all_units
+}
