@@ -27,7 +27,7 @@ class Failures(MachinesTest):
         laptop.wait_for_roles(c="voter", d="voter", e="voter")
         (home / "stop").touch()
         wait_for("the load to stop", (home / "stopped").exists)
-        jobs = (home / "acknowledged").read_text().split()
+        jobs = [line.split()[-1] for line in (home / "acknowledged").read_text().splitlines()]
         self.assertGreater(len(set(jobs)), 5)
         laptop.drigs("wait", *jobs, timeout=1800)
 
