@@ -1,6 +1,8 @@
-"""Saved logins and `drigs dashboard` while the controllers change."""
+"""Saved logins, `drigs dashboard` and local service URLs while the controllers change."""
 
+import contextlib
 import http.client
+import json
 import os
 import signal
 import subprocess
@@ -29,6 +31,16 @@ def destroy(controller):
     """The machine disappears without closing its connections."""
     shell(f"iptables -w -A INPUT -d {controller.host} -j DROP; iptables -w -A INPUT -s {controller.host} -j DROP")
     controller.kill()
+
+
+def connect(port, uid):
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
+    os.seteuid(uid)
+    try:
+        connection.connect()
+    finally:
+        os.seteuid(0)
+    return connection
 
 
 def dashboard(user, **options):
@@ -106,6 +118,40 @@ class Following(unittest.TestCase):
             page.wait("globalThis.isSamePage && document.querySelector('h1 .badge').innerText === 'Cancelled'")
             self.assertEqual(page.complaints, [])
 
+    def test_a_local_service_url_outlives_the_first_controller(self):
+        with Cluster(controllers=1, tls=True) as cluster:
+            ann, token = log_in(cluster, "ann"), cluster.token("ann")
+            ann.submit("--service", "app", "--", "python3", "-c", (ROOT / "tests/remote/service_app.py").read_text())
+            process = ann.spawn(DRIGS, "services", "app", "--local-port=0", "--no-header", stdout=subprocess.PIPE)
+            url = urlsplit(process.stdout.readline().split()[4])
+            self.assertEqual((url.scheme, url.hostname, url.path), ("http", "127.0.0.1", "/ann/app/"))
+
+            def get(path="", token=token, uid=0):
+                connection = connect(url.port, uid)
+                self.addCleanup(connection.close)
+                connection.request("GET", url.path + path, headers={"Authorization": f"Bearer {token}"} if token else {})
+                return connection.getresponse()
+
+            def serving_pid():
+                with contextlib.suppress(ConnectionError):
+                    return json.load(get()).get("pid")
+
+            pid = wait_for("the service", serving_pid, interval=0.5)
+            self.assertEqual(get(token=None).status, 401)
+            self.assertIn("another user", json.load(get(uid=65534))["detail"])
+            self.assertIn("another --local-port", ann.error("services", "--local-port", url.port))
+            self.assertIn("no unfinished job", ann.error("services", "other", "--local-port=0"))
+            grow(cluster)
+            wait_for("the command to learn the controllers", lambda: "10.77.0.3" in ann.config.read_text())
+            stream = get("quiet")
+            self.assertEqual(stream.status, 200)
+            destroy(cluster.controllers[0])
+            # An open response fails, and does not wait for the dead machine.
+            self.assertRaises((http.client.IncompleteRead, ConnectionError), stream.read)
+            self.assertEqual(wait_for("the service to answer again", serving_pid, interval=0.5), pid)
+            process.send_signal(signal.SIGINT)
+            self.assertEqual(process.wait(TIMEOUT), 0)
+
 
 class Access(ClusterTest):
     options = {"controllers": 1, "workers": 0}
@@ -131,13 +177,8 @@ class Access(ClusterTest):
         port, key = urlsplit(url).port, {"drigs-dashboard-key": url.partition("#key=")[2]}
 
         def ask(headers, uid=0, method="GET", path="/v1/jobs"):
-            connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
+            connection = connect(port, uid)
             self.addCleanup(connection.close)
-            os.seteuid(uid)
-            try:
-                connection.connect()
-            finally:
-                os.seteuid(0)
             connection.request(method, path, headers=headers)
             response = connection.getresponse()
             return f"{response.status} {response.read().decode()}"

@@ -2,6 +2,7 @@
 
 pub(crate) mod console;
 pub(crate) mod exec;
+pub(crate) mod local_gateway;
 pub(crate) mod outage;
 pub(crate) mod port_forward;
 pub(crate) mod running;

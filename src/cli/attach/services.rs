@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use super::local_gateway;
 use crate::{Cell, Failure, Screen, Session, Table, Watch};
 use drigs_client::api::services::{ServiceList, ServiceView, without_port};
 use drigs_client::api::{ApiError, Consistency};
@@ -11,6 +12,9 @@ use drigs_core::model::JobId;
 pub struct ServicesArgs {
     /// Show only this service, with its URL on every controller
     name: Option<String>,
+    /// Serve the services at this port of 127.0.0.1 until Ctrl-C, so that their URLs outlast any controller; 0 picks a free port
+    #[arg(long, value_name = "PORT", conflicts_with = "watch")]
+    local_port: Option<u16>,
     #[command(flatten)]
     watch: Watch,
 }
@@ -26,31 +30,42 @@ const NO_GATEWAY: &str =
     "services have no URL: no reachable controller runs a gateway; check controller flag --gateway";
 
 pub async fn run(args: ServicesArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    args.watch
-        .run(session, async |session| {
-            let mut list = fetch(session, session.consistency).await?;
-            if let Some(name) = &args.name {
-                list.services.retain(|service| service.name == *name);
-                if list.services.is_empty() {
-                    return Err(Failure::not_found(format!(
-                        "no unfinished job provides the service `{name}`"
-                    )));
-                }
-            }
-            let rows: Vec<Row<'_>> = list
-                .services
-                .iter()
-                .map(|service| Row { service, urls: list.urls(service) })
-                .collect();
-            session.screen.show(&rows, |screen| {
-                table(&rows, args.name.is_some() || screen.is_wide(), screen)
-            })?;
-            if list.gateways.is_empty() {
-                session.screen.note(NO_GATEWAY);
-            }
-            Ok(())
+    let name = args.name.as_deref();
+    if let Some(port) = args.local_port {
+        let mut list = select(session, name).await?;
+        return local_gateway::serve(port, session, |url, session| {
+            list.gateways = vec![url];
+            show(&list, name, session)
         })
+        .await;
+    }
+    args.watch
+        .run(session, async |session| show(&select(session, name).await?, name, session))
         .await
+}
+
+async fn select(session: &Session<'_>, name: Option<&str>) -> Result<ServiceList, Failure> {
+    let mut list = fetch(session, session.consistency).await?;
+    if let Some(name) = name {
+        list.services.retain(|service| service.name == name);
+        if list.services.is_empty() {
+            let message = format!("no unfinished job provides the service `{name}`");
+            return Err(Failure::not_found(message));
+        }
+    }
+    Ok(list)
+}
+
+fn show(list: &ServiceList, name: Option<&str>, session: &mut Session<'_>) -> Result<(), Failure> {
+    let rows: Vec<Row<'_>> =
+        list.services.iter().map(|service| Row { service, urls: list.urls(service) }).collect();
+    session
+        .screen
+        .show(&rows, |screen| table(&rows, name.is_some() || screen.is_wide(), screen))?;
+    if list.gateways.is_empty() {
+        session.screen.note(NO_GATEWAY);
+    }
+    Ok(())
 }
 
 /// Prints the URLs of a newly submitted job's service on stderr. A failure is only reported, because the job already exists.

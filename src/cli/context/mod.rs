@@ -5,3 +5,4 @@ pub(crate) mod failure;
 pub(crate) mod saved_login;
 pub(crate) mod session;
 pub(crate) mod signals;
+pub(crate) mod upstream;

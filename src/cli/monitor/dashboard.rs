@@ -1,21 +1,20 @@
 //! `drigs dashboard`: serves the controllers' dashboard on a loopback port, with the client's credentials.
 
 mod proxy;
-mod upstream;
 
-use std::{convert::Infallible, env, net::Ipv4Addr, process::Stdio, sync::Arc, time::Duration};
+use std::{convert::Infallible, env, net::Ipv4Addr, process::Stdio, sync::Arc};
 
 use clap::Args;
 use serde_json::json;
-use tokio::{net::TcpListener, process::Command, time::sleep};
+use tokio::{net::TcpListener, process::Command};
 
-use self::{proxy::Proxy, upstream::Upstream};
-use crate::context::{saved_login::SavedLogin, signals::Signals};
+use self::proxy::Proxy;
+use crate::context::{
+    signals::Signals,
+    upstream::{Port, Upstream},
+};
 use crate::{Failure, Session};
 use drigs_client::api::{Api as _, Consistency};
-use drigs_client::rpc::client::Client;
-
-const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Args, Clone, Debug)]
 pub struct DashboardArgs {
@@ -34,7 +33,7 @@ pub async fn run(args: DashboardArgs, session: &mut Session<'_>) -> Result<(), F
         Failure::failed(format!("cannot listen on port {port}: {error}; choose another --port"))
     })?;
     client.rules(Consistency::Stale).await?;
-    let upstream = Arc::new(Upstream::find(client, connection).await?);
+    let upstream = Arc::new(Upstream::find(Port::Http, client, connection).await?);
     let key = format!("{:032x}", rand::random::<u128>());
     let mut signals = Signals::catch(&[libc::SIGINT, libc::SIGTERM])?;
     // Not `localhost`, which can mean ::1, where another user may listen.
@@ -56,24 +55,7 @@ pub async fn run(args: DashboardArgs, session: &mut Session<'_>) -> Result<(), F
         never = open => match never {},
         never = proxy.serve(listener) => match never {},
         never = upstream.monitor() => match never {},
-        never = follow_members(client, connection.login.as_ref()) => match never {},
         _ = signals.next() => Ok(()),
-    }
-}
-
-/// Makes regular API calls, whose responses tell the client of new controllers.
-async fn follow_members(client: &Client, login: Option<&SavedLogin>) -> Infallible {
-    let mut known = Vec::new();
-    loop {
-        let addresses =
-            client.rules(Consistency::Linearizable).await.map(|_| client.dialer().addresses());
-        if let (Some(login), Ok(addresses)) = (login, addresses)
-            && addresses != known
-        {
-            login.follow(client, true).await;
-            known = addresses;
-        }
-        sleep(MEMBERS_INTERVAL).await;
     }
 }
 

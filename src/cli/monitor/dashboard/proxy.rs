@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::json;
 use tokio::{net::TcpListener, task::JoinSet};
 
-use super::upstream::Upstream;
+use crate::context::upstream::Upstream;
 use drigs_client::api::services::without_port;
 use drigs_client::rpc::{account::is_root_or_self, peer::Peer};
 
