@@ -321,10 +321,10 @@ fn run(arguments: Arguments, offline: &dyn Offline, doctor: &dyn Doctor) -> Resu
         Command::Simulate(_) | Command::Doctor(_) | Command::Cluster(_)
     );
     let result = runtime.block_on(dispatch(arguments.command, session));
-    if let Some(login) = &connection.login {
-        runtime.block_on(login.follow(client, result.is_ok() && !may_be_offline));
+    match &connection.login {
+        Some(login) => runtime.block_on(login.finish(client, result, !may_be_offline)),
+        None => result,
     }
-    result
 }
 
 async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Failure> {

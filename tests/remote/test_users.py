@@ -50,7 +50,7 @@ class Users(ClusterTest):
             user.wait_for_state(user.job, "COMPLETED")
         running = ann.submit("--artifacts", "out", "--", "sh", "-c", "trap 'sleep 2; date >out' TERM; echo ready; sleep 600 & wait")
         ann.wait_for_output(running, "ready")
-        self.assertRegex(cluster.error("user", "remove", "ann"), r"(?s)1 token.*1 unfinished job.*1 secret.*2 jobs.*--yes")
+        self.assertRegex(cluster.error("user", "remove", "ann"), r"(?s)1 token.*1 unfinished job.*1 secret.*2 jobs.*home on each worker remain.*--yes")
         keyboard, terminal = pty.openpty()
         self.addCleanup(os.close, keyboard)
         self.addCleanup(os.close, terminal)
@@ -65,8 +65,11 @@ class Users(ClusterTest):
         self.assertEqual(cluster.state(running), "CANCELLED")
         self.assertNotIn("ann", self.users())
 
-        cluster.drigs("user", "add", "ann")
+        self.assertIn("ann has submitted jobs before", cluster.drigs("user", "add", "ann").stderr)
+        self.assertNotIn("before", cluster.drigs("user", "add", "an").stderr)
         self.assertEqual(ann.drigs("whoami", check=False).returncode, 5)
+        for command in (["jobs"], ["slurm", "squeue"]):
+            self.assertIn("ask an admin for a new `drigs login` line", ann.error(*command))
         ann = log_in(cluster, "ann")
         self.assertEqual([len(user.json("secret", "list")) for user in (ann, anna)], [0, 1])
         ann.error("cp", f"{running}:out", "out")

@@ -109,13 +109,18 @@ fn role(text: &str) -> Result<Role, &'static str> {
 
 async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let AddArgs { name, role, expires, public } = args;
-    let earlier = Owner { api: session.api, name: &name }.tokens().await?;
+    let owner = Owner { api: session.api, name: &name };
+    let earlier = owner.tokens().await?;
+    let is_reused = earlier.is_empty() && owner.has_jobs().await?;
     let grant = Grant::Person { user: name.clone(), role };
     let (token_name, token) = token::issue(grant, None, expires, session).await?;
     let line = token::join_line(Audience::User, public, token, session)?;
     if !earlier.is_empty() {
         let names = earlier.iter().map(TokenName::as_str).collect::<Vec<_>>().join(" ");
         session.screen.note(format!("note: {name} already exists; to end the earlier logins, run `drigs token revoke {names}`"));
+    }
+    if is_reused {
+        session.screen.note(format!("note: {name} has submitted jobs before. This login gets their records, and {name}'s home on each worker; give another person another name"));
     }
     let until = token::validity(expires);
     session.screen.note(format!("added {name} with the role {role}, {until}. Send this line privately; it will not be shown again:"));
@@ -180,7 +185,7 @@ async fn confirm_removal(
         return Err(Failure::not_found(format!("no user `{name}`; see `drigs user list`")));
     }
     session.screen.note(format!(
-        "Removing {name} will:\n  revoke {}\n  cancel {}\n  delete {}\n  delete the files, artifacts, checkpoints and logs of {} ({stored} stored)",
+        "Removing {name} will:\n  revoke {}\n  cancel {}\n  delete {}\n  delete the files, artifacts, checkpoints and logs of {} ({stored} stored)\nJob records and {name}'s home on each worker remain.",
         counted(tokens, "token"),
         counted(owner.jobs(false).await?.len(), "unfinished job"),
         counted(secrets, "secret"),
@@ -242,6 +247,12 @@ impl Owner<'_> {
         let mut tokens = self.api.tokens(Linearizable).await?;
         tokens.retain(|it| matches!(&it.grant, Grant::Person { user, .. } if user == self.name));
         Ok(tokens.into_iter().map(|it| it.name).collect())
+    }
+
+    async fn has_jobs(&self) -> Result<bool, Failure> {
+        let user = Some(self.name.to_string());
+        let filter = JobFilter { user, finished: true, limit: 1, ..JobFilter::default() };
+        Ok(self.api.jobs(filter, Linearizable).await?.jobs.iter().any(|it| it.user == *self.name))
     }
 
     /// Returns the unfinished jobs, and with `finished` also the others.

@@ -14,8 +14,9 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::timeout;
 
+use crate::Failure;
 use drigs_client::api::Api as _;
-use drigs_client::rpc::{client::Client, discovery, join::is_local};
+use drigs_client::rpc::{auth::invalid_token, client::Client, discovery, join::is_local};
 use drigs_client::telemetry::print_stderr;
 
 const CONTROLLERS_KEY: &str = "controllers:";
@@ -50,6 +51,24 @@ pub struct Addresses {
 impl SavedLogin {
     pub fn urls(&self) -> Vec<String> {
         self.read().map(|(_, saved)| saved.urls).unwrap_or_default()
+    }
+
+    /// Ends a command that used this login: [follows](Self::follow) the controllers, and says what to do about a refused token.
+    pub async fn finish(
+        &self,
+        client: &Client,
+        mut result: Result<(), Failure>,
+        has_called: bool,
+    ) -> Result<(), Failure> {
+        self.follow(client, result.is_ok() && has_called).await;
+        if let Err(failure) = &mut result {
+            let advice = format!(
+                "the cluster no longer accepts your login in {}; ask an admin for a new `drigs login` line",
+                self.path.display()
+            );
+            failure.message = failure.message.replace(&invalid_token().message, &advice);
+        }
+        result
     }
 
     /// Refreshes the file if `client` has learned of a new controller, or if the file is old and the cluster `is_reachable`.

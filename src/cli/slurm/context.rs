@@ -47,10 +47,11 @@ impl Context {
     }
 }
 
-/// Saves the controllers that the finished command has learned of.
-pub async fn follow_controllers(succeeded: bool) {
-    if let Some((login, client)) = LATEST.take() {
-        login.follow(&client, succeeded).await;
+/// Passes a command's result through [`SavedLogin::finish`], if it used a saved login.
+pub async fn finish(result: Result<(), Failure>) -> Result<(), Failure> {
+    match LATEST.take() {
+        Some((login, client)) => login.finish(&client, result, true).await,
+        None => result,
     }
 }
 

@@ -105,7 +105,7 @@ fn run_command(name: &str, args: &[OsString]) -> Result<(), Failure> {
         .build()
         .map_err(|error| Failure::failed(format!("cannot start the runtime: {error}")))?;
     let result = runtime.block_on(dispatch(name, args));
-    runtime.block_on(context::follow_controllers(result.is_ok()));
+    let result = runtime.block_on(context::finish(result));
     // A name lookup or a read of standard input may still block a thread of the runtime.
     runtime.shutdown_background();
     result
