@@ -1,6 +1,8 @@
 """The accounts that jobs run as, and the doctor's check of them. Each worker has its own `/etc` and `/var/lib`."""
 
 import json
+import subprocess
+import sys
 
 from cluster import ClusterTest
 from drigs_testing import DRIGS
@@ -101,6 +103,15 @@ class Accounts(ClusterTest):
         self.assertRegex(self.doctor(worker), "^warning: all jobs can read /etc/drigs/worker.env;")
         worker.shell("chmod 700 /etc/drigs")
         self.assertRegex(self.doctor(worker), "^ok")
+
+    def test_the_doctor_reports_an_account_that_can_use_docker(self):
+        worker = self.machine("useradd -l -u 41000 eve; groupadd -f docker; mount -t tmpfs -o mode=755 run /run")
+        listen = "import socket, time; s = socket.socket(socket.AF_UNIX); s.bind('/run/docker.sock'); s.listen(); print(); time.sleep(3600)"
+        self.cluster.spawn(*worker.prefix, sys.executable, "-uc", listen, stdout=subprocess.PIPE).stdout.readline()
+        worker.shell("chgrp docker /run/docker.sock; chmod 660 /run/docker.sock; gpasswd -M '' docker")
+        self.assertRegex(self.doctor(worker), "^ok")
+        worker.shell("usermod -aG docker eve")
+        self.assertRegex(self.doctor(worker), "^warning: jobs that run as `eve` can use Docker.*gpasswd -d")
 
     def test_the_doctor_reports_a_shared_account(self):
         self.assertRegex(self.doctor(self.machine(args=["--run-as", "agent"])), "^warning: jobs run as `root`.*--run-as per-user")

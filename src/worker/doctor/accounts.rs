@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    os::unix::fs::MetadataExt as _,
+    os::unix::{fs::MetadataExt as _, net::UnixStream},
     path::{Path, PathBuf},
     thread,
 };
@@ -19,6 +19,7 @@ use rustix::{
 use super::{
     Check,
     daemons::{Daemon, Role},
+    system::DOCKER_SOCKET,
 };
 use crate::{
     staging::user::switch_thread,
@@ -66,10 +67,21 @@ fn check(worker: &Daemon, files: &BTreeSet<PathBuf>) -> anyhow::Result<Check> {
         return Ok(Check::warning(NAME, message, SEPARATE));
     }
     anyhow::ensure!(geteuid().is_root() && worker.has_readable_settings(), "that needs root");
-    for account in job_accounts(&RunAs::parse(run_as)?, files)? {
-        let readable = readable_by(&account, files)?;
+    let accounts = job_accounts(&RunAs::parse(run_as)?, files)?;
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let can_read = |file: &&PathBuf| open(*file, flags, Mode::empty()).is_ok();
+    for account in &accounts {
+        let readable: Vec<_> = with_rights_of(account, || files.iter().filter(can_read).collect())?;
         if !readable.is_empty() {
-            return Ok(exposure(&account, &readable));
+            return Ok(exposure(account, &readable));
+        }
+    }
+    for account in &accounts {
+        if with_rights_of(account, || UnixStream::connect(DOCKER_SOCKET).is_ok())? {
+            let message =
+                format!("{} can use Docker, and so read every file as root", jobs_of(account));
+            let fix = "unless you trust that user as an admin, remove the account from the socket's group: `gpasswd -d NAME docker`. Container jobs do not need it";
+            return Ok(Check::warning(NAME, message, fix));
         }
     }
     Ok(Check::ok(NAME, "jobs cannot read the tokens, keys and databases of DRIGS"))
@@ -89,11 +101,14 @@ fn exposure(account: &Account, files: &[&PathBuf]) -> Check {
     } else {
         "make each file private: `chmod 600 FILE`, and `chown drigs-controller FILE` if the controller reads it"
     };
-    let jobs = match account.name.as_str() {
+    Check::warning(NAME, format!("{} can read {}", jobs_of(account), listed.join(", ")), fix)
+}
+
+fn jobs_of(account: &Account) -> String {
+    match account.name.as_str() {
         "" => String::from("all jobs"),
         name => format!("jobs that run as `{name}`"),
-    };
-    Check::warning(NAME, format!("{jobs} can read {}", listed.join(", ")), fix)
+    }
 }
 
 /// Returns the accounts to try. Directory services cannot be listed, so a nameless account stands for their users and future ones.
@@ -120,16 +135,15 @@ fn job_accounts(run_as: &RunAs, files: &BTreeSet<PathBuf>) -> anyhow::Result<Vec
     Ok(accounts)
 }
 
-fn readable_by<'a>(
+fn with_rights_of<T: Send>(
     account: &Account,
-    files: &'a BTreeSet<PathBuf>,
-) -> anyhow::Result<Vec<&'a PathBuf>> {
-    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let probe = || {
+    probe: impl FnOnce() -> T + Send,
+) -> anyhow::Result<T> {
+    let run = || {
         switch_thread(Some(account))?;
-        Ok(files.iter().filter(|file| open(*file, flags, Mode::empty()).is_ok()).collect())
+        Ok(probe())
     };
-    thread::scope(|scope| scope.spawn(probe).join().expect("opening a file does not panic"))
+    thread::scope(|scope| scope.spawn(run).join().expect("opening a file does not panic"))
 }
 
 fn secret_files(daemons: &[Daemon]) -> BTreeSet<PathBuf> {

@@ -11,7 +11,7 @@ use drigs_core::model::{Bytes, Isolation};
 /// each shared tensor.
 const MIN_OPEN_FILES: u64 = 16_384;
 const MIN_SHARED_MEMORY: Bytes = Bytes::from_mib(512);
-const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+pub const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 const USE_THE_UNIT: &str = "run the worker from deploy/systemd/drigs-worker.service (systemd 254 or newer, cgroup v2), without `--limits false`";
 
 pub fn checks(worker: Option<&WorkerView>, has_gpus: bool) -> Vec<Check> {
