@@ -38,6 +38,14 @@ worker_has_joined() { prints joined worker_log; }
 worker_is_new() { [ "$(worker_pid)" != "$1" ] && worker_has_joined; }
 restart_worker() { systemctl daemon-reload && systemctl restart drigs-worker && wait_until worker_has_joined; }
 
+# Starts the packaged services, with a secret that the group $1 can read.
+configure() {
+    systemd-id128 new | install -m 640 -g "$1" /dev/stdin /etc/drigs/token
+    sed -i 's/^DRIGS_PEERS=.*/DRIGS_PEERS=1=127.0.0.1:7070/; s/^DRIGS_JOIN=.*/DRIGS_JOIN=127.0.0.1:7070/' /etc/drigs/*.env
+    systemctl enable --now drigs-controller drigs-worker
+    wait_until worker_has_joined
+}
+
 accounts_check_is() { prints "^$1" jq -r '.[] | select(.name == "accounts") | .status + ": " + .message' <(drigs doctor --local -o json); }
 
 # Runs the commands of the manual that is installed below the prefix $1.

@@ -4,17 +4,10 @@ export DRIGS_CONTROLLERS=127.0.0.1:7070 DRIGS_TOKEN_FILE=/etc/drigs/token
 
 run_as_ann() { timeout "$WAIT_SECONDS" drigs run -u ann "$@"; }
 
-# Starts both services, with a secret that the group $1 can read.
-configure() {
-    systemd-id128 new | install -m 640 -g "$1" /dev/stdin /etc/drigs/token
-    sed -i "s/^DRIGS_PEERS=.*/DRIGS_PEERS=1=$DRIGS_CONTROLLERS/; s/^DRIGS_JOIN=.*/DRIGS_JOIN=$DRIGS_CONTROLLERS/" /etc/drigs/*.env
-    systemctl enable --now drigs-controller drigs-worker
-    wait_until worker_has_joined
-}
-
+# The released manual gives the secret to the group `drigs`.
 new_installation_keeps_secrets_from_jobs() {
     dpkg --install /mnt/drigs_*.deb
-    configure drigs-controller
+    configure drigs
     [ "$(run_as_ann -- id -un)" = drigs-ann ]
     job_reads_no_secret run_as_ann
 }
@@ -33,6 +26,7 @@ removal_stops_the_services() {
     [ "$(systemctl is-active drigs-controller drigs-worker)" = $'inactive\ninactive' ]
     rm -r /etc/drigs /var/lib/drigs
     userdel drigs-controller
+    groupdel drigs
 }
 
 # The old package has the release's scripts, units and settings, with the current programs.
