@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use nix::unistd::User;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -70,13 +70,24 @@ impl Layout {
         Layout { root }
     }
 
+    /// Returns the directory that a command means. Fails if the caller has only forgotten `sudo`.
     pub fn of(given: Option<&Path>) -> anyhow::Result<Layout> {
-        Ok(Layout::at(match given {
-            Some(dir) => dir.canonicalize().or_else(|_| std::path::absolute(dir))?,
-            None if is_root() => PathBuf::from("/var/lib/drigs"),
-            // Lab machines often share their home directories.
-            None => user_dir("XDG_STATE_HOME", ".local/state")?.join("drigs").join(host_name()),
-        }))
+        let system = Layout::at(PathBuf::from("/var/lib/drigs"));
+        match given {
+            Some(dir) => Ok(Layout::at(dir.canonicalize().or_else(|_| std::path::absolute(dir))?)),
+            None if is_root() => Ok(system),
+            None => {
+                // Lab machines often share their home directories.
+                let state = user_dir("XDG_STATE_HOME", ".local/state")?;
+                let own = Layout::at(state.join("drigs").join(host_name()));
+                ensure!(
+                    own.settings().exists() || !system.settings().exists(),
+                    "root has set up this machine in {}; repeat the command with sudo",
+                    system.root.display()
+                );
+                Ok(own)
+            }
+        }
     }
 
     pub fn management(&self) -> PathBuf {

@@ -112,7 +112,9 @@ async fn withdraw(layout: &Layout, mut settings: Settings, limit: Duration) -> a
     }
     // The cluster restarts a removed worker's jobs at once.
     stop_jobs(layout).await?;
-    note("removing the worker");
+    note(
+        "removing the worker; the cluster first waits for its lease to expire, by default for 20 s",
+    );
     let client = connect(&settings)?.machines;
     Ok(client.on_any(|at| client.leave(at, &settings.machine)).await?)
 }

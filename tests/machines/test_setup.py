@@ -17,6 +17,9 @@ class Setup(MachinesTest):
         self.assertIn("does not run systemd", a.error("init", root=True))
         self.refused(a, "not an address of this machine", "init", "--address=10.78.0.99")
         self.refused(a, "the controller keeps exiting", "init", "--controller-env=DRIGS_LEASE=never")
+        for value, message in [("", "absolute path"), ("worker", "absolute path"), ("/none # old", "check its DRIGS_DATA_DIR")]:
+            a.shell(f"echo 'DRIGS_DATA_DIR={value}' >/var/tmp/worker.env")
+            self.refused(a, message, "init", "--adopt=/var/tmp")
         line = a.init()
         self.assertIn("using the address 10.78.0.1 of eth0", a.log.read_text())
         self.assertIn("fair-share", a.drigs("policy").stdout)
@@ -39,7 +42,10 @@ class Setup(MachinesTest):
         self.assertNotIn("logged in", a.drigs("join", line, root=True).stderr)
         self.assertEqual(daemons(), before)
         a.drigs("join", "--worker-env=DRIGS_LABEL=disk=nvme", root=True)
-        self.assertIn("the worker keeps exiting", a.error("join", "--worker-env=DRIGS_GPUS=nonsense", root=True))
+        refusal = a.error("join", "--worker-env=DRIGS_GPUS=nonsense", root=True)
+        self.assertRegex(refusal, "(?s)returning to the previous settings.*the worker keeps exiting")
+        for command in (["init"], ["join", line], ["leave"]):
+            self.assertIn("repeat the command with sudo", a.error(*command))
         a.drigs("run", "-l", "disk=nvme", "-G", 1, "--", "true")
         self.assertIn("which is fixed", a.error("init", "--replace-after=1h", root=True))
         self.assertIn("the cluster still works", a.error("init", "--recover", root=True))

@@ -233,7 +233,12 @@ impl MachineHandler for MachineService {
         self.admin(&caller).await?;
         self.managed()?;
         self.replica.read_barrier().await?;
-        self.views(None).await
+        let mut views = self.views(None).await?;
+        // A machine that has left still counts as online for a while.
+        views.retain(|it| {
+            !it.report.leaving || it.worker.is_some() || it.report.controller.is_some()
+        });
+        Ok(views)
     }
 
     async fn permit(&self, caller: Credentials, token: TokenHash) -> Result<TokenHash, ApiError> {

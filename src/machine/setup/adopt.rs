@@ -54,7 +54,7 @@ impl Installation {
                 Identity::read(&layout.worker())
                     .with_context(|| {
                         format!(
-                            "{} configures nothing that has run here; omit --adopt",
+                            "no daemon that {} configures has run here; check its DRIGS_DATA_DIR, or omit --adopt",
                             dir.display()
                         )
                     })?
@@ -192,9 +192,8 @@ fn read_daemon(file: &Path, expected: &Path, identity: &str) -> anyhow::Result<O
         return Ok(None);
     }
     let env = parse(&read_text(file)?).with_context(|| name.to_string())?;
-    let dir = Path::new(
-        env.get("DRIGS_DATA_DIR").with_context(|| format!("{name} lacks DRIGS_DATA_DIR"))?,
-    );
+    let dir = env.get("DRIGS_DATA_DIR").map(Path::new).filter(|it| it.is_absolute());
+    let dir = dir.with_context(|| format!("{name} must set DRIGS_DATA_DIR to an absolute path"))?;
     ensure!(
         dir.canonicalize().ok() == expected.canonicalize().ok(),
         "{name} has its data in {}; pass its parent as --dir, or make {} a link to it",

@@ -183,7 +183,12 @@ async fn wait(
 
 async fn undo(layout: &Layout, args: &MachineArgs, known: Option<Settings>) -> anyhow::Result<()> {
     match (known, load_if_present::<Settings>(&layout.settings())?) {
-        (Some(known), _) => save(&layout.settings(), &known, Readers::Owner).map(drop),
+        (Some(known), _) => {
+            if save(&layout.settings(), &known, Readers::Owner)? {
+                note("returning to the previous settings");
+            }
+            Ok(())
+        }
         (None, None) => files::delete(layout, args.adopt.is_some()),
         (None, Some(_)) if args.adopt.is_some() => {
             note("the machine stays adopted, with all its data; run the command again to continue");

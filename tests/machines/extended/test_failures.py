@@ -47,6 +47,7 @@ class Failures(MachinesTest):
         wait_for("the job to end", lambda: not [it for machine in (a, b, c) for it in machine.dir.glob("worker/attempts/*.*.*")])
         c.drigs("leave", root=True)
         self.assertEqual([it.name for it in c.dir.glob("*/*")], ["worker"])
+        self.assertEqual(list(wait_for("a leader", a.machines)), ["a", "b"])
 
         def voter_and_copy():
             roles = {it["role"]: name for name, it in a.machines().items() if it["controller_ready"]}
