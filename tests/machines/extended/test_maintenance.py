@@ -4,15 +4,9 @@ import shutil
 import subprocess
 from datetime import UTC, datetime
 
-from drigs_testing import DRIGS, wait_for
+from drigs_testing import DRIGS, ROOT, wait_for
 from drigs_testing.machines import DIR, MachinesTest
 
-# Passes the agent's check, but fails as the daemon BROKEN.
-BROKEN = """
-#include <string.h>
-#include <unistd.h>
-int main(int count, char **args) { return strcmp(args[1], BROKEN) ? execv("/run/bin/drigs", args) : 1; }
-"""
 OLD = """
 mkdir -p /etc/drigs /var/lib/drigs; cd /etc/drigs; cp /var/tmp/tls/* .; echo secret >token
 printf 'DRIGS_%s\\n' TOKEN_FILE=$PWD/token TLS_CA=$PWD/ca.pem | tee controller.env >worker.env
@@ -52,7 +46,8 @@ class Maintenance(MachinesTest):
             file.write_bytes(content)
             fails(message)
         for daemon in ("controller", "worker"):
-            subprocess.run(["cc", f'-DBROKEN="{daemon}"', "-xc", "-", "-o", file], input=BROKEN, text=True, check=True)
+            flags = [f'-DBROKEN="{daemon}"', '-DPROGRAM="/run/bin/drigs"', "-o", file]
+            subprocess.run(["cc", *flags, ROOT / "tests/machines/broken.c"], check=True)
             fails(f"stopped at the {daemon} on .: rolled back")
 
         a.shell(
