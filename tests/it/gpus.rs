@@ -264,6 +264,8 @@ fn report_23_24_26_sweep_kills_leftovers_and_leaked_vram_quarantines() {
     let dir = lab.lab_dir().join("worker-1");
     let job = lab.submit(shell("over", "exit 3"));
     lab.wait_for_state(job, TaskState::Failed);
+    // The worker's own periodic sweep would kill the leftover process before the command does.
+    signal(lab.pid("worker-1"), "STOP");
     let attempt = format!("{job}.0.1");
     let record = ["attempts", "finished"].map(|path| dir.join(path).join(&attempt));
     let record = record.iter().find_map(|it| fs::read(it.join("launch.json")).ok()).unwrap();
@@ -295,6 +297,7 @@ fn report_23_24_26_sweep_kills_leftovers_and_leaked_vram_quarantines() {
     assert!(other.try_wait().unwrap().is_none(), "another cluster's process survives");
     other.kill().unwrap();
     other.wait().unwrap();
+    signal(lab.pid("worker-1"), "CONT");
 
     driver.change(|state| {
         let ghost = json!({ "pid": gone, "memory": 10u64 << 30, "ghost": true });

@@ -176,18 +176,42 @@ pub fn attacks(fixture: &Fixture) -> Vec<Attack> {
         .collect()
 }
 
+/// Opens a session with `message`, and returns the session and the controller's first reply.
+async fn first_reply(
+    worker: &Worker,
+    leader: &str,
+    message: impl Fn() -> WorkerMessage,
+) -> Result<(Session, ControllerMessage), String> {
+    let began = Instant::now();
+    loop {
+        let mut session = worker.session(leader).await.map_err(describe)?;
+        let _ = session.outbound.send(message()).await;
+        match tokio::time::timeout(TIMEOUT, session.inbound.next()).await {
+            Ok(Some(Ok(reply))) => return Ok((session, reply)),
+            // On an overloaded machine, a keepalive ping can time out. A real worker then reconnects too.
+            Ok(Some(Err(error)))
+                if error.kind == ErrorKind::Unavailable && began.elapsed() < TIMEOUT => {}
+            other => return Err(format!("{other:?}")),
+        }
+    }
+}
+
+/// Registers with `hello`, and returns the session if the controller accepts it.
+async fn welcomed(worker: &Worker, leader: &str, hello: &Hello) -> Result<Session, String> {
+    match first_reply(worker, leader, || WorkerMessage::Hello(Box::new(hello.clone()))).await? {
+        (session, ControllerMessage::Welcome(_)) => Ok(session),
+        (_, other) => Err(format!("{other:?}")),
+    }
+}
+
 async fn refused(
     worker: &Worker,
     leader: &str,
     hello: Hello,
     expected: &str,
 ) -> Result<(), String> {
-    let mut session = worker.session(leader).await.map_err(describe)?;
-    let _ = session.outbound.send(WorkerMessage::Hello(Box::new(hello))).await;
-    match tokio::time::timeout(TIMEOUT, session.inbound.next()).await {
-        Ok(Some(Ok(ControllerMessage::Refused { reason, .. }))) if reason.contains(expected) => {
-            Ok(())
-        }
+    match first_reply(worker, leader, || WorkerMessage::Hello(Box::new(hello.clone()))).await?.1 {
+        ControllerMessage::Refused { reason, .. } if reason.contains(expected) => Ok(()),
         other => Err(format!("{other:?}")),
     }
 }
@@ -196,10 +220,9 @@ async fn refused(
 fn report_before_hello(fixture: &Fixture) -> Attack {
     let (worker, leader) = (fixture.worker.clone(), fixture.leader.clone());
     Attack::new("a report without a hello", async move {
-        let mut session = worker.session(&leader).await.map_err(describe)?;
-        let _ = session.outbound.send(WorkerMessage::Report(report(1, Vec::new()))).await;
-        match tokio::time::timeout(TIMEOUT, session.inbound.next()).await {
-            Ok(Some(Ok(ControllerMessage::Refused { .. }))) => Ok(()),
+        let message = || WorkerMessage::Report(report(1, Vec::new()));
+        match first_reply(&worker, &leader, message).await?.1 {
+            ControllerMessage::Refused { .. } => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
@@ -211,12 +234,7 @@ fn stale_epoch(fixture: &Fixture) -> Attack {
     Attack::new("a stale worker epoch", async move {
         let mut later = worker.hello();
         later.registration.epoch = Epoch(5);
-        let mut session = worker.session(&leader).await.map_err(describe)?;
-        let _ = session.outbound.send(WorkerMessage::Hello(Box::new(later.clone()))).await;
-        let welcome = tokio::time::timeout(TIMEOUT, session.inbound.next()).await;
-        if !matches!(welcome, Ok(Some(Ok(ControllerMessage::Welcome(_))))) {
-            return Err(format!("{welcome:?}"));
-        }
+        let _session = welcomed(&worker, &leader, &later).await?;
         let mut earlier = later;
         earlier.registration.epoch = Epoch(1);
         refused(&worker, &leader, earlier, "stale epoch").await
@@ -226,11 +244,8 @@ fn stale_epoch(fixture: &Fixture) -> Attack {
 /// Opens a session that reports other workers' attempts as finished, with terminal escapes in every text field.
 pub async fn forging_session(fixture: &Fixture) -> Session {
     let worker = &fixture.forger;
-    let mut session = worker.session(&fixture.leader).await.expect("the session opens");
-    let hello = WorkerMessage::Hello(Box::new(worker.hello()));
-    session.outbound.send(hello).await.expect("the session is open");
-    let first = session.inbound.next().await;
-    assert!(matches!(first, Some(Ok(ControllerMessage::Welcome(_)))), "{first:?}");
+    let mut session =
+        welcomed(worker, &fixture.leader, &worker.hello()).await.expect("the session opens");
     let AttemptId { task, number } = fixture.victim.attempt;
     let others = (1..=task.job.0 + 3).flat_map(|job| (0..3).map(move |more| (job, number + more)));
     let others = others.flat_map(|(job, number)| {
