@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::Write,
-    net::{Ipv4Addr, TcpListener},
+    net::{Ipv4Addr, TcpListener, UdpSocket},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
@@ -175,12 +175,18 @@ fn pick_ports(count: usize) -> anyhow::Result<Vec<Endpoints>> {
 fn bind() -> anyhow::Result<TcpListener> {
     let below = first_ephemeral_port().clamp(FIRST_PORT + 1, Master::PORTS.start);
     (0..MAX_BIND_TRIES)
-        .find_map(|_| {
-            let port = rand::random_range(FIRST_PORT..below);
-            TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()
-        })
+        .find_map(|_| reserve(rand::random_range(FIRST_PORT..below)))
         .map_or_else(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)), Ok)
         .context("no free port on 127.0.0.1")
+}
+
+/// Binds a port, and keeps other labs from choosing it before its controller listens: this process holds the UDP port of the same
+/// number until it exits.
+fn reserve(port: u16) -> Option<TcpListener> {
+    let reservation = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).ok()?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?;
+    std::mem::forget(reservation);
+    Some(listener)
 }
 
 /// Returns the start of `ip_local_port_range` (see `ip(7)`), or the kernel's default if it is unreadable.
@@ -194,6 +200,12 @@ fn first_ephemeral_port() -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_is_not_chosen_again_before_its_controller_listens() {
+        let port = bind().unwrap().local_addr().unwrap().port();
+        assert!(reserve(port).is_none());
+    }
 
     #[test]
     fn a_lab_takes_no_port_that_a_job_may_be_given() {
