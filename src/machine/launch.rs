@@ -41,7 +41,9 @@ pub const RESERVED: [&str; 13] = [
 ];
 
 pub fn controller_env(layout: &Layout, at: &Endpoint, own: &Controller, mut env: Env) -> Env {
-    let peers: Vec<String> = own.peers.iter().map(|(id, at)| format!("{id}={at}")).collect();
+    let mut peers = own.peers.clone();
+    peers.insert(own.id, at.address());
+    let peers: Vec<String> = peers.iter().map(|(id, at)| format!("{id}={at}")).collect();
     let mut set = |name: &str, value| env.insert(name.to_owned(), value);
     set("DRIGS_ID", own.id.to_string());
     set("DRIGS_PEERS", peers.join(","));

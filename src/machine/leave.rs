@@ -11,10 +11,11 @@ use crate::{
     layout::{Layout, Readers, create_dir, load, remove, rename, save},
     note,
     process::output,
-    records::{POLL_INTERVAL, Settings, State, current_status},
+    records::{POLL_INTERVAL, Settings, State, Status, current_status},
     systemd, termination,
 };
 use drigs_client::api::Api as _;
+use drigs_worker::system::machine::host_name;
 
 /// Time for other machines to take over the controller's vote and job data.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -31,14 +32,24 @@ pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
         return Ok(());
     }
     let _lock = layout.lock_for_command()?;
-    let settings: Settings = load(&layout.settings())?;
+    let (settings, damage) = match load::<Settings>(&layout.settings()) {
+        Ok(settings) => (settings, None),
+        Err(error) if args.force => {
+            let foreground = systemd::check(&layout, false).await.is_err();
+            (Settings { name: host_name(), foreground, ..Settings::default() }, Some(error))
+        }
+        Err(error) => bail!("{error:#}; add --force to remove this machine anyway"),
+    };
     let name = &settings.name;
     ensure!(
         args.force || running_jobs(&layout) == 0,
         "jobs run on this machine; wait for them with `drigs worker drain --wait {name}`, or add --force to restart them elsewhere"
     );
     let limit = if args.force { FORCED_TIMEOUT } else { HANDOVER_TIMEOUT };
-    let result = stop.run_until_cancelled(withdraw(&layout, settings.clone(), limit)).await;
+    let result = match damage {
+        Some(error) => Some(Err(error)),
+        None => stop.run_until_cancelled(withdraw(&layout, settings.clone(), limit)).await,
+    };
     let mut kept = vec![layout.worker(), layout.retired()];
     match result.context("interrupted").flatten() {
         Ok(()) => kept.truncate(1),
@@ -87,6 +98,11 @@ pub fn running_jobs(layout: &Layout) -> usize {
 /// Ends the machine's membership, while its agent still runs.
 async fn withdraw(layout: &Layout, mut settings: Settings, limit: Duration) -> anyhow::Result<()> {
     ensure!(layout.is_agent_running(), "DRIGS is not running here (`drigs join` starts it)");
+    // The identity is another machine's, which must stay in the cluster.
+    let is_duplicate = || load::<Status>(&layout.status()).is_ok_and(|it| it.is_duplicate);
+    if is_duplicate() {
+        return Ok(());
+    }
     let connect = |settings: &Settings| {
         Cluster::new(layout, settings, &load::<State>(&layout.state())?.members)
     };
@@ -109,6 +125,9 @@ async fn withdraw(layout: &Layout, mut settings: Settings, limit: Duration) -> a
             "no other machine has taken over the controller; see `drigs cluster machines`"
         );
         sleep(POLL_INTERVAL).await;
+    }
+    if is_duplicate() {
+        return Ok(());
     }
     // The cluster restarts a removed worker's jobs at once.
     stop_jobs(layout).await?;

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     time::Duration,
 };
 
@@ -16,7 +16,7 @@ use drigs_core::model::Timestamp;
 pub type Env = BTreeMap<String, String>;
 
 /// The owner's choices. Only the commands write them.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     pub machine: Uuid,
     pub name: String,
@@ -56,6 +56,9 @@ pub struct State {
     pub controller_program: String,
     pub upgrade: Option<UpgradeResult>,
     pub certificate_at: Option<Timestamp>,
+    /// The hash of the certificate's file and of the host that it names.
+    #[serde(default)]
+    pub certificate_hash: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,8 +78,11 @@ pub struct Status {
     pub roles_settled: bool,
     /// Why the machine does not work yet.
     pub fault: Option<String>,
-    /// Whether `fault` is that a daemon cannot start.
+    /// Whether `fault` is that a daemon cannot start, or is refused.
     pub is_failing: bool,
+    /// The machine has another machine's identity, and takes no part in the cluster.
+    #[serde(default)]
+    pub is_duplicate: bool,
     pub problems: Vec<String>,
 }
 
@@ -101,6 +107,12 @@ impl Endpoint {
             Ok(ip) => SocketAddr::new(ip, self.port).to_string(),
             Err(_) => format!("{}:{}", self.host, self.port),
         }
+    }
+
+    /// Whether the host is an address of this machine.
+    pub fn is_local(&self) -> bool {
+        let bound = UdpSocket::bind((self.host.as_str(), 0)).and_then(|it| it.local_addr());
+        bound.is_ok_and(|it| !it.ip().is_unspecified())
     }
 
     /// Returns the address to bind: all interfaces, unless the cluster is on loopback.

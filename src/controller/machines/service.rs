@@ -97,6 +97,12 @@ impl MachineService {
                 running: it.running,
                 fault: it.reason.clone().filter(|_| it.state() == "UNHEALTHY"),
             });
+            // Two machines that join at once both pass the check of their name.
+            let MachineReport { name, leaving, .. } = &view.report;
+            if id.is_none() && !leaving && workers.iter().any(|it| it.name == *name) {
+                let fault = Some(name_is_taken(name));
+                view.worker = Some(MachineWorker { heard_ms_ago: None, running: 0, fault });
+            }
         }
         views.sort_by(|a, b| a.report.name.cmp(&b.report.name));
         Ok(views)
@@ -126,9 +132,7 @@ impl MachineService {
         let (name, own) = (&join.name, self.worker_id(join.machine));
         let workers = self.router.workers(Consistency::Linearizable).await?;
         if workers.iter().any(|it| it.name == *name && Some(&it.worker_id) != own.as_ref()) {
-            return Err(conflict(format!(
-                "the cluster already has a machine named {name}; choose another --name, or run `drigs worker forget {name}` if that machine is gone"
-            )));
+            return Err(conflict(name_is_taken(name)));
         }
         let (worker, hash) = (join.machine, join.token_hash);
         self.router.change_tokens(TokenChange::Enrol { by: by.clone(), worker, hash }).await?;
@@ -275,6 +279,12 @@ impl Managed {
     fn sign(&self, token: TokenHash) -> TokenHash {
         TokenHash::from_bytes(blake3::keyed_hash(&self.permit_key, token.as_bytes()).into())
     }
+}
+
+fn name_is_taken(name: &str) -> String {
+    format!(
+        "the cluster already has a machine named {name}; choose another --name, or run `drigs worker forget {name}` if that machine is gone"
+    )
 }
 
 fn denied(message: &str) -> ApiError {

@@ -1,19 +1,28 @@
-//! The files of this machine's controller.
+//! The files and the address of this machine's controller.
 
-use std::os::unix::fs::{MetadataExt as _, chown};
+use std::{
+    os::unix::fs::{MetadataExt as _, chown},
+    time::Duration,
+};
 
+use anyhow::Context as _;
 use serde::Deserialize;
+use tokio::time::timeout;
 use tracing::info;
 
 use crate::{
+    cluster::Cluster,
     is_root,
     layout::{Layout, Readers, account, create_dir, link, load, remove, rename, write},
-    records::Endpoint,
+    process::output,
+    records::{Endpoint, Settings, State},
 };
 use drigs_client::api::machines::Management;
 use drigs_client::rpc::authority;
 use drigs_core::model::Timestamp;
 use drigs_worker::system::clock::wall_clock;
+
+const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A part of the controller's `node.json`.
 #[derive(Deserialize)]
@@ -55,21 +64,47 @@ pub fn retire(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Issues a certificate once a third of the lifetime has passed, or the clock was set back. Returns the current one's time of issue.
-/// The machine signs it itself, so this also works after all certificates of the cluster have expired.
+/// Issues a certificate once a third of the lifetime has passed, the clock was set back, or the file or the host has changed. The
+/// machine signs it itself, so this also works after all certificates of the cluster have expired.
 pub fn renew(
     layout: &Layout,
     management: &Management,
     endpoint: &Endpoint,
-    issued_at: Option<Timestamp>,
-) -> anyhow::Result<Timestamp> {
+    mut state: State,
+) -> anyhow::Result<State> {
     let (now, lifetime) = (wall_clock(), management.certificate_lifetime);
-    let is_fresh = |at: &Timestamp| *at <= now && now.since(*at).0 < lifetime.0 / 3;
-    if let Some(at) = issued_at.filter(|at| is_fresh(at) && layout.certificate().exists()) {
-        return Ok(at);
+    let hash = |pem: &str| blake3::hash(format!("{}\n{pem}", endpoint.host).as_bytes()).to_string();
+    let is_fresh = |at: Timestamp| at <= now && now.since(at).0 < lifetime.0 / 3;
+    let stored = std::fs::read_to_string(layout.certificate()).unwrap_or_default();
+    if !state.certificate_at.is_some_and(is_fresh) || hash(&stored) != state.certificate_hash {
+        let issued = authority::issue(&management.ca_key, &endpoint.host, now, lifetime)?;
+        let pem = issued.certificate + &issued.key;
+        write(&layout.certificate(), &pem, Readers::Controller)?;
+        info!(%lifetime, "issued a certificate");
+        (state.certificate_at, state.certificate_hash) = (Some(now), hash(&pem));
     }
-    let issued = authority::issue(&management.ca_key, &endpoint.host, now, lifetime)?;
-    write(&layout.certificate(), issued.certificate + &issued.key, Readers::Controller)?;
-    info!(%lifetime, "issued a certificate");
-    Ok(now)
+    Ok(state)
+}
+
+/// Tells the cluster the controller's address, if `drigs join --address` has changed it.
+pub async fn announce_address(
+    layout: &Layout,
+    settings: &Settings,
+    mut state: State,
+) -> anyhow::Result<State> {
+    let (Some(endpoint), Some(own)) = (&settings.endpoint, &mut state.controller) else {
+        return Ok(state);
+    };
+    let address = endpoint.address();
+    if own.peers.insert(own.id, address.clone()).is_some_and(|old| old != address) {
+        // The only voter is at none of the members' addresses.
+        state.members.insert(0, address.clone());
+        let cluster = Cluster::new(layout, settings, &state.members)?;
+        let mut command = cluster.drigs(["cluster", "move", &own.id.to_string(), &address]);
+        let moved = timeout(MOVE_TIMEOUT, output(&mut command)).await.context("no answer");
+        moved.flatten().with_context(|| format!("cannot move the controller to {address}"))?;
+        state.worker_join.clone_from(&state.members);
+        info!(address, "moved the controller");
+    }
+    Ok(state)
 }

@@ -4,6 +4,7 @@
 pub mod backups;
 pub mod controller;
 mod daemons;
+mod identity;
 mod upgrade;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -55,6 +56,7 @@ pub async fn run(layout: Layout) -> anyhow::Result<()> {
     let (stop, started) = (termination()?, Instant::now());
     let _lock = layout.lock_for_agent()?.context("the machine agent is already running")?;
     let (mut agent, mut logged) = (Agent::load(layout.clone())?, None);
+    stop.run_until_cancelled(agent.wait_until_unique()).await.transpose()?;
     while !stop.is_cancelled() && layout.settings().exists() {
         if link(&layout.agent_program(), &layout.program(&agent.state.program))? {
             info!("restarting with the new program");
@@ -103,18 +105,43 @@ impl Agent {
         })
     }
 
+    /// Waits for as long as the machine has another machine's identity.
+    async fn wait_until_unique(&mut self) -> anyhow::Result<()> {
+        let is_in_use = identity::is_in_use(&self.settings, &self.cluster).await;
+        let conflict = || identity::conflict(&self.layout, is_in_use);
+        conflict().inspect(|fault| warn!(fault, "the machine does not work"));
+        while let Some(fault) = conflict()
+            && let Some(settings) = load_if_present::<Settings>(&self.layout.settings())?
+        {
+            let status = Status {
+                settings: settings.digest(),
+                fault: Some(fault),
+                is_failing: true,
+                is_duplicate: true,
+                ..Status::default()
+            };
+            save(&self.layout.status(), &status, Readers::Owner)?;
+            sleep(FIRST_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Returns why the machine does not work. No failed step keeps the later ones from running.
     async fn round(&mut self) -> Option<String> {
         let mut results =
             vec![self.reload(), self.renew(), self.run_controller().await, self.run_worker().await];
+        let moved = controller::announce_address(&self.layout, &self.settings, self.state.clone());
+        let moved = moved.await.and_then(|state| self.store(state));
         let asked_at = Instant::now();
         let orders = self.exchange().await;
         let view = orders.as_ref().ok().and_then(|orders| orders.view.clone());
         let fault = self.daemons.failure().or_else(|| match (&orders, &view) {
+            _ if moved.is_err() => Some(String::from("its controller is moving")),
             (Err(error), _) => Some(format!("{error:#}")),
             (Ok(_), None) => Some(String::from("the cluster has no leader")),
             (Ok(_), Some(view)) => self.daemons.fault(view, asked_at),
         });
+        results.extend([moved, self.check_address(view.as_ref())]);
         let upgraded = self.upgrade.poll(&self.state, &self.daemons, fault.as_deref()).await;
         results.extend(upgraded.map(|state| self.store(state)));
         results.extend(orders.map(|orders| self.obey(orders)));
@@ -151,8 +178,18 @@ impl Agent {
         let (Some(management), Some(endpoint)) = (&self.management, &self.settings.endpoint) else {
             return Ok(());
         };
-        let at = controller::renew(&self.layout, management, endpoint, self.state.certificate_at)?;
-        self.store(State { certificate_at: Some(at), ..self.state.clone() })
+        self.store(controller::renew(&self.layout, management, endpoint, self.state.clone())?)
+    }
+
+    /// An adopted controller can work at an address that a router forwards.
+    fn check_address(&self, view: Option<&MachineView>) -> anyhow::Result<()> {
+        match &self.settings.endpoint {
+            Some(own) if !view.is_some_and(|it| it.controller_ready) && !own.is_local() => bail!(
+                "it no longer has the address {}; restore that, or run `drigs join --address NEW` there",
+                own.host
+            ),
+            Some(_) | None => Ok(()),
+        }
     }
 
     async fn run_controller(&mut self) -> anyhow::Result<()> {
@@ -265,13 +302,16 @@ impl Agent {
     }
 
     fn publish(&self, view: Option<MachineView>, fault: Option<String>) -> anyhow::Result<()> {
+        let worker = view.as_ref().and_then(|it| it.worker.as_ref());
+        let is_refused = worker.is_some_and(|it| it.heard_ms_ago.is_none() && it.fault.is_some());
         let status = Status {
             settings: self.settings.digest(),
             role: view.as_ref().map(|it| it.role),
             has_controller: self.state.controller.is_some(),
             roles_settled: view.as_ref().is_some_and(|it| it.roles_settled),
             fault,
-            is_failing: self.daemons.failure().is_some(),
+            is_failing: is_refused || self.daemons.failure().is_some(),
+            is_duplicate: false,
             problems: view.map_or_else(|| self.problems.clone(), |it| it.report.problems),
         };
         save(&self.layout.status(), &status, Readers::Owner).map(drop)

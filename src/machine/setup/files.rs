@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use rustix::{fs::Mode, process::geteuid};
+use rustix::{
+    fs::{Mode, StatVfsMountFlags, statvfs},
+    process::geteuid,
+};
 use tokio::process::Command;
 
 use crate::{
@@ -18,7 +21,7 @@ use crate::{
 };
 use drigs_client::api::machines::Management;
 
-/// Fails unless units can name the directory, all accounts can reach it, and no other user can replace the programs in it.
+/// Fails unless units can name the directory, all accounts can run the programs in it, and no other user can replace them.
 pub fn check_directory(layout: &Layout) -> anyhow::Result<()> {
     const STICKY: u32 = 0o1000;
     let is_plain = |it: char| it.is_alphanumeric() || "/-_.+@".contains(it);
@@ -40,6 +43,12 @@ pub fn check_directory(layout: &Layout) -> anyhow::Result<()> {
             "other accounts must be able to enter {name}, but not to change it; give it mode 755, or choose another --dir"
         );
     }
+    let disk = layout.root.ancestors().find_map(|it| statvfs(it).ok());
+    ensure!(
+        !disk.is_some_and(|it| it.f_flag.contains(StatVfsMountFlags::NOEXEC)),
+        "{} is on a file system that is mounted with noexec, so programs cannot run from it; choose another --dir",
+        layout.root.display()
+    );
     Ok(())
 }
 

@@ -18,11 +18,13 @@ use drigs_client::api::machines::MachineRole;
 use drigs_client::rpc::account::current_user;
 
 /// What a command does besides starting the machine.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub struct Purpose {
     pub invites: bool,
     /// It restores or recovers the cluster, so the worker may have to wait for an admin.
     pub rebuilds: bool,
+    /// It changes the machine's address, which may be the only one in the caller's login.
+    pub moves: bool,
 }
 
 /// Gives a new cluster its default policies.
@@ -64,7 +66,9 @@ pub async fn report(
     }
     if !is_candidate {
         note("to use the cluster from here, ask an admin for the line of `drigs user add NAME`");
-    } else if let Err(error) = log_in(layout, &cluster, &members, purpose.rebuilds).await {
+    } else if let Err(error) =
+        log_in(layout, &cluster, &members, purpose.rebuilds || purpose.moves).await
+    {
         note(format!("warning: cannot log you in: {error:#}; fix that, and run the command again"));
     }
     if purpose.rebuilds {

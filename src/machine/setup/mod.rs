@@ -40,7 +40,8 @@ pub async fn init(args: InitArgs, daemons: &clap::Command) -> anyhow::Result<()>
             None => create::cluster(layout, &args).await,
         }
     };
-    run(&args.machine, daemons, Purpose { invites: !rebuilds, rebuilds }, prepare).await
+    run(&args.machine, daemons, Purpose { invites: !rebuilds, rebuilds, moves: false }, prepare)
+        .await
 }
 
 pub async fn join(mut args: JoinArgs, daemons: &clap::Command) -> anyhow::Result<()> {
@@ -52,7 +53,7 @@ pub async fn join(mut args: JoinArgs, daemons: &clap::Command) -> anyhow::Result
         Some(settings) => enrol::again(layout, &args, line, settings),
         None => enrol::machine(layout, &args, line).await,
     };
-    run(&args.machine, daemons, Purpose { invites: false, rebuilds: false }, prepare).await
+    run(&args.machine, daemons, Purpose::default(), prepare).await
 }
 
 async fn run(
@@ -71,6 +72,8 @@ async fn run(
     let mut services = (!is_guest).then(|| Services::new(&layout, args.foreground));
     // After a power cut, the other machines may take any time to return.
     let resumes = args.foreground && !is_guest && known.is_some() && known == changed;
+    let address = |it: &Option<Settings>| Some(it.as_ref()?.endpoint.as_ref()?.address());
+    let purpose = Purpose { moves: address(&known) != address(&changed), ..purpose };
     let work = async {
         let settings = prepare(&layout, changed).await?;
         activate(&layout, &settings, services.as_mut()).await?;

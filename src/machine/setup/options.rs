@@ -49,18 +49,12 @@ pub fn new(layout: &Layout, args: &MachineArgs, name: Option<String>) -> anyhow:
         true => Identity::read(&layout.worker())?,
         false => Identity::load(&layout.worker(), &boot_id()?)?,
     };
-    let address = args.address.clone().filter(|it| it.parse::<IpAddr>().is_ok());
     let settings = Settings {
         machine: identity.uuid,
         name,
-        endpoint: None,
-        seeds: Vec::new(),
-        worker_env: address.map(|ip| (String::from("DRIGS_ADDRESS"), ip)).into_iter().collect(),
-        controller_env: Env::new(),
         accepts_upgrades: true,
         foreground: args.foreground,
-        needs_policies: false,
-        leaving: false,
+        ..Settings::default()
     };
     change(settings, args)
 }
@@ -70,6 +64,10 @@ pub fn change(mut settings: Settings, args: &MachineArgs) -> anyhow::Result<Sett
     const REMEDY: &str = "to change that, run `drigs leave` and join again";
     let name = &settings.name;
     ensure!(args.name.as_ref().is_none_or(|it| it == name), "this machine is {name}; {REMEDY}");
+    if let Some(host) = &args.address {
+        let ip = if host.parse::<IpAddr>().is_ok() { host.clone() } else { String::new() };
+        settings.worker_env.insert(String::from("DRIGS_ADDRESS"), ip);
+    }
     settings.worker_env.extend(args.worker_env.clone());
     settings.worker_env.retain(|_, value| !value.is_empty());
     settings.controller_env.extend(args.controller_env.clone());
@@ -80,9 +78,12 @@ pub fn change(mut settings: Settings, args: &MachineArgs) -> anyhow::Result<Sett
         "DRIGS_RUN_AS would run jobs as root, which can read this machine's keys; omit it"
     );
     if let Some(endpoint) = &mut settings.endpoint {
-        let is_same = args.address.as_ref().is_none_or(|it| *it == endpoint.host)
-            && args.port.is_none_or(|it| it == endpoint.port);
+        let is_same = args.port.is_none_or(|it| it == endpoint.port);
         ensure!(is_same, "this machine is at {}; {REMEDY}", endpoint.address());
+        if let Some(host) = args.address.as_ref().filter(|it| **it != endpoint.host) {
+            endpoint.host.clone_from(host);
+            check_host(endpoint)?;
+        }
         endpoint.http_port = args.http_port.unwrap_or(endpoint.http_port);
         endpoint.gateway_port = args.gateway_port.or(endpoint.gateway_port);
         if let Some(reason) = unsuitability(&settings.worker_env) {
@@ -113,20 +114,21 @@ pub fn unsuitability(worker_env: &Env) -> Option<&'static str> {
 /// Chooses a candidate's address, and checks that its ports are free. `members` are the cluster's addresses, if it exists.
 pub fn endpoint(args: &MachineArgs, members: &[String]) -> anyhow::Result<Endpoint> {
     let host = match &args.address {
-        Some(host) => {
-            let bound = UdpSocket::bind((host.as_str(), 0)).and_then(|it| it.local_addr());
-            let is_own = bound.is_ok_and(|it| !it.ip().is_unspecified());
-            ensure!(
-                is_own,
-                "--address {host} is not an address of this machine; `ip -brief address` lists them"
-            );
-            host.clone()
-        }
+        Some(host) => host.clone(),
         None => default_address(members)?.to_string(),
     };
     let (port, http_port) = (args.port.unwrap_or(7070), args.http_port.unwrap_or(8000));
     let endpoint = Endpoint { host, port, http_port, gateway_port: args.gateway_port };
-    check_ports(&endpoint).map(|()| endpoint)
+    check_host(&endpoint).and_then(|()| check_ports(&endpoint)).map(|()| endpoint)
+}
+
+fn check_host(endpoint: &Endpoint) -> anyhow::Result<()> {
+    ensure!(
+        endpoint.is_local(),
+        "--address {} is not an address of this machine; `ip -brief address` lists them",
+        endpoint.host
+    );
+    Ok(())
 }
 
 pub fn check_ports(endpoint: &Endpoint) -> anyhow::Result<()> {
@@ -159,7 +161,7 @@ fn default_address(members: &[String]) -> anyhow::Result<IpAddr> {
     })?;
     let interface = interface_with(ip).unwrap_or_default();
     note(format!(
-        "using the address {ip} of {interface}, which has the {route}; it must not change (--address chooses another)"
+        "using the address {ip} of {interface}, which has the {route}; keep it fixed (--address chooses another)"
     ));
     Ok(ip)
 }

@@ -89,6 +89,17 @@ impl Identity {
         Ok(serde_json::from_slice(&fs::read(dir.join(FILE))?)?)
     }
 
+    /// Fails if the identity in `dir` was copied from another directory.
+    #[doc(hidden)]
+    pub fn check_home(dir: &Path) -> Result<(), IdentityConflict> {
+        match (Identity::read(dir), fs::metadata(dir)) {
+            (Ok(Identity { home: Some(home), .. }), Ok(found)) if found.ino() != home => {
+                Err(IdentityConflict::Copied(dir.join(FILE)))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Loads the worker's identity, or generates it on first start. If the machine has rebooted, increments the identity's
     /// `epoch` counter, because no earlier job is still running.
     ///
@@ -115,9 +126,7 @@ impl Identity {
             renewal: RenewalGrant::default(),
             home: None,
         });
-        if identity.home.is_some_and(|it| it != home) {
-            return Err(IdentityConflict::Copied(path).into());
-        }
+        Identity::check_home(dir)?;
         identity.home = Some(home);
         if identity.boot_id != boot_id {
             identity.boot_id = boot_id.to_owned();
