@@ -62,13 +62,18 @@ impl SavedLogin {
     ) -> Result<(), Failure> {
         self.follow(client, result.is_ok() && has_called).await;
         if let Err(failure) = &mut result {
-            let advice = format!(
-                "the cluster no longer accepts your login in {}; ask an admin for a new `drigs login` line",
-                self.path.display()
-            );
-            failure.message = failure.message.replace(&invalid_token().message, &advice);
+            failure.message = self.explain(&failure.message);
         }
         result
+    }
+
+    /// Replaces the advice for a refused token in an error message with that for a login.
+    pub fn explain(&self, message: &str) -> String {
+        let advice = format!(
+            "the cluster no longer accepts your login in {}; ask an admin for a new `drigs login` line",
+            self.path.display()
+        );
+        message.replace(&invalid_token().message, &advice)
     }
 
     /// Refreshes the file if `client` has learned of a new controller, or if the file is old and the cluster `is_reachable`.

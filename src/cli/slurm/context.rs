@@ -47,6 +47,13 @@ impl Context {
     }
 }
 
+/// Passes an error message through [`SavedLogin::explain`], if the command uses a saved login.
+pub fn explain(message: &str) -> String {
+    LATEST.with_borrow(|latest| {
+        latest.as_ref().map_or_else(|| message.to_owned(), |(login, _)| login.explain(message))
+    })
+}
+
 /// Passes a command's result through [`SavedLogin::finish`], if it used a saved login.
 pub async fn finish(result: Result<(), Failure>) -> Result<(), Failure> {
     match LATEST.take() {

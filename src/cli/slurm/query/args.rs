@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::error::{ContextKind, ErrorKind as ClapError};
 use clap::{ArgAction, Args, Parser};
 
-use crate::slurm::context::{CLUSTER_NAME, VERSION, print};
+use crate::slurm::context::{CLUSTER_NAME, VERSION, explain, print};
 use crate::{Failure, code};
 use drigs_client::api::{ApiError, ErrorKind};
 use drigs_client::spec;
@@ -66,7 +66,7 @@ pub fn parse<P: Parser>(program: &'static str, args: Vec<String>) -> Result<P, F
 
 /// Prints an error without a prefix such as `squeue: error:`, to match Slurm's output. Returns a failure that prints nothing more.
 pub fn plain_error(message: &str) -> Failure {
-    print_stderr(format_args!("{}", sanitize(message)));
+    print_stderr(format_args!("{}", sanitize(&explain(message))));
     Failure::quiet(code::FAILED)
 }
 
