@@ -131,17 +131,19 @@ impl Agent {
         let mut results =
             vec![self.reload(), self.renew(), self.run_controller().await, self.run_worker().await];
         let moved = controller::announce_address(&self.layout, &self.settings, self.state.clone());
-        let moved = moved.await.and_then(|state| self.store(state));
+        let moved = moved.await;
+        let is_moving = moved.is_err();
+        results.push(moved.and_then(|state| self.store(state)));
         let asked_at = Instant::now();
         let orders = self.exchange().await;
         let view = orders.as_ref().ok().and_then(|orders| orders.view.clone());
         let fault = self.daemons.failure().or_else(|| match (&orders, &view) {
-            _ if moved.is_err() => Some(String::from("its controller is moving")),
+            _ if is_moving => Some(String::from("its controller is moving")),
             (Err(error), _) => Some(format!("{error:#}")),
             (Ok(_), None) => Some(String::from("the cluster has no leader")),
             (Ok(_), Some(view)) => self.daemons.fault(view, asked_at),
         });
-        results.extend([moved, self.check_address(view.as_ref())]);
+        results.push(self.check_address(view.as_ref()).await);
         let upgraded = self.upgrade.poll(&self.state, &self.daemons, fault.as_deref()).await;
         results.extend(upgraded.map(|state| self.store(state)));
         results.extend(orders.map(|orders| self.obey(orders)));
@@ -182,14 +184,17 @@ impl Agent {
     }
 
     /// An adopted controller can work at an address that a router forwards.
-    fn check_address(&self, view: Option<&MachineView>) -> anyhow::Result<()> {
-        match &self.settings.endpoint {
-            Some(own) if !view.is_some_and(|it| it.controller_ready) && !own.is_local() => bail!(
+    async fn check_address(&self, view: Option<&MachineView>) -> anyhow::Result<()> {
+        if let Some(own) = &self.settings.endpoint
+            && !view.is_some_and(|it| it.controller_ready)
+            && identity::has_address(own).await == Some(false)
+        {
+            bail!(
                 "it no longer has the address {}; restore that, or run `drigs join --address NEW` there",
                 own.host
-            ),
-            Some(_) | None => Ok(()),
+            );
         }
+        Ok(())
     }
 
     async fn run_controller(&mut self) -> anyhow::Result<()> {
