@@ -102,8 +102,10 @@ fn storage_delete_frees_the_worker_also_after_its_return() {
 
 #[test]
 fn a_returning_worker_delivers_its_results() {
-    let mut lab =
-        Lab::start(&["--workers", "1", "--controllers", "1", "--cpus", "2", "--lease", "2s"]);
+    let mut lab = Lab::start_with(
+        &["--workers", "1", "--controllers", "1", "--cpus", "2", "--lease", "2s"],
+        &[("DRIGS_ELECTION_MIN", "200ms"), ("DRIGS_ELECTION_MAX", "400ms")],
+    );
     lab.wait_for_feature_level();
     let [input, go] = ["input", "go"].map(|name| lab.dir.path().join(name));
     fs::write(&input, "x").unwrap();

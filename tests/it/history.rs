@@ -87,6 +87,10 @@ fn events_audit_records_and_cursors_survive_killing_all_controllers() {
     CONTROLLERS.iter().for_each(|name| lab.restart(name));
     let explanation = lab.run_ok(&["explain", &job.to_string()]);
     assert!(explanation.contains("cancelled by "), "{explanation}");
+    // An audit record is listed only while the controller that stored it answers.
+    wait_until("every controller has answered", || {
+        lines(&read(&lab, None, 100)).len() >= before.len()
+    });
     assert_eq!(lines(&read(&lab, None, 100)), before);
     assert_eq!(follow(&lab, start).0, followed);
     submit_held(&lab, "later");

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
-use drigs::model::{Distribution, JobSpec, Launcher, LostAfter, Millis, TaskState};
+use drigs::model::{Distribution, JobSpec, Launcher, LostAfter, TaskState};
 use test_support::wait::try_wait_until;
 
 use super::{distribution, gang};
@@ -38,7 +38,8 @@ fn training_survives_the_loss_of_a_leader_a_rank_and_a_worker() {
     let checkpoint = lab.dir.path().join("model.pt");
     let Some(mut spec) = training(&lab, "3000", &checkpoint) else { return };
     spec.retry.max = 1;
-    spec.lost_after = Some(LostAfter::After(Millis::from_secs(10)));
+    // With a short timeout, a slow failover would restart the job too.
+    spec.lost_after = Some(LostAfter::Keep);
     let job = lab.submit(spec);
     let written = || fs::metadata(&checkpoint).and_then(|file| file.modified()).ok();
     let wait_for_checkpoint = |what: &str| {
@@ -51,7 +52,7 @@ fn training_survives_the_loss_of_a_leader_a_rank_and_a_worker() {
     lab.kill(&format!("controller-{leader}"));
     lab.leader();
     wait_for_checkpoint("training continues after the failover");
-    assert_eq!(lab.task(job, 0).attempt, 1);
+    assert_eq!(lab.task(job, 0).attempt, 1, "{}", lab.run_ok(&["events"]));
 
     signal(pid_of_rank(3, &checkpoint), "KILL");
     wait_long("the gang restarts", || lab.task(job, 0).attempt == 2);
@@ -59,6 +60,10 @@ fn training_survives_the_loss_of_a_leader_a_rank_and_a_worker() {
 
     let lost = lab.task(job, 0).worker_names[1].clone();
     kill_machine(&mut lab, &lost);
+    wait_long("the worker is removed", || {
+        lab.drigs(&["worker", "forget", &lost, "--yes"]);
+        !lab.run_ok(&["workers"]).contains(&lost)
+    });
     wait_long("the gang moves", || lab.task(job, 0).attempt == 3);
     wait_long("the job has finished", || lab.job(job).job.status.is_final());
     lab.wait_for_state(job, TaskState::Completed);

@@ -132,14 +132,14 @@ async fn unreachable_leader_steps_down() {
     let new = cluster.start_new(2).await;
     assert_eq!(cluster.leader().await, 2, "only controller 2 can get two votes");
     cluster.start(3).await;
-    wait_until_async("controller 2 learns of a new leader", async || {
-        let now = cluster.raft(2).leadership().borrow().clone();
-        !now.is_me && now.leader.is_some()
+    // If the others hold an election first, controller 2 learns only its term, not the winner.
+    let mut leader = 2;
+    wait_until_async("only another controller leads", async || {
+        leader = cluster.leader().await;
+        leader != 2 && !cluster.raft(2).leadership().borrow().is_me
     })
     .await;
 
-    let leader = cluster.leader().await;
-    assert_ne!(leader, 2);
     cluster.raft(leader).move_member(2, new).await.unwrap();
     cluster.submit(3).await;
     cluster.converge().await;

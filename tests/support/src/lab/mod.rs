@@ -30,6 +30,9 @@ use crate::{
     wait::{TIMEOUT, try_wait_until, wait_until},
 };
 
+/// The longest election timeouts that a lease of 4 s allows. With the defaults, a busy machine causes elections that no test expects.
+const ELECTION: [(&str, &str); 2] = [("DRIGS_ELECTION_MIN", "700ms"), ("DRIGS_ELECTION_MAX", "1s")];
+
 /// A running cluster in a temporary directory. Dropping it stops its processes and jobs.
 pub struct Lab {
     pub dir: TempDir,
@@ -52,6 +55,8 @@ impl Lab {
 
     /// Like [`Lab::start`], with environment variables for all processes.
     pub fn start_with(flags: &[&str], env: &[(&str, &str)]) -> Lab {
+        let is_unset = |(name, _): &(&str, &str)| env.iter().all(|(other, _)| other != name);
+        let env: Vec<_> = ELECTION.into_iter().filter(is_unset).chain(env.to_vec()).collect();
         let dir = tempfile::tempdir().expect("a temporary directory");
         let lab_dir = dir.path().join("lab");
         let output = Command::new(program())
