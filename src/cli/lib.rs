@@ -320,7 +320,9 @@ fn run(arguments: Arguments, offline: &dyn Offline, doctor: &dyn Doctor) -> Resu
         arguments.command,
         Command::Simulate(_) | Command::Doctor(_) | Command::Cluster(_)
     );
+    let is_status = matches!(arguments.command, Command::Status(_));
     let result = runtime.block_on(dispatch(arguments.command, session));
+    let result = result.map_err(|failure| connection.advise(failure, is_status));
     match &connection.login {
         Some(login) => runtime.block_on(login.finish(client, result, !may_be_offline)),
         None => result,

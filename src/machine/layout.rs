@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File, Permissions, TryLockError},
     io::{self, ErrorKind, Write as _},
-    os::unix::fs::{PermissionsExt as _, fchown, lchown, symlink},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown, lchown, symlink},
     path::{Path, PathBuf},
 };
 
@@ -73,21 +73,22 @@ impl Layout {
     /// Returns the directory that a command means. Fails if the caller has only forgotten `sudo`.
     pub fn of(given: Option<&Path>) -> anyhow::Result<Layout> {
         let system = Layout::at(PathBuf::from("/var/lib/drigs"));
-        match given {
-            Some(dir) => Ok(Layout::at(dir.canonicalize().or_else(|_| std::path::absolute(dir))?)),
-            None if is_root() => Ok(system),
+        let layout = match given {
+            Some(dir) => Layout::at(dir.canonicalize().or_else(|_| std::path::absolute(dir))?),
+            None if is_root() => system,
             None => {
                 // Lab machines often share their home directories.
                 let state = user_dir("XDG_STATE_HOME", ".local/state")?;
                 let own = Layout::at(state.join("drigs").join(host_name()));
-                ensure!(
-                    own.settings().exists() || !system.settings().exists(),
-                    "root has set up this machine in {}; repeat the command with sudo",
-                    system.root.display()
-                );
-                Ok(own)
+                if own.settings().exists() || !system.settings().exists() { own } else { system }
             }
-        }
+        };
+        ensure!(
+            is_root() || !layout.settings().metadata().is_ok_and(|it| it.uid() == 0),
+            "root has set up this machine in {}; repeat the command with sudo",
+            layout.root.display()
+        );
+        Ok(layout)
     }
 
     pub fn management(&self) -> PathBuf {

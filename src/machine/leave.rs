@@ -28,7 +28,7 @@ pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
     let dir = layout.root.display();
     if !layout.settings().try_exists().with_context(|| format!("cannot read {dir}"))? {
         let hint = if crate::is_root() { "" } else { "; if root set it up, use sudo" };
-        note(format!("nothing to do: no machine is set up in {dir}{hint}"));
+        note(format!("nothing to do: no machine is set up in {dir} (--dir names another){hint}"));
         return Ok(());
     }
     let _lock = layout.lock_for_command()?;
@@ -72,6 +72,11 @@ pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
         rename(path, &archive.join(path.strip_prefix(&layout.root)?))?;
     }
     layout.entries().iter().try_for_each(|it| remove(it))?;
+    if settings.endpoint.is_some() {
+        note(
+            "your login here stays valid; `drigs whoami` names its token for `drigs token revoke`",
+        );
+    }
     note(format!("{name} has left; its remaining data is in {}", archive.display()));
     Ok(())
 }

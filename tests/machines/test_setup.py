@@ -1,12 +1,13 @@
 """`drigs init`, `join` and `leave`: their defaults, repetition and bad input."""
 
 from drigs_testing import TIMEOUT, wait_for
-from drigs_testing.machines import DIR, MachinesTest
+from drigs_testing.machines import DIR, MachinesTest, hide_line
 
 
 class Setup(MachinesTest):
     def refused(self, machine, message, *args, prefix=()):
-        done = machine.run(*prefix, "drigs", *args, "--foreground", root=True, check=False)
+        args, line = hide_line(args)
+        done = machine.run(*prefix, "drigs", *args, "--foreground", input=line, root=True, check=False)
         self.assertNotEqual(done.returncode, 0, done.stderr)
         self.assertIn(message, done.stderr.splitlines()[-1], done.stderr)
         self.assertFalse(machine.dir.exists(), "the command left files behind")
@@ -44,7 +45,7 @@ class Setup(MachinesTest):
         a.drigs("join", "--worker-env=DRIGS_LABEL=disk=nvme", root=True)
         refusal = a.error("join", "--worker-env=DRIGS_GPUS=nonsense", root=True)
         self.assertRegex(refusal, "(?s)returning to the previous settings.*the worker keeps exiting")
-        for command in (["init"], ["join", line], ["leave"]):
+        for command in (["init"], ["join", line], ["leave"], ["leave", "--force", f"--dir={DIR}"]):
             self.assertIn("repeat the command with sudo", a.error(*command))
         a.drigs("run", "-l", "disk=nvme", "-G", 1, "--", "true")
         self.assertIn("which is fixed", a.error("init", "--replace-after=1h", root=True))
@@ -64,6 +65,11 @@ class Setup(MachinesTest):
         b, c = self.network.add("b"), self.network.add("c")
         expiring, once = a.invite("--expires=1s"), a.invite("--worker-only", "--uses=1")
         self.refused(b, "needs a join line", "join")
+        self.assertIn("stay in the process list", b.error("join", self.line, "--foreground", root=True))
+        self.refused(b, "cannot reach 127.0.0.1:7070", "join", self.line, "--address=127.0.0.1")
+        self.assertIn("you are not logged in", b.error("status", "--deadline=1s"))
+        self.assertIn("omit sudo", a.error("status", root=True))
+        self.assertIn("`drigs user add NAME`", b.error("login", once))
         self.refused(b, "truncated", "join", self.line[:-9])
         self.refused(b, "is for `drigs login`", "join", a.drigs("user", "add", "ann").stdout.split()[-1])
         self.refused(b, "only for workers", "join", once, "--controller")

@@ -105,6 +105,24 @@ impl Connection {
         self.client.controllers == [DEFAULT_CONTROLLER] && self.client.token.is_none()
     }
 
+    /// Adds the remedy to a failure to reach the cluster. Only `drigs status` explains a lost quorum, which is often brief.
+    pub(crate) fn advise(&self, mut failure: Failure, is_status: bool) -> Failure {
+        let says = |text| failure.message.contains(text);
+        let has_no_login =
+            self.is_unconfigured() && (says("no controller reachable") || says("requires TLS"));
+        let advice = if has_no_login && std::env::var_os("SUDO_USER").is_some() {
+            ". Your login does not apply here, so omit sudo"
+        } else if has_no_login {
+            ". If this is a lab's cluster, you are not logged in: run your `drigs login` line"
+        } else if is_status && says("no controller could answer") {
+            ". `--stale` shows the last known state. Start the missing machines; if they are gone for good, see `--recover` in `drigs help init`"
+        } else {
+            ""
+        };
+        failure.message.push_str(advice);
+        failure
+    }
+
     pub fn controllers(&self) -> String {
         self.client.controllers.join(", ")
     }

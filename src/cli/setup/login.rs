@@ -74,7 +74,11 @@ fn read_join_string(args: &LoginArgs) -> Result<JoinString, Failure> {
         }
         Some(text) => text.to_owned(),
     };
-    JoinString::parse(&text, Audience::User).map_err(usage_error)
+    JoinString::parse(&text, Audience::User).map_err(|error| {
+        Failure::usage(format!(
+            "{error:#}. An admin's `drigs user add NAME` prints a new login line"
+        ))
+    })
 }
 
 /// Checks that the cluster accepts the token, and returns the addresses to save.

@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep};
 use self::finish::Purpose;
 use crate::{
     args::{InitArgs, JoinArgs, MachineArgs},
-    layout::{Layout, Readers, load_if_present, remove, save},
+    layout::{Layout, Readers, load, load_if_present, remove, save},
     leave, note,
-    records::{POLL_INTERVAL, Settings, Status, current_status},
+    records::{POLL_INTERVAL, Settings, State, Status, current_status},
     service::{Found, Service},
     services::Services,
     systemd, termination,
@@ -46,6 +46,12 @@ pub async fn init(args: InitArgs, daemons: &clap::Command) -> anyhow::Result<()>
 
 pub async fn join(mut args: JoinArgs, daemons: &clap::Command) -> anyhow::Result<()> {
     let line = args.line.as_deref().map(enrol::read_line).transpose()?;
+    // Rewriting this process's arguments would not help, because `sudo` has a copy.
+    let is_visible = |line: &str| line != "-" && std::env::args_os().any(|it| it == line);
+    ensure!(
+        !(args.machine.foreground && args.line.as_deref().is_some_and(is_visible)),
+        "with --foreground, the line would stay in the process list, where jobs can read it; write `-` in its place, and then paste the line"
+    );
     if args.ephemeral {
         args.machine.worker_env.push(("DRIGS_EPHEMERAL".into(), "true".into()));
     }
@@ -74,6 +80,11 @@ async fn run(
     let resumes = args.foreground && !is_guest && known.is_some() && known == changed;
     let address = |it: &Option<Settings>| Some(it.as_ref()?.endpoint.as_ref()?.address());
     let purpose = Purpose { moves: address(&known) != address(&changed), ..purpose };
+    if let Some(own) = address(&changed).filter(|_| purpose.moves) {
+        let State { mut members, .. } = load(&layout.state())?;
+        members.retain(|it| Some(it) != address(&known).as_ref());
+        options::check_loopback(&own, &members)?;
+    }
     let work = async {
         let settings = prepare(&layout, changed).await?;
         activate(&layout, &settings, services.as_mut()).await?;

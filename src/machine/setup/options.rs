@@ -119,7 +119,18 @@ pub fn endpoint(args: &MachineArgs, members: &[String]) -> anyhow::Result<Endpoi
     };
     let (port, http_port) = (args.port.unwrap_or(7070), args.http_port.unwrap_or(8000));
     let endpoint = Endpoint { host, port, http_port, gateway_port: args.gateway_port };
+    check_loopback(&endpoint.address(), members)?;
     check_host(&endpoint).and_then(|()| check_ports(&endpoint)).map(|()| endpoint)
+}
+
+/// Fails if `own` is a loopback address, and the controllers of other machines have none.
+pub fn check_loopback(own: &str, others: &[String]) -> anyhow::Result<()> {
+    use drigs_client::rpc::join::is_local as is_loopback;
+    ensure!(
+        !is_loopback(own) || others.iter().all(|it| is_loopback(it)),
+        "the other controllers cannot reach {own}; give --address one of those in `ip -brief address`"
+    );
+    Ok(())
 }
 
 fn check_host(endpoint: &Endpoint) -> anyhow::Result<()> {

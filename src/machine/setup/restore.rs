@@ -25,6 +25,7 @@ use drigs_client::api::{
 
 /// Time for which each machine is asked whether the cluster still works.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const STILL_RUNNING: &str = "nothing was changed; first stop the `drigs init` or `drigs join` that runs this machine with --foreground";
 
 pub async fn rebuild(
     layout: &Layout,
@@ -40,6 +41,7 @@ pub async fn rebuild(
     create::check_unchanged(layout, args)?;
     let address = settings.endpoint.as_ref().context("this machine is only a worker")?.address();
     check_lost(layout, &settings, &state).await?;
+    ensure!(!(settings.foreground && layout.is_agent_running()), STILL_RUNNING);
     let cluster = Cluster::new(layout, &settings, &state.members)?;
     let id = match &args.restore {
         Some(backup) => unpack(layout, &cluster, backup, &address).await?,
@@ -50,7 +52,7 @@ pub async fn rebuild(
     let mut services = Services::new(layout, settings.foreground);
     services.stop_all().await?;
     let result = async {
-        let _lock = layout.lock_for_agent()?.context("stop the --foreground command first")?;
+        let _lock = layout.lock_for_agent()?.context(STILL_RUNNING)?;
         // The state goes first, because the agent retires a data directory that the state does not name.
         state.candidates.extend(state.members.clone());
         if args.restore.is_some() {

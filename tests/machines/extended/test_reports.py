@@ -80,11 +80,11 @@ class Joins(MachinesTest):
         for options, message in [("size=1m", "No space left"), ("noexec", "noexec")]:
             once = a.invite("--uses=1")
             b.shell(f"mkdir -p {DIR}; mount -t tmpfs -o mode=755,{options} disk {DIR}")
-            error = b.error("join", once, "--foreground", root=True)
+            error = b.error("join", "-", "--foreground", input=once, root=True)
             self.assertEqual(b.shell(f"ls -A {DIR}; umount {DIR}"), "")
             with self.subTest(options):
                 self.assertIn(message, error.splitlines()[-1])
-                self.assertNotIn("is used up", b.error("join", once, "--foreground", "--name=a", root=True))
+                self.assertNotIn("is used up", b.error("join", "-", "--foreground", "--name=a", input=once, root=True))
 
         b.start("join", self.line, until="starting a controller")
         b.shell("kill -INT $(pgrep -of '^drigs join')")

@@ -34,6 +34,12 @@ echo ready; cat; exit
 """
 
 
+def hide_line(args):
+    """Returns `args` with `-` for the join line, as `--foreground` requires, and the text for standard input."""
+    args = [str(it) for it in args]
+    return ["-" if it.startswith("drigs1_") else it for it in args], "".join(it for it in args if it.startswith("drigs1_"))
+
+
 class Machine(Client):
     """Commands run as the ordinary user `pat`, who may use `sudo`."""
 
@@ -71,9 +77,11 @@ class Machine(Client):
 
     def start(self, *args, root=True, until=" is ready: "):
         """Runs `drigs ARGS --foreground` in the background, and returns its output up to the pattern `until`."""
-        with self.log.open("ab") as log:
-            command, offset = [*self._as(root), "drigs", *map(str, args), "--foreground", *RESOURCES], log.tell()
-            self.services.append(subprocess.Popen(command, env=self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+        args, line = hide_line(args)
+        with self.log.open("ab") as log, tempfile.TemporaryFile(buffering=0) as stdin:
+            os.pwrite(stdin.fileno(), line.encode(), 0)
+            command, offset = [*self._as(root), "drigs", *args, "--foreground", *RESOURCES], log.tell()
+            self.services.append(subprocess.Popen(command, env=self.env, stdin=stdin, stdout=log, stderr=log))
 
         def output():
             text = self.log.read_bytes()[offset:].decode(errors="replace")
