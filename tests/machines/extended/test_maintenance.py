@@ -104,6 +104,7 @@ class Maintenance(MachinesTest):
 
         wait_for(lambda: f"the copy of {files(a) - files(b)}", lambda: files(a) <= files(b))
         a.cut_power()
+        wait_for("the recovery to notice the running agent", lambda: "first stop the" in b.error("init", "--recover", root=True))
         b.cut_power()
         b.boot()
         b.start("init", "--recover")

@@ -158,6 +158,7 @@ class Identities(MachinesTest):
         with self.subTest("the cause is shown"):
             wait_for("a problem that names the old address", lambda: "10.78.0.3" in problems(a, "c"), interval=1)
         self.assertIn("not an address of this machine", c.error("join", "--address=10.78.0.34", root=True))
+        self.assertIn("cannot reach 127.0.0.1:7070", c.error("join", "--address=127.0.0.1", root=True))
         controller = a.machines()["c"]["controller"]
         c.drigs("join", "--address=10.78.0.33", root=True, timeout=2 * TIMEOUT)
         a.wait_for_roles(a="voter", b="voter", c="voter")
