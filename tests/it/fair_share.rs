@@ -59,11 +59,13 @@ fn standings_survive_a_failover_and_a_restart_of_all_controllers() {
 
     let leader = format!("controller-{}", lab.leader());
     lab.kill(&leader);
+    lab.leader();
     assert_eq!(ranks(&lab), ["1 bob", "2 ann"]);
 
     let controllers = ["controller-1", "controller-2", "controller-3"];
     controllers.iter().filter(|name| **name != leader).for_each(|name| lab.kill(name));
     controllers.iter().for_each(|name| lab.restart(name));
+    lab.leader();
     assert_eq!(ranks(&lab), ["1 bob", "2 ann"]);
 
     let rejected = lab.drigs(&["policy", "set", "fifo", "--half-life", "0"]);

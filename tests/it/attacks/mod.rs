@@ -200,7 +200,10 @@ fn hashes(lab: &Lab) -> Vec<(u64, String)> {
 
 #[test]
 fn every_unauthorized_or_malformed_request_is_rejected() {
-    let lab = Lab::start(&["--workers", "1", "--gpus", "simulated:1xT4"]);
+    // The requests load the machine, and many of them need the leader to stay the same.
+    let env = [("DRIGS_ELECTION_MIN", "10s"), ("DRIGS_ELECTION_MAX", "15s")];
+    let lab =
+        Lab::start_with(&["--workers", "1", "--gpus", "simulated:1xT4", "--lease", "1m"], &env);
     let fixture = Fixture::new(&lab);
     let (before, pids) =
         (visible_state(&lab), [1, 2, 3].map(|id| lab.pid(&format!("controller-{id}"))));
