@@ -123,7 +123,7 @@ pub fn endpoint(args: &MachineArgs, members: &[String]) -> anyhow::Result<Endpoi
     check_host(&endpoint).and_then(|()| check_ports(&endpoint)).map(|()| endpoint)
 }
 
-/// Fails if `own` is a loopback address, and the controllers of other machines have none.
+/// Fails if `own` is a loopback address, but one of the other controllers is at a network address.
 pub fn check_loopback(own: &str, others: &[String]) -> anyhow::Result<()> {
     use drigs_client::rpc::join::is_local as is_loopback;
     ensure!(
