@@ -49,7 +49,8 @@ fn register(state: &mut State, number: u64, cores: u64, gpus: u32) {
 
 fn submit(state: &mut State, spec: JobSpec) {
     let key = format!("key-{}", state.counters.jobs_submitted).as_str().into();
-    let submission = SubmitJob { spec, user: "ann".into(), key, preferred: Default::default() };
+    let submission =
+        SubmitJob { spec, user: "ann".into(), key, preferred: Default::default(), fallback: None };
     state.apply(Command::SubmitJob(Box::new(submission))).expect("the job is valid");
 }
 

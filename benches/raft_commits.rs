@@ -249,6 +249,7 @@ fn submission() -> Command {
     let env = BTreeMap::from([(String::from("PADDING"), "x".repeat(PADDING))]);
     Command::SubmitJob(Box::new(SubmitJob {
         preferred: Default::default(),
+        fallback: None,
         spec: JobSpec { env, ..JobSpec::default() },
         user: UserName::from("bench"),
         key: IdempotencyKey::new(Uuid::new_v4().to_string()),

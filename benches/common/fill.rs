@@ -184,7 +184,13 @@ fn submission(number: u64) -> Command {
     let mixed = u128::from(number).wrapping_mul(0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835);
     let key = IdempotencyKey::new(Uuid::from_u128(mixed).to_string());
     let user = UserName::from(if number <= OLDEST { "former" } else { "bench" });
-    Command::SubmitJob(Box::new(SubmitJob { spec, user, key, preferred: Default::default() }))
+    Command::SubmitJob(Box::new(SubmitJob {
+        spec,
+        user,
+        key,
+        preferred: Default::default(),
+        fallback: None,
+    }))
 }
 
 fn register(store: &mut Store<'_>) -> anyhow::Result<WorkerId> {

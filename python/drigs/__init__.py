@@ -21,6 +21,7 @@ from drigs.models import (
     WorkerInfo,
     WorkloadSpec,
 )
+from drigs.projects import Dataset, TaskResult
 from drigs.scheduler import (
     BestFitScheduler,
     BinPackScheduler,
@@ -50,6 +51,7 @@ __all__ = [
     "ComputeDevice",
     "Conflict",
     "DRFScheduler",
+    "Dataset",
     "Denied",
     "DeviceState",
     "DeviceType",
@@ -78,6 +80,7 @@ __all__ = [
     "ResourceRequirements",
     "Scheduler",
     "Service",
+    "TaskResult",
     "TopologyAwareScheduler",
     "Unavailable",
     "Unreachable",

@@ -13,13 +13,16 @@ from pathlib import Path
 from typing import Any, cast
 from urllib.parse import quote
 
+from drigs import git
 from drigs.context import with_context
 from drigs.download import Artifact, extract, reporting_interruption
 from drigs.errors import JobFailed, NotFound, Unavailable, Unreachable
 from drigs.login import SavedUrls, saved_login
 from drigs.models import ComputeDevice, Job, JobStatus, WorkerInfo, read
+from drigs.projects import Dataset, TaskResult, with_project
+from drigs.selection import Selection
 from drigs.services import Service
-from drigs.spec import Work, command_words, job_file
+from drigs.spec import Work, command_words, job_file, with_settings
 from drigs.transport import EVENTS, QUIET, Transport, events
 from drigs.upload import Archive, Files, Paths, StrPath, path_list
 from drigs.upload_checks import job_warnings
@@ -96,6 +99,12 @@ class Client:
         port: int | None = None,
         notify: str | Iterable[str] | None = None,
         notify_to: str | Iterable[str] | None = None,
+        project: bool = False,
+        project_file: StrPath | None = None,
+        setup: str | None = None,
+        datasets: str | Iterable[str] | None = None,
+        min_cuda: str | None = None,
+        sweep: Mapping[str, Iterable[object]] | None = None,
     ) -> str:
         """Returns the job's id, once the cluster will not lose it any more.
 
@@ -111,6 +120,9 @@ class Client:
 
         `notify` lists the events to be notified of: "start", "end", "fail", "time-limit" or "all". `notify_to` names destinations
         or mail addresses, and defaults to all destinations that are open to you.
+
+        `project`, `project_file`, `setup`, `datasets` and `min_cuda` also work like the flags, but `[tool.drigs]` does not apply.
+        `sweep={"lr": [0.1, 0.01]}` runs one task for each combination of values.
         """
         said = {
             "name": name,
@@ -132,17 +144,46 @@ class Client:
             "ports": None if port is None else [port],
             "notify": _texts(notify),
             "notify_to": _texts(notify_to),
+            "project": project or None,
+            "project_file": project_file and os.fspath(project_file),
+            "setup": setup,
+            "datasets": _texts(datasets),
+            "min_cuda": min_cuda,
+            "sweep": sweep,
             **(more or {}),
             **(extra or {}),
         }
-        headers = {"Idempotency-Key": idempotency_key or key or str(uuid.uuid4())}
         job = job_file(work, {name: it for name, it in said.items() if it is not None})
         job["execution"]["env"] = with_context(job["execution"]["env"], export, self._access_token)
-        if files := job.pop("files", None):
-            job["files_handle"] = (files if isinstance(files, Files) else self._upload(files, job)).handle
-        answer = self._json("POST", "/v1/jobs", body=job, headers=headers, query={"strict": strict or None, "default_user": present_user()})
+        return self._send("/v1/jobs", job, strict, idempotency_key or key)
+
+    def rerun(
+        self,
+        job: str | Job,
+        command: Sequence[str] | str | None = None,
+        *,
+        strict: bool = False,
+        idempotency_key: str | None = None,
+        **changes: Any,
+    ) -> str:
+        """Submits a job or task again with the same files, versions and settings, and returns the new job's id.
+
+        `changes` are keys of a job file, or `gpus`, `env` and the others that `submit` has at the top. `project=True` uploads the
+        current directory in place of the original files.
+        """
+        changed: dict[str, Any] = {"execution": {} if command is None else {"entrypoint": command}}
+        changed["execution"]["env"] = changes.pop("env", {})
+        return self._send(_path(job, "rerun"), with_settings(changed, changes), strict, idempotency_key)
+
+    def _send(self, path: str, job: dict[str, Any], strict: bool, key: str | None) -> str:
+        if files := with_project(job.pop("files", None), job):
+            uploaded = files if isinstance(files, Files) else self._upload(files, job, depth=1)
+            job["files_handle"] = uploaded.handle
+            job = {**({} if isinstance(files, Files) else git.state()), **job}
+        headers = {"Idempotency-Key": key or str(uuid.uuid4())}
+        answer = self._json("POST", path, body=job, headers=headers, query={"strict": strict or None, "default_user": present_user()})
         for warning in answer.get("warnings", ()):
-            warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=2)
+            warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=3)
         return str(answer["job_id"])
 
     def map(
@@ -223,6 +264,10 @@ class Client:
             query["cursor"] = answer.next_cursor
             if not query["cursor"]:
                 return
+
+    def results(self, job: str | Job) -> list[TaskResult]:
+        """Returns each task's parameters, and the values that it wrote to `$DRIGS_RESULTS_FILE`."""
+        return [read(TaskResult, task) for task in self.tasks(job)]
 
     def wait(self, job: str | Job, timeout: float | None = None, *, check: bool = False) -> Job:
         """The job once it is over. With `check`, one that did not complete raises `JobFailed`.
@@ -373,10 +418,14 @@ class Client:
         """Uploads files and directories for `submit(files=…)`, except those that Git ignores. Sends all of their bytes each time."""
         return self._upload(paths, {"execution": {"env": with_context({}, None, None)}})
 
-    def _upload(self, paths: Paths, job: Mapping[str, Any]) -> Files:
-        archive = Archive(paths)
+    def _upload(self, paths: Paths, job: Mapping[str, Any], depth: int = 0) -> Files:
+        """`depth` is the number of calls between this one and the public method."""
+        archive = Archive(paths, depth)
         for message in job_warnings(job, archive.selection):
-            warnings.warn(message, stacklevel=3)
+            warnings.warn(message, stacklevel=3 + depth)
+        return self._post_files(archive)
+
+    def _post_files(self, archive: Archive) -> Files:
         query, headers = {"user": present_user()}, {"Content-Type": TAR}
         return read(Files, self._json("POST", "/v1/files", content=archive, query=query, headers=headers, silence=QUIET))
 
@@ -415,6 +464,39 @@ class Client:
         query = {**_stored(path, checkpoint, attempt, node), "format": "tar"}
         with self._transport.open("GET", _path(job, "artifacts", "download"), query=query, silence=QUIET) as response:
             extract(response, Path(directory))
+
+    def download_code(self, job: str | Job, directory: StrPath) -> None:
+        """Copies the files that were uploaded with a job into `directory`."""
+        query = {"kind": "code", "format": "tar"}
+        with self._transport.open("GET", _path(job, "artifacts", "download"), query=query, silence=QUIET) as response:
+            extract(response, Path(directory))
+
+    def create_dataset(
+        self,
+        name: str,
+        path: StrPath | None = None,
+        *,
+        from_job: str | Job | None = None,
+        command: str | None = None,
+        worker_path: str | None = None,
+        shared: bool = False,
+    ) -> Dataset:
+        """Creates a dataset, or its next version, from exactly one source, like `drigs dataset create`."""
+        if [path, from_job, command, worker_path].count(None) != 3:
+            raise ValueError("give exactly one of `path`, `from_job`, `command` and `worker_path`")
+        handle = None if path is None else self._post_files(Archive(Selection.whole(Path(path)), -1)).handle
+        source = {"files_handle": handle, "from_job": from_job and str(from_job), "command": command, "worker_path": worker_path}
+        body, headers = {"name": name, "shared": shared, **source}, {"Idempotency-Key": str(uuid.uuid4())}
+        answer = self._json("POST", "/v1/datasets", body=body, headers=headers, query={"default_user": present_user()}, silence=QUIET)
+        return read(Dataset, answer)
+
+    def datasets(self) -> list[Dataset]:
+        """Returns the versions of your datasets, and of those that others have shared."""
+        return [read(Dataset, it) for it in self._json("GET", "/v1/datasets", query={"default_user": present_user()})]
+
+    def delete_dataset(self, name: str) -> None:
+        """Deletes `NAME@VERSION`, or all versions of `NAME`, if they exist."""
+        self._json("DELETE", f"/v1/datasets/{quote(name, safe='')}", query={"default_user": present_user()})
 
     def set_secret(self, name: str, value: str) -> None:
         """Stores a secret. A job that lists it in `secrets` gets it as an environment variable."""

@@ -21,10 +21,8 @@ def rules_for(directory: Path, top: Path, warnings: list[str]) -> Rules:
     repository = _repository(directory)
     if repository is None:
         return read((), top, directory, warnings)
-    command = ["git", "-C", str(directory), "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    env = {name: value for name, value in os.environ.items() if name not in REPOSITORY_VARIABLES}
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, env=env, check=False)
+        done = _git(directory, "ls-files", "-z", "--cached", "--others", "--exclude-standard")
     except OSError as error:
         cause = f"Install `git`: {error.strerror}"
     else:
@@ -69,6 +67,21 @@ def ignores(rules: Rules, path: Path, is_directory: bool) -> bool:
     if isinstance(rules, dict):
         return path.name not in rules.get(path.parent, ())
     return rules is not None and ignore.excludes(rules, path, is_directory)
+
+
+def state() -> dict[str, str | bool]:
+    """Returns the job file's keys for the commit of the current directory, if Git can tell it."""
+    try:
+        output = _git(Path.cwd(), "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-unormal").stdout
+    except OSError:
+        return {}
+    commit = re.search(rb"(?m)^# branch\.oid (\w+)$", output)
+    return {"git_commit": commit[1].decode(), "git_dirty": bool(re.search(rb"(?m)^[^#]", output))} if commit else {}
+
+
+def _git(directory: Path, *arguments: str) -> subprocess.CompletedProcess[bytes]:
+    env = {name: value for name, value in os.environ.items() if name not in REPOSITORY_VARIABLES}
+    return subprocess.run(["git", "-C", directory, *arguments], stdin=subprocess.DEVNULL, capture_output=True, env=env, check=False)
 
 
 def _repository(directory: Path) -> Path | None:

@@ -41,6 +41,22 @@ class Selection:
                 self.files.setdefault(root, path.resolve())
         self.warnings = list(dict.fromkeys(self.warnings))
 
+    @classmethod
+    def whole(cls, path: Path) -> Selection:
+        """Selects a file, or all files below a directory, without the directory's name. No ignore file applies."""
+
+        def fail(error: OSError) -> None:
+            raise error
+
+        selection, real = cls(()), path.resolve(strict=True)
+        if not real.is_dir():
+            selection.files, selection.roots = {Path(path.name): real}, [(real, Path(path.name))]
+            return selection
+        found = (Path(parent, it) for parent, directories, names in os.walk(real, onerror=fail) for it in directories + names)
+        selection.files = {it.relative_to(real): it for it in found if it.is_symlink() or it.is_file()}
+        selection.roots = [(real, Path())]
+        return selection
+
     def _list(self, path: Path, name: Path, here: Path) -> dict[Path, Path]:
         real = path.resolve(strict=True)
         if not real.is_dir():

@@ -23,13 +23,14 @@ PART_OF = {
     "gpu_memory": "resources",
     "cpus": "resources",
     "memory": "resources",
+    "min_cuda": "resources",
     "env": "execution",
     "working_dir": "execution",
     "container": "runtime",
 }
 TIME_KEYS = ("begin", "time_limit", "grace", "lost_after", "stall_after")
 #: Keys whose values are text, even where they look like numbers, booleans or dates.
-TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "exclude", "sweep", *TIME_KEYS)
+TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "exclude", "sweep", "min_cuda", *TIME_KEYS)
 
 
 class SpecParseError(ValueError):
@@ -49,9 +50,14 @@ def job_file(work: Work, settings: Mapping[str, Any]) -> dict[str, Any]:
     here = {} if execution.get("working_dir") else {"DRIGS_SUBMIT_DIR": os.getcwd()}
     execution["env"] = {**here, **(execution.get("env") or {}), **settings.get("env", {})}
     job["execution"] = execution
+    return with_settings(job, {name: value for name, value in settings.items() if name != "env"})
+
+
+def with_settings(job: dict[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Puts each setting into its part of the job file `job`."""
     for name, value in settings.items():
-        if name == "env":
-            continue
+        if name == "sweep" and isinstance(value, Mapping):
+            value = {key: it if isinstance(it, (str, int, float)) else [str(one) for one in it] for key, it in value.items()}
         if name not in PART_OF:
             job[name] = value
             continue

@@ -32,11 +32,12 @@ class Files:
 class Archive:
     """The bytes of a tar archive. Each iteration reads the files again, so that a request can be retried."""
 
-    def __init__(self, paths: Paths) -> None:
-        self.selection = Selection(path_list(paths))
+    def __init__(self, paths: Paths | Selection, depth: int = 0) -> None:
+        """`depth` is added to the stack level of warnings."""
+        self.selection = paths if isinstance(paths, Selection) else Selection(path_list(paths))
         self._links = Links(self.selection)
         for message in *self.selection.warnings, *self._links.warnings():
-            warnings.warn(message, stacklevel=4)
+            warnings.warn(message, stacklevel=4 + depth)
         self._links.check()
 
     def __iter__(self) -> Iterator[bytes]:

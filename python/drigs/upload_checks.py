@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from drigs.ignore import read_text
+from drigs.projects import is_project
 from drigs.selection import Selection
 
 #: The start of the names that setuptools gives to its link trees and import hooks. Its hook yields to PYTHONPATH.
@@ -25,7 +26,7 @@ def job_warnings(job: Mapping[str, Any], selection: Selection) -> Iterator[str]:
     command += map(str, execution.get("args") or [])
     results = job.get("artifacts") or []
     yield from _left_out(command, [results] if isinstance(results, str) else results, selection)
-    if not (job.get("runtime") or {}).get("container_image"):
+    if not ((job.get("runtime") or {}).get("container_image") or is_project(job)):
         env = {name.removeprefix("DRIGS_EXPORT_"): str(value) for name, value in execution["env"].items()}
         yield from _originals(command, env, selection)
 

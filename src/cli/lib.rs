@@ -30,8 +30,8 @@ use self::{
     admin::{cluster, notify, settings, storage, token, user},
     attach::{exec, outage, port_forward, services, shell},
     context::connect,
-    data::{artifacts, cp, secret},
-    job::{explain, inspect, job_actions, jobs, logs, run, submit, update, wait},
+    data::{artifacts, cp, dataset, secret},
+    job::{explain, inspect, job_actions, jobs, logs, rerun, results, run, submit, update, wait},
     monitor::{dashboard, events, gpus, status, top, usage, utilization, workers},
     scheduling::{queues, rules, share, simulate},
     setup::{doctor, help, login, whoami},
@@ -89,6 +89,8 @@ enum Command {
     /// Submit a job, follow its output and exit with its exit code
     #[command(override_usage = run::USAGE, after_help = run::EXAMPLES)]
     Run(Box<submit::SubmitArgs>),
+    /// Submit an earlier job again, with the same code and versions
+    Rerun(Box<rerun::RerunArgs>),
     /// Start an interactive shell on a worker
     Shell(Box<shell::ShellArgs>),
     /// List jobs
@@ -102,6 +104,8 @@ enum Command {
     Explain(explain::ExplainArgs),
     /// Print a job's output
     Logs(logs::LogsArgs),
+    /// Show the parameters and results of a job's tasks
+    Results(results::ResultsArgs),
     /// Wait for jobs to finish and exit with their exit code
     Wait(wait::WaitArgs),
     /// Cancel jobs or tasks
@@ -169,6 +173,8 @@ enum Command {
     Cp(cp::CpArgs),
     /// List a job's artifacts
     Artifacts(artifacts::ArtifactsArgs),
+    /// Create, list or delete datasets
+    Dataset(dataset::DatasetArgs),
     /// Manage your secrets
     Secret(secret::SecretArgs),
     /// Show and manage stored files, artifacts, checkpoints and logs
@@ -334,6 +340,9 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
     match command {
         Command::Submit(args) => submit::run(*args, session).await,
         Command::Run(args) => run::run(*args, session).await,
+        Command::Rerun(args) => rerun::run(*args, session).await,
+        Command::Results(args) => results::run(args, session).await,
+        Command::Dataset(args) => dataset::run(args, session).await,
         Command::Shell(args) => shell::run(*args, session).await,
         Command::Jobs(args) => jobs::run(args, session).await,
         Command::Inspect(args) => inspect::run(args, session).await,

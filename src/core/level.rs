@@ -26,7 +26,8 @@
 ///   lost worker survives a change of leader. Workers delete the directories of jobs whose data was deleted.
 /// - 14: a command that succeeded is not repeated when its results cannot be stored. Jobs have preferred workers and a warning, and
 ///   their name and comment can change. Unified memory is counted once. Services can keep their prefix, and webhooks have formats.
-pub const FEATURE_LEVEL: u32 = 14;
+/// - 15: datasets, environments, setup commands, a minimum CUDA version, a job's Git commit, and the results of tasks.
+pub const FEATURE_LEVEL: u32 = 15;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -104,3 +105,5 @@ pub const JOB_RENAMING: u32 = 14;
 pub const TMP_DISK: u32 = 14;
 /// First feature level at which a webhook can have a format.
 pub const WEBHOOK_FORMATS: u32 = 14;
+/// First feature level with the settings of a [`Project`](crate::model::Project), datasets and results.
+pub const PROJECTS_LEVEL: u32 = 15;

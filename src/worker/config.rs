@@ -104,6 +104,12 @@ pub struct WorkerArgs {
     /// Maximum size of the cache of downloaded job files and inputs
     #[arg(long, env = "DRIGS_CACHE_SIZE", default_value = "10G", value_name = "SIZE", help_heading = OUTPUT)]
     pub cache_size: String,
+    /// Size beyond which a user's cache of packages and container downloads is emptied, once the user has no job that uses it
+    #[arg(long, env = "DRIGS_USER_CACHE_SIZE", default_value = "50G", value_name = "SIZE", help_heading = OUTPUT)]
+    pub user_cache_size: String,
+    /// Total size of datasets beyond which the least recently used are evicted
+    #[arg(long, env = "DRIGS_DATASET_CACHE_SIZE", default_value = "500G", value_name = "SIZE", help_heading = OUTPUT)]
+    pub dataset_cache_size: String,
     /// Size beyond which --checkpoint-sync leaves out a task's oldest checkpoints
     #[arg(long, env = "DRIGS_CHECKPOINT_BUDGET", default_value = "50G", value_name = "SIZE", help_heading = OUTPUT)]
     pub checkpoint_budget: String,
@@ -179,6 +185,7 @@ pub struct Config {
     pub ephemeral: bool,
     pub log_limit: Bytes,
     pub cache_size: Bytes,
+    pub cache_limits: crate::project::cache::Limits,
     pub checkpoint_budget: Bytes,
     pub retention: Retention,
     pub limits: bool,
@@ -243,6 +250,12 @@ impl WorkerArgs {
             log_limit,
             cache_size: Bytes::parse(&self.cache_size, Bytes::from_mib(1))
                 .context("--cache-size")?,
+            cache_limits: crate::project::cache::Limits {
+                each_user: Bytes::parse(&self.user_cache_size, Bytes::from_mib(1))
+                    .context("--user-cache-size")?,
+                all_datasets: Bytes::parse(&self.dataset_cache_size, Bytes::from_mib(1))
+                    .context("--dataset-cache-size")?,
+            },
             checkpoint_budget: Bytes::parse(&self.checkpoint_budget, Bytes::from_mib(1))
                 .context("--checkpoint-budget")?,
             retention: Retention { age: age.to_duration(), bytes: kept.0, ..Retention::default() },

@@ -16,6 +16,7 @@ pub mod gpu;
 pub mod launcher;
 mod metrics;
 pub mod output;
+pub mod project;
 pub mod shim;
 mod staging;
 mod stream;

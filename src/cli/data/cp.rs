@@ -30,8 +30,8 @@ use crate::{
     Failure, Screen, Session, context::failure::code, data::artifacts::StoredArgs, screen::progress,
 };
 use drigs_client::api::{ErrorKind, TargetRef};
-use drigs_client::blob::{self, Source, Sources, Walked};
-use drigs_core::model::{AttemptId, TaskId, TaskState, counted};
+use drigs_client::blob::{self, Source, Sources, StoredFiles, StoredFilter, Walked};
+use drigs_core::model::{AttemptId, BlobKind, TaskId, TaskState, counted};
 
 /// How long to wait for the artifacts of a job whose command has just ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,11 +66,16 @@ enum Place {
     Store,
     /// The job's working directory on its worker
     Worker,
+    /// The files that were submitted with the job
+    #[value(alias = "files")]
+    Code,
 }
 
 impl CpArgs {
     fn may_read_workers(&self) -> bool {
-        self.from != Some(Place::Store) && !self.stored.checkpoint && self.stored.attempt.is_none()
+        matches!(self.from, None | Some(Place::Worker))
+            && !self.stored.checkpoint
+            && self.stored.attempt.is_none()
     }
 }
 
@@ -79,6 +84,7 @@ Examples:
   drigs cp 12:out/model.pt .
   drigs cp 12: results                 all artifacts
   drigs cp --from worker 12: all       the whole directory, while the worker keeps it
+  drigs cp --from code 12: old         the code that was submitted
   drigs cp 12:metrics.json - | jq .loss
   drigs cp 13:out sweep                an array: sweep/0/out, sweep/1/out, …
   drigs cp --checkpoint 12: latest";
@@ -112,7 +118,17 @@ async fn copy_finished(
     session: &mut Session<'_>,
 ) -> Result<Walked, Failure> {
     let (target, source) = (args.source.0, &args.source.1);
-    let stored = args.stored.find(target, session).await?;
+    let stored = match args.from {
+        Some(Place::Code) => {
+            let (job, kind) = (target.job(), BlobKind::Files);
+            let filter = StoredFilter { job, kind, task: None, attempt: None, node: None };
+            let mut files = StoredFiles::find(session.api, filter, session.consistency).await?;
+            // All tasks of an array have the same files.
+            files.is_array = false;
+            files
+        }
+        _ => args.stored.find(target, session).await?,
+    };
     let attempts = match args.may_read_workers() {
         true => Attempts::find(target, session).await?,
         false => Attempts::default(),

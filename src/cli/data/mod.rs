@@ -2,5 +2,6 @@
 
 pub(crate) mod artifacts;
 pub(crate) mod cp;
+pub(crate) mod dataset;
 pub(crate) mod secret;
 pub(crate) mod secret_input;

@@ -128,6 +128,7 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Sweep", sweep(spec));
     line("Limits", limits(spec));
     remote_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
+    project_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
     batch_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
     line("Depends on", joined(spec.dependency_texts()));
     line("Notify", notifications(spec));
@@ -163,6 +164,22 @@ fn remote_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
         ("Secrets", remote.secrets.join(" ")),
         ("Ports", joined(remote.ports.iter())),
         ("Service", joined(service)),
+    ]
+}
+
+fn project_settings(spec: &JobSpec) -> [(&'static str, String); 5] {
+    let project = spec.project();
+    let environment = project.environment.iter().map(|it| it.file.as_deref().unwrap_or("yes"));
+    let git = project.git.iter().map(|git| match git.dirty {
+        true => format!("{}, with uncommitted changes", git.commit),
+        false => git.commit.clone(),
+    });
+    [
+        ("Git commit", joined(git)),
+        ("Project", joined(environment)),
+        ("Setup", joined(project.setup.iter().map(|command| quoted(command)))),
+        ("Datasets", joined(project.datasets.iter())),
+        ("Min CUDA", joined(spec.required_cuda().iter())),
     ]
 }
 

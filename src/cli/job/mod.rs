@@ -6,6 +6,8 @@ pub(crate) mod job_actions;
 pub(crate) mod jobs;
 pub(crate) mod logs;
 pub(crate) mod metrics;
+pub(crate) mod rerun;
+pub(crate) mod results;
 pub(crate) mod run;
 pub(crate) mod submit;
 pub(crate) mod update;

@@ -14,7 +14,7 @@ pub const USAGE: &str = "drigs run [OPTIONS] -- COMMAND [ARG]…\n       drigs r
 pub const EXAMPLES: &str = "\
 Examples:
   drigs run -G 1 -- nvidia-smi
-  drigs run -G 1 --files . --retry 2 -- python train.py
+  drigs run --project -G 1 --retry 2 -- python train.py
 
 Takes the flags of `drigs submit`. Ctrl-C cancels the job; a second Ctrl-C stops waiting for it to exit.";
 

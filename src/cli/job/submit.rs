@@ -3,6 +3,7 @@
 pub(crate) mod context;
 mod dry_run;
 mod files;
+mod project;
 mod script_args;
 
 use std::{fs, io::Read as _};
@@ -38,6 +39,21 @@ pub struct SubmitArgs {
     #[arg(value_name = "COMMAND", last = true)]
     words: Vec<String>,
 
+    #[command(flatten)]
+    send: SendArgs,
+    /// How a script runs [default: sbatch if the script calls srun, otherwise drigs]
+    #[arg(long, value_enum, value_name = "MODE")]
+    script_mode: Option<Mode>,
+    /// Submit as this user
+    #[arg(short, long, value_name = "USER", value_parser = user)]
+    user: Option<String>,
+    #[command(flatten)]
+    spec: SpecFlags,
+}
+
+/// The flags that say how a job is submitted.
+#[derive(Args, Clone, Debug)]
+pub struct SendArgs {
     /// Wait for the job to finish and exit with its exit code
     #[arg(short = 'W', long)]
     wait: bool,
@@ -47,9 +63,6 @@ pub struct SubmitArgs {
     /// Print the resolved command, resources, directory, variable names and files without submitting
     #[arg(long, alias = "test-only")]
     dry_run: bool,
-    /// How a script runs [default: sbatch if the script calls srun, otherwise drigs]
-    #[arg(long, value_enum, value_name = "MODE")]
-    script_mode: Option<Mode>,
     /// Reject the job if no current worker could ever run it
     #[arg(long)]
     strict: bool,
@@ -57,16 +70,11 @@ pub struct SubmitArgs {
     /// [default: random]
     #[arg(long, value_name = "KEY", visible_alias = "idempotency-key", value_parser = key)]
     key: Option<String>,
-    /// Submit as this user
-    #[arg(short, long, value_name = "USER", value_parser = user)]
-    user: Option<String>,
-    #[command(flatten)]
-    spec: SpecFlags,
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  drigs submit -G 1 -t 4h -- python train.py --epochs 3
+  drigs submit --project -G 1 -t 4h -- python train.py --epochs 3
   drigs submit -G A100:80GB:2 -c 8 --mem 64G -- torchrun --nproc-per-node 2 train.py
   drigs submit -a 0-99%4 -- sh -c 'python sweep.py --seed $DRIGS_TASK_ID'
   drigs submit -d afterok:12 --retry 3 --retry-on oom,exit:75 job.sh data/
@@ -100,8 +108,29 @@ pub struct Prepared {
 
 impl Prepared {
     fn new(draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
-        let mut draft = context::capture(draft);
-        let upload = Upload::select(&mut draft, env.directory.as_deref().unwrap_or("/"))?;
+        let draft = project::with_defaults(draft, env.directory.as_deref().unwrap_or("/"))?;
+        Prepared::from_complete(context::capture(draft), env)
+    }
+
+    /// Prepares a job that repeats another. It takes nothing from this shell or directory unless a flag says so.
+    ///
+    /// # Errors
+    /// A setting is invalid.
+    pub fn repeated(draft: Draft, screen: &Screen<'_>) -> Result<Prepared, InputError> {
+        let draft = if draft.export.is_some() { context::capture(draft) } else { draft };
+        Prepared::from_complete(draft, &submit_env(screen))
+    }
+
+    fn from_complete(mut draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
+        let directory = env.directory.as_deref().unwrap_or("/");
+        project::select(&mut draft, directory)?;
+        let mut upload = Upload::select(&mut draft, directory)?;
+        if draft.is_project() {
+            upload = upload.map(Upload::for_project);
+        }
+        if let Some(git) = upload.as_ref().and_then(Upload::git_state) {
+            (draft.project.commit, draft.project.dirty) = (Some(git.commit), Some(git.dirty));
+        }
         let spec = draft.finish(env)?;
         Ok(Prepared { upload: upload.map(|it| it.checked_against(&spec)), spec })
     }
@@ -168,18 +197,33 @@ pub async fn submit(
     let token = session.remote.and_then(|(_, it)| it.client_config().token.as_deref());
     let directory = env.directory.as_deref().unwrap_or("/");
     let submitter = Submitter { api: session.api, user: &user, token, directory };
-    let (mut prepared, warnings) = Box::pin(read(args, &env, submitter)).await?;
-    for warning in args.spec.warnings().into_iter().chain(warnings) {
+    let (prepared, warnings) = Box::pin(read(args, &env, submitter)).await?;
+    let warnings = [args.spec.warnings(), warnings].concat();
+    send(&args.send, prepared, args.user.as_ref().map(|_| user), warnings, session).await
+}
+
+/// Like [`submit`], for a job that is already prepared. `owner` is the job's user, if that is given explicitly.
+///
+/// # Errors
+/// The job is rejected, or its files cannot be uploaded.
+pub async fn send(
+    args: &SendArgs,
+    mut prepared: Prepared,
+    owner: Option<UserName>,
+    warnings: Vec<String>,
+    session: &mut Session<'_>,
+) -> Result<Option<Submitted>, Failure> {
+    for warning in warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
     let key = args.key.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
     let mut request = SubmitRequest {
         spec: prepared.spec.clone(),
-        user,
+        user_is_meant: owner.is_some(),
+        user: owner.unwrap_or_else(|| session.user.clone()),
         key: IdempotencyKey::new(key.as_str()),
         strict: args.strict,
         dry_run: args.dry_run,
-        user_is_meant: args.user.is_some(),
     };
     let answer = prepared.send(&mut request, session).await?;
     let submitted = answer.map_err(|error| with_retry_hint(error, &key))?;
@@ -200,7 +244,20 @@ pub async fn submit(
 }
 
 pub async fn run(args: SubmitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let Some(submitted @ Submitted { job_id: Some(id), .. }) = submit(&args, session).await? else {
+    let submitted = submit(&args, session).await?;
+    report(&args.send, submitted, session).await
+}
+
+/// Prints the ID of a submitted job, and waits for the job if `args` says so.
+///
+/// # Errors
+/// The job has failed.
+pub async fn report(
+    args: &SendArgs,
+    submitted: Option<Submitted>,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let Some(submitted @ Submitted { job_id: Some(id), .. }) = submitted else {
         return Ok(());
     };
     let suffix =

@@ -28,6 +28,19 @@ pub fn text(value: &Value, header: bool) -> String {
     String::from_utf8(text).expect("JSON strings are UTF-8")
 }
 
+/// Formats rows of text. A number stays as it is, also if it is negative.
+pub fn from_rows(rows: impl Iterator<Item = Vec<String>>) -> String {
+    let mut lines = csv::Writer::from_writer(Vec::new());
+    let is_number = |text: &str| text.parse::<f64>().is_ok_and(f64::is_finite);
+    for row in rows {
+        let cells =
+            row.into_iter().map(|it| if is_number(&it) { it } else { escape_formulas(&it) });
+        lines.write_record(cells).expect("all rows have the same number of columns");
+    }
+    let text = lines.into_inner().expect("writing to a Vec cannot fail");
+    String::from_utf8(text).expect("the cells are UTF-8")
+}
+
 /// Returns the column names, with names and IDs first.
 fn columns(fields: &Map<String, Value>) -> Vec<&str> {
     let mut names: Vec<&str> = fields.keys().map(String::as_str).collect();

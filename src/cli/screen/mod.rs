@@ -1,6 +1,6 @@
 //! Output formatting for stdout and stderr.
 
-mod csv;
+pub(crate) mod csv;
 pub(crate) mod progress;
 pub(crate) mod table;
 mod time;

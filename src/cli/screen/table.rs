@@ -17,7 +17,7 @@ pub struct Table<'a, T> {
 }
 
 struct Column {
-    name: &'static str,
+    name: String,
     right: bool,
     /// Whether the column is truncated on a narrow terminal.
     shrinks: bool,
@@ -44,6 +44,18 @@ impl<'a, T> Table<'a, T> {
         self.push(header, &|item| cell(item).into())
     }
 
+    /// Adds a column whose header is a user's text.
+    pub fn named_column(mut self, header: &str, cell: impl Fn(&'a T) -> Cell) -> Self {
+        let cells = self.items.iter().map(cell).collect();
+        self.columns.push(Column {
+            name: Cell::from(header).text,
+            right: false,
+            shrinks: false,
+            cells,
+        });
+        self
+    }
+
     /// Turns the adding of columns on or off. After `when(false)`, calls that add a column are ignored until `when(true)`.
     pub fn when(self, enabled: bool) -> Self {
         Table { enabled, ..self }
@@ -56,7 +68,7 @@ impl<'a, T> Table<'a, T> {
     fn push(mut self, header: &'static str, cell: &dyn Fn(&'a T) -> Cell) -> Self {
         if self.enabled {
             self.columns.push(Column {
-                name: header.trim_start_matches(['>', '~']),
+                name: header.trim_start_matches(['>', '~']).to_owned(),
                 right: header.starts_with('>'),
                 shrinks: header.starts_with('~'),
                 cells: self.items.iter().map(cell).collect(),
@@ -76,7 +88,7 @@ fn draw(columns: &[Column], rows: usize, screen: &Screen<'_>) -> String {
         canvas.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
     }
     if screen.header {
-        let bold = |column: &Column| Drawn::new(column.name).add_attribute(Attribute::Bold);
+        let bold = |column: &Column| Drawn::new(&column.name).add_attribute(Attribute::Bold);
         canvas.set_header(Row::from(columns.iter().map(bold)));
     }
     for index in 0..rows {

@@ -8,9 +8,15 @@ use crate::Failure;
 
 /// The sections of `drigs --help` and their commands.
 const GROUPS: [(&str, &[&str]); 9] = [
-    ("Run jobs", &["submit", "run", "shell", "jobs", "logs", "wait", "inspect", "explain"]),
+    (
+        "Run jobs",
+        &[
+            "submit", "run", "rerun", "shell", "jobs", "logs", "results", "wait", "inspect",
+            "explain",
+        ],
+    ),
     ("Connect to jobs", &["exec", "port-forward", "services"]),
-    ("Files and secrets", &["cp", "artifacts", "secret"]),
+    ("Files and secrets", &["cp", "artifacts", "dataset", "secret"]),
     ("Manage jobs", &["cancel", "hold", "release", "requeue", "update"]),
     (
         "Monitor the cluster",

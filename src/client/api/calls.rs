@@ -22,9 +22,9 @@ use super::views::{
     StorageUsage, TaskView, TokenView, UsageReport, WorkerView,
 };
 use drigs_core::model::{
-    BlobKey, BlobKind, DestinationSettings, Explanation, IdempotencyKey, JobId, JobSpec,
-    ParseIdError, Queue, Role, RuleChange, Rules, Standings, StateSet, TaskId, TaskState,
-    Timestamp, TokenChange, TokenName, UsageBy, UserName,
+    BlobKey, BlobKind, Dataset, DestinationSettings, Explanation, IdempotencyKey, JobId, JobSpec,
+    NewDataset, ParseIdError, Queue, Role, RuleChange, Rules, Standings, StateSet, TaskId,
+    TaskState, Timestamp, TokenChange, TokenName, UsageBy, UserName,
 };
 use drigs_core::state::Target;
 
@@ -184,6 +184,21 @@ declare_calls! {
     /// Replaces the key that encrypts secrets, and deletes the secrets of all users.
     Slow ResetSecretKey for Admin: fn reset_secret_key() -> () {
         CallInfo { read_barrier: true, ..CallInfo::write("reset the secrets key", "") }
+    }
+
+    /// Lists the versions of the owner's datasets, and of those that other users have shared.
+    Unary ListDatasets for User: fn datasets(owner: SecretOwner, consistency: Consistency) -> Vec<Dataset> {
+        CallInfo::read("list datasets", consistency)
+    }
+
+    /// Creates the next version of a dataset. A repeated request with the same idempotency key returns the same version.
+    Unary CreateDataset for User: fn create_dataset(owner: SecretOwner, dataset: NewDataset) -> Dataset {
+        CallInfo::write("create datasets", format!("{}/{}", owner.user, dataset.name))
+    }
+
+    /// Deletes one version of a dataset, or all of them.
+    Unary DeleteDataset for User: fn delete_dataset(owner: SecretOwner, name: String, version: Option<u32>) -> () {
+        CallInfo::write("delete datasets", format!("{}/{name}", owner.user))
     }
 
     /// Returns the peak memory, CPU time, peak VRAM and GPU utilization of a job's attempts.

@@ -158,6 +158,10 @@ impl Compound {
     }
 
     fn set_field(&mut self, key: Name, value: Value) {
+        let is_added = matches!((self.type_name, key), ("TaskView", "parameters" | "results"));
+        if is_added && !self.format.standard_keys {
+            return;
+        }
         if self.format.standard_keys
             && let Some((key, value)) = standard_field(self.type_name, key, &value)
         {

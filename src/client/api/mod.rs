@@ -18,6 +18,7 @@ mod utilization;
 mod views;
 
 pub mod blob;
+pub mod datasets;
 pub mod exec;
 pub mod json;
 pub mod machines;

@@ -8,7 +8,7 @@ use zeroize::Zeroize as _;
 use super::error::{ApiError, ErrorKind};
 use drigs_core::model::{Timestamp, UserName};
 
-/// The user whose secrets an API call reads or changes. It is the caller, unless an admin names another user.
+/// The user whose secrets or datasets an API call reads or changes. It is the caller, unless an admin names another user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecretOwner {
     pub user: UserName,

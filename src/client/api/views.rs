@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::error::Position;
 use drigs_core::model::{
     AttemptId, BlobKey, BlobRef, Bytes, Capabilities, ComputeCapability, Grant, Isolation, JobId,
-    JobSpec, MilliCpus, Queue, TaskState, Timestamp, TokenName, Usage, UsageBy, UserName,
+    JobSpec, MilliCpus, Queue, Results, TaskState, Timestamp, TokenName, Usage, UsageBy, UserName,
     WaitReason, is_default,
 };
 
@@ -110,6 +110,12 @@ pub struct TaskView {
     pub ended_at: Option<Timestamp>,
     pub stopping: bool,
     pub ended: Option<EndingView>,
+    /// The task's values of a sweep's parameters.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub parameters: BTreeMap<String, String>,
+    /// What the task's last attempt wrote to `$DRIGS_RESULTS_FILE`, once the task has finished.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub results: Option<Results>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

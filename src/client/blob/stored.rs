@@ -107,12 +107,15 @@ impl StoredFiles {
             .into_iter()
             .flatten()
             .collect();
-        let (what, upload_hint) = match kind == BlobKind::Checkpoint {
-            true => (
+        let (what, upload_hint) = match kind {
+            BlobKind::Files => {
+                ("stored code", "a job submitted with --project or --files uploads its directory")
+            }
+            BlobKind::Checkpoint => (
                 "synced checkpoint",
                 "a job submitted with --checkpoint-sync uploads each complete checkpoint that it writes to $DRIGS_CHECKPOINT_DIR",
             ),
-            false => (
+            BlobKind::Artifacts | BlobKind::Log => (
                 "artifacts",
                 "a job submitted with --artifacts PATH uploads the files at PATH when it ends",
             ),

@@ -232,6 +232,11 @@ fn task() -> TaskView {
         ended_at: Some(Timestamp(3)),
         stopping: true,
         ended: Some(ended()),
+        parameters: [("lr".into(), "0.1".into())].into(),
+        results: Some(drigs_core::model::Results {
+            values: [("loss".into(), "1e-05".into())].into(),
+            error: None,
+        }),
     }
 }
 

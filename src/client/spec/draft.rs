@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::spec::{Draft, InputError, Span, builder::Merge, fields::FIELDS, files, remote};
 use drigs_core::model::{
-    Array, Backend, Files, IndexSet, JobSpec, Launcher, Layout, Timestamp,
+    Array, Backend, Environment, Files, GitState, IndexSet, JobSpec, Launcher, Layout, Timestamp,
     submit_context::{self, SUBMIT_DIR},
 };
 
@@ -57,6 +57,7 @@ impl Draft {
         self.resolve_distribution(&mut spec);
         self.resolve_notifications(&mut spec);
         self.resolve_context(&mut spec, context)?;
+        self.resolve_project(&mut spec, context)?;
         if let Some(enabled) = self.checkpoint.enabled {
             spec.checkpoint = enabled.then(|| spec.checkpoint.take().unwrap_or_default());
         }
@@ -73,6 +74,39 @@ impl Draft {
         submit_context::remove_secret_values(&mut spec);
         spec.check().map_err(|error| self.error(error.field, error.message))?;
         Ok(spec)
+    }
+
+    /// Whether the worker builds an environment for the job.
+    #[doc(hidden)]
+    pub fn is_project(&self) -> bool {
+        self.project.enabled.unwrap_or(self.project.file.is_some())
+    }
+
+    fn resolve_project(
+        &self,
+        spec: &mut JobSpec,
+        context: &SubmitContext,
+    ) -> Result<(), InputError> {
+        let draft = &self.project;
+        if let Some(commit) = draft.commit.clone() {
+            spec.project_mut().git = Some(GitState { commit, dirty: draft.dirty == Some(true) });
+        }
+        if !self.is_project() {
+            return match (draft.enabled, draft.resolve_at) {
+                (None, Some(_)) => Err(self.error("resolve_at", "requires --project")),
+                _ => Ok(()),
+            };
+        }
+        let at = draft.resolve_at.map(|it| it.at(context.now, &context.time_zone)).transpose();
+        let resolve_at = at.map_err(|message| self.error("resolve_at", message))?;
+        if resolve_at > Some(context.now + drigs_core::model::Millis::from_secs(600)) {
+            return Err(self.error("resolve_at", "is in the future; give a past date, or `now`"));
+        }
+        spec.project_mut().environment = Some(Environment { file: draft.file.clone(), resolve_at });
+        // The project's environment replaces the submitter's.
+        spec.env.remove(submit_context::VIRTUAL_ENV);
+        spec.env.remove(submit_context::CONDA_PREFIX);
+        Ok(())
     }
 
     /// Turns a parameter sweep into a job array with one task per combination of values, unless `--array` already selects the
@@ -194,6 +228,7 @@ impl Draft {
             "gpu" => "gpus",
             "container" => "backend",
             "env" => "export",
+            "project" => "project_file",
             _ => field,
         };
         let span = self.places.get(field).or(self.places.get(related));

@@ -23,20 +23,21 @@ use crate::spec::{
     entrypoint::Entrypoint,
     format,
     node::{Node, Value},
-    notify, remote,
+    notify, project, remote,
     slurm::Slurm,
     value::{self, Begin, Gpus, Nodes, Parsed},
 };
 use drigs_core::model::{
-    Array, Backend, Bytes, ComputeCapability, Condition, Container, Dependencies, Dependency,
-    Input, JobSpec, Launcher, LostAfter, MilliCpus, Millis, Notice, NotifyEvent, Pull, QueueName,
-    RetryCause, TreeRef, WorkerName, submit_context::Export,
+    Array, Backend, Bytes, ComputeCapability, Condition, Container, CudaVersion, DatasetUse,
+    Dependencies, Dependency, Input, JobSpec, Launcher, LostAfter, MilliCpus, Millis, Notice,
+    NotifyEvent, Pull, QueueName, RetryCause, TreeRef, WorkerName, submit_context::Export,
 };
 
 // Headings in `--help`.
 const JOB: &str = "Job";
 const RESOURCES: &str = "Resources";
 const EXECUTION: &str = "Execution";
+const PROJECT: &str = "Project";
 const DATA: &str = "Data and secrets";
 const NETWORK: &str = "Ports and services";
 const CONTAINER: &str = "Container";
@@ -266,6 +267,7 @@ job_fields! {
         container: ContainerDraft;
         checkpoint: CheckpointDraft;
         remote: RemoteDraft;
+        project: ProjectDraft;
         /// Slurm settings, if the job is a script with `#SBATCH` lines.
         slurm: Option<Slurm>;
         /// Maps each job field's name to the flag or line that set it, so that a validation error can point there.
@@ -414,6 +416,49 @@ job_fields! {
             .node_key("service.keep_prefix", Kind::Bool, Node::boolean)
             .write_some(|spec| spec.remote().keeps_prefix().then_some(json!(true)))
             .apply(|spec, keep| spec.remote_mut().service.get_or_insert_default().keep_prefix = keep);
+    }
+
+    struct ProjectDraft in |draft| &mut draft.project => {
+        /// Build the environment that the job's files describe, with uv or pixi, and run the job in it.
+        enabled: Option<bool> => named("project")
+            .node_key("project", Kind::Bool, Node::boolean)
+            .write_some(|spec| spec.project().environment.as_ref().map(|_| json!(true)))
+            .help("Upload this directory, and build its Python environment on the worker")
+            .flag(PROJECT, "--project", value::switch)
+            .help("Do not build an environment, although pyproject.toml has [tool.drigs]")
+            .flag(PROJECT, "--no-project", |_| Ok(false))
+            .clap(|arg| arg.conflicts_with_all(["--project", "--project-file"]));
+        /// The project's dependency file, such as requirements/gpu.txt. Implies a project.
+        file: Option<String> => named("project_file")
+            .flag(PROJECT, "--project-file FILE", remote::relative_path)
+            .key("project_file", Kind::Text, remote::relative_path)
+            .write_some(|spec| Some(json!(spec.project().environment.as_ref()?.file.as_ref()?)));
+        /// Without a lock file, ignore the packages that were published after this time. Defaults to the submission time.
+        resolve_at: Option<Begin> => flag(PROJECT, "--resolve-at TIME", value::begin)
+            .key("resolve_at", Kind::Text, value::begin)
+            .write_some(|spec| Some(json!(format::timestamp(spec.project().environment.as_ref()?.resolve_at?))));
+        /// Shell command to run on each node before the job's command, outside its time limit.
+        setup: Option<String> => flag(PROJECT, "--setup COMMAND", value::text)
+            .node_key("setup", Kind::Text, Node::text)
+            .write_some(|spec| Some(json!(spec.project().setup.as_ref()?)))
+            .apply(|spec, command| spec.project_mut().setup = Some(command));
+        /// Dataset to read at $DRIGS_DATASET_NAME, and at DIR in the job's own working directory (repeatable).
+        datasets: Vec<DatasetUse> => repeated_flag(DATA, "--dataset NAME[@VERSION][=DIR]", project::dataset)
+            .list_key("datasets", Kind::TextList, project::dataset)
+            .write_some(|spec| remote::text_list(&spec.project().datasets))
+            .apply(|spec, dataset| spec.project_mut().datasets.push(dataset));
+        /// CUDA version that the driver must support, such as 12.4, or `none`. A project's lock file gives the default.
+        min_cuda: Option<CudaVersion> => flag(RESOURCES, "--min-cuda VERSION", project::cuda)
+            .key("resources.min_cuda", Kind::Text, project::cuda)
+            .write_some(|spec| Some(json!(spec.project().min_cuda?)))
+            .apply(project::set_min_cuda);
+        /// The Git commit of the uploaded files. `drigs submit` sets it.
+        commit: Option<String> => named("git_commit")
+            .key("git_commit", Kind::Text, value::text)
+            .write_some(|spec| Some(json!(spec.project().git.as_ref()?.commit)));
+        /// Whether the uploaded files differed from the Git commit.
+        dirty: Option<bool> => node_key("git_dirty", Kind::Bool, Node::boolean)
+            .write_some(|spec| Some(json!(spec.project().git.as_ref()?.dirty)));
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod builder;
 mod constraints;
+pub mod dependency_file;
 mod draft;
 mod entrypoint;
 mod error;
@@ -15,7 +16,9 @@ mod flags;
 mod format;
 mod node;
 mod notify;
+mod project;
 mod remote;
+mod rerun;
 pub mod sbatch;
 mod script;
 pub mod shell;
@@ -37,6 +40,8 @@ pub use self::file::{known_keys, read_file, read_request, to_job_file};
 pub use self::files::pack_texts;
 pub use self::flags::{SpecFlags, one_line_error};
 pub use self::node::{MAX_TEXT, parse_error};
+pub use self::remote::input;
+pub use self::rerun::Rerun;
 pub use self::script::read_script;
 pub use self::script::{drigs_directive, read_sbatch_option, read_script_with};
 pub use self::slurm::reads_variable;

@@ -88,8 +88,12 @@ impl Access {
                 if let Call::Submit { request } = &call {
                     info.audit_target = (!request.dry_run).then(String::new);
                 }
-                if let Call::SetSecret { .. } | Call::DeleteSecret { .. } = &call {
-                    // Authorization may have changed the secret's owner.
+                if let Call::SetSecret { .. }
+                | Call::DeleteSecret { .. }
+                | Call::CreateDataset { .. }
+                | Call::DeleteDataset { .. } = &call
+                {
+                    // Authorization may have changed the owner.
                     info = call.info();
                 }
                 match self.caller.restricted_to() {
@@ -130,7 +134,10 @@ impl Access {
             (
                 Call::ListSecrets { owner, .. }
                 | Call::SetSecret { owner, .. }
-                | Call::DeleteSecret { owner, .. },
+                | Call::DeleteSecret { owner, .. }
+                | Call::ListDatasets { owner, .. }
+                | Call::CreateDataset { owner, .. }
+                | Call::DeleteDataset { owner, .. },
                 _,
             ) => {
                 owner.user = self.owner(&owner.user, owner.explicit, info.action)?;
@@ -171,6 +178,9 @@ impl Access {
             // The only reply that contains a job's environment, apart from backups, which are for admins.
             Reply::GetJob(detail) if detail.job.user != *user => {
                 submit_context::redact(&mut detail.spec);
+                let uses = detail.spec.project.iter_mut().flat_map(|it| &mut it.datasets);
+                // The command of a private dataset can contain a signed URL.
+                uses.for_each(|it| drop(it.resolved.take_if(|dataset| !dataset.shared)));
             }
             Reply::GetEvents(page) => {
                 page.events.retain(|event| !matches!(&*event.event, "ASKED" | "DENIED" | "TOKEN"));

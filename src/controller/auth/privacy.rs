@@ -4,7 +4,7 @@
 
 use drigs_client::api::{
     Api, ApiError, Call, Consistency, EndingView, ErrorKind, JobDetail, JobPage, JobView, Reply,
-    WaitAnswer,
+    TaskView, WaitAnswer,
 };
 use drigs_core::model::{
     Explanation, JobSpec, StdioFiles, TaskState, UserName, WaitReason, submit_context::REDACTED,
@@ -65,9 +65,7 @@ fn redact(reply: &mut Reply, user: &UserName) {
                 job.spec.working_dir = None;
             }
         }
-        Reply::ListTasks(page) => {
-            page.tasks.iter_mut().for_each(|it| redact_outcome(&mut it.ended))
-        }
+        Reply::ListTasks(page) => page.tasks.iter_mut().for_each(redact_task),
         Reply::Explain(explanation) => redact_explanation(explanation),
         Reply::GetEvents(page) => {
             let foreign = page.events.iter_mut().filter(|event| event.user.as_ref() != Some(user));
@@ -83,7 +81,13 @@ fn redact(reply: &mut Reply, user: &UserName) {
 fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
     redact_spec(spec);
     redact_summary(job);
-    task_list.iter_mut().for_each(|task| redact_outcome(&mut task.ended));
+    task_list.iter_mut().for_each(redact_task);
+}
+
+fn redact_task(task: &mut TaskView) {
+    redact_outcome(&mut task.ended);
+    task.parameters.clear();
+    task.results = None;
 }
 
 fn redact_summary(job: &mut JobView) {
@@ -98,6 +102,7 @@ fn redact_spec(spec: &mut JobSpec) {
     spec.files = None;
     spec.sweep = None;
     spec.notify = None;
+    spec.project = None;
     if let Some(batch) = &mut spec.batch {
         batch.stdio = StdioFiles::default();
         batch.annotations.clear();

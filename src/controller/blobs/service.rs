@@ -292,6 +292,9 @@ impl Service {
         if let Scope::Job(job) = scope {
             return Err(invalid(format!("the stored data of job {job} is read-only")));
         }
+        if let Scope::Dataset { .. } = scope {
+            return Err(invalid("a dataset is read-only"));
+        }
         let owner = self.owner(principal, scope).await?;
         Quorum::new(&self.node, owner, self.node.peers.voters())
     }
@@ -322,6 +325,16 @@ impl Service {
             Scope::Attempt { worker, attempt } => {
                 principal.require_acts_for(worker)?;
                 Ok(self.assignment(worker, attempt).await?.2)
+            }
+            Scope::Dataset { worker, attempt, index } => {
+                principal.require_acts_for(worker)?;
+                self.assignment(worker, attempt).await?;
+                let owner = self.node.peers.replica.raft.read(|state| {
+                    let uses = &state.jobs.get(&attempt.task.job)?.spec.project().datasets;
+                    let dataset = uses.get(index as usize)?.resolved.as_ref()?;
+                    dataset.tree().map(|_| dataset.id.owner.clone())
+                });
+                owner.ok_or_else(|| invalid(format!("the job has no stored dataset {index}")))
             }
         }
     }

@@ -3,6 +3,7 @@
 
 mod blobs;
 mod changes;
+mod datasets;
 mod estimates;
 mod jobs;
 mod records;
@@ -155,6 +156,15 @@ impl LocalApi {
             }
             Call::ResetSecretKey {} => {
                 Reply::ResetSecretKey(Box::pin(self.secrets.reset_key()).await?)
+            }
+            Call::ListDatasets { owner, .. } => {
+                Reply::ListDatasets(raft.read(|state| datasets::list(state, &owner.user)))
+            }
+            Call::CreateDataset { owner, dataset } => Reply::CreateDataset(
+                Box::pin(datasets::create(replica, &changes.storage, owner.user, dataset)).await?,
+            ),
+            Call::DeleteDataset { owner, name, version } => {
+                Reply::DeleteDataset(datasets::delete(replica, owner.user, name, version).await?)
             }
             Call::GetMetrics { filter, .. } => {
                 Reply::GetMetrics(Box::pin(sessions.metrics.of_job(replica, filter)).await?)

@@ -156,6 +156,8 @@ pub fn task(state: &State, id: TaskId, task: &Task) -> TaskView {
         },
         stopping: attempt.is_some_and(|attempt| attempt.stop.is_some()) && last.is_none(),
         ended: last.map(ending),
+        parameters: Default::default(),
+        results: attempt.filter(|_| last.is_some()).and_then(Attempt::results).cloned(),
     }
 }
 
@@ -174,6 +176,8 @@ pub fn waiting_task(id: TaskId, status: TaskState) -> TaskView {
         ended_at: None,
         stopping: false,
         ended: None,
+        parameters: Default::default(),
+        results: None,
     }
 }
 

@@ -65,6 +65,8 @@ pub fn reconcile(
     }
     retire_jobs(state, limits.finished_jobs, &mut commands);
     expire_blobs(state, now, &mut commands);
+    let waited = state.expired_data_waits(now).take(EXPIRED_PER_ROUND);
+    commands.extend(waited.map(|job| Command::EndDataWait { job }));
     if limits.placements == 0 {
         return commands;
     }

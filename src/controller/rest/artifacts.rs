@@ -37,7 +37,7 @@ const MAX_PAGE_NAME_BYTES: usize = 1 << 20;
 pub(super) struct SelectQuery {
     /// A file or directory. Default: everything.
     path: Option<String>,
-    /// Whether to read the artifacts (the default) or the synced checkpoint.
+    /// Whether to read the artifacts (the default), the synced checkpoint, or the code that was submitted.
     #[param(inline)]
     kind: Option<Kind>,
     /// One task of an array. Default: all.
@@ -53,6 +53,7 @@ pub(super) struct SelectQuery {
 enum Kind {
     Artifacts,
     Checkpoint,
+    Code,
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -178,6 +179,7 @@ impl SelectQuery {
         let kind = match kind {
             None | Some(Kind::Artifacts) => BlobKind::Artifacts,
             Some(Kind::Checkpoint) => BlobKind::Checkpoint,
+            Some(Kind::Code) => BlobKind::Files,
         };
         let filter =
             StoredFilter { job: target.job(), kind, task: task.or(target.index()), attempt, node };

@@ -4,6 +4,7 @@
 mod artifacts;
 mod cluster;
 mod dashboard;
+mod datasets;
 mod destinations;
 mod etag;
 mod events;
@@ -18,6 +19,7 @@ mod metrics;
 mod number;
 mod parameters;
 mod problem;
+mod project;
 mod responses;
 mod secrets;
 mod services;
@@ -123,11 +125,13 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(jobs::hold))
         .routes(routes!(jobs::release))
         .routes(routes!(jobs::requeue))
+        .routes(routes!(submission::rerun))
         .routes(routes!(logs::read))
         .routes(routes!(files::upload))
         .routes(routes!(artifacts::list))
         .routes(routes!(artifacts::download))
         .merge(secrets::routes())
+        .merge(datasets::routes())
         .merge(destinations::routes())
         .routes(routes!(services::list))
         .routes(routes!(services::create_session))

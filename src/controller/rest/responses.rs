@@ -128,6 +128,12 @@ pub struct Task {
     pub ended_at: Option<String>,
     pub stopping: bool,
     pub ended: Option<Ended>,
+    /// The task's values of a sweep's parameters.
+    pub parameters: std::collections::BTreeMap<String, String>,
+    /// The values that the finished task wrote to `$DRIGS_RESULTS_FILE`, as text.
+    pub results: std::collections::BTreeMap<String, String>,
+    /// Why the task's results file was rejected.
+    pub results_error: Option<String>,
 }
 
 /// A machine that runs jobs.
@@ -314,6 +320,7 @@ impl Ended {
 
 impl From<TaskView> for Task {
     fn from(task: TaskView) -> Task {
+        let results = task.results.unwrap_or_default();
         Task {
             task_id: task.task_id,
             index: task.index,
@@ -327,6 +334,9 @@ impl From<TaskView> for Task {
             ended_at: task.ended_at.map(timestamp),
             stopping: task.stopping,
             ended: task.ended.map(Ended::from),
+            parameters: task.parameters,
+            results: results.values,
+            results_error: results.error,
         }
     }
 }

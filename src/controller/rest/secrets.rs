@@ -22,10 +22,10 @@ use drigs_core::model::{UserName, check_user};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-struct OwnerQuery {
-    /// Owner of the secrets. Only admins can name another user.
+pub(super) struct OwnerQuery {
+    /// The owner. Only admins can name another user.
     user: Option<String>,
-    /// Owner of the secrets if the caller is an admin and `user` is not given.
+    /// The owner if the caller is an admin and `user` is not given.
     default_user: Option<String>,
 }
 
@@ -91,7 +91,7 @@ async fn delete_secret(
 }
 
 impl OwnerQuery {
-    fn owner(self, app: &AppState) -> Result<SecretOwner, Problem> {
+    pub(super) fn owner(self, app: &AppState) -> Result<SecretOwner, Problem> {
         let explicit = self.user.is_some();
         let user = self.user.or(self.default_user);
         let user = user.map_or_else(|| app.entrance.default_user(), UserName::new);

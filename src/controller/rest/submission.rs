@@ -1,4 +1,4 @@
-//! `POST /v1/jobs`: job submission.
+//! The routes that submit a job: a new one, or an earlier one again.
 
 use axum::{
     Json,
@@ -12,12 +12,13 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     AppState, Problem,
-    extract::{Caller, Params, Payload},
+    extract::{Caller, Params, Payload, Target},
     job_file::JobFile,
+    project,
     responses::now,
 };
-use drigs_client::api::{Method, SubmitRequest, new_key};
-use drigs_client::spec::{self, SubmitContext};
+use drigs_client::api::{Api, Consistency, Method, SubmitRequest, new_key};
+use drigs_client::spec::{self, Draft, InputError, SubmitContext};
 use drigs_core::model::{IdempotencyKey, JobSpec, TaskState, UserName, check_user, text};
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -76,15 +77,55 @@ pub(super) async fn submit(
     body: Payload,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
     let body: Bytes = body.read(&*api, Method::Submit, SubmitRequest::ACTION, "").await??;
-    let spec = read(&body)?;
+    let draft = project::complete(&app, &*api, &query.owner(&app)?, read(&body)?).await?;
+    let spec = draft.finish(&context()).map_err(invalid)?;
+    send(&app, &*api, query, &headers, spec).await
+}
+
+/// Submit one of your jobs again, or one of its tasks, with the same files, versions and settings.
+///
+/// The body is a job file with the settings to change; `{}` changes nothing.
+#[utoipa::path(post, path = "/v1/jobs/{id}/rerun", tag = "jobs",
+    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), SubmitQuery,
+        ("Idempotency-Key" = Option<String>, Header, description = "As for a submission")),
+    request_body(content((Object = "application/json"), (String = "application/yaml"))),
+    responses((status = 201, body = Accepted), (status = 200, body = Accepted, description = "A dry run"), Problem))]
+pub(super) async fn rerun(
+    State(app): State<AppState>,
+    Caller(api): Caller,
+    Target(target): Target,
+    Params(mut query): Params<SubmitQuery>,
+    headers: HeaderMap,
+    body: Payload,
+) -> Result<(StatusCode, Json<Accepted>), Problem> {
+    let body: Bytes = body.read(&*api, Method::Submit, SubmitRequest::ACTION, "").await??;
+    let changes = read(&body)?;
+    let original = api.job(target.job(), Consistency::Linearizable).await?;
+    let rerun = spec::Rerun { original: &original.spec, task: target.index() };
+    query.user.get_or_insert_with(|| original.job.user.to_string());
+    let has_new_files = changes.remote.files.is_some();
+    let mut draft = rerun.draft(changes).map_err(invalid)?;
+    if has_new_files {
+        draft = project::complete(&app, &*api, &query.owner(&app)?, draft).await?;
+    }
+    let mut spec = draft.finish(&context()).map_err(invalid)?;
+    rerun.complete(&mut spec).map_err(invalid)?;
+    send(&app, &*api, query, &headers, spec).await
+}
+
+async fn send(
+    app: &AppState,
+    api: &dyn Api,
+    query: SubmitQuery,
+    headers: &HeaderMap,
+    spec: JobSpec,
+) -> Result<(StatusCode, Json<Accepted>), Problem> {
     let held = spec.held || spec.begin.is_some() || spec.dependency_texts().next().is_some();
-    let explicit = query.user.as_deref().map(parse_user).transpose()?;
-    let default = query.default_user.as_deref().map(parse_user).transpose()?;
     let request = SubmitRequest {
         spec,
-        user_is_meant: explicit.is_some(),
-        user: explicit.or(default).unwrap_or_else(|| app.entrance.default_user()),
-        key: key(&headers)?,
+        user_is_meant: query.user.is_some(),
+        user: query.owner(app)?,
+        key: key(headers)?,
         strict: query.strict,
         dry_run: query.dry_run,
     };
@@ -106,12 +147,25 @@ pub(super) async fn submit(
     ))
 }
 
-fn read(body: &[u8]) -> Result<JobSpec, Problem> {
+impl SubmitQuery {
+    fn owner(&self, app: &AppState) -> Result<UserName, Problem> {
+        let explicit = self.user.as_deref().map(parse_user).transpose()?;
+        let default = self.default_user.as_deref().map(parse_user).transpose()?;
+        Ok(explicit.or(default).unwrap_or_else(|| app.entrance.default_user()))
+    }
+}
+
+fn read(body: &[u8]) -> Result<Draft, Problem> {
     let text = text::decode(body).map_err(|error| Problem::invalid(format!("the body {error}")))?;
-    let env = SubmitContext { now: now(), time_zone: TimeZone::UTC, directory: None };
-    let draft =
-        spec::read_request("body", &text).map_err(|error| Problem::invalid(error.to_string()))?;
-    draft.finish(&env).map_err(|error| Problem::invalid(error.to_string()))
+    spec::read_request("body", &text).map_err(invalid)
+}
+
+fn context() -> SubmitContext {
+    SubmitContext { now: now(), time_zone: TimeZone::UTC, directory: None }
+}
+
+fn invalid(error: InputError) -> Problem {
+    Problem::invalid(error.to_string())
 }
 
 pub(super) fn parse_user(user: &str) -> Result<UserName, Problem> {
@@ -121,7 +175,7 @@ pub(super) fn parse_user(user: &str) -> Result<UserName, Problem> {
     }
 }
 
-fn key(headers: &HeaderMap) -> Result<IdempotencyKey, Problem> {
+pub(super) fn key(headers: &HeaderMap) -> Result<IdempotencyKey, Problem> {
     let Some(key) = headers.get(KEY) else { return Ok(new_key()) };
     let fits = |key: &&str| (1..=MAX_KEY_LEN).contains(&key.len());
     key.to_str().ok().filter(fits).map(IdempotencyKey::new).ok_or_else(|| {

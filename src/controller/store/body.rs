@@ -62,6 +62,7 @@ impl Body for Queue {}
 impl Body for Token {}
 impl Body for BlobRef {}
 impl Body for Secret {}
+impl Body for drigs_core::model::DatasetRecord {}
 impl Body for Destination {}
 impl Body for Notification {}
 impl Body for Timestamp {}
@@ -135,6 +136,8 @@ struct ShortJob {
     refusals: Option<Arc<Refusals>>,
     #[serde(default, skip_serializing_if = "is_default")]
     preferred: Option<Arc<IndexSet>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    fallback: Option<Arc<IndexSet>>,
     #[serde(default, skip_serializing_if = "is_default")]
     warning: Option<Arc<String>>,
 }

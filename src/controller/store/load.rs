@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use crate::blocking::BlockingExecutor;
 use crate::store::{Error, Position, archived_keys::start_of_second, body::Body, sqlite};
-use drigs_core::level::{FEATURE_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL};
+use drigs_core::level::{FEATURE_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL};
 use drigs_core::model::{
     IdempotencyKey, Job, JobId, QueueName, TaskId, Timestamp, TokenName, WorkerId,
 };
@@ -115,6 +115,9 @@ pub(super) fn load(
         loader.read(&mut state.shares, "SELECT body, key FROM shares", json_key)?;
         loader.read(&mut state.destinations, "SELECT body, key FROM destinations", json_key)?;
         loader.read(&mut state.outbox, "SELECT body, key FROM outbox", json_key)?;
+    }
+    if state.counters.feature_level >= PROJECTS_LEVEL {
+        loader.read(&mut state.datasets, "SELECT body, key FROM datasets", json_key)?;
     }
     state.rebuild();
     Ok(Loaded { state, applied })

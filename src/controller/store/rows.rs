@@ -7,8 +7,8 @@ use serde::Serialize;
 
 use crate::store::{attempt_usage, body::Body, usage};
 use drigs_core::model::{
-    Account, AttemptUsage, BlobKey, IdempotencyKey, Job, JobId, Link, Mode, OutboxKey, Queue,
-    QueueName, SecretId, ShareKey, Task, TaskId, TaskState, TaskStatus, Timestamp, Token,
+    Account, AttemptUsage, BlobKey, DatasetId, IdempotencyKey, Job, JobId, Link, Mode, OutboxKey,
+    Queue, QueueName, SecretId, ShareKey, Task, TaskId, TaskState, TaskStatus, Timestamp, Token,
     TokenName, Usage, Worker, WorkerId,
 };
 use drigs_core::state::{Change, Changes, KeyUse, State, Table};
@@ -25,6 +25,7 @@ pub struct Rows {
     blobs: BTreeMap<BlobKey, Row<()>>,
     retained_jobs: BTreeMap<JobId, Row<()>>,
     secrets: BTreeMap<SecretId, Row<()>>,
+    datasets: BTreeMap<DatasetId, Row<()>>,
     shares: BTreeMap<ShareKey, Row<()>>,
     destinations: BTreeMap<String, Row<()>>,
     outbox: BTreeMap<OutboxKey, Row<()>>,
@@ -119,6 +120,7 @@ impl Rows {
             blobs: rows(&state.blobs, changes.blobs, level, |_| ()),
             retained_jobs: rows(&state.retained_jobs, changes.retained_jobs, level, |_| ()),
             secrets: rows(&state.secrets, changes.secrets, level, |_| ()),
+            datasets: rows(&state.datasets, changes.datasets, level, |_| ()),
             shares: rows(&state.shares, changes.shares, level, |_| ()),
             destinations: rows(&state.destinations, changes.destinations, level, |_| ()),
             outbox: rows(&state.outbox, changes.outbox, level, |_| ()),
@@ -154,6 +156,7 @@ impl Rows {
         self.blobs.extend(later.blobs);
         self.retained_jobs.extend(later.retained_jobs);
         self.secrets.extend(later.secrets);
+        self.datasets.extend(later.datasets);
         self.shares.extend(later.shares);
         self.destinations.extend(later.destinations);
         self.outbox.extend(later.outbox);
@@ -179,6 +182,7 @@ impl Rows {
         hash("shares", &self.shares, hasher);
         hash("destinations", &self.destinations, hasher);
         hash("outbox", &self.outbox, hasher);
+        hash("datasets", &self.datasets, hasher);
     }
 
     pub(super) fn write(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
@@ -192,6 +196,7 @@ impl Rows {
         write_json(connection, "blobs", &self.blobs)?;
         write_json(connection, "retained_jobs", &self.retained_jobs)?;
         write_json(connection, "secrets", &self.secrets)?;
+        write_json(connection, "datasets", &self.datasets)?;
         write_json(connection, "shares", &self.shares)?;
         attempt_usage::insert(connection, &self.attempt_usage)?;
         write_json(connection, "destinations", &self.destinations)?;

@@ -38,6 +38,7 @@ pub(super) const STATE: Schema = Schema {
         include_str!("migrations/state_shares.sql"),
         include_str!("migrations/state_attempt_usage.sql"),
         include_str!("migrations/state_history_indexes.sql"),
+        include_str!("migrations/state_datasets.sql"),
         USAGE_BY_OWNER,
     ],
 };

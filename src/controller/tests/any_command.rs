@@ -176,6 +176,7 @@ fn submission() -> impl Strategy<Value = Command> {
                 user: "ann".into(),
                 key,
                 preferred: Default::default(),
+                fallback: None,
             }))
         },
     )
@@ -193,6 +194,7 @@ fn submit(spec: JobSpec, key: u32) -> Command {
         user: "ann".into(),
         key: key.to_string().as_str().into(),
         preferred: Default::default(),
+        fallback: None,
     });
     match has_files {
         true => Command::SubmitJobWithFiles { submission, gc_epoch: 0 },

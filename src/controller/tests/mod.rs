@@ -100,6 +100,7 @@ impl TestNode {
             user,
             key,
             preferred: Default::default(),
+            fallback: None,
         })))
         .await;
     }
@@ -193,6 +194,7 @@ async fn records_have_start_estimates_on_request() {
             user,
             key,
             preferred: Default::default(),
+            fallback: None,
         })))
         .await;
     }
@@ -218,6 +220,7 @@ async fn extreme_jobs_are_stored_and_shown() {
             user: "ada".into(),
             key,
             preferred: Default::default(),
+            fallback: None,
         }))
     };
     let commands =
@@ -424,8 +427,13 @@ async fn a_job_is_never_read_at_a_position_before_its_submission() {
         });
         let key = IdempotencyKey::new(number.to_string());
         let spec = JobSpec { command: vec![String::from("true")], ..JobSpec::default() };
-        let submission =
-            SubmitJob { spec, user: UserName::from("ada"), key, preferred: Default::default() };
+        let submission = SubmitJob {
+            spec,
+            user: UserName::from("ada"),
+            key,
+            preferred: Default::default(),
+            fallback: None,
+        };
         let command = Command::SubmitJob(Box::new(submission));
         let written = node.local.replica.raft.propose(vec![command]).await.unwrap();
         let seen = reader.await.unwrap();
@@ -468,6 +476,7 @@ async fn records_list_every_task_once_from_memory_and_the_archive() {
             user,
             key,
             preferred: Default::default(),
+            fallback: None,
         })))
         .await;
         for index in [0, 1, 3] {

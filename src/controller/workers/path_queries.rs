@@ -57,24 +57,38 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 const MAX_QUERIES: usize = 256;
 
 impl PathQueries {
-    /// Returns the [preferred workers](drigs_core::model::Job::preferred) of a job that `user` submits.
+    /// Returns the [preferred workers](drigs_core::model::Job::preferred) of a job that `user` submits, and its
+    /// [fallback](drigs_core::model::Job::fallback).
     pub async fn preferred(
         &self,
         raft: &Raft,
         user: &UserName,
         spec: &JobSpec,
         send: SendFn<'_>,
-    ) -> IndexSet {
-        let paths = HostPaths::of(spec);
+    ) -> (IndexSet, Option<IndexSet>) {
+        let mut paths = HostPaths::of(spec);
+        for used in &spec.project().datasets {
+            raft.read(|state| {
+                state
+                    .find_dataset(&used.reference, user)
+                    .iter()
+                    .for_each(|it| paths.add_dataset(it));
+            });
+        }
         let has_choice = |state: &State| {
             state.counters.feature_level >= EXACT_RESULTS_LEVEL
                 && state.workers.keys().nth(1).is_some()
         };
         if is_default(&paths) || !raft.read(has_choice) {
-            return IndexSet::new();
+            return (IndexSet::new(), None);
         }
         let missing = self.ask(user, paths, &|| raft.read(capable_workers), send).await;
-        raft.read(|state| preferred_workers(state, spec, &missing))
+        let mut essential = missing.clone();
+        essential.values_mut().for_each(|it| it.cached_datasets = 0);
+        let [preferred, fallback] =
+            raft.read(|state| [&missing, &essential].map(|it| preferred_workers(state, spec, it)));
+        let fallback = (fallback != preferred).then_some(fallback);
+        (preferred, fallback)
     }
 
     /// Records a worker's answer, unless the worker was not asked or has answered before.
@@ -162,8 +176,9 @@ fn capable_workers(state: &State) -> Vec<WorkerId> {
 mod tests {
     use super::*;
 
-    const NOTHING: MissingPaths = MissingPaths { directory: false, environments: 0 };
-    const DIRECTORY: MissingPaths = MissingPaths { directory: true, environments: 0 };
+    const NOTHING: MissingPaths =
+        MissingPaths { directory: false, environments: 0, dataset_paths: 0, cached_datasets: 0 };
+    const DIRECTORY: MissingPaths = MissingPaths { directory: true, ..NOTHING };
 
     /// Submits to the workers 1 to 3, which answer query `id` as listed. Returns the answers that count, and the time taken.
     async fn submit(

@@ -31,6 +31,7 @@ pub use self::attempts::failover::{
     RenewalReport, Renewers, RunLease, Silence, run_lease,
 };
 pub use self::attempts::refusal::Refusals;
+pub use self::attempts::results::Results;
 pub use self::attempts::state_set::StateSet;
 pub use self::check::constraints::MAX_LISTED_WORKERS;
 pub use self::check::notify::check_address;
@@ -41,6 +42,10 @@ pub use self::cluster::blob::{
     BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, InputTree, TreeRef,
 };
 pub use self::cluster::cluster_event::{ClusterEvent, EventKind, Note};
+pub use self::cluster::dataset::{
+    Dataset, DatasetChange, DatasetId, DatasetRecord, DatasetRef, DatasetSource, DatasetUse,
+    NewDataset,
+};
 pub use self::cluster::idle_gpus::IdleGpuRule;
 pub use self::cluster::lineage;
 pub use self::cluster::notify::{
@@ -63,6 +68,7 @@ pub use self::jobs::files::Files;
 pub use self::jobs::host_paths::{HostPaths, MissingPaths};
 pub use self::jobs::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::jobs::key::IdempotencyKey;
+pub use self::jobs::project::{DependencyFormat, Environment, GitState, PackageManager, Project};
 pub use self::jobs::remote::{Input, Remote, Service};
 pub use self::jobs::spec::ShortSpec;
 pub use self::jobs::spec::{
@@ -73,6 +79,7 @@ pub use self::jobs::sweep::Sweep;
 pub use self::jobs::update::{Dependencies, JobUpdate, ResourceUpdate};
 pub use self::jobs::{path_pattern, submit_context, tmp_disk};
 pub use self::machines::capabilities::Capabilities;
+pub use self::machines::cuda::CudaVersion;
 pub use self::machines::gpu::{ComputeCapability, Gpu, GpuHealth, GpuUsage, VramGuard};
 pub use self::machines::gpu_set::GpuSet;
 pub use self::machines::topology;

@@ -218,6 +218,7 @@ impl<'a> Driver<'a> {
             user,
             key,
             preferred: Default::default(),
+            fallback: None,
         })));
         self.queue_arrival(index + 1);
     }

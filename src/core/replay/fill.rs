@@ -91,8 +91,13 @@ fn fill_once(trace: &Trace, mut state: State, percent: u64, seed: u64) -> Filled
 fn submit(state: &mut State, number: usize, job: &Job) -> JobId {
     let (spec, user) = (job.spec.clone(), job.user.clone());
     let key = IdempotencyKey::new(number.to_string());
-    let submission =
-        Command::SubmitJob(Box::new(SubmitJob { spec, user, key, preferred: Default::default() }));
+    let submission = Command::SubmitJob(Box::new(SubmitJob {
+        spec,
+        user,
+        key,
+        preferred: Default::default(),
+        fallback: None,
+    }));
     state.apply(submission).expect("the idempotency key is new and the default queue is open");
     JobId(state.counters.jobs_submitted)
 }

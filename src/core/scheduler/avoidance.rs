@@ -20,6 +20,7 @@ use crate::{
 const MAX_REFUSALS: usize = 3;
 const REFUSED: &str = "avoided after a start failure";
 const NOT_PREFERRED: &str = "not known to have the job's directory and Python environment";
+const LACKS_DATA: &str = "not known to have the job's datasets";
 
 /// Returns the requirements of a submitted job, including the workers that it avoids.
 pub(super) fn job_class(state: &State, id: JobId, job: &Job) -> JobClass {
@@ -41,7 +42,8 @@ fn only_preferred(state: &State, job: &Job, refused: &Avoided) -> Option<Avoided
     let preferred = job.preferred.as_ref()?;
     let is_preferred = |id: &WorkerId| u32::try_from(id.0).is_ok_and(|it| preferred.contains(it));
     let others = state.workers.iter().filter(|(id, _)| !is_preferred(id));
-    let mut avoided = Avoided::from_iter(others.map(|(_, it)| (it.name.clone(), NOT_PREFERRED)));
+    let reason = if job.spec.project().datasets.is_empty() { NOT_PREFERRED } else { LACKS_DATA };
+    let mut avoided = Avoided::from_iter(others.map(|(_, it)| (it.name.clone(), reason)));
     avoided.extend(refused.clone());
     let mut class = JobClass { avoided: avoided.clone(), ..JobClass::new(state, &job.spec) };
     class
@@ -52,7 +54,7 @@ fn only_preferred(state: &State, job: &Job, refused: &Avoided) -> Option<Avoided
 
 /// Whether the job avoids workers that it does not prefer.
 pub(super) fn follows_preference(state: &State, id: JobId, job: &Job) -> bool {
-    avoided(state, id, job).values().any(|reason| *reason == NOT_PREFERRED)
+    avoided(state, id, job).values().any(|reason| [NOT_PREFERRED, LACKS_DATA].contains(reason))
 }
 
 /// Returns the [preferred workers](Job::preferred) of a new job: the suitable ones that lack the least. Returns none if all

@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::model::{
-    Backend, Bytes, Capabilities, Gpu, JobSpec, Layout, NodeRequirements, Request, Worker,
-    WorkerId, WorkerName, is_default,
+    Backend, Bytes, Capabilities, CudaVersion, Gpu, JobSpec, Layout, NodeRequirements, Request,
+    Worker, WorkerId, WorkerName, is_default,
 };
 use crate::state::State;
 
@@ -43,6 +43,7 @@ pub(super) struct JobClass {
     pub avoided: Avoided,
     /// The workers and worker features that the job requires.
     pub requirements: NodeRequirements,
+    pub min_cuda: Option<CudaVersion>,
 }
 
 /// The resources that a job needs on one worker: at least those of a [`Request`], and possibly all that the worker has.
@@ -82,6 +83,9 @@ impl ClassId {
         if !is_default(&spec.batch().nodes) {
             spec.batch().nodes.hash(&mut hasher);
         }
+        if let Some(version) = spec.required_cuda() {
+            version.hash(&mut hasher);
+        }
         if !avoided.is_empty() {
             avoided.hash(&mut hasher);
         }
@@ -111,6 +115,7 @@ impl JobClass {
             queue_workers: state.queue_limits(&spec.queue).workers.clone(),
             excluded: spec.constraints().exclude.clone(),
             avoided: Avoided::new(),
+            min_cuda: spec.required_cuda(),
         }
     }
 
@@ -119,6 +124,7 @@ impl JobClass {
             && self.avoided == *avoided
             && self.requirements == spec.batch().nodes
             && self.layout == spec.layout
+            && self.min_cuda == spec.required_cuda()
             && (self.backend, self.containerized) == (spec.backend, containerized(spec))
             && self.labels == spec.labels
             && self.capabilities == spec.placement_capabilities()
@@ -151,6 +157,12 @@ impl JobClass {
             && self.taint(worker).is_none()
             && self.exclusion(worker).is_none()
             && self.requirements.has_features(&worker.labels)
+            && self.unmet_cuda(worker).is_none()
+    }
+
+    /// Returns the CUDA version that the job needs, if the worker's driver is older or unknown.
+    pub fn unmet_cuda(&self, worker: &Worker) -> Option<CudaVersion> {
+        self.min_cuda.filter(|min| CudaVersion::of_worker(&worker.labels) < Some(*min))
     }
 
     /// Returns the reason why the job's queue, its list of required workers, its `--exclude` or its [`Avoided`] list rules out the worker, if one does.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::{BlobKey, BlobKind, BlobRef, Bytes, JobId, Timestamp, TreeRef, UserName};
 use crate::state::{
-    Table,
+    State,
     indexes::{count, toggle},
 };
 
@@ -27,31 +27,37 @@ pub(super) struct UserTrees {
 }
 
 impl BlobIndex {
-    pub fn build(
-        blobs: &Table<BlobKey, BlobRef>,
-        retained: &Table<JobId, Timestamp, Timestamp>,
-    ) -> BlobIndex {
-        let retained = retained.iter().map(|(job, at)| (*at, *job)).collect();
+    pub fn build(state: &State) -> BlobIndex {
+        let retained = state.retained_jobs.iter().map(|(job, at)| (*at, *job)).collect();
         let mut index = BlobIndex { retained, ..BlobIndex::default() };
-        blobs.iter().for_each(|(key, blob)| index.update(*key, blob, true));
+        state.blobs.iter().for_each(|(key, blob)| index.update(*key, blob, true));
+        for dataset in state.all_datasets() {
+            dataset.tree().into_iter().for_each(|it| index.count_tree(&dataset.id.owner, it, true));
+        }
         index
     }
 
     /// Adds an upload to the indexes, or removes it from them.
     pub fn update(&mut self, key: BlobKey, blob: &BlobRef, add: bool) {
-        let user = self.users.entry(blob.owner.clone()).or_default();
         if key.kind == BlobKind::Log {
+            let user = self.users.entry(blob.owner.clone()).or_default();
             toggle(&mut user.logs, (blob.at, key), add);
             self.log_count = if add { self.log_count + 1 } else { self.log_count - 1 };
         }
-        count(&mut user.reference_counts, blob.tree, add);
-        match user.reference_counts.get(&blob.tree) {
-            Some(1) if add => user.total += u128::from(blob.tree.size.0),
+        self.count_tree(&blob.owner, blob.tree, add);
+    }
+
+    /// Adds or removes one reference to a tree, by an upload or a dataset.
+    pub fn count_tree(&mut self, owner: &UserName, tree: TreeRef, add: bool) {
+        let user = self.users.entry(owner.clone()).or_default();
+        count(&mut user.reference_counts, tree, add);
+        match user.reference_counts.get(&tree) {
+            Some(1) if add => user.total += u128::from(tree.size.0),
             Some(_) => {}
-            None => user.total -= u128::from(blob.tree.size.0),
+            None => user.total -= u128::from(tree.size.0),
         }
         if user.reference_counts.is_empty() {
-            self.users.remove(&blob.owner);
+            self.users.remove(owner);
         }
     }
 

@@ -7,14 +7,14 @@ use uuid::Uuid;
 
 use crate::level::{
     BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CONTAINER_OPTIONS, EXACT_RESULTS_LEVEL,
-    GANGS, OOM_CAUSES, REMOTE_LEVEL, RESTRICTED_QUEUES, RULES, SHARED_CLUSTER_LEVEL, TOKENS,
-    WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
+    GANGS, OOM_CAUSES, PROJECTS_LEVEL, REMOTE_LEVEL, RESTRICTED_QUEUES, RULES,
+    SHARED_CLUSTER_LEVEL, TOKENS, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
 };
 use crate::model::{
-    AttemptId, Backend, BlobChange, Bytes, Capabilities, Ending, Epoch, Gpu, IdempotencyKey,
-    IndexSet, JobId, JobSpec, JobUpdate, Launcher, MilliCpus, Millis, NotifyChange, Placement,
-    Queue, QueueName, RetryCause, RuleChange, SecretChange, Setting, Silence, StateSet, TaskId,
-    Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
+    AttemptId, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending, Epoch, Gpu,
+    IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, Launcher, MilliCpus, Millis, NotifyChange,
+    Placement, Queue, QueueName, RetryCause, RuleChange, SecretChange, Setting, Silence, StateSet,
+    TaskId, Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -198,6 +198,11 @@ pub enum Command {
     ChangeBlobs(BlobChange),
     ChangeSecrets(SecretChange),
     ChangeNotifications(NotifyChange),
+    ChangeDatasets(DatasetChange),
+    /// Lets a job run on workers that lack its datasets; see [`Job::fallback`](crate::model::Job::fallback).
+    EndDataWait {
+        job: JobId,
+    },
     /// Marks the point at which the cluster was recovered or restored from a backup. Log entries may have been lost, so existing
     /// jobs are not placed until all workers have confirmed what they run.
     BeginGeneration {
@@ -224,6 +229,9 @@ pub struct SubmitJob {
     /// The job's [preferred workers](crate::model::Job::preferred), which the leader determines. Empty for no preference.
     #[serde(default, skip_serializing_if = "IndexSet::is_empty")]
     pub preferred: IndexSet,
+    /// The job's [`fallback`](crate::model::Job::fallback), which only a job with datasets has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<IndexSet>,
 }
 
 /// A whole job, or one of its tasks.
@@ -277,6 +285,7 @@ impl Command {
         match self {
             Command::Once { command, .. } => command.level(),
             Command::RecordWarning { .. } => EXACT_RESULTS_LEVEL,
+            Command::ChangeDatasets(_) | Command::EndDataWait { .. } => PROJECTS_LEVEL,
             Command::SubmitJob(submission) | Command::SubmitJobWithFiles { submission, .. }
                 if !submission.preferred.is_empty() =>
             {
@@ -348,6 +357,7 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
         (SHARED_CLUSTER_LEVEL, spec.constraints.is_some() || spec.sweep.is_some()),
         (SHARED_CLUSTER_LEVEL, spec.notify.is_some()),
         (BATCH_LEVEL, spec.batch.is_some()),
+        (PROJECTS_LEVEL, spec.project.is_some()),
     ];
     features.into_iter().filter_map(|(level, is_used)| is_used.then_some(level)).max().unwrap_or(1)
 }

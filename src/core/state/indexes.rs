@@ -74,6 +74,8 @@ pub(super) struct Indexes {
     pub kept_files_size: Bytes,
     /// For each job, the unfinished jobs that take its artifacts as input.
     pub consumers: BTreeMap<JobId, BTreeSet<JobId>>,
+    /// Unfinished jobs that wait for the workers that have their datasets, with their submission times.
+    pub data_waits: BTreeSet<(Timestamp, JobId)>,
     /// Unfinished jobs by service name.
     pub services: BTreeMap<String, BTreeSet<JobId>>,
     /// Finished jobs still in memory, oldest end first.
@@ -200,6 +202,9 @@ impl Indexes {
     }
 
     fn update_remote(&mut self, id: JobId, job: &Job, add: bool) {
+        if job.fallback.is_some() && !job.is_finished() {
+            toggle(&mut self.data_waits, (job.submitted_at, id), add);
+        }
         let Some(remote) = job.spec.remote.as_ref().filter(|_| !job.is_finished()) else { return };
         for input in &remote.inputs {
             toggle_in(&mut self.consumers, input.job, id, add);

@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
 use crate::model::{
-    Account, AttemptUsage, BlobKey, BlobRef, ClusterEvent, Destination, IdempotencyKey, IndexSet,
-    Job, JobId, Notification, OutboxKey, PastUsage, Queue, QueueName, Rules, Secret, SecretId,
-    ShareKey, Task, TaskId, Timestamp, Token, TokenName, Usage, Worker, WorkerId, is_default,
+    Account, AttemptUsage, BlobKey, BlobRef, ClusterEvent, DatasetId, DatasetRecord, Destination,
+    IdempotencyKey, IndexSet, Job, JobId, Notification, OutboxKey, PastUsage, Queue, QueueName,
+    Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token, TokenName, Usage, Worker,
+    WorkerId, is_default,
 };
 use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
 
@@ -29,6 +30,7 @@ pub struct State {
     /// The finish time of each finished job that has uploads. Their retention period starts then.
     pub retained_jobs: Table<JobId, Timestamp, Timestamp>,
     pub secrets: Table<SecretId, Secret>,
+    pub datasets: Table<DatasetId, DatasetRecord>,
     /// Each user's past resource usage in each queue, from finished attempts. It decays over time and is used for fair share.
     pub shares: Table<ShareKey, PastUsage>,
     /// The webhooks and mail servers that receive notifications, by name.
@@ -136,6 +138,7 @@ pub struct Changes {
     pub blobs: BTreeMap<BlobKey, Change<BlobRef>>,
     pub retained_jobs: BTreeMap<JobId, Change<Timestamp>>,
     pub secrets: BTreeMap<SecretId, Change<Secret>>,
+    pub datasets: BTreeMap<DatasetId, Change<DatasetRecord>>,
     pub shares: BTreeMap<ShareKey, Change<PastUsage>>,
     pub destinations: BTreeMap<String, Change<Destination>>,
     pub outbox: BTreeMap<OutboxKey, Change<Notification>>,
@@ -159,6 +162,7 @@ impl State {
             blobs: self.blobs.take_changes(),
             retained_jobs: self.retained_jobs.take_changes(),
             secrets: self.secrets.take_changes(),
+            datasets: self.datasets.take_changes(),
             shares: self.shares.take_changes(),
             destinations: self.destinations.take_changes(),
             outbox: self.outbox.take_changes(),
@@ -178,7 +182,7 @@ impl State {
     /// Rebuilds the indexes after the tables were loaded from the store.
     pub fn rebuild(&mut self) {
         self.indexes = Indexes::build(&self.workers, &self.jobs, &self.tasks, &self.keys);
-        self.blob_index = BlobIndex::build(&self.blobs, &self.retained_jobs);
+        self.blob_index = BlobIndex::build(self);
         self.feed = Feed::default();
     }
 
@@ -207,6 +211,7 @@ impl State {
             blobs: Table::default(),
             retained_jobs: Table::default(),
             secrets: Table::default(),
+            datasets: Table::default(),
             shares: Table::default(),
             destinations: Table::default(),
             outbox: Table::default(),
@@ -235,6 +240,7 @@ impl PartialEq for State {
             && self.blobs == other.blobs
             && self.retained_jobs == other.retained_jobs
             && self.secrets == other.secrets
+            && self.datasets == other.datasets
             && self.shares == other.shares
             && self.destinations == other.destinations
             && self.outbox == other.outbox

@@ -135,6 +135,8 @@ impl State {
             | Command::SetCapabilities { .. }
             | Command::ChangeBlobs(_)
             | Command::ChangeSecrets(_)
+            | Command::ChangeDatasets(_)
+            | Command::EndDataWait { .. }
             | Command::ChangeNotifications(_)
             | Command::RegisterWorker(_)
             | Command::StartPart { .. }

@@ -29,6 +29,10 @@ pub enum InvalidValue {
         "a job cannot depend on itself, directly or through other jobs ({0}); remove one of these dependencies"
     )]
     DependencyCycle(String),
+    #[error(
+        "no dataset `{0}`, or its owner has not shared it; `drigs dataset list` lists those that you can use"
+    )]
+    NoDataset(String),
 }
 
 /// The reason for rejecting a request that conflicts with the current state of a job or queue.
@@ -80,4 +84,10 @@ pub enum Conflict {
         "queue `default` cannot be deleted, because jobs that name no queue use it; close it with `drigs queue-set default --close`"
     )]
     DefaultQueue,
+    #[error("dataset {dataset} is used by job {job}; wait for the job or cancel it")]
+    DatasetInUse { dataset: String, job: JobId },
+    #[error(
+        "a user can have {per_user} dataset versions, and a cluster {names} versions and former names; remove some with `drigs dataset delete`"
+    )]
+    TooManyDatasets { per_user: usize, names: usize },
 }

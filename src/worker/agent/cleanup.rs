@@ -6,12 +6,13 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
 
 use crate::attempt_dir::{self, DataDir, Retention};
-use crate::{cgroup::Groups, cleanup::sweep, system::clock::BootTime};
+use crate::{cgroup::Groups, cleanup::sweep, project::cache, system::clock::BootTime};
 use drigs_core::model::{IndexSet, Millis};
 
 #[derive(Default)]
 pub struct Cleaner {
     sweeper: Option<JoinHandle<()>>,
+    trimmer: Option<JoinHandle<()>>,
     /// When the worker first saw VRAM held by a process whose job is not running here. `None` while there is no such process.
     leak_since: Option<BootTime>,
     /// Ids of the jobs whose directories must be deleted.
@@ -33,6 +34,14 @@ impl Cleaner {
         // A job's last attempt may have been archived only after the list arrived.
         self.delete_jobs(dir, self.deleted_jobs.clone());
         self.sweep(dir, groups);
+    }
+
+    /// Starts evicting users' caches and datasets, unless the previous pass is still running.
+    pub fn trim_caches(&mut self, dir: &DataDir, limits: cache::Limits) {
+        if self.trimmer.as_ref().is_none_or(JoinHandle::is_finished) {
+            let dir = dir.clone();
+            self.trimmer = Some(spawn_blocking(move || cache::trim(&dir, limits)));
+        }
     }
 
     /// Starts deleting the directories of `jobs`, and repeats that at each [`Cleaner::prune`] until the next call.

@@ -1,6 +1,10 @@
 //! Converts an attempt that the leader assigned to this worker into the command, environment and limits with which its job starts.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use super::{
     batch::{self, StepPreparer},
@@ -21,11 +25,14 @@ use crate::{
         native,
     },
     gpu::{Gpus, guard::Mode},
+    project::{self, datasets},
     staging::Staged,
     system::account::{Account, Accounts, Refusal},
 };
 use drigs_client::api::services::path_prefix;
-use drigs_core::model::{Assignment, Backend, EndReason, Ending, Files, LostAfter, Millis};
+use drigs_core::model::{
+    Assignment, Backend, DatasetSource, EndReason, Ending, Files, LostAfter, Millis, UserName,
+};
 
 pub struct LaunchBuilder {
     pub docker: docker::Monitor,
@@ -93,6 +100,8 @@ impl LaunchBuilder {
         if let Some(outcome) = gang::obstacle(assignment, work.gang.as_ref()) {
             return Err(outcome);
         }
+        let owners = self.dataset_owners(assignment).await?;
+        let (dirs, setup) = project::plan(&self.dir, assignment, &owners, &mut work);
         let portion = work.gang.as_ref().map(gang::Gang::portion);
         if let Some(steps) = &spec.batch().steps {
             // The job starts its own processes, so it gets no ranks and no rendezvous address.
@@ -137,6 +146,7 @@ impl LaunchBuilder {
             launch.env.insert(checkpoints::NOTICES.to_owned(), text);
         }
         launch.portion = portion;
+        (launch.dirs, launch.setup) = (Some(Box::new(dirs)), setup);
         launch.stdio = batch::stdio_files(assignment, &work, &launch)
             .map_err(|message| outcome_now(EndReason::StartFailed, &message))?;
         if spec.remote().interactive && !launch.is_standby() {
@@ -159,6 +169,28 @@ impl LaunchBuilder {
                 outcome_now(EndReason::NodeLost, &error)
             }
         })
+    }
+
+    /// Looks up the accounts as which the job's datasets are filled. A dataset that is complete needs none.
+    async fn dataset_owners(
+        &mut self,
+        assignment: &Assignment,
+    ) -> Result<BTreeMap<UserName, Option<Account>>, Ending> {
+        let mut owners = BTreeMap::new();
+        let all = assignment.spec.project().datasets.iter().flat_map(|it| &it.resolved);
+        for dataset in all.filter(|it| matches!(it.source, DatasetSource::Command(_))) {
+            let entry = datasets::entry(&self.dir, dataset);
+            match self.accounts.of(Some(&dataset.id.owner)).await {
+                Ok(account) => _ = owners.insert(dataset.id.owner.clone(), account),
+                Err(_) if entry.as_ref().and_then(datasets::completed_at).is_some() => {}
+                Err(Refusal::Never(cause) | Refusal::NotNow(cause)) => {
+                    let message =
+                        format!("cannot fill the dataset {} as its owner: {cause}", dataset.id);
+                    return Err(outcome_now(EndReason::StartFailed, &message));
+                }
+            }
+        }
+        Ok(owners)
     }
 
     /// Updates a job's start settings to use the local directories into which its input data was downloaded.
@@ -218,6 +250,9 @@ impl LaunchBuilder {
             checkpoints: Checkpoints::of(assignment),
             gang: gang::Gang::of(assignment, self.own_address),
             steps: None,
+            variables: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            cache: None,
         }
     }
 }

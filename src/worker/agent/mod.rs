@@ -53,7 +53,7 @@ use drigs_client::rpc::{
     hub_client::Session,
     session::{ControllerMessage, Hello, RegisterWorker, Report, WorkerMessage},
 };
-use drigs_core::model::{Assignments, Capabilities, RenewalReport};
+use drigs_core::model::{Assignments, CudaVersion, RenewalReport};
 
 struct Agent {
     config: Arc<Config>,
@@ -203,6 +203,10 @@ impl Agent {
 
     fn hello(&self, snapshot: &GpuSnapshot) -> Hello {
         let (config, identity) = (&self.config, self.membership.identity());
+        let mut labels = config.labels.clone();
+        if let Some(version) = snapshot.cuda {
+            labels.entry(CudaVersion::LABEL.to_owned()).or_insert_with(|| version.to_string());
+        }
         Hello {
             registration: RegisterWorker {
                 uuid: identity.uuid,
@@ -214,13 +218,13 @@ impl Agent {
                 cpus: config.cpus,
                 memory: config.memory,
                 gpus: snapshot.gpus.clone(),
-                labels: config.labels.clone(),
+                labels,
                 backends: self.runner.builder.backends(),
                 ephemeral: config.ephemeral,
                 lease: None,
                 topology: config.topology.as_ref().or(snapshot.topology.as_ref()).cloned(),
                 leaves_at: config.leaves_at,
-                capabilities: Capabilities::ALL,
+                capabilities: crate::project::programs::capabilities(),
             },
             incarnation: self.incarnation,
             cluster_id: identity.cluster_id.clone(),

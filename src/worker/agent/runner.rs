@@ -20,7 +20,9 @@ use super::{
 };
 use crate::{
     agent::reconcile::{Action, Capacity, StopCause},
-    attempt_dir::{DataDir, Ended, Exit, Found, FoundState, Intent, Launch, outcome_now},
+    attempt_dir::{
+        DataDir, Ended, Exit, Found, FoundState, Intent, Launch, outcome_now, remove_tree,
+    },
     cgroup,
     config::Config,
     connection::{
@@ -34,6 +36,7 @@ use crate::{
         idle::{IdleGuard, Observation},
     },
     metrics::Recorder,
+    project,
     staging::{self, Failure, Staged, Transfers, needs_staging},
     supervisor::{Event, Events, Supervisor},
     system::{clock::BootTime, logind, machine},
@@ -247,6 +250,7 @@ impl Runner {
     pub fn prune(&mut self) {
         self.transfers.prune();
         self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, self.config.retention);
+        self.cleaner.trim_caches(self.supervisor.dir(), self.config.cache_limits);
     }
 
     pub fn delete_jobs(&mut self, jobs: IndexSet) {
@@ -495,12 +499,20 @@ impl Runner {
         self.attempts.remove(&attempts);
         attempts.iter().for_each(|attempt| _ = self.metrics.remove(*attempt));
         let forget = self.supervisor.forget(attempts.clone());
-        let groups = self.builder.groups.clone();
+        let (groups, dir) = (self.builder.groups.clone(), self.dir().clone());
         tokio::spawn(async move {
             if let Err(error) = forget.await {
                 warn!(%error, "cannot archive the directories of finished attempts; the worker will report their results again after its next restart");
             }
-            spawn_blocking(move || groups.remove(&attempts));
+            spawn_blocking(move || {
+                groups.remove(&attempts);
+                for attempt in attempts {
+                    // If this fails, the environment is deleted with the attempt's output.
+                    let _ = remove_tree(
+                        &dir.finished().join(attempt.to_string()).join(project::ENV_DIR),
+                    );
+                }
+            });
         });
     }
 
@@ -584,7 +596,13 @@ impl Runner {
         let snapshot = self.gpus.now();
         let running = self.attempts.tenants().into_iter().filter(|tenant| tenant.shim.is_some());
         let observations = running.filter_map(|tenant| {
-            let rule = self.attempts.assignment(tenant.attempt)?.idle_gpus;
+            let Assignment { idle_gpus: rule, spec, .. } =
+                self.attempts.assignment(tenant.attempt)?;
+            let is_set_up =
+                || self.dir().attempt(tenant.attempt).path().join(project::SETUP_DONE).exists();
+            let rule = Some(*rule).filter(|it| {
+                it.warn_after().is_none() || !spec.project().needs_setup() || is_set_up()
+            })?;
             let utilization =
                 snapshot.utilization_of(&tenant.gpus).and_then(|it| it.into_iter().max());
             Some(Observation { attempt: tenant.attempt, rule, utilization })

@@ -2,7 +2,7 @@
 
 use std::{
     fs, io,
-    os::unix::fs::{PermissionsExt, lchown},
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt, lchown},
     path::Path,
 };
 
@@ -38,4 +38,10 @@ pub fn chown_recursive(path: &Path, owner: &Account) -> io::Result<()> {
 /// Lets all users traverse `directory`, but not list it.
 pub fn allow_traversal(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, fs::Permissions::from_mode(0o711))
+}
+
+/// Creates a directory that only `owner` can enter, unless it exists. `None` is the worker's own user.
+pub fn create_owned_dir(path: &Path, owner: Option<&Account>) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    owner.map_or(Ok(()), |owner| lchown(path, Some(owner.uid), Some(owner.gid)))
 }

@@ -393,7 +393,7 @@ impl AttemptDir {
         let directory = File::open(&self.path)?;
         let file = match self.replace("exit.json", exit) {
             Err(error) if is_full(&error) && exit.is_final() => {
-                self.append_to_claim(&Exit { tail: None, ..exit.clone() })?
+                self.append_to_claim(&Exit { tail: None, results: None, ..exit.clone() })?
             }
             written => written?,
         };

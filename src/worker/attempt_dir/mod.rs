@@ -8,6 +8,7 @@
 //!   agent.sock              notifications from shims to the agent
 //!   launcher.sock .log      socket and log of the process that forks shims
 //!   cache/                  downloaded chunks
+//!   caches/ datasets/       each user's packages and models, and datasets; see `project::cache`
 //!   staging/12.0.1-…/       an attempt's directory while its data is downloaded
 //!   tasks/                  synced checkpoints of running attempts, if /var/tmp is on another file system
 //!   attempts/12.0.1/        one per attempt whose result is not committed yet
@@ -24,6 +25,8 @@
 //!     runtime/              by the shim, while a job with steps runs: its temporary directory and client files
 //!     staging.json          by the agent, before the start: what to upload
 //!     uploaded, keep        by the agent: empty markers for a successful and a failed upload of results
+//!     env/, setup-done      by the job's process: its environment; by the shim: an empty marker for the end of the setup
+//!     results.json          by the job, possibly in results/
 //!     output.head           by the shim: the beginning of an output that exceeded its limit
 //!     exit.json             by the shim: the exit status and any remaining processes
 //!   finished/12.0.1/        result committed; kept until the output expires
@@ -52,9 +55,12 @@ pub use self::{
     scan::{Found, FoundState, scan},
 };
 pub(crate) use self::{
-    files::allow_traversal,
+    files::{allow_traversal, create_owned_dir},
     record::outcome_now,
-    retention::{KEEP, delete_jobs, free_space, remove as remove_tree, retry_with_space},
+    retention::{
+        KEEP, delete_jobs, free_space, remove as remove_tree, retry_with_space, shortfall,
+        size_on_disk,
+    },
 };
 
 #[cfg(test)]

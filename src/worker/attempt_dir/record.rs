@@ -13,6 +13,7 @@ use crate::{
     cgroup::Group,
     driver::{checkpoints::Checkpoints, docker::Contained, steps::StepSettings},
     output::symptom::{Finding, Symptom},
+    project::{JobDirs, Setup},
     system::{
         account::Account,
         clock::{BootTime, wall_clock},
@@ -20,8 +21,8 @@ use crate::{
     },
 };
 use drigs_core::model::{
-    AttemptId, Bytes, EndReason, Ending, Epoch, GpuUuid, MilliCpus, Millis, StdioFiles, Tail,
-    Timestamp,
+    AttemptId, Bytes, EndReason, Ending, Epoch, GpuUuid, MilliCpus, Millis, Results, StdioFiles,
+    Tail, Timestamp,
 };
 
 /// Maximum number of ranks whose exit status a distributed job's failure message lists, besides the rank that failed.
@@ -88,6 +89,10 @@ pub struct Launch {
     pub steps: Option<StepSettings>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stdio: Option<Box<JobStdio>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dirs: Option<Box<JobDirs>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub setup: Option<Box<Setup>>,
     /// Submitted files to unpack into the working directory. Not stored in `launch.json`.
     #[serde(skip)]
     pub files: Option<JobFiles>,
@@ -212,6 +217,8 @@ pub struct Exit {
     /// How the job's setup differed from the submission, such as a missing venv.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub results: Option<Box<Results>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -343,6 +350,7 @@ impl Exit {
             epilog: None,
             tail: None,
             warning: None,
+            results: None,
         }
     }
 
@@ -366,6 +374,7 @@ impl Exit {
         let mut outcome = Ending::new(self.reason(), self.ended_at);
         outcome.ran_for = Some(self.ran_for).filter(|it| it.0 > 0);
         outcome.tail = self.tail.clone();
+        outcome.results = self.results.clone();
         outcome.message = match &self.ended {
             Ended::Exit(code) => {
                 outcome.exit_code = Some(*code);

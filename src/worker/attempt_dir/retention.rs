@@ -132,7 +132,7 @@ pub(crate) fn delete_jobs(dir: &DataDir, jobs: &IndexSet) -> io::Result<()> {
 }
 
 /// Returns how many bytes must be deleted so that the file system of `path` has the minimum free space that the worker keeps.
-fn shortfall(path: &Path) -> io::Result<u64> {
+pub(crate) fn shortfall(path: &Path) -> io::Result<u64> {
     let disk = statvfs(path)?;
     let wanted = (disk.f_blocks * disk.f_frsize / RESERVE_DIVISOR).min(MAX_RESERVED_BYTES);
     Ok(wanted.saturating_sub(disk.f_bavail * disk.f_frsize))
@@ -160,7 +160,7 @@ impl Archived {
 }
 
 /// Returns the disk usage of `directory` recursively, including files that the job created.
-fn size_on_disk(directory: &Path) -> io::Result<u64> {
+pub(crate) fn size_on_disk(directory: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;

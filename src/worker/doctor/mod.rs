@@ -6,6 +6,7 @@ mod cluster;
 mod daemons;
 mod gpu;
 mod local_worker;
+mod programs;
 mod service;
 mod smi;
 mod system;

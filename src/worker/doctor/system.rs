@@ -19,6 +19,7 @@ pub fn checks(worker: Option<&WorkerView>, has_gpus: bool) -> Vec<Check> {
     let service = service.as_ref();
     let mut checks = cgroups(worker, service, has_gpus);
     checks.extend([docker(service, has_gpus), remove_ipc(service)]);
+    checks.extend(super::programs::checks(worker));
     checks.extend([limits(service), shared_memory(), clock()]);
     checks
 }

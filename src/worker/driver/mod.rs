@@ -48,6 +48,12 @@ pub struct Work {
     /// The command prefix, environment variables and mounts that let the job start [steps](drigs_core::model::Steps), if it uses
     /// them.
     pub steps: Option<StepSetup>,
+    /// The variables that name the job's results file and datasets.
+    pub variables: BTreeMap<String, String>,
+    /// The mounts of those in a container, from host path to container path.
+    pub volumes: BTreeMap<String, String>,
+    /// The host path of the user's cache.
+    pub cache: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -82,6 +82,8 @@ fn launch_with(
         hooks: Hooks::default(),
         steps: work.steps.as_ref().map(|steps| steps.settings.clone()),
         stdio: None,
+        dirs: None,
+        setup: None,
     }
 }
 
@@ -116,6 +118,7 @@ fn environment(
         env.extend(work.env.get(name).map(|value| env_var((name, value.clone()))));
     }
     env.extend(identity(work, nonce));
+    env.extend(work.variables.clone());
     env.extend(work.user.clone().map(|user| env_var((JOB_USER, user))));
     env.extend(gpu_env::variables(work));
     env.extend(work.checkpoints.iter().flat_map(Checkpoints::env));
@@ -225,6 +228,9 @@ pub mod testing {
             files: None,
             gang: None,
             steps: None,
+            variables: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            cache: None,
         }
     }
 }

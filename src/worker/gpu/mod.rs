@@ -33,7 +33,9 @@ use self::{
 };
 pub use self::{reported::ReportedGpus, snapshot::GpuSnapshot};
 use crate::attempt_dir::Exit;
-use drigs_core::model::{AttemptId, Ending, Gpu, GpuGrant, GpuUsage, GpuUuid, VramGuard};
+use drigs_core::model::{
+    AttemptId, CudaVersion, Ending, Gpu, GpuGrant, GpuUsage, GpuUuid, VramGuard,
+};
 
 /// The source of a worker's GPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +71,8 @@ pub struct Gpus {
 
 /// Maximum time that a starting worker waits for the first driver poll. GPUs found later are reported then.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The CUDA version of simulated GPUs. `--label` can set another.
+const SIMULATED_CUDA: CudaVersion = CudaVersion { major: 13, minor: 0 };
 
 impl Gpus {
     /// Starts monitoring the GPUs. `worker` makes the UUIDs of simulated GPUs unique in the cluster.
@@ -98,8 +102,13 @@ impl Gpus {
     }
 
     fn fixed(gpus: Vec<Gpu>) -> Gpus {
-        let (_, snapshot) =
-            watch::channel(GpuSnapshot { gpus, order_is_certain: true, ..GpuSnapshot::default() });
+        let cuda = Some(SIMULATED_CUDA).filter(|_| !gpus.is_empty());
+        let (_, snapshot) = watch::channel(GpuSnapshot {
+            gpus,
+            cuda,
+            order_is_certain: true,
+            ..GpuSnapshot::default()
+        });
         Gpus {
             snapshot,
             poll_now: Arc::default(),

@@ -29,11 +29,12 @@ impl ReportedGpus {
         self.has_changed.then(|| gpus.to_vec())
     }
 
-    /// Whether the set of GPUs or their topology has changed since the worker registered, in which case it must register again. A
+    /// Whether the set of GPUs, their topology or the driver has changed since the worker registered, in which case it must register again. A
     /// change in health alone does not count.
     pub fn is_outdated(&self, snapshot: &GpuSnapshot) -> bool {
         let card = |gpu: &Gpu| Gpu { health: GpuHealth::Healthy, ..gpu.clone() };
         self.first.topology != snapshot.topology
+            || self.first.cuda != snapshot.cuda
             || !self.first.gpus.iter().map(card).eq(snapshot.gpus.iter().map(card))
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::system::{clock::BootTime, process::Process};
-use drigs_core::model::{Bytes, Gpu, GpuGrant, GpuUsage, GpuUuid, topology::Topology};
+use drigs_core::model::{Bytes, CudaVersion, Gpu, GpuGrant, GpuUsage, GpuUuid, topology::Topology};
 
 /// The inventory, health and usage of the worker's GPUs at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -11,6 +11,8 @@ pub struct GpuSnapshot {
     pub gpus: Vec<Gpu>,
     /// The links between the GPUs, in the order of `gpus`.
     pub topology: Option<Topology>,
+    /// The newest CUDA version that the driver supports.
+    pub cuda: Option<CudaVersion>,
     /// The UUID of the physical card of each GPU or MIG slice, including slices that were removed.
     pub cards: BTreeMap<GpuUuid, String>,
     /// The minor number of each GPU's `/dev/nvidiaN`, if that device node exists.

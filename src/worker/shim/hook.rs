@@ -168,6 +168,7 @@ fn as_launch(launch: &Launch, program: &str, extra_env: BTreeMap<String, String>
         container: None,
         groups: Vec::new(),
         account: None,
+        setup: None,
         ..launch.clone()
     }
 }

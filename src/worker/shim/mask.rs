@@ -42,6 +42,12 @@ impl Masker {
         self.drain(true)
     }
 
+    /// Masks the secrets in a complete text.
+    pub fn mask_text(&self, text: &str) -> String {
+        let mut own = Masker { patterns: self.patterns.clone(), pending: text.into(), covered: 0 };
+        String::from_utf8_lossy(&own.drain(true)).into_owned()
+    }
+
     fn drain(&mut self, at_end: bool) -> Vec<u8> {
         let mut output = Vec::with_capacity(self.pending.len());
         'input: for (offset, &byte) in self.pending.iter().enumerate() {

@@ -155,6 +155,17 @@ impl Members {
         self.ends.push(End { rank, ended, signalled: self.signalled });
     }
 
+    /// Returns a descriptor for each process that is in the job's setup. It becomes readable when that ends.
+    fn setup_ends(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.all.iter().filter_map(|member| member.main.setup_end())
+    }
+
+    /// Whether a process is still in the job's setup.
+    pub fn is_in_setup(&mut self) -> bool {
+        self.all.iter_mut().for_each(|member| member.main.check_setup());
+        self.setup_ends().next().is_some()
+    }
+
     pub fn count_ended(&self) -> usize {
         self.ends.len()
     }
@@ -231,12 +242,16 @@ impl Members {
     }
 
     /// Copies the job's output to its log files as it arrives. Returns when the timeout passes, or when any of the file descriptors
-    /// in `wakers` becomes readable.
+    /// in `wakers` becomes readable, or when a setup ends.
     pub fn copy_output_until(&mut self, wakers: &[BorrowedFd<'_>], timeout: Duration) {
         let began = Instant::now();
         while let Some(left) = timeout.checked_sub(began.elapsed()) {
-            let mut events: Vec<_> =
-                wakers.iter().map(|it| PollFd::from_borrowed_fd(*it, PollFlags::IN)).collect();
+            let mut events: Vec<_> = wakers
+                .iter()
+                .copied()
+                .chain(self.setup_ends())
+                .map(|it| PollFd::from_borrowed_fd(it, PollFlags::IN))
+                .collect();
             let mut owners = vec![None; events.len()];
             for (index, member) in self.all.iter().enumerate() {
                 events.extend(member.output.poll_fds());

@@ -20,7 +20,7 @@ mod reuse;
 mod scope;
 pub(super) mod script;
 mod shutdown;
-mod start;
+pub(crate) mod start;
 mod stdio;
 mod stop;
 mod stop_message;

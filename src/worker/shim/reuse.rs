@@ -59,6 +59,7 @@ pub fn is_simple(launch: &Launch) -> bool {
         && launch.container.is_none()
         && launch.steps.is_none()
         && launch.stdio.is_none()
+        && launch.setup.is_none()
         && launch.hooks.prolog.is_none()
         && launch.hooks.epilog.is_none()
 }

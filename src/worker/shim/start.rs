@@ -29,6 +29,7 @@ use crate::{
         checkpoints::{self, Checkpoints},
         env::SHELL_PATH,
     },
+    project::datasets,
     system::{
         account::Account,
         clock::wall_clock,
@@ -56,6 +57,8 @@ pub struct Main {
     error_pipe: PipeReader,
     /// Pipe on which the forked child writes its setup notices, before `exec`.
     notice_pipe: Option<PipeReader>,
+    /// Whether the process may still be in the job's [setup](crate::project).
+    is_in_setup: bool,
 }
 
 /// The standard streams of a new process.
@@ -84,6 +87,7 @@ enum Step {
     WorkingDir,
     Script,
     Exec,
+    Setup,
     Cgroup,
     User,
 }
@@ -114,6 +118,7 @@ pub fn start_with(
     let shim = getpid();
     let cgroups: io::Result<Vec<_>> = launch.groups.iter().map(Group::open).collect();
     let cgroups = cgroups.map_err(StartError::group)?;
+    let is_in_setup = launch.setup.as_ref().is_some_and(|setup| setup.is_pending());
     let (forked, is_inside) = fork(proof, &cgroups);
     match forked? {
         Fork::Child => {
@@ -122,6 +127,7 @@ pub fn start_with(
                 .filter(|cgroup| !is_inside || cgroup.directory().is_none())
                 .try_for_each(|cgroup| cgroup.enter().map_err(|error| (Step::Cgroup, error)))
                 .and_then(|()| prepare(launch, stdio).map_err(|it| (Step::Prepare, it)))
+                .and_then(|()| begin_setup(proof, launch, shim, [report.as_fd(), notices.as_fd()]))
                 .and_then(|()| become_user(launch.account.as_ref()))
                 .and_then(|()| die_with_parent(shim).map_err(|error| (Step::Prepare, error)));
             if prepared.is_ok() {
@@ -131,8 +137,11 @@ pub fn start_with(
         }
         Fork::Parent(pid) => {
             drop((report, notices));
-            let mut main = Main { notice_pipe: Some(notice_pipe), ..Main::new(pid, error_pipe)? };
-            if sys::wait_readable(main.error_pipe.as_fd(), START_TIMEOUT).unwrap_or(true) {
+            let mut main =
+                Main { notice_pipe: Some(notice_pipe), is_in_setup, ..Main::new(pid, error_pipe)? };
+            if !is_in_setup
+                && sys::wait_readable(main.error_pipe.as_fd(), START_TIMEOUT).unwrap_or(true)
+            {
                 main.check_start().inspect_err(|_| reap(pid))?;
             }
             Ok(main)
@@ -184,7 +193,18 @@ impl Main {
     fn new(pid: Pid, error_pipe: PipeReader) -> io::Result<Main> {
         let process = Process::with_pid(pid.as_raw_nonzero().get())
             .ok_or_else(|| io::Error::other("cannot read /proc"))?;
-        Ok(Main { process, error_pipe, notice_pipe: None })
+        Ok(Main { process, error_pipe, notice_pipe: None, is_in_setup: false })
+    }
+
+    /// While the process is in the job's setup, returns a descriptor that becomes readable at its end.
+    pub fn setup_end(&self) -> Option<BorrowedFd<'_>> {
+        self.is_in_setup.then(|| self.error_pipe.as_fd())
+    }
+
+    /// Notices the end of the job's setup. Does not block.
+    pub fn check_setup(&mut self) {
+        let is_open = |pipe| !sys::wait_readable(pipe, Duration::ZERO).unwrap_or(true);
+        self.is_in_setup = self.setup_end().is_some_and(is_open);
     }
 
     /// Returns how the process's setup differs from the submission, once, as soon as the setup is done. Does not block.
@@ -258,6 +278,7 @@ impl StartError {
                 format!("cannot write the script to a temporary directory: {cause}; check TMPDIR")
             }
             Step::Exec => explain_exec(command, error, launch),
+            Step::Setup => error.to_string(),
             Step::Cgroup => format!("cannot move `{command}` into its cgroup: {cause}"),
             Step::User => {
                 let name = launch.account.as_ref().map_or("", |account| &account.name);
@@ -269,7 +290,7 @@ impl StartError {
             Step::Prepare | Step::Cgroup | Step::User => true,
             // The worker created the directory of submitted files.
             Step::WorkingDir => launch.runs_in_its_files(),
-            Step::Script | Step::Exec => false,
+            Step::Script | Step::Exec | Step::Setup => false,
         };
         let errno = error.raw_os_error();
         let is_workers_fault = is_workers_step || errno.is_some_and(is_machine_error);
@@ -393,6 +414,30 @@ fn reap(child: Pid) {
     let _ = waitpid(Some(child), WaitOptions::empty());
 }
 
+/// Does the part of the job's [setup](crate::project) that needs the worker's rights. `keep` are the descriptors that the forked
+/// child still uses.
+fn begin_setup(
+    proof: &SingleThreaded,
+    launch: &Launch,
+    shim: Pid,
+    keep: [BorrowedFd<'_>; 2],
+) -> Result<(), StepError> {
+    let Some((setup, dirs)) = launch.setup.as_ref().zip(launch.dirs.as_ref()) else {
+        return Ok(());
+    };
+    // `exec` may be hours away, so do now what it would do. Nothing in this process is dropped afterwards.
+    sys::close_from_all_but(3, &keep);
+    let renamed = rustix::thread::set_name(c"drigs-setup").map_err(io::Error::from);
+    renamed.and_then(|()| die_with_parent(shim)).map_err(|error| (Step::Prepare, error))?;
+    let provided = datasets::provide(
+        proof,
+        &setup.datasets,
+        dirs.account.as_ref(),
+        launch.container.is_some(),
+    );
+    provided.map_err(|message| (Step::Setup, io::Error::other(message)))
+}
+
 /// Executes the job in the forked child. On failure, writes the error to `report` and exits.
 fn become_job(
     launch: &Launch,
@@ -419,7 +464,7 @@ fn become_job(
 }
 
 /// Does the setup that must run as the job's user, and returns the job's final command and environment. Enters the working
-/// directory, finds the checkpoint to restore, activates any venv or conda environment, and writes a submitted script to a file.
+/// directory, finds the checkpoint to restore, activates or builds its environment, and writes a submitted script to a file.
 fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepError> {
     let mut resolved = launch.clone();
     let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;
@@ -427,8 +472,11 @@ fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepErr
     let restored = resolved.env.remove(checkpoints::NOTICES).unwrap_or_default();
     notices.extend(restored.lines().map(str::to_owned));
     resolved.env.extend(launch.checkpoints.iter().flat_map(|it| it.restore_with_notices(notices)));
-    resolved.env.remove(SCRIPT);
     notices.extend(activate(&mut resolved.env));
+    if let Some(setup) = &launch.setup {
+        setup.build(&mut resolved).map_err(|message| (Step::Setup, io::Error::other(message)))?;
+    }
+    resolved.env.remove(SCRIPT);
     if let Some(script) = Script::of(launch) {
         notices.extend(script.install(&mut resolved).map_err(|error| (Step::Script, error))?);
     }

@@ -33,12 +33,14 @@ use super::{
 };
 use crate::{
     attempt_dir::{
-        AttemptDir, DataDir, Ended, Exit, Launch, StopCause, Stopped, Tree, Unsynced, write_line,
+        AttemptDir, DataDir, Ended, Exit, Launch, StopCause, Stopped, Tree, Unsynced,
+        create_private, write_line,
     },
     cgroup::Group,
     cleanup::orphans,
     driver::secrets,
     output::symptom::{Finding, Symptom},
+    project::{self, MAX_SETUP_TIME, SETUP_DONE},
     shim::control::{AGENT_SOCKET, ToAgent, notify_agent},
     system::{
         clock::{BootTime, wall_clock},
@@ -46,7 +48,7 @@ use crate::{
     },
 };
 use drigs_client::telemetry::print_stderr;
-use drigs_core::model::{Millis, Timestamp, submit_context::Variables};
+use drigs_core::model::{EndReason, Millis, Timestamp, submit_context::Variables};
 
 /// How long the other ranks may keep running after one rank fails. The first rank to exit may only have noticed a peer's crash,
 /// so this gives that peer time to exit with its own error.
@@ -95,6 +97,11 @@ pub struct Shim {
     steps: StepListener,
     /// The in-memory file from which the Docker client reads secrets.
     _env_file: Option<File>,
+    /// The locks that keep the job's caches from being evicted.
+    _cache_locks: Vec<File>,
+    masker: Option<Masker>,
+    /// How long the job's [setup](crate::project) took, without pauses. `None` while it lasts.
+    setup_time: Option<Millis>,
     /// How many of the job's main processes (one per rank) had exited at the last check. Used to notice new exits.
     exits_seen: usize,
     started: BootTime,
@@ -134,6 +141,7 @@ impl Shim {
         let masker = Masker::new(secrets.values().map(String::as_bytes));
         let env_file = secrets::add_to(&mut launch, secrets).map_err(StartError::secrets)?;
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
+        let cache_locks = project::open(dir, &launch)?;
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;
         let steps = StepListener::bind(data, boot_id, &mut launch);
@@ -154,6 +162,9 @@ impl Shim {
             dir: dir.clone(),
             inbox,
             tracker: Tracker::new(&launch, started),
+            _cache_locks: cache_locks,
+            masker,
+            setup_time: launch.setup.is_none().then_some(Millis(0)),
             launch,
             members,
             unannounced: Some(record),
@@ -195,6 +206,7 @@ impl Shim {
             let has_children = self.reap();
             let now = BootTime::now();
             self.members.copy_output();
+            self.check_setup(now);
             if !has_children {
                 let deadline = self.shutdown_deadline();
                 if deadline.is_some() {
@@ -335,7 +347,7 @@ impl Shim {
         exit.ended = ended;
         exit.ranks = self.members.rank_ends();
         exit.port_taken = exit.ended != Ended::Exit(0)
-            && exit.ran_for < RENDEZVOUS_WINDOW
+            && exit.ran_for < RENDEZVOUS_WINDOW + self.setup_time.unwrap_or_default()
             && self
                 .launch
                 .env
@@ -445,6 +457,7 @@ impl Shim {
         self.members
             .finish_output(&self.stop_message().unwrap_or_default(), self.stopped.is_some());
         start::remove_temporary_files(proof, &self.launch);
+        self.read_results();
         if self.launch.hooks.epilog.is_some() {
             // The record is provisional, so a write error is harmless.
             let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
@@ -464,6 +477,20 @@ impl Shim {
         // committed the result.
         notify_agent(&self.data, self.launch.attempt, None);
         written.sync()
+    }
+
+    fn read_results(&mut self) {
+        let results = self.launch.dirs.as_deref().and_then(project::results::read);
+        let Some((exit, mut results)) = self.exit.as_mut().zip(results) else { return };
+        if let Some(masker) = &self.masker {
+            let mask = |text: &str| masker.mask_text(text);
+            results.values =
+                results.values.iter().map(|(name, it)| (mask(name), mask(it))).collect();
+        }
+        if let Some(error) = &results.error {
+            let _ = self.dir.append_notice(error);
+        }
+        exit.results = Some(Box::new(results));
     }
 
     /// Returns the [`stop_message`] of a batch script. A paused job gets none, because a later attempt may be writing its files.
@@ -500,7 +527,7 @@ impl Shim {
         exit.cpu_time = to_millis(self.usage.cpu);
         exit.max_rss_bytes = self.usage.max_rss_bytes;
         exit.tree = tree;
-        exit.warning = self.members.warning();
+        exit.warning = self.members.warning().or_else(|| exit.results.as_ref()?.error.clone());
         self.dir.publish_exit(exit)
     }
 
@@ -564,10 +591,24 @@ impl Shim {
         );
     }
 
+    /// Starts the job's time limit when its setup has ended.
+    fn check_setup(&mut self, now: BootTime) {
+        if self.setup_time.is_none() && !self.members.is_in_setup() {
+            self.setup_time = Some(now.since(self.started + self.lease.paused_for));
+            // Without the marker, the idle-GPU rule does not apply to the job.
+            let _ = create_private(&self.dir.path().join(SETUP_DONE));
+        }
+    }
+
+    /// Returns the time from which the job's limits count, or `None` during its setup.
+    fn limits_began(&self) -> Option<BootTime> {
+        Some(self.started + self.lease.paused_for + self.setup_time?)
+    }
+
     /// Stops the job if it reaches its time limit or prints nothing for too long. Each limit triggers at most once, and time for
     /// which the job was frozen does not count.
     fn check_limits(&mut self, now: BootTime) {
-        let elapsed = now.since(self.started + self.lease.paused_for);
+        let elapsed = now.since(self.limits_began().unwrap_or(now));
         self.notified &= !time_limit::update(self.inbox.time_limit(), &mut self.launch, elapsed);
         if self.notice_at().is_some_and(|at| now >= at) {
             self.notified = true;
@@ -575,7 +616,13 @@ impl Shim {
         }
         if self.time_limit_at().is_some_and(|limit| now >= limit) {
             self.timed_out = true;
-            self.stop(StopCause::Timeout, "the time limit", Millis(0), self.launch.grace);
+            let slow_setup =
+                format!("the job's setup took longer than the limit of {MAX_SETUP_TIME}");
+            let (cause, by) = match self.setup_time {
+                Some(_) => (StopCause::Timeout, "the time limit"),
+                None => (StopCause::Intent(EndReason::Timeout), slow_setup.as_str()),
+            };
+            self.stop(cause, by, Millis(0), self.launch.grace);
         }
         if let Some(length) = self.launch.stall_after
             && self.stalled_at().is_some_and(|limit| now >= limit)
@@ -587,15 +634,18 @@ impl Shim {
     }
 
     fn time_limit_at(&self) -> Option<BootTime> {
-        let limit = self.launch.time_limit.filter(|_| !self.timed_out)?;
-        Some(self.started + self.lease.paused_for + limit)
+        let at = match self.limits_began() {
+            Some(began) => began + self.launch.time_limit?,
+            None => self.started + self.lease.paused_for + MAX_SETUP_TIME,
+        };
+        (!self.timed_out).then_some(at)
     }
 
     fn notice_at(&self) -> Option<BootTime> {
         let notice = self.launch.checkpoints.as_ref()?.notice?;
         let limit =
             self.launch.time_limit.filter(|_| !self.notified && self.escalation.is_none())?;
-        Some(self.started + self.lease.paused_for + Millis(limit.0.saturating_sub(notice.before.0)))
+        Some(self.limits_began()? + Millis(limit.0.saturating_sub(notice.before.0)))
     }
 
     fn request_checkpoint(&self) {
@@ -614,7 +664,13 @@ impl Shim {
 
     fn stalled_at(&self) -> Option<BootTime> {
         let length = self.launch.stall_after.filter(|_| !self.stalled)?;
-        Some(self.members.last_output_at().max(self.lease.resumed_at) + length)
+        Some(
+            self.members
+                .last_output_at()
+                .max(self.lease.resumed_at)
+                .max(self.started + self.setup_time?)
+                + length,
+        )
     }
 
     /// Stops the job as the agent has requested. Without a request,

@@ -33,6 +33,8 @@ pub struct Connection {
 #[derive(Clone)]
 pub struct Client {
     pub attempt: AttemptId,
+    /// The index of the job's dataset whose chunks are read, or `None` for the chunks of the job's owner.
+    pub dataset: Option<u32>,
     /// The current connection to the controllers; `None` while the worker has no session with a leader.
     pub connection: watch::Receiver<Option<Arc<Connection>>>,
     /// How long a failing call to the controllers is retried while the worker stays connected to the same leader. While there is no
@@ -45,8 +47,12 @@ impl Connection {
         Connection { worker, cluster, blobs: rpc::blob::over(dialer.clone()), dialer }
     }
 
-    fn chunks(&self, attempt: AttemptId) -> Arc<dyn ChunkStore> {
-        self.blobs.chunks(Scope::Attempt { worker: self.worker, attempt })
+    fn chunks(&self, attempt: AttemptId, dataset: Option<u32>) -> Arc<dyn ChunkStore> {
+        let worker = self.worker;
+        self.blobs.chunks(match dataset {
+            Some(index) => Scope::Dataset { worker, attempt, index },
+            None => Scope::Attempt { worker, attempt },
+        })
     }
 }
 
@@ -100,7 +106,7 @@ impl Client {
         &self,
         mut call: impl FnMut(&Connection, AttemptId) -> Answer<T> + Send + 'static,
     ) -> Answer<T> {
-        let Client { attempt, mut connection, retry_for } = self.clone();
+        let Client { attempt, mut connection, retry_for, .. } = self.clone();
         Box::pin(async move {
             let (mut backoff, mut failing_since) = (MIN_BACKOFF, None);
             loop {
@@ -133,15 +139,16 @@ impl Client {
 
 impl ChunkStore for Client {
     fn missing(&self, hashes: Vec<BlobHash>) -> Answer<Vec<BlobHash>> {
-        self.retry(move |it, attempt| it.chunks(attempt).missing(hashes.clone()))
+        self.retry(move |it, attempt| it.chunks(attempt, None).missing(hashes.clone()))
     }
 
     fn put(&self, chunks: Vec<Bytes>) -> Answer<()> {
-        self.retry(move |it, attempt| it.chunks(attempt).put(chunks.clone()))
+        self.retry(move |it, attempt| it.chunks(attempt, None).put(chunks.clone()))
     }
 
     fn get(&self, hash: BlobHash) -> Answer<Bytes> {
-        self.retry(move |it, attempt| it.chunks(attempt).get(hash))
+        let dataset = self.dataset;
+        self.retry(move |it, attempt| it.chunks(attempt, dataset).get(hash))
     }
 }
 

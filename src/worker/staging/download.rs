@@ -4,7 +4,7 @@
 //! leaves no attempt behind, and a restarted agent simply begins it again.
 
 use std::{
-    fs::{self, DirBuilder, Permissions},
+    fs::{self, DirBuilder, File, Permissions},
     io::{self, Write as _},
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
     path::{Path, PathBuf},
@@ -22,6 +22,7 @@ use super::{
     cache::Cache,
     checkpoint::{self, Setup, TaskDir},
     client::{Client, is_store_failure},
+    datasets::{self, DatasetDownload},
     merge::{Merge, MergeRules},
     plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
     space::Shortfall,
@@ -30,13 +31,14 @@ use super::{
 use crate::{
     attempt_dir::{self, AttemptDir, DataDir, create_private},
     driver::{secrets::SecretEnv, steps},
+    project,
     system::account::Account,
 };
 use drigs_client::api::{ErrorKind, blob::ChunkStore};
 use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
 use drigs_client::rpc::{dialer::Dialer, secret_service::JOB_TOKEN};
 use drigs_core::model::{
-    Assignment, Bytes, Downloads, InputTree, TreeRef, submit_context::SUBMIT_DIR,
+    Assignment, Bytes, DatasetSource, Downloads, InputTree, TreeRef, submit_context::SUBMIT_DIR,
 };
 
 /// Maximum wait for a directory that may be on a hung network file system.
@@ -58,6 +60,7 @@ pub struct Staged {
     pub checkpoint_notices: Vec<String>,
     pub draft: Arc<Draft>,
     _task_dir: Option<TaskDir>,
+    _dataset_locks: Vec<File>,
 }
 
 /// A temporary directory for downloads, which becomes the attempt's directory when the job starts. Dropping it removes the
@@ -219,6 +222,7 @@ impl Download {
                     .with_context(|| format!("cannot write to {}", self.dir.root().display()))?;
             }
         }
+        let dataset_locks = self.fetch_datasets(&draft).await?;
         let controllers = dialer.as_ref().map(Dialer::addresses).unwrap_or_default();
         Ok(Staged {
             plan,
@@ -228,6 +232,7 @@ impl Download {
             checkpoint_notices,
             draft,
             _task_dir: task_dir,
+            _dataset_locks: dataset_locks,
         })
     }
 
@@ -254,6 +259,34 @@ impl Download {
             Ok(Some(env))
         };
         store().map_err(|source| blob::Error::Io { context, source })
+    }
+
+    /// Downloads the job's stored datasets, and links those that have a directory. Returns the locks that keep them on this worker.
+    async fn fetch_datasets(&self, draft: &Arc<Draft>) -> anyhow::Result<Vec<File>> {
+        let mut locks = Vec::new();
+        for (index, used) in (0..).zip(&self.assignment.spec.project().datasets) {
+            let dataset = used.resolved.as_ref().context("a dataset of the job has no version")?;
+            let failed = || format!("cannot provide the dataset {}", dataset.id);
+            if let Some(entry) = project::datasets::entry(&self.dir, dataset) {
+                let held = entry.clone();
+                locks.push(spawn_blocking(move || held.hold()).await?.with_context(failed)?);
+                if let DatasetSource::Stored { tree, path: part } = dataset.source.clone() {
+                    let (account, shortfall) = (self.account.clone(), draft.shortfall.clone());
+                    let shared = dataset.shared;
+                    let download =
+                        DatasetDownload { entry, tree, part, shared, account, shortfall };
+                    let store = Client { dataset: Some(index), ..self.client.clone() }.store();
+                    Box::pin(download.run(&store)).await.with_context(failed)?;
+                }
+            }
+            if let Some(name) = used.link().map(str::to_owned) {
+                let (draft, target) = (draft.clone(), project::datasets::path(&self.dir, dataset));
+                let link =
+                    move || datasets::link(&draft.enter(&draft.target.files())?, &name, &target);
+                blob::on_thread(link).await.with_context(failed)?;
+            }
+        }
+        Ok(locks)
     }
 
     /// Downloads the artifacts of other jobs, and returns the snapshots of the task's checkpoint directory.

@@ -5,6 +5,7 @@ mod artifacts;
 mod cache;
 mod checkpoint;
 mod client;
+mod datasets;
 mod download;
 pub mod files_stream;
 mod glob;

@@ -8,11 +8,18 @@ use std::{
 
 use tokio::{
     sync::{Semaphore, mpsc},
+    task::spawn_blocking,
     time::timeout,
 };
 
 use super::user;
-use crate::{config::Config, shim::activate::check_usable, system::account::Accounts};
+use crate::{
+    attempt_dir::DataDir,
+    config::Config,
+    project::{cache::Entry, datasets},
+    shim::activate::check_usable,
+    system::account::Accounts,
+};
 use drigs_client::rpc::session::{PathQuery, PathReport, WorkerMessage};
 use drigs_core::model::{HostPaths, MissingPaths, UserName};
 
@@ -24,8 +31,13 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Checks the paths in the background, and sends the answer to `leader`.
 pub fn answer(config: &Config, query: PathQuery, leader: mpsc::Sender<WorkerMessage>) {
     let accounts = Accounts::new(config.name.clone(), config.run_as.clone());
+    let data = DataDir::at(&config.data_dir);
     tokio::spawn(timeout(TIMEOUT, async move {
+        let names = query.paths.cached_datasets.clone();
+        let cached_datasets =
+            spawn_blocking(move || count_uncached(&data, &names)).await.unwrap_or(0);
         let missing = check(accounts, &query.user, query.paths).await;
+        let missing = missing.map(|it| MissingPaths { cached_datasets, ..it });
         let _ = leader.send(WorkerMessage::Paths(PathReport { id: query.id, missing })).await;
     }));
 }
@@ -40,11 +52,20 @@ async fn check(mut accounts: Accounts, name: &UserName, paths: HostPaths) -> Opt
     user::run(account.as_ref(), work).await.ok()
 }
 
-fn missing(HostPaths { directory, environments }: &HostPaths) -> MissingPaths {
+fn count_uncached(data: &DataDir, names: &[String]) -> u32 {
+    let is_missing =
+        |name: &&String| datasets::completed_at(&Entry::of_dataset(data, name)).is_none();
+    names.iter().filter(is_missing).count() as u32
+}
+
+fn missing(HostPaths { directory, environments, dataset_paths, .. }: &HostPaths) -> MissingPaths {
+    // The final `.` makes the lookup require the permission to enter.
+    let is_missing = |it: &String| !Path::new(it).join(".").is_dir();
     let unusable = environments.iter().filter(|root| check_usable(Path::new(root)).is_err());
     MissingPaths {
-        // The final `.` makes the lookup require the permission to enter.
-        directory: directory.as_ref().is_some_and(|it| !Path::new(it).join(".").is_dir()),
+        dataset_paths: dataset_paths.iter().filter(|it| is_missing(it)).count() as u32,
+        cached_datasets: 0,
+        directory: directory.as_ref().is_some_and(is_missing),
         environments: unusable.count() as u32,
     }
 }
@@ -63,7 +84,11 @@ mod tests {
         symlink(path("none"), path("broken/bin/python")).unwrap();
         let check = |directory: &str, environments: [&str; 2]| {
             let environments = environments.map(path).to_vec();
-            let found = missing(&HostPaths { directory: Some(path(directory)), environments });
+            let found = missing(&HostPaths {
+                directory: Some(path(directory)),
+                environments,
+                ..Default::default()
+            });
             (found.directory, found.environments)
         };
         assert_eq!(check("broken", [".", "broken"]), (false, 1));

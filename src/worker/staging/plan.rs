@@ -53,7 +53,11 @@ pub struct Directories {
 pub fn needs_staging(spec: &JobSpec) -> bool {
     // `drigs cp` reads a container's directory with the rights of an account that only the plan records.
     let has_container_dir = spec.uses_container() && spec.working_dir.is_some();
-    spec.has_files() || moves_data(spec) || needs_secrets(spec) || has_container_dir
+    spec.has_files()
+        || moves_data(spec)
+        || needs_secrets(spec)
+        || has_container_dir
+        || !spec.project().datasets.is_empty()
 }
 
 /// Whether the worker must fetch secret values for the job: the user's secrets, or the access token of a job with steps.
@@ -89,7 +93,9 @@ impl Plan {
         };
         let submit_dir = spec.env.get(SUBMIT_DIR).filter(|_| has_submit_dir && container.is_none());
         let existing = spec.working_dir.as_ref().or(submit_dir).map(PathBuf::from);
-        let is_private = spec.has_files() || (needs_dir && existing.is_none());
+        let is_private = spec.has_files()
+            || spec.project().links_datasets()
+            || (needs_dir && existing.is_none());
         let inside = if is_private { Some(dir.files()) } else { existing };
         let on_host = |path: &Path| match container {
             Some(container) if !path.starts_with(dir.path()) => host_path(path, &container.volumes),

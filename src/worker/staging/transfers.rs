@@ -234,7 +234,7 @@ impl Transfers {
     }
 
     fn client(&self, attempt: AttemptId, retry_for: watch::Receiver<Duration>) -> Client {
-        Client { attempt, connection: self.connection.subscribe(), retry_for }
+        Client { attempt, dataset: None, connection: self.connection.subscribe(), retry_for }
     }
 }
 

@@ -175,6 +175,33 @@ impl SingleThreaded {
 /// The `clone3` flag that starts the child in a given cgroup. Defined here because the libc crate truncates it to 32 bits.
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 
+/// Gives this process its own mounts. It still sees those that the machine adds later. Needs `CAP_SYS_ADMIN`.
+pub(crate) fn unshare_mounts() -> io::Result<()> {
+    // SAFETY: a new mount namespace changes no memory and no descriptor.
+    match unsafe { libc::unshare(libc::CLONE_NEWNS) } {
+        0 => mount(c"/", libc::MS_REC | libc::MS_SLAVE),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Mounts `path` read-only onto itself. Call it only after [`unshare_mounts`].
+pub(crate) fn mount_read_only(path: &std::path::Path) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_encoded_bytes())?;
+    mount(&path, libc::MS_BIND | libc::MS_REC)?;
+    // A remount clears the restrictions that it does not repeat. These three have the same bits in `statvfs`.
+    let current = rustix::fs::statvfs(&*path)?.f_flag.bits() as libc::c_ulong;
+    let kept = current & (libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC);
+    mount(&path, libc::MS_BIND | libc::MS_REMOUNT | libc::MS_RDONLY | kept)
+}
+
+fn mount(path: &CStr, flags: libc::c_ulong) -> io::Result<()> {
+    // SAFETY: the path outlives the call, and these operations take no file system type or data.
+    match unsafe { libc::mount(path.as_ptr(), path.as_ptr(), ptr::null(), flags, ptr::null()) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Exits without running destructors or flushing buffers inherited from the parent.
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: _exit takes any code and does not return.

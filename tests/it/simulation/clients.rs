@@ -155,6 +155,7 @@ impl World {
             user: "ada".into(),
             key,
             preferred: Default::default(),
+            fallback: None,
         }))
     }
 

@@ -25,7 +25,7 @@ use drigs_client::spec::{
     files::{LeftOut, Reason, Selected, Selection},
 };
 use drigs_core::level::REMOTE_LEVEL;
-use drigs_core::model::{BlobHash, Bytes, Capabilities, Files, JobSpec, Remote, TreeRef};
+use drigs_core::model::{BlobHash, Bytes, Capabilities, Files, GitState, JobSpec, Remote, TreeRef};
 
 /// A dummy reference to uploaded files, so that a job spec can be validated before its files are uploaded.
 const PLACEHOLDER: TreeRef = TreeRef { root: BlobHash([0; 32]), size: Bytes(0) };
@@ -103,6 +103,21 @@ impl Upload {
         selection.left_out.extend(venvs);
         let size = selection.size();
         Some(Upload { selection: Arc::new(selection), size, warnings, ..self.clone() })
+    }
+
+    /// Leaves out the virtual environments, which the worker's own replaces.
+    pub fn for_project(self) -> Upload {
+        match self.without_venvs() {
+            Some(smaller) => Upload { warnings: self.warnings, ..smaller },
+            None => self,
+        }
+    }
+
+    /// Returns the state of the Git repository of the submitter's directory, if any uploaded path is in that directory.
+    pub fn git_state(&self) -> Option<GitState> {
+        let here = self.directory.canonicalize().ok()?;
+        let is_inside = self.selection.files.values().any(|file| file.path.starts_with(&here));
+        is_inside.then(|| spec::files::git_state(&here))?
     }
 
     /// Uploads the files, unless this is a dry run, and makes the request refer to them.

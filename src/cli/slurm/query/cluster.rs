@@ -110,11 +110,10 @@ impl NodeInfo {
             _ => format!("{key}={value}"),
         };
         // Every worker has a label with its own name, which would put each node on its own line.
-        let labels = self
-            .worker
-            .labels
-            .iter()
-            .filter(|(key, _)| *key != "worker" && *key != tmp_disk::LABEL);
+        let labels = self.worker.labels.iter().filter(|(key, _)| {
+            !["worker", tmp_disk::LABEL, drigs_core::model::CudaVersion::LABEL]
+                .contains(&key.as_str())
+        });
         list_or_null(labels.map(feature))
     }
 

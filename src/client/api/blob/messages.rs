@@ -32,6 +32,8 @@ pub enum Scope {
     Job(JobId),
     /// A worker's access to the data of the user whose job it runs. `attempt` must be assigned to `worker`.
     Attempt { worker: Uuid, attempt: AttemptId },
+    /// A worker's read-only access to the data of the user who owns dataset number `index` of the attempt's job.
+    Dataset { worker: Uuid, attempt: AttemptId, index: u32 },
 }
 
 /// A worker's request to record an uploaded directory tree as an attempt's artifacts, checkpoint or log.

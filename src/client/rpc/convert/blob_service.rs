@@ -19,7 +19,7 @@ impl Wire<proto::blob_scope::User> for Option<UserName> {
     }
 }
 
-oneof!(Scope <=> blob_scope::Kind { User(user), Job(job), Attempt { worker, attempt } });
+oneof!(Scope <=> blob_scope::Kind { User(user), Job(job), Attempt { worker, attempt }, Dataset { worker, attempt, index } });
 wrapper!(Scope => BlobScope.kind);
 message!(Commit <=> TreeCommit { worker, attempt, kind, root, sequence, complete });
 

@@ -19,12 +19,11 @@ use crate::api::{
     TaskView, TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerAction, WorkerView,
 };
 use crate::rpc::proto;
-use drigs_core::level::EXACT_RESULTS_LEVEL;
 use drigs_core::model::{
     BlobKind, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, StartBasis, TaskId,
     Usage, UsageBy, UserName, WaitReason,
 };
-use drigs_core::state::{Target, spec_level};
+use drigs_core::state::Target;
 
 /// The body of a gRPC response, as a stream of encoded protobuf messages. A unary call has exactly one message.
 type Frames = BoxStream<'static, Result<Bytes, ApiError>>;
@@ -116,6 +115,9 @@ bind! {
     SetSecret(owner, name, value): SetSecretRequest -> one Nothing;
     DeleteSecret(owner, name): DeleteSecretRequest -> one Nothing;
     ResetSecretKey(): Nothing -> one Nothing;
+    ListDatasets(owner, consistency): ListDatasetsRequest -> one DatasetList;
+    CreateDataset(owner, dataset): CreateDatasetRequest -> one Dataset;
+    DeleteDataset(owner, name, version): DeleteDatasetRequest -> one Nothing;
     GetMetrics(filter, consistency): MetricsRequest -> one MetricsReport;
     GetJobUsage(filter, consistency): JobUsageRequest -> one JobUsageReport;
     GetShares(consistency): ListRequest -> one Standings;
@@ -155,7 +157,9 @@ convert!(
             ..Default::default()
         };
         let field = match () {
-            () if spec_level(spec) >= EXACT_RESULTS_LEVEL => &mut request.exact_spec,
+            // A Git commit alone needs no field: older controllers may ignore it.
+            () if spec.project().affects_run() => &mut request.project_spec,
+            () if spec.remote().keeps_prefix() => &mut request.exact_spec,
             () if spec.batch.is_some() => &mut request.batch_spec,
             () if has_new_fields(spec) => &mut request.remote_spec,
             () => &mut request.spec,
@@ -165,7 +169,12 @@ convert!(
     },
     |request, _| Ok(SubmitRequest {
         spec: Wire::from_proto(
-            request.exact_spec.or(request.batch_spec).or(request.remote_spec).or(request.spec),
+            request
+                .project_spec
+                .or(request.exact_spec)
+                .or(request.batch_spec)
+                .or(request.remote_spec)
+                .or(request.spec),
             "spec"
         )?,
         user: UserName::new(valid_name(request.user, "user")?),
@@ -221,7 +230,7 @@ message!(TaskFilter + Consistency <=> ListTasksRequest {
 } + stale);
 message!(TaskPage <=> TaskPage { tasks, next });
 message!(TaskView <=> TaskView {
-    task_id, index, status, attempt, failures, worker_names, gpus, stopping, ended,
+    task_id, index, status, attempt, failures, worker_names, gpus, stopping, ended, parameters, results,
     placed_at: placed_at_ms,
     started_at: started_at_ms,
     ended_at: ended_at_ms,

@@ -84,22 +84,26 @@ oneof!(Command <=> command::Kind {
     ChangeBlobs(change),
     ChangeSecrets(change),
     ChangeNotifications(change),
+    ChangeDatasets(change),
+    EndDataWait { job },
 });
 convert!(
     SubmitJob,
     proto::command::SubmitJob,
-    |SubmitJob { spec, user, key, preferred }| proto::command::SubmitJob {
+    |SubmitJob { spec, user, key, preferred, fallback }| proto::command::SubmitJob {
         spec: spec.to_proto(),
         user: user.to_proto(),
         key: key.to_proto(),
         // Earlier entries lack the field.
         preferred: (!preferred.is_empty()).then(|| preferred.to_proto()),
+        fallback: fallback.to_proto(),
     },
     |message, _| Ok(SubmitJob {
         spec: Wire::from_proto(message.spec, "submit_job.spec")?,
         user: Wire::from_proto(message.user, "submit_job.user")?,
         key: Wire::from_proto(message.key, "submit_job.key")?,
         preferred: Wire::from_proto(message.preferred.unwrap_or_default(), "submit_job.preferred")?,
+        fallback: Wire::from_proto(message.fallback, "submit_job.fallback")?,
     })
 );
 message!(Silence <=> Silence { length: length_ms, version, fenced });

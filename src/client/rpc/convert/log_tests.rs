@@ -249,6 +249,7 @@ fn remote_samples(
         BlobCommit { attempt, worker, epoch, kind, tree, sequence: 5, complete: true, gc_epoch: 6 };
     let submission = Box::new(SubmitJob {
         preferred: Default::default(),
+        fallback: None,
         spec: remote_spec(tree),
         user: "ada".into(),
         key: "key".into(),
@@ -544,6 +545,7 @@ fn submission(spec: JobSpec) -> Command {
         user: UserName::from("ada"),
         key,
         preferred: Default::default(),
+        fallback: None,
     }))
 }
 

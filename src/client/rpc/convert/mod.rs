@@ -17,6 +17,7 @@ mod metrics;
 mod model;
 mod notify;
 mod policy;
+mod project;
 mod remote;
 mod request_size;
 mod secret;

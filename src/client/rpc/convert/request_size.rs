@@ -21,6 +21,8 @@ struct Submission {
     batch_spec: Option<Spec>,
     #[prost(message, tag = "175")]
     exact_spec: Option<Spec>,
+    #[prost(message, tag = "180")]
+    project_spec: Option<Spec>,
 }
 
 #[derive(Message)]
@@ -38,9 +40,10 @@ struct Files {
 pub(crate) fn check_request_size(method: Method, request: &Bytes) -> Result<(), ApiError> {
     let mut size = request.len();
     if size > MAX_REQUEST && method == Method::Submit {
-        let Submission { spec, remote_spec, batch_spec, exact_spec } =
+        let Submission { spec, remote_spec, batch_spec, exact_spec, project_spec } =
             Message::decode(request.clone()).map_err(Malformed::from)?;
-        let files = exact_spec.or(batch_spec).or(remote_spec).or(spec).and_then(|spec| spec.files);
+        let spec = project_spec.or(exact_spec).or(batch_spec).or(remote_spec).or(spec);
+        let files = spec.and_then(|spec| spec.files);
         size -= files.map_or(0, |files| files.packed.len());
     }
     match size > MAX_REQUEST {

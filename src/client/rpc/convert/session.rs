@@ -26,9 +26,9 @@ const MAX_REASON_BYTES: usize = 8192;
 wrapper!(WorkerMessage => WorkerMessage.kind);
 oneof!(WorkerMessage <=> worker_message::Kind { Hello(hello), Report(report), Paths(report) });
 message!(PathQuery <=> PathQuery in "check_paths." { id, user, paths });
-message!(HostPaths <=> HostPaths { directory, environments });
+message!(HostPaths <=> HostPaths { directory, environments, dataset_paths, cached_datasets });
 message!(PathReport <=> PathReport { id, missing });
-message!(MissingPaths <=> MissingPaths { directory, environments });
+message!(MissingPaths <=> MissingPaths { directory, environments, dataset_paths, cached_datasets });
 message!((AttemptId, String) <=> AttemptWarning { attempt, text });
 message!(Hello <=> Hello in "hello." {
     registration where plausible_worker,
@@ -106,7 +106,8 @@ message!((Uuid, TokenHash) <=> EnrolRequest { worker, hash });
 
 fn reported(outcome: proto::Ending, field: &'static str) -> Checked<Ending> {
     let outcome = Ending::from_proto(outcome, field)?;
-    Ok(Ending { message: truncated(outcome.message, field)?, ..outcome })
+    let results = outcome.results.filter(|it| it.size() <= drigs_core::model::Results::MAX_SIZE);
+    Ok(Ending { message: truncated(outcome.message, field)?, results, ..outcome })
 }
 
 fn plausible_worker(worker: RegisterWorker, _: &'static str) -> Checked<RegisterWorker> {

@@ -16,7 +16,7 @@ message!(JobSpec <=> JobSpec {
     command where is_set,
     name, queue, priority, request, layout, backend, env, working_dir, container, distribution,
     checkpoint, retry, stop, array, dependencies, lost_after, held, labels, preemptible, files,
-    remote, constraints, sweep, notify, batch,
+    remote, constraints, sweep, notify, batch, project,
     time_limit: time_limit_ms,
     begin: begin_ms,
 });

@@ -11,6 +11,7 @@ use std::{
 };
 
 use super::patterns::Patterns;
+use drigs_core::model::GitState;
 
 /// Variables that Git sets for hooks. They would make it use one repository for every directory.
 const REPOSITORY_VARIABLES: [&str; 4] =
@@ -102,17 +103,33 @@ impl Rules {
     }
 }
 
+/// Returns the commit of the repository that contains `directory`, or `None` if there is none or Git cannot tell.
+pub fn git_state(directory: &Path) -> Option<GitState> {
+    repository(directory)?;
+    let arguments = ["--no-optional-locks", "status", "--porcelain=v2", "--branch", "-unormal"];
+    let output = git(directory).args(arguments).output().ok().filter(|it| it.status.success())?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let commit = text.lines().find_map(|line| line.strip_prefix("# branch.oid "))?;
+    let dirty = text.lines().any(|line| !line.starts_with('#'));
+    (commit != "(initial)").then(|| GitState { commit: commit.to_owned(), dirty })
+}
+
+fn git(directory: &Path) -> Command {
+    let mut git = Command::new("git");
+    git.arg("-C").arg(directory);
+    for name in REPOSITORY_VARIABLES {
+        git.env_remove(name);
+    }
+    git
+}
+
 fn repository(directory: &Path) -> Option<&Path> {
     directory.ancestors().find(|it| it.join(".git").exists())
 }
 
 fn ls_files(directory: &Path, warnings: &mut Vec<String>) -> Result<Rules, String> {
-    let mut git = Command::new("git");
-    git.arg("-C").arg(directory);
+    let mut git = git(directory);
     git.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
-    for name in REPOSITORY_VARIABLES {
-        git.env_remove(name);
-    }
     let output = git.output().map_err(|error| format!("Install `git`: {error}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     let message = format!("Git says: {}", stderr.split_whitespace().collect::<Vec<_>>().join(" "));

@@ -14,7 +14,7 @@ use drigs_client::api::{
     ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MemberAction, Position,
     SubmitRequest, Submitted, TargetRef, WorkerAction,
 };
-use drigs_core::level::{BATCH_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL};
+use drigs_core::level::{BATCH_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL};
 use drigs_core::model::{
     JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange, TreeRef,
     UserName, Worker, WorkerId, check_queue, check_token, check_user, submit_context, typos,
@@ -45,6 +45,13 @@ impl Changes {
         if spec.batch.is_some() {
             self.replica.require_level(BATCH_LEVEL).await?;
         }
+        if spec.project().affects_run() {
+            self.replica.require_level(PROJECTS_LEVEL).await?;
+        } else if spec.project.is_some()
+            && self.replica.raft.read(|state| state.counters.feature_level) < PROJECTS_LEVEL
+        {
+            spec.project = None;
+        }
         let notify_warning = notify::check_submission(&self.replica, &mut spec, &user).await?;
         if strict || dry_run {
             self.replica.read_barrier().await?;
@@ -65,6 +72,7 @@ impl Changes {
             .chain(typos::warnings(&spec))
             .chain(port_warning(&spec))
             .chain(artifacts_warning(&spec))
+            .chain(dataset_warning(&spec))
             .chain(notify_warning)
             .collect();
         if dry_run {
@@ -74,8 +82,8 @@ impl Changes {
         let began = SystemTime::now();
         let send = |worker: WorkerId, message| self.sessions.send(worker, message);
         let preferred = self.sessions.paths.preferred(&self.replica.raft, &user, &spec, &send);
-        let preferred = Box::pin(preferred).await;
-        let submission = Box::new(SubmitJob { preferred, spec, user, key });
+        let (preferred, fallback) = Box::pin(preferred).await;
+        let submission = Box::new(SubmitJob { preferred, fallback, spec, user, key });
         let (events, at) = match submission.spec.remote().files {
             Some(files) => Box::pin(self.submit_with_files(submission, files)).await?,
             None => self.replica.propose(Command::SubmitJob(submission)).await?,
@@ -197,6 +205,12 @@ fn artifacts_warning(spec: &JobSpec) -> Option<String> {
     let is_shared = |path: &String| !spec.sweep.as_ref().is_some_and(|it| it.separates_tasks(path));
     (may_share && spec.tasks() > 1 && spec.remote().artifacts.iter().any(is_shared))
         .then(|| message.to_owned())
+}
+
+fn dataset_warning(spec: &JobSpec) -> Option<String> {
+    (spec.project().links_datasets() && !spec.has_files()).then(|| {
+        String::from("--dataset NAME=DIR gives the job a working directory of its own, which is otherwise empty; to send your code, add --project or --files .")
+    })
 }
 
 /// Warns about a fixed port in a job array, because the scheduler may place several of its tasks on one worker.

@@ -182,13 +182,12 @@ impl JobQueries {
 
     pub async fn list_tasks(&self, filter: TaskFilter) -> Result<TaskPage, ApiError> {
         let now = self.replica.clock.now();
-        let lookup =
-            |state: &State| Some(tasks::page(state, state.jobs.get(&filter.job)?, &filter, now));
-        let mut page = match self.find_job(filter.job, lookup).await?.0 {
+        let page_of =
+            |state: &State, job: &Job| (tasks::page(state, job, &filter, now), job.spec.clone());
+        let lookup = |state: &State| Some(page_of(state, state.jobs.get(&filter.job)?));
+        let (mut page, spec) = match self.find_job(filter.job, lookup).await?.0 {
             Found::InMemory(page) => page,
-            Found::Stored(job) => {
-                self.replica.raft.read(|state| tasks::page(state, &job, &filter, now))
-            }
+            Found::Stored(job) => self.replica.raft.read(|state| page_of(state, &job)),
         };
         // Requeued tasks keep their old rows, so the rows of one page can take several reads.
         let finished = page.tasks.iter().filter(|task| task.status.is_final());
@@ -200,6 +199,7 @@ impl JobQueries {
             self.replica.raft.read(|state| tasks::add_details(state, &mut page, &stored));
             missing.retain(|index| stored.last().is_some_and(|(last, _)| *index > last.index));
         }
+        tasks::add_parameters(&mut page, &spec);
         Ok(page)
     }
 

@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use crate::calls::views;
 use drigs_client::api::{MAX_PAGE_SIZE, TaskFilter, TaskPage, TaskView};
-use drigs_core::model::{Job, Task, TaskId, TaskState, Timestamp};
+use drigs_core::model::{Job, JobSpec, Results, Task, TaskId, TaskState, Timestamp};
 use drigs_core::state::State;
+
+/// Size of the parameters and results at which a page ends, so that it fits into a message.
+const MAX_PAGE_BYTES: usize = 2 << 20;
 
 /// Returns one page of a job's tasks that match the filter. Finished tasks have only their status, because the rest is not kept
 /// in memory. Call [`add_details`] to complete them from the database.
@@ -53,5 +56,20 @@ pub(super) fn add_details(state: &State, page: &mut TaskPage, stored: &[(TaskId,
             // The row describes a run before a requeue. The task then finished without starting again.
             task.attempt = detailed.attempt;
         }
+    }
+}
+
+/// Adds each task's parameters, and shortens the page if it gets too large.
+pub(super) fn add_parameters(page: &mut TaskPage, spec: &JobSpec) {
+    let mut bytes = 0;
+    let last = page.tasks.iter_mut().position(|task| {
+        task.parameters = spec.sweep.iter().flat_map(|it| it.values(task.index)).collect();
+        bytes += task.parameters.iter().map(|(name, it)| name.len() + it.len()).sum::<usize>();
+        bytes += task.results.as_ref().map_or(0, Results::size);
+        bytes > MAX_PAGE_BYTES
+    });
+    if let Some(last) = last.filter(|last| last + 1 < page.tasks.len()) {
+        page.next = Some(page.tasks[last].index);
+        page.tasks.truncate(last + 1);
     }
 }

@@ -285,6 +285,7 @@ fn submitted(outcomes: &[Outcome]) -> JobId {
 pub fn submission() -> Command {
     Command::SubmitJob(Box::new(SubmitJob {
         preferred: Default::default(),
+        fallback: None,
         spec: JobSpec::default(),
         user: UserName::from("someone"),
         key: IdempotencyKey::new(uuid::Uuid::new_v4().to_string()),

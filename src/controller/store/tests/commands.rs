@@ -67,6 +67,7 @@ fn submit(last: u32, key: u32) -> Command {
         user: UserName::from("test"),
         key,
         preferred: Default::default(),
+        fallback: None,
     }))
 }
 

@@ -249,7 +249,13 @@ async fn history_returns_archived_jobs() {
             Some(Box::new(Array { indices: IndexSet::from_range(0, 1), max_running: None }));
         let user = UserName::from(if number.is_multiple_of(2) { "ada" } else { "ben" });
         let key = IdempotencyKey::new(number.to_string());
-        Command::SubmitJob(Box::new(SubmitJob { spec, user, key, preferred: Default::default() }))
+        Command::SubmitJob(Box::new(SubmitJob {
+            spec,
+            user,
+            key,
+            preferred: Default::default(),
+            fallback: None,
+        }))
     };
     let by = UserName::from("ada");
     let mut all: Vec<Command> = (1..=6).map(submit).collect();

@@ -81,6 +81,7 @@ fn submit(key: &str) -> Vec<Command> {
         user,
         key: key.into(),
         preferred: Default::default(),
+        fallback: None,
     }))]
 }
 

@@ -45,8 +45,13 @@ fn placed(workers: u32, tasks: u32, mut spec: JobSpec) -> State {
     spec.request.cpus = MilliCpus(1);
     let indices = IndexSet::from_range(1, tasks);
     spec.array = Some(Box::new(Array { indices, max_running: None }));
-    let job =
-        SubmitJob { spec, user: "ann".into(), key: "key".into(), preferred: Default::default() };
+    let job = SubmitJob {
+        spec,
+        user: "ann".into(),
+        key: "key".into(),
+        preferred: Default::default(),
+        fallback: None,
+    };
     state.apply(Command::SubmitJob(Box::new(job))).unwrap();
     let view = View { in_touch: state.workers.keys().copied().collect(), ..View::default() };
     for placement in Planner::default().plan(&state, &view, 100_000).placements {

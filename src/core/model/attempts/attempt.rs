@@ -4,7 +4,9 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Bytes, Metrics, Millis, ParseIdError, Slice, Timestamp, WorkerId, is_default};
+use crate::model::{
+    Bytes, Metrics, Millis, ParseIdError, Results, Slice, Timestamp, WorkerId, is_default,
+};
 
 /// The status and retry counters of a task that has been assigned to a worker at least once. Before that, a task has no record of
 /// its own, and its [`Job`](crate::model::Job) stores only its index.
@@ -112,6 +114,9 @@ pub struct Ending {
     /// database and clears it.
     #[serde(skip)]
     pub metrics: Option<Box<Metrics>>,
+    /// What the attempt wrote to its results file on one node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub results: Option<Box<Results>>,
 }
 
 /// The last lines of a task's output.
@@ -199,6 +204,12 @@ impl Task {
 }
 
 impl Attempt {
+    /// Returns the results of the first node that has any.
+    #[doc(hidden)]
+    pub fn results(&self) -> Option<&Results> {
+        self.parts.iter().find_map(|part| part.ending()?.results.as_deref())
+    }
+
     pub fn part_on(&self, worker: WorkerId) -> Option<&Part> {
         self.parts.iter().find(|part| part.slice.worker == worker)
     }
@@ -251,6 +262,7 @@ impl Ending {
             tail: None,
             ran_for: None,
             metrics: None,
+            results: None,
         }
     }
 

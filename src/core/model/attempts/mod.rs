@@ -6,4 +6,5 @@ pub(super) mod attempt;
 pub(super) mod explanation;
 pub(super) mod failover;
 pub(super) mod refusal;
+pub(super) mod results;
 pub(super) mod state_set;

@@ -4,6 +4,7 @@
 pub(super) mod batch;
 pub(super) mod constraints;
 pub(super) mod notify;
+mod project;
 pub(super) mod remote;
 pub mod typos;
 
@@ -65,6 +66,7 @@ impl JobSpec {
         }
         self.check_files()?;
         self.check_remote()?;
+        self.check_project()?;
         self.notify.iter().try_for_each(|notify| notify.check())?;
         self.check_container()?;
         self.check_distribution()?;

@@ -76,7 +76,11 @@ pub fn check_secret_name(name: &str) -> Check {
 }
 
 /// Rejects a list that is too long or has duplicates.
-fn check_list<T: PartialEq + Display>(field: &'static str, items: &[T], max: usize) -> Check {
+pub(super) fn check_list<T: PartialEq + Display>(
+    field: &'static str,
+    items: &[T],
+    max: usize,
+) -> Check {
     if items.len() > max {
         return invalid(field, format!("the list has {} entries; the limit is {max}", items.len()));
     }
@@ -93,7 +97,7 @@ fn check_input(input: &Input) -> Check {
     input.path.iter().chain(&input.dest).try_for_each(|path| check_relative_path("inputs", path))
 }
 
-fn check_relative_path(field: &'static str, path: &str) -> Check {
+pub(super) fn check_relative_path(field: &'static str, path: &str) -> Check {
     let problem = if path.is_empty() {
         String::from("the path is empty; use `.` for the whole working directory")
     } else if path.len() > MAX_PATH_LEN {

@@ -2,6 +2,7 @@
 
 pub(super) mod blob;
 pub(super) mod cluster_event;
+pub(super) mod dataset;
 pub(super) mod idle_gpus;
 pub mod lineage;
 pub(super) mod notify;

@@ -1,7 +1,7 @@
 //! The paths on the submitter's machine that a job uses on a worker that also has them.
 
 use crate::model::{
-    JobSpec,
+    Dataset, DatasetSource, JobSpec,
     submit_context::{CONDA_PREFIX, SUBMIT_DIR, VIRTUAL_ENV},
 };
 
@@ -15,25 +15,47 @@ pub struct HostPaths {
     /// The roots of the conda and virtual environments.
     #[doc(hidden)]
     pub environments: Vec<String>,
+    /// The directories of the datasets that workers must already have.
+    #[doc(hidden)]
+    pub dataset_paths: Vec<String>,
+    /// The [directory names](crate::model::Dataset::directory_name) of the datasets that workers can fetch.
+    #[doc(hidden)]
+    pub cached_datasets: Vec<String>,
 }
 
-/// What a worker lacks of a job's [`HostPaths`]. A lower value is better, and the directory matters most.
+/// What a worker lacks of a job's [`HostPaths`]. A lower value is better, and earlier fields matter more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MissingPaths {
+    #[doc(hidden)]
+    pub dataset_paths: u32,
     #[doc(hidden)]
     pub directory: bool,
     #[doc(hidden)]
     pub environments: u32,
+    #[doc(hidden)]
+    pub cached_datasets: u32,
 }
 
 impl HostPaths {
     #[doc(hidden)]
     pub fn of(spec: &JobSpec) -> HostPaths {
         let recorded = |name: &str| spec.env.get(name).filter(|_| !spec.uses_container()).cloned();
-        let has_own_directory = spec.has_files() || spec.working_dir.is_some();
+        let has_own_directory =
+            spec.has_files() || spec.working_dir.is_some() || spec.project().links_datasets();
         HostPaths {
             directory: recorded(SUBMIT_DIR).filter(|_| !has_own_directory),
             environments: [CONDA_PREFIX, VIRTUAL_ENV].into_iter().filter_map(recorded).collect(),
+            ..HostPaths::default()
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn add_dataset(&mut self, dataset: &Dataset) {
+        match &dataset.source {
+            DatasetSource::Path(path) => self.dataset_paths.push(path.clone()),
+            DatasetSource::Stored { .. } | DatasetSource::Command(_) => {
+                self.cached_datasets.push(dataset.directory_name());
+            }
         }
     }
 }
@@ -48,7 +70,7 @@ mod tests {
         let env = [(SUBMIT_DIR, "/p"), (VIRTUAL_ENV, "/v")].map(|(a, b)| (a.into(), b.into()));
         let plain = JobSpec { env: env.into(), ..JobSpec::default() };
         let paths = |spec: JobSpec| {
-            let HostPaths { directory, environments } = HostPaths::of(&spec);
+            let HostPaths { directory, environments, .. } = HostPaths::of(&spec);
             Vec::from_iter(directory.into_iter().chain(environments)).join(" ")
         };
         let files = Some(Box::new(Files::new(bytes::Bytes::new())));

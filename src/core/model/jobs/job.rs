@@ -64,6 +64,9 @@ pub struct Job {
     /// The ids of the workers that had the job's [`HostPaths`](crate::model::HostPaths) at its submission, if others lacked them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred: Option<Arc<IndexSet>>,
+    /// Set while the job waits for the workers that have its datasets: what `preferred` becomes after [`Job::DATA_WAIT`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<Arc<IndexSet>>,
     /// How the first attempt that did not run as submitted differed, for example because its worker lacked the Python environment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<Arc<String>>,
@@ -96,6 +99,9 @@ pub struct FirstFailure {
 }
 
 impl Job {
+    /// How long after its submission a job waits for a worker that has its datasets.
+    #[doc(hidden)]
+    pub const DATA_WAIT: Millis = Millis::from_secs(60);
     /// Maximum length of a worker's text in [`Job::warning`], in characters. Changing it needs a new feature level.
     #[doc(hidden)]
     pub const MAX_WARNING_CHARS: usize = 1024;
@@ -125,6 +131,7 @@ impl Job {
             notified: None,
             refusals: None,
             preferred: None,
+            fallback: None,
             warning: None,
         }
     }
@@ -201,15 +208,18 @@ impl Job {
         let directories = outputs.filter_map(|path| Some(path.rsplit_once('/')?.0));
         let mut paths = directories.chain(stdio.stdin.as_deref());
         !sweeps_program
+            && spec.project().setup.is_none()
             && !paths.any(|path| path.contains("{task") || path.contains("{number"))
             && !spec.remote().checkpoint_sync
             && self.blockers.is_none()
     }
 
     /// Whether the job's command has certainly run somewhere. A start time does not prove that for a container, which Docker may
-    /// still reject, or for a gang, which another node may refuse.
+    /// still reject, for a gang, which another node may refuse, or for a job whose setup may fail.
     pub(crate) fn has_run(&self) -> bool {
-        let start_is_proof = !self.spec.uses_container() && self.spec.layout == Layout::Single;
+        let start_is_proof = !self.spec.uses_container()
+            && self.spec.layout == Layout::Single
+            && !self.spec.project().needs_setup();
         !self.completed.is_empty() || (self.started_at.is_some() && start_is_proof)
     }
 

@@ -7,6 +7,7 @@ pub(super) mod host_paths;
 pub(super) mod job;
 pub(super) mod key;
 pub mod path_pattern;
+pub(super) mod project;
 pub(super) mod remote;
 pub(super) mod spec;
 pub mod submit_context;

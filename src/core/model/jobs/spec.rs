@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Batch, Bytes, Capabilities, ComputeCapability, Constraints, DependencyKind, Files, Gpu,
-    IndexSet, JobId, MilliCpus, Millis, Notify, QueueName, Remote, Sweep, Timestamp, is_default,
-    jobs::{batch::NO_BATCH, condition::NO_CONSTRAINTS, remote::EMPTY},
+    Batch, Bytes, Capabilities, ComputeCapability, Constraints, CudaVersion, DependencyKind, Files,
+    Gpu, IndexSet, JobId, MilliCpus, Millis, Notify, Project, QueueName, Remote, Sweep, Timestamp,
+    is_default,
+    jobs::{batch::NO_BATCH, condition::NO_CONSTRAINTS, project::NO_PROJECT, remote::EMPTY},
 };
 
 /// A complete job specification. Rarely used fields are boxed, because millions of specs can be in memory.
@@ -63,6 +64,9 @@ pub struct JobSpec {
     /// Steps, output files, requirements on whole nodes and annotations. `None` if the job uses none of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub batch: Option<Box<Batch>>,
+    /// The environment, datasets and Git commit. `None` if the job has none of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Box<Project>>,
 }
 
 /// The compact stored form of a [`JobSpec`], which omits default values. It is used once the cluster's
@@ -124,6 +128,8 @@ pub struct ShortSpec {
     notify: Option<Box<Notify>>,
     #[serde(default, skip_serializing_if = "is_default")]
     batch: Option<Box<Batch>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    project: Option<Box<Project>>,
 }
 
 /// The resources that a job requests per node.
@@ -352,6 +358,30 @@ impl JobSpec {
         self.remote.get_or_insert_default()
     }
 
+    #[doc(hidden)]
+    pub fn project(&self) -> &Project {
+        self.project.as_deref().unwrap_or(&NO_PROJECT)
+    }
+
+    #[doc(hidden)]
+    pub fn project_mut(&mut self) -> &mut Project {
+        self.project.get_or_insert_default()
+    }
+
+    /// Removes the job's Git commit, and returns it.
+    #[doc(hidden)]
+    pub fn take_git(&mut self) -> Option<crate::model::GitState> {
+        let git = self.project.as_mut()?.git.take();
+        self.project.take_if(|project| !project.affects_run());
+        git
+    }
+
+    /// Returns the CUDA version that the job's workers must support. A job without GPUs needs no driver.
+    #[doc(hidden)]
+    pub fn required_cuda(&self) -> Option<CudaVersion> {
+        self.project().min_cuda.filter(|_| self.request.gpus.count > 0)
+    }
+
     /// Returns the job's settings for batch scripts, such as steps and output files. Most jobs have none.
     pub fn batch(&self) -> &Batch {
         self.batch.as_deref().unwrap_or(&NO_BATCH)
@@ -420,6 +450,7 @@ impl JobSpec {
         self.remote.as_deref().map_or(Capabilities::NONE, Remote::required_capabilities)
             | sweep
             | self.batch().required_capabilities()
+            | self.project.as_deref().map_or(Capabilities::NONE, Project::required_capabilities)
     }
 
     /// Returns the features that the scheduler demands of a worker. They exceed [`required_capabilities`](Self::required_capabilities),
@@ -568,6 +599,7 @@ impl Default for JobSpec {
             sweep: None,
             notify: None,
             batch: None,
+            project: None,
         }
     }
 }

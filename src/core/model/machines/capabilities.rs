@@ -29,6 +29,15 @@ impl Capabilities {
     /// The worker supports the job settings of feature level 14 and sweep values in paths, and sends the files of finished attempts.
     #[doc(hidden)]
     pub const EXACT_RESULTS: Self = Self(256);
+    /// The worker builds environments, runs setup commands and provides datasets.
+    #[doc(hidden)]
+    pub const PROJECTS: Self = Self(512);
+    /// The worker has the program `uv`. It is not part of [`Self::ALL`], which depends on the version alone.
+    #[doc(hidden)]
+    pub const UV: Self = Self(1024);
+    /// Like [`Self::UV`], for `pixi`.
+    #[doc(hidden)]
+    pub const PIXI: Self = Self(2048);
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0
@@ -37,11 +46,20 @@ impl Capabilities {
             | Self::JOB_UPDATES.0
             | Self::BATCH.0
             | Self::DELETION.0
-            | Self::EXACT_RESULTS.0,
+            | Self::EXACT_RESULTS.0
+            | Self::PROJECTS.0,
     );
 
     pub fn contains(self, other: Self) -> bool {
         other.without(self) == Self::NONE
+    }
+
+    /// Describes what a worker that lacks these capabilities needs.
+    pub(crate) fn remedy(self) -> String {
+        match self.without(Self::UV | Self::PIXI) {
+            Self::NONE => format!("the program {self} (see `drigs doctor` there)"),
+            features => format!("a DRIGS upgrade to support {features}"),
+        }
     }
 
     pub fn without(self, other: Self) -> Self {
@@ -68,6 +86,9 @@ impl fmt::Display for Capabilities {
             (Self::BATCH, "job steps and output files"),
             (Self::DELETION, "deletion of job directories"),
             (Self::EXACT_RESULTS, "the job settings of feature level 14 and sweep values in paths"),
+            (Self::PROJECTS, "projects and datasets"),
+            (Self::UV, "uv"),
+            (Self::PIXI, "pixi"),
         ];
         let names = names.into_iter().filter_map(|(bit, name)| self.contains(bit).then_some(name));
         f.pad(&names.collect::<Vec<_>>().join(", "))

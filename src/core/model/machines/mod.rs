@@ -1,6 +1,7 @@
 //! Workers and their GPUs.
 
 pub(super) mod capabilities;
+pub(super) mod cuda;
 pub(super) mod gpu;
 pub(super) mod gpu_set;
 pub mod topology;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::obstacle::{describe_gpus, ineligibility};
 use crate::{
     model::{
-        Gpu, GpuRequest, JobSpec, Layout, NodeRequirements, Request, UserName, Worker, WorkerName,
-        counted, tmp_disk,
+        CudaVersion, Gpu, GpuRequest, JobSpec, Layout, NodeRequirements, Request, UserName, Worker,
+        WorkerName, counted, tmp_disk,
     },
     scheduler::{
         capacity::{Capacity, eligible_gpus},
@@ -177,7 +177,7 @@ fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
     let workers = allowed;
     if let Some(worker) = workers.iter().find(|it| class.admits_if_upgraded(it)) {
         let missing = class.capabilities.without(worker.capabilities);
-        return format!("the matching workers need a DRIGS upgrade to support {missing}");
+        return format!("the matching workers need {}", missing.remedy());
     }
     if let Some(backend) = workers.iter().map(|it| class.missing_backend(it)).min().flatten() {
         return format!("no worker supports {backend:?} jobs").to_lowercase();
@@ -191,6 +191,16 @@ fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
     }
     if !workers.iter().any(|it| class.requirements.has_features(&it.labels)) {
         return unmet_features(&workers, &class.requirements);
+    }
+    let labelled = Vec::from_iter(workers.iter().filter(|it| class.missing_label(it).is_none()));
+    if let Some(wanted) = labelled.iter().map(|it| class.unmet_cuda(it)).min().flatten() {
+        let newest = labelled.iter().filter_map(|it| CudaVersion::of_worker(&it.labels)).max();
+        let found = newest.map_or(String::from("no worker reports a CUDA version"), |it| {
+            format!("the newest driver supports {it}")
+        });
+        return format!(
+            "the job needs CUDA {wanted}, but {found}; use packages for an older CUDA, or override that with --min-cuda"
+        );
     }
     let labels: Vec<String> =
         class.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();

@@ -126,8 +126,14 @@ pub fn explain_with(
     }
     result.lines.extend(describe_refusals(id, job));
     if is_waiting && job.hold.is_none() && follows_preference(state, id, job) {
+        let what = match job.spec.project().datasets.is_empty() {
+            true => "directory and Python environment",
+            false => "datasets",
+        };
+        let bound = job.fallback.as_ref().map(|_| format!(" up to {}", Job::DATA_WAIT));
+        let bound = bound.unwrap_or_default();
         result.lines.push(format!(
-            "the job waits for the workers that had its directory and Python environment when it was submitted; to allow all workers, run `drigs release {id}`"
+            "the job waits{bound} for the workers that had its {what} when it was submitted; to allow all workers, run `drigs release {id}`"
         ));
     }
     Ok(result)

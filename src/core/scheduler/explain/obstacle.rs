@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::format::names;
 use crate::{
-    model::{Layout, Link, Mode, Request, Worker, WorkerId, counted, tmp_disk},
+    model::{CudaVersion, Layout, Link, Mode, Request, Worker, WorkerId, counted, tmp_disk},
     scheduler::{
         View,
         capacity::{Capacity, eligible_gpus},
@@ -76,12 +76,18 @@ pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String>
             class.requirements.features_text()
         ));
     }
+    if let Some(wanted) = class.unmet_cuda(worker) {
+        return Some(match CudaVersion::of_worker(&worker.labels) {
+            Some(own) => format!("the driver supports CUDA {own}, and the job needs {wanted}"),
+            None => format!("no CUDA version reported, and the job needs {wanted}"),
+        });
+    }
     if let Some(taint) = class.taint(worker) {
         return Some(format!("tainted, so usable only by jobs with the label taint={taint}"));
     }
     if !worker.capabilities.contains(class.capabilities) {
         let missing = class.capabilities.without(worker.capabilities);
-        return Some(format!("needs a DRIGS upgrade to support {missing}"));
+        return Some(format!("needs {}", missing.remedy()));
     }
     if *cpus > worker.cpus {
         return Some(format!("only {} installed, {cpus} requested", counted(worker.cpus, "CPU")));

@@ -248,8 +248,13 @@ fn a_very_large_state_is_not_copied() {
     let mut fixture = fixture("worker a cpus 1\n job one limit 1h\n follow\n job two");
     for number in 0..MAX_UNFINISHED {
         let (spec, key) = (JobSpec::default(), IdempotencyKey::new(format!("large-{number}")));
-        let submission =
-            Box::new(SubmitJob { spec, user: "ann".into(), key, preferred: Default::default() });
+        let submission = Box::new(SubmitJob {
+            spec,
+            user: "ann".into(),
+            key,
+            preferred: Default::default(),
+            fallback: None,
+        });
         fixture.world.state.apply(Command::SubmitJob(submission)).unwrap();
     }
     let line = start(&fixture, &estimate(&fixture, false), 2, None);

@@ -5,12 +5,12 @@ use std::{collections::BTreeSet, iter, sync::Arc};
 use crate::level::EXIT_IMPLIES_START;
 use crate::level::{
     ATTEMPTS_FROM_ONE, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LOG_TAILS,
-    MACHINE_FAULT_FIRST, OOM_CAUSES, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
+    MACHINE_FAULT_FIRST, OOM_CAUSES, PROJECTS_LEVEL, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
     Attempt, AttemptId, Batch, EndReason, Ending, Epoch, GpuFaults, Job, JobId, Millis, Part,
-    PartStatus, Placement, Retry, RetryCause, Slice, StopReason, Tail, Task, TaskId, TaskStatus,
-    Timestamp, Worker, WorkerId,
+    PartStatus, Placement, Results, Retry, RetryCause, Slice, StopReason, Tail, Task, TaskId,
+    TaskStatus, Timestamp, Worker, WorkerId,
 };
 use crate::state::{
     Conflict, Event, Outcome, Rejection, State,
@@ -332,7 +332,10 @@ impl State {
             ran_for.map(|length| run_interval(length, ending.at, attempt.placed_at, self.now()));
         let at = run.map_or(self.now(), |(_, end)| end);
         let metrics = ending.metrics;
-        let ending = Ending { at, blameless, tail, ran_for: None, metrics: None, ..ending };
+        let results =
+            ending.results.filter(|it| level >= PROJECTS_LEVEL && it.size() <= Results::MAX_SIZE);
+        let ending =
+            Ending { at, blameless, tail, ran_for: None, metrics: None, results, ..ending };
         let failed = !has_command_succeeded(&ending, level);
         self.record_refusal(id.task, worker, &ending);
         // A part with an exit code or signal did run, even if its start was never reported.
@@ -563,8 +566,13 @@ fn attempt_outcome(attempt: &Attempt, has_steps: bool, level: u32) -> Ending {
     let success = endings.clone().next().filter(|it| has_steps && has_command_succeeded(it, level));
     let root_cause = success.or_else(|| endings.min_by_key(|ending| (rank(ending), ending.at)));
     let root_cause = root_cause.expect("every part ended");
-    // The log tail stays with the part, because millions of requeued tasks can keep their last outcome in memory.
-    Ending { tail: None, at: last_end.unwrap_or(root_cause.at), ..root_cause.clone() }
+    // The log tail and the results stay with the part, because millions of requeued tasks can keep their last outcome in memory.
+    Ending {
+        tail: None,
+        results: None,
+        at: last_end.unwrap_or(root_cause.at),
+        ..root_cause.clone()
+    }
 }
 
 /// Decides whether a task runs again after an attempt has ended, and updates its failure and preemption counts. Returns the

@@ -26,7 +26,9 @@ const NO_REQUEUE_OF_CANCELLED: u32 = 3;
 
 impl State {
     pub(super) fn submit_job(&mut self, submission: SubmitJob, gc_epoch: Option<u64>) -> Outcome {
-        let SubmitJob { mut spec, user, key, preferred } = submission;
+        let SubmitJob { mut spec, user, key, preferred, fallback } = submission;
+        // A commit between two tries of one submission does not make it another request.
+        let git = spec.take_git();
         let whole = Digest::of(&(&spec, &user));
         let (own_key, digest) = match self.counters.feature_level >= PER_USER_KEYS {
             true => (key.scoped_to(&user), digest_without_begin(&spec, &user).unwrap_or(whole)),
@@ -51,10 +53,15 @@ impl State {
         self.counters.task_numbers += spec.reserved_ids() - 1;
         self.put_key(own_key, KeyUse { job: id, at: now, digest });
         spec.time_limit = self.time_limit_in_queue(&spec);
+        self.pin_versions(&mut spec, &user);
+        if git.is_some() {
+            spec.project_mut().git = git;
+        }
         // Decoding leaves spare capacity, and a million jobs can be in memory. mimalloc ignores `shrink_to_fit` for small blocks.
         spec.command = spec.command.drain(..).collect();
         let mut job = Job::new(spec, user, now);
         job.preferred = (!preferred.is_empty()).then(|| Arc::new(preferred));
+        job.fallback = fallback.filter(|_| !job.spec.project().datasets.is_empty()).map(Arc::new);
         if let Some((_, previous)) = self.jobs.iter().next_back() {
             job.share_names(previous);
         }
@@ -160,7 +167,8 @@ impl State {
         let job = self.unfinished_job(id)?;
         // Ending a hold says nothing about the workers' paths.
         let preferred = job.preferred.clone().filter(|_| job.hold.is_some());
-        self.put_job(id, Job { hold: None, refusals: None, preferred, ..job.clone() });
+        let fallback = job.fallback.clone().filter(|_| job.hold.is_some());
+        self.put_job(id, Job { hold: None, refusals: None, preferred, fallback, ..job.clone() });
         Ok(vec![Event::JobReleased(id)])
     }
 
@@ -214,6 +222,7 @@ impl State {
         if job.is_finished() {
             self.check_files_kept(id, &job.spec)?;
             self.check_remote(job.spec.remote(), &job.user)?;
+            self.check_datasets(&job.spec, &job.user)?;
         }
         let restored = match self.counters.feature_level >= REQUEUE_DEPENDENCIES {
             true => Some(self.restored_dependencies(id, job, &finished)?),
@@ -494,6 +503,7 @@ impl State {
             .iter()
             .try_for_each(|dependency| self.check_dependency(dependency.job))?;
         self.check_stored_files(spec, user)?;
+        self.check_datasets(spec, user)?;
         self.check_remote(spec.remote(), user)
     }
 

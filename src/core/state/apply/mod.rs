@@ -3,6 +3,7 @@
 mod attempts;
 mod blobs;
 mod conditions;
+mod datasets;
 mod failover;
 mod files;
 mod generation;
@@ -101,6 +102,8 @@ impl State {
             Command::ChangeTokens(change) => self.change_tokens(change),
             Command::ChangeBlobs(change) => self.change_blobs(change),
             Command::ChangeSecrets(change) => self.change_secrets(change),
+            Command::ChangeDatasets(change) => self.change_datasets(change),
+            Command::EndDataWait { job } => self.end_data_wait(job),
             Command::ChangeNotifications(change) => self.change_notifications(change),
             Command::RetireJobs { jobs } => Ok(self.retire_jobs(jobs)),
             Command::DrainWorker { worker, reason } => self.drain_worker(worker, reason),

@@ -33,7 +33,7 @@ impl State {
             attempt.parts.iter().filter_map(Part::ending).filter(|it| self.is_refusal(it));
         let first = refusals.clone().find(|it| it.blameless)?;
         let deciding = refusals.clone().find(|it| !it.blameless).unwrap_or(first);
-        Some(Ending { tail: None, ..deciding.clone() })
+        Some(Ending { tail: None, results: None, ..deciding.clone() })
     }
 
     /// Handles a start failure that counts against its task: names the workers in `ending`, and forgets the refusals that no

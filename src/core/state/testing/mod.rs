@@ -186,6 +186,7 @@ impl Stored {
         write(&mut rows.blobs, &state.blobs, changes.blobs);
         write(&mut rows.retained_jobs, &state.retained_jobs, changes.retained_jobs);
         write(&mut rows.secrets, &state.secrets, changes.secrets);
+        write(&mut rows.datasets, &state.datasets, changes.datasets);
         write(&mut rows.shares, &state.shares, changes.shares);
         write(&mut rows.destinations, &state.destinations, changes.destinations);
         write(&mut rows.outbox, &state.outbox, changes.outbox);

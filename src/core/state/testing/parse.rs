@@ -334,7 +334,8 @@ fn job(words: &mut Words, state: &State) -> Command {
     }
     let key = IdempotencyKey::new(key);
     spec.depend_on_inputs();
-    let submission = Box::new(SubmitJob { spec, user, key, preferred: Default::default() });
+    let submission =
+        Box::new(SubmitJob { spec, user, key, preferred: Default::default(), fallback: None });
     match submission.spec.remote().files {
         Some(_) => Command::SubmitJobWithFiles { submission, gc_epoch },
         None => Command::SubmitJob(submission),

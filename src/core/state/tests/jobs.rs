@@ -409,8 +409,13 @@ fn an_empty_array_finishes_immediately() {
     };
     let array = Some(Box::new(Array { indices: IndexSet::new(), max_running: None }));
     let spec = JobSpec { array, ..JobSpec::default() };
-    let submission =
-        SubmitJob { spec, user: "ann".into(), key: "key".into(), preferred: Default::default() };
+    let submission = SubmitJob {
+        spec,
+        user: "ann".into(),
+        key: "key".into(),
+        preferred: Default::default(),
+        fallback: None,
+    };
     let events = World::default().apply(Command::SubmitJob(Box::new(submission))).unwrap();
     expect!["[JobSubmitted(JobId(1)), JobFinished(JobId(1), Completed)]"]
         .assert_eq(&format!("{events:?}"));

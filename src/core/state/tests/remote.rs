@@ -253,6 +253,7 @@ fn oldest_inline_files_are_evicted() {
         let spec = JobSpec { files: files.clone(), ..JobSpec::default() };
         let submission = SubmitJob {
             preferred: Default::default(),
+            fallback: None,
             spec,
             user: "ann".into(),
             key: format!("{job}").as_str().into(),

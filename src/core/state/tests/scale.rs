@@ -7,7 +7,8 @@ use crate::{
 
 fn submit(state: &mut State, spec: JobSpec) -> Outcome {
     let key = format!("key-{}", state.counters.jobs_submitted).as_str().into();
-    let submission = SubmitJob { spec, user: "ann".into(), key, preferred: Default::default() };
+    let submission =
+        SubmitJob { spec, user: "ann".into(), key, preferred: Default::default(), fallback: None };
     state.apply(Command::SubmitJob(Box::new(submission)))
 }
 

@@ -45,7 +45,8 @@ enum GpuAccess {
 
 /// `HOME` in a container. The image has no account, and so no home directory, for the job's uid.
 const HOME: &str = "/home/drigs-job";
-/// The cache directory in a container. It is outside `HOME`, which is in memory, so that downloaded models go to disk.
+/// The cache directory in a container. It is outside `HOME`, which is in memory, so that downloaded models go to the user's cache on
+/// the worker.
 const CACHE: &str = "/tmp/.cache";
 const INFINIBAND_DEVICES: &str = "/dev/infiniband";
 const CPU_SHARES_PER_CORE: u64 = 1024;
@@ -173,7 +174,7 @@ impl Docker {
             }
             GpuAccess::None | GpuAccess::Hook => {}
         }
-        for (outside, inside) in &container.volumes {
+        for (outside, inside) in container.volumes.iter().chain(&work.volumes) {
             flag("volume", format!("{outside}:{inside}"));
         }
         let passed = launch
@@ -245,6 +246,10 @@ impl Docker {
                 // `exec`, because Triton and `pip install --user` put libraries there.
                 flags.push(format!("--tmpfs={HOME}:exec,{access}"));
                 variables.push(("XDG_CACHE_HOME", CACHE));
+                let mut targets = container.volumes.values().filter_map(|it| it.split(':').next());
+                let is_free = !targets.any(|it| Path::new(CACHE).starts_with(it));
+                let cache = work.cache.iter().filter(|_| is_free);
+                flags.extend(cache.map(|dir| format!("--volume={dir}:{CACHE}")));
             }
         }
         variables.retain(|(name, _)| !work.env.contains_key(*name));

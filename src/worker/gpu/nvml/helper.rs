@@ -36,6 +36,7 @@ const MAX_STUCK: usize = 2;
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Request {
     Count,
+    CudaVersion,
     /// Reads the status of the physical GPU with this NVML index.
     Card(u32),
     Links(u32),
@@ -86,6 +87,7 @@ fn handle_requests(mut cards: impl Cards, requests: mpsc::Receiver<Request>) -> 
     for request in requests {
         match request {
             Request::Count => send(&cards.count())?,
+            Request::CudaVersion => send(&cards.cuda_version())?,
             Request::Card(index) => send(&cards.card(index))?,
             Request::Links(index) => send(&cards.links(index))?,
         }

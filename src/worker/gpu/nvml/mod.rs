@@ -48,7 +48,7 @@ use crate::{
     attempt_dir::create_private,
     system::clock::{self, BootTime},
 };
-use drigs_core::model::{Bytes, GpuHealth, GpuUsage, GpuUuid};
+use drigs_core::model::{Bytes, CudaVersion, GpuHealth, GpuUsage, GpuUuid};
 
 /// Polls the NVIDIA driver, and publishes the GPUs' inventory, health and usage after each poll.
 #[derive(Debug)]
@@ -60,6 +60,7 @@ pub struct Watcher {
     hung: HungCards,
     leaks: Leaks,
     order_is_certain: bool,
+    cuda: Option<CudaVersion>,
     usage: Vec<GpuUsage>,
     readings: Vec<Reading>,
     /// The current polling error, if it does not concern a known GPU. Examples are a driver failure, and a card that has never been
@@ -102,6 +103,7 @@ impl Watcher {
             health_file,
             leaks: Leaks::default(),
             order_is_certain: false,
+            cuda: None,
             usage: Vec::new(),
             readings: Vec::new(),
             error: None,
@@ -161,6 +163,10 @@ impl Watcher {
         let began = BootTime::now();
         self.start().await?;
         let count: u32 = self.driver.call(Request::Count).await?;
+        // A driver can only be replaced while it is not working.
+        if self.cuda.is_none() || self.error.is_some() {
+            self.cuda = self.driver.call(Request::CudaVersion).await.ok().or(self.cuda);
+        }
         let (mut poll, mut usage, mut readings) = (Poll::default(), Vec::new(), Vec::new());
         let mut responded = Vec::new();
         let mut whole_cards = 0;
@@ -298,6 +304,7 @@ impl Watcher {
         GpuSnapshot {
             gpus: self.tracker.gpus(),
             topology: self.tracker.topology(),
+            cuda: self.cuda,
             cards: self.tracker.cards(),
             minors: self.tracker.minors(),
             order_is_certain: self.order_is_certain,

@@ -24,13 +24,15 @@ use super::{
     xid,
 };
 use crate::{cgroup::NVIDIA_MAJOR, system::machine};
-use drigs_core::model::{ComputeCapability, Gpu, topology::Link};
+use drigs_core::model::{ComputeCapability, CudaVersion, Gpu, topology::Link};
 
 /// The queries that a GPU vendor's driver must answer; only NVIDIA's is implemented. Polling and health tracking do not depend on
 /// the vendor. Errors are messages for users.
 pub trait Cards {
     /// Returns the number of physical GPUs that the driver lists, which may include GPUs that have fallen off the bus.
     fn count(&self) -> Result<u32, String>;
+
+    fn cuda_version(&self) -> Result<CudaVersion, String>;
 
     /// Reads the inventory, usage and health of one card.
     fn card(&mut self, index: u32) -> Result<Card, String>;
@@ -141,6 +143,13 @@ impl Reader {
 }
 
 impl Cards for Reader {
+    fn cuda_version(&self) -> Result<CudaVersion, String> {
+        // NVML writes 12.4 as 12040.
+        let number =
+            self.nvml.sys_cuda_driver_version().map_err(|it| describe(&it))?.unsigned_abs();
+        Ok(CudaVersion { major: number / 1000, minor: number % 1000 / 10 })
+    }
+
     fn count(&self) -> Result<u32, String> {
         self.nvml.device_count().map_err(|error| describe(&error))
     }

@@ -1,0 +1,194 @@
+//! `drigs dataset`: manages the datasets that `submit --dataset` gives to jobs.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use clap::{ArgGroup, Args, Subcommand};
+use serde_json::json;
+
+use crate::{Failure, Session, Table, screen::progress};
+use drigs_client::api::{SecretOwner, blob::Scope, datasets::from_artifacts, new_key};
+use drigs_client::blob::{self, Limits, Progress, Sink, WalkOptions, Walked, Walker};
+use drigs_client::spec;
+use drigs_core::model::{Bytes, DatasetRef, DatasetSource, Input, NewDataset, TreeRef, UserName};
+
+#[derive(Args, Clone, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct DatasetArgs {
+    /// Manage this user's datasets instead of your own; for admins
+    #[arg(short, long, global = true, value_name = "USER")]
+    user: Option<String>,
+    #[command(subcommand)]
+    action: DatasetAction,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  drigs dataset create labels ./labels
+  drigs dataset create tokens --from-job 12:out --shared
+  drigs dataset create corpus --command 'curl -fL https://example.org/corpus.tar | tar x'
+  drigs dataset create imagenet --worker-path /data/imagenet
+  drigs run --project --dataset labels=data -- python train.py";
+
+#[derive(Clone, Debug, Subcommand)]
+enum DatasetAction {
+    /// Create a dataset, or its next version
+    Create(CreateArgs),
+    /// List your datasets, and those that others have shared
+    List,
+    /// Delete one version of a dataset, or all
+    Delete {
+        /// The dataset; without a version, all of its versions
+        #[arg(value_name = "NAME[@VERSION]")]
+        dataset: DatasetRef,
+    },
+}
+
+#[derive(Args, Clone, Debug)]
+#[command(group = ArgGroup::new("source").required(true))]
+struct CreateArgs {
+    /// Up to 63 lowercase letters, digits, `-` and `_`
+    name: String,
+    /// A directory or file on this machine, to upload whole
+    #[arg(group = "source")]
+    path: Option<PathBuf>,
+    /// Use the artifacts of one of your jobs
+    #[arg(long, group = "source", value_name = "JOB[.TASK][:PATH]", value_parser = spec::input)]
+    from_job: Option<Input>,
+    /// Shell command that fills the empty directory, once on each worker that needs it
+    #[arg(long, group = "source")]
+    command: Option<String>,
+    /// A directory that workers already have
+    #[arg(long, group = "source", value_name = "DIR")]
+    worker_path: Option<String>,
+    /// Let all users of the cluster use this version, as USER/NAME
+    #[arg(long)]
+    shared: bool,
+}
+
+pub async fn run(args: DatasetArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let owner = SecretOwner {
+        explicit: args.user.is_some(),
+        user: args.user.map_or_else(|| session.user.clone(), UserName::new),
+    };
+    match args.action {
+        DatasetAction::Create(args) => create(args, owner, session).await,
+        DatasetAction::List => list(owner, session).await,
+        DatasetAction::Delete { dataset } => delete(dataset, owner, session).await,
+    }
+}
+
+async fn create(
+    CreateArgs { name, path, from_job, command, worker_path, shared }: CreateArgs,
+    owner: SecretOwner,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    // The name is checked before a long upload.
+    let source = DatasetSource::Command(command.unwrap_or_else(|| String::from("true")));
+    let mut new = NewDataset { name, source, shared, key: new_key() };
+    new.check().map_err(|error| Failure::usage(error.message))?;
+    if let Some(path) = path {
+        let tree = Box::pin(upload(&path, &owner.user, session)).await?;
+        new.source = DatasetSource::Stored { tree, path: String::new() };
+    } else if let Some(input) = from_job {
+        new.source = from_artifacts(session.api, &input).await?;
+    } else if let Some(dir) = worker_path {
+        new.source = DatasetSource::Path(dir);
+    }
+    let created = session.api.create_dataset(owner, new).await?;
+    session.screen.show(&created, |_| format!("created dataset {}\n", created.id))
+}
+
+/// Uploads everything at and below `path`. No ignore file applies, because data is usually ignored.
+async fn upload(
+    path: &Path,
+    owner: &UserName,
+    session: &mut Session<'_>,
+) -> Result<TreeRef, Failure> {
+    let unreadable = |error| Failure::usage(format!("cannot read `{}`: {error}", path.display()));
+    let real = path.canonicalize().map_err(unreadable)?;
+    let limit = session.api.rules(session.consistency).await?.settings.max_files_size;
+    let mut size = 0;
+    if measure(&real, &mut size, limit).map_err(unreadable)? {
+        return Err(Failure::usage(format!(
+            "`{}` is larger than the upload limit of {limit}, and every controller stores a copy; use --command or --worker-path, or ask an admin to raise the limit",
+            path.display()
+        )));
+    }
+    let store = session.api.blobs().chunks(Scope::User(Some(owner.clone())));
+    let counts = Progress::default();
+    let uploading = blob::upload(&store, &counts, move |sink| read(&real, limit, sink));
+    let (screen, total) = (&mut session.screen, Some(size));
+    let (summary, walked) =
+        progress::show(screen, "uploading", total, &|| counts.done(), uploading).await?;
+    walked.skipped.iter().for_each(|it| screen.note(format!("drigs: warning: {it}")));
+    Ok(TreeRef { root: summary.root, size: Bytes(summary.size) })
+}
+
+/// Adds the sizes of the files at and below `path` to `total`. Returns whether that exceeds `limit`, as soon as it does.
+fn measure(path: &Path, total: &mut u64, limit: Bytes) -> std::io::Result<bool> {
+    let metadata = fs::symlink_metadata(path)?;
+    if !metadata.is_dir() {
+        *total += metadata.len();
+        return Ok(*total > limit.0);
+    }
+    for entry in fs::read_dir(path)? {
+        if measure(&entry?.path(), total, limit)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn read(path: &Path, limit: Bytes, sink: &mut dyn Sink) -> blob::Result<Walked> {
+    let options = WalkOptions { limits: Limits::with_size(limit.0), require_unchanged: true };
+    let mut walker = Walker::new(options, sink);
+    match path.parent().zip(path.file_name()).filter(|_| !path.is_dir()) {
+        Some((parent, name)) => {
+            walker.visit(&blob::open_dir(parent)?, name.as_ref(), name.as_ref())?
+        }
+        None => walker.visit(&blob::open_dir(path)?, Path::new("."), Path::new(""))?,
+    }
+    let walked = walker.finish();
+    walked.check().map(|()| walked)
+}
+
+async fn list(owner: SecretOwner, session: &mut Session<'_>) -> Result<(), Failure> {
+    let datasets = session.api.datasets(owner, session.consistency).await?;
+    session.screen.show(&datasets, |screen| {
+        Table::new(&datasets)
+            .column("NAME", |it| it.id.name.as_str())
+            .column(">VERSION", |it| it.id.version)
+            .column("OWNER", |it| it.id.owner.as_str())
+            .column("SHARED", |it| if it.shared { "yes" } else { "no" })
+            .column("CREATED", |it| screen.time(it.created_at))
+            .column("~SOURCE", |it| &it.source)
+            .draw(screen)
+    })
+}
+
+async fn delete(
+    dataset: DatasetRef,
+    mut owner: SecretOwner,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    if let Some(user) = dataset.owner.clone() {
+        owner = SecretOwner { user, explicit: true };
+    }
+    let selected = async || {
+        let mut all = session.api.datasets(owner.clone(), session.consistency).await?;
+        all.retain(|it| it.id.name == dataset.name);
+        Result::<_, Failure>::Ok(all.len())
+    };
+    let before = selected().await?;
+    session.api.delete_dataset(owner.clone(), dataset.name.clone(), dataset.version).await?;
+    if selected().await? >= before {
+        return Err(Failure::not_found(format!(
+            "you have no dataset `{dataset}`; see `drigs dataset list`"
+        )));
+    }
+    session.screen.note(format!("deleted dataset {dataset}"));
+    session.screen.report(&json!({ "dataset": dataset, "done": "deleted" }))
+}

@@ -1,0 +1,61 @@
+//! `drigs rerun`: submits an earlier job again, with changes.
+
+use clap::Args;
+
+use crate::job::submit::{self, Prepared, SendArgs};
+use crate::{Failure, Session};
+use drigs_client::api::{BlobFilter, TargetRef};
+use drigs_client::spec::{Rerun, Span, SpecFlags};
+use drigs_core::model::BlobKind;
+
+#[derive(Args, Clone, Debug)]
+#[command(override_usage = "drigs rerun [OPTIONS] JOB [-- COMMAND [ARG]…]", after_help = EXAMPLES)]
+pub struct RerunArgs {
+    /// A job, or one task of an array or sweep, such as 12.3
+    #[arg(value_name = "JOB")]
+    target: TargetRef,
+    /// Command to run instead of the original
+    #[arg(value_name = "COMMAND", last = true)]
+    words: Vec<String>,
+    #[command(flatten)]
+    send: SendArgs,
+    #[command(flatten)]
+    spec: SpecFlags,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  drigs rerun 12 -G 2
+  drigs rerun 12.3 --sweep seed=1,2,3      task 3's parameters, with three seeds
+  drigs rerun 12 -- python eval.py
+  drigs rerun 12 --project                 the same settings, with the code in this directory
+
+The new job has the uploaded files, package versions, dataset versions and settings of the original,
+but not its dependencies, begin time or hold.";
+
+pub async fn run(args: RerunArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let (api, job) = (session.api, args.target.job());
+    let original = api.job(job, session.consistency).await?;
+    let mut changes = args.spec.clone().into_draft(&|name| std::env::var(name).ok(), Span::new)?;
+    changes.command = Some(args.words).filter(|words| !words.is_empty());
+    let rerun = Rerun { original: &original.spec, task: args.target.index() };
+    let draft = rerun.draft(changes)?;
+    if draft.remote.files.is_some() {
+        let stored = api.list_blobs(BlobFilter::new(job, BlobKind::Files), session.consistency);
+        if stored.await?.blobs.is_empty() {
+            return Err(Failure::not_found(format!(
+                "the files of job {job} have expired or were deleted; to upload them again, add --project or --files"
+            )));
+        }
+    } else if !original.spec.has_files() && draft.files.is_empty() && !draft.is_project() {
+        session.screen.note(format!(
+            "drigs: warning: job {job} uploaded no files, so the new job runs the code as it is now"
+        ));
+    }
+    let mut prepared = Prepared::repeated(draft, &session.screen)?;
+    rerun.complete(&mut prepared.spec)?;
+    // Only the owner's storage has the files, so the new job is the owner's too.
+    let (owner, warnings) = (Some(original.job.user), args.spec.warnings());
+    let submitted = submit::send(&args.send, prepared, owner, warnings, session).await?;
+    submit::report(&args.send, submitted, session).await
+}

@@ -1,0 +1,35 @@
+//! Protobuf conversions for projects, datasets and results.
+
+use super::wire::{Malformed, Wire, invalid};
+use crate::api::{Consistency, SecretOwner};
+use crate::rpc::proto;
+use drigs_core::model::{
+    CudaVersion, Dataset, DatasetChange, DatasetId, DatasetRef, DatasetSource, DatasetUse,
+    Environment, GitState, NewDataset, Project, Results,
+};
+
+message!(Project <=> Project in "project." { environment, setup, datasets, min_cuda, git });
+message!(Environment <=> Environment { file, resolve_at: resolve_at_ms });
+message!(GitState <=> GitState { commit, dirty });
+message!(CudaVersion <=> CudaVersion { major, minor });
+message!(Results <=> Results { values, error });
+
+convert!(DatasetRef, String, |reference| reference.to_string(), |text, field| {
+    text.parse().or(invalid(field, "not [USER/]NAME[@VERSION]"))
+});
+message!(DatasetUse <=> DatasetUse { reference, dir, resolved });
+message!(DatasetId <=> DatasetId { owner, name, version });
+message!(Dataset <=> Dataset { id, source, shared, created_at: created_at_ms });
+wrapper!(DatasetSource => DatasetSource.kind);
+oneof!(DatasetSource <=> dataset_source::Kind { Stored { tree, path }, Command(command), Path(path) });
+message!(NewDataset <=> NewDataset { name, source, shared, key where super::checks::valid_name });
+wrapper!(DatasetChange => DatasetChange.kind);
+oneof!(DatasetChange <=> dataset_change::Kind {
+    Create { owner, dataset, gc_epoch },
+    Delete { owner, name, version },
+});
+
+wrapper!(Vec<Dataset> => DatasetList.datasets);
+message!((SecretOwner, Consistency) <=> ListDatasetsRequest { owner, stale });
+message!((SecretOwner, NewDataset) <=> CreateDatasetRequest { owner, dataset });
+message!((SecretOwner, String, Option<u32>) <=> DeleteDatasetRequest { owner, name, version });

@@ -1,0 +1,25 @@
+//! Parses the values of the flags and job file keys for projects and datasets.
+
+use crate::spec::{remote::relative_path, value::Parsed};
+use drigs_core::model::{CudaVersion, DatasetUse, JobSpec, ParseIdError, ParseUnitError};
+
+/// Parses `[USER/]NAME[@VERSION][=DIR]`.
+pub fn dataset(text: &str) -> Parsed<DatasetUse> {
+    let (reference, dir) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b)));
+    let reference = reference.parse().map_err(|error: ParseIdError| error.to_string())?;
+    Ok(DatasetUse { reference, dir: dir.map(relative_path).transpose()?, resolved: None })
+}
+
+/// Parses a CUDA version. `none` gives version 0, which requires nothing.
+pub fn cuda(text: &str) -> Parsed<CudaVersion> {
+    match text {
+        "none" => Ok(CudaVersion::default()),
+        _ => text.parse().map_err(|error: ParseUnitError| error.to_string()),
+    }
+}
+
+pub fn set_min_cuda(spec: &mut JobSpec, version: CudaVersion) {
+    if version.major > 0 {
+        spec.project_mut().min_cuda = Some(version);
+    }
+}

@@ -1,0 +1,55 @@
+//! Lists, creates and deletes datasets.
+
+use crate::{
+    blobs::Storage,
+    calls::replica::{Replica, invalid},
+};
+use drigs_client::api::{ApiError, ErrorKind};
+use drigs_core::level::PROJECTS_LEVEL;
+use drigs_core::model::{Dataset, DatasetChange, NewDataset, UserName, check_user};
+use drigs_core::state::{Command, State};
+
+/// Returns the datasets that `user` can use.
+pub(super) fn list(state: &State, user: &UserName) -> Vec<Dataset> {
+    state.all_datasets().filter(|it| it.shared || it.id.owner == *user).cloned().collect()
+}
+
+pub(super) async fn create(
+    replica: &Replica,
+    storage: &Storage,
+    owner: UserName,
+    dataset: NewDataset,
+) -> Result<Dataset, ApiError> {
+    check_user(owner.as_str()).map_err(invalid)?;
+    dataset.check().map_err(|error| invalid(error.message))?;
+    replica.require_level(PROJECTS_LEVEL).await?;
+    let verified = match dataset.source.tree() {
+        Some(tree) => Some(storage.verify(&owner, tree).await?),
+        None => None,
+    };
+    let (name, key) = (dataset.name.clone(), dataset.key.clone());
+    let gc_epoch = verified.as_ref().map(|it| it.epoch);
+    let change = DatasetChange::Create { owner: owner.clone(), dataset, gc_epoch };
+    replica.propose(Command::ChangeDatasets(change)).await?;
+    if let Some(verified) = verified {
+        verified.finish_upload();
+    }
+    let created = replica.raft.read(|state| {
+        state.dataset_rows(&owner, &name).find(|(_, it)| it.key == key)?.1.dataset.clone()
+    });
+    created.ok_or_else(|| {
+        let message = format!("dataset `{name}` was created, and has since been deleted");
+        ApiError::new(ErrorKind::Conflict, message)
+    })
+}
+
+pub(super) async fn delete(
+    replica: &Replica,
+    owner: UserName,
+    name: String,
+    version: Option<u32>,
+) -> Result<(), ApiError> {
+    name.parse::<drigs_core::model::DatasetRef>().map_err(invalid)?;
+    let change = DatasetChange::Delete { owner, name, version };
+    replica.propose(Command::ChangeDatasets(change)).await.map(drop)
+}

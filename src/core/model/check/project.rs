@@ -1,0 +1,114 @@
+//! Validation of a job's environment, setup command and datasets, and of new datasets.
+
+use std::path::Path;
+
+use super::{
+    Check, check_path, invalid,
+    remote::{check_list, check_relative_path},
+};
+use crate::model::{
+    DatasetSource, DatasetUse, DependencyFormat, JobSpec, NewDataset,
+    cluster::dataset::is_dataset_name,
+};
+
+const MAX_DATASETS: usize = 16;
+/// Maximum length of a setup command or a dataset's command, in bytes.
+const MAX_COMMAND: usize = 8 << 10;
+
+impl JobSpec {
+    pub(crate) fn check_project(&self) -> Check {
+        let Some(project) = &self.project else { return Ok(()) };
+        if let Some(environment) = &project.environment {
+            if self.uses_container() {
+                let message = "an environment is built on the worker, so it cannot be combined with a container; use --no-project --files . and the image's packages";
+                return invalid("project", message);
+            }
+            if !self.has_files() {
+                let message = "an environment is built from the job's files; upload them with POST /v1/files, and set `files_handle`";
+                return invalid("project", message);
+            }
+            if let Some(file) = &environment.file {
+                check_relative_path("project_file", file)?;
+                if DependencyFormat::of(file).is_none() {
+                    let names = DependencyFormat::NAMES;
+                    return invalid("project_file", format!("`{file}` is not {names}"));
+                }
+            }
+        }
+        if let Some(command) = &project.setup {
+            if self.uses_container() {
+                let message = "a setup command runs on the worker, so it cannot be combined with a container; put it into the image or the job's command";
+                return invalid("setup", message);
+            }
+            check_command("setup", command)?;
+        }
+        if let Some(git) = &project.git
+            && !(matches!(git.commit.len(), 40 | 64)
+                && git.commit.chars().all(|c| c.is_ascii_hexdigit()))
+        {
+            return invalid("git_commit", "must be a full commit hash");
+        }
+        let variables = Vec::from_iter(project.datasets.iter().map(DatasetUse::variable));
+        check_list("datasets", &variables, MAX_DATASETS)?;
+        project.datasets.iter().try_for_each(|dataset| self.check_dataset_dir(dataset))
+    }
+
+    fn check_dataset_dir(&self, dataset: &DatasetUse) -> Check {
+        check_name(&dataset.reference.name)?;
+        let Some(dir) = &dataset.dir else { return Ok(()) };
+        let variable = dataset.variable();
+        let mut others = self.project().datasets.iter().filter(|it| it.variable() != variable);
+        if others.any(|it| it.dir.as_ref().is_some_and(|it| Path::new(dir).starts_with(it))) {
+            return invalid("datasets", format!("`{dir}` is in another dataset's directory"));
+        }
+        let problem = match dataset.link() {
+            None if self.uses_container() && !dir.contains(':') => {
+                return check_path("datasets", dir);
+            }
+            None => "only a container can have a dataset at an absolute path, which has no `:`",
+            Some(".") => "a dataset cannot replace the working directory",
+            Some(_) if self.working_dir.is_some() => {
+                "a dataset's directory needs the job's own working directory, and not --chdir"
+            }
+            Some(link) => return check_relative_path("datasets", link),
+        };
+        invalid("datasets", format!("{problem}; leave out `={dir}`, and read ${variable}"))
+    }
+}
+
+impl NewDataset {
+    /// # Errors
+    /// The name or the source is invalid.
+    pub fn check(&self) -> Check {
+        check_name(&self.name)?;
+        match &self.source {
+            DatasetSource::Stored { path, .. } if path.is_empty() => Ok(()),
+            DatasetSource::Stored { path, .. } => check_relative_path("path", path),
+            DatasetSource::Command(command) => check_command("command", command),
+            DatasetSource::Path(path) if path.contains(':') => {
+                invalid("path", "a container cannot mount a path with `:`; use a link to it")
+            }
+            DatasetSource::Path(path) => check_path("path", path),
+        }
+    }
+}
+
+fn check_name(name: &str) -> Check {
+    match is_dataset_name(name) {
+        true => Ok(()),
+        false => invalid(
+            "datasets",
+            "a dataset's name has up to 63 lowercase letters, digits, `-` and `_`, and starts with a letter or digit",
+        ),
+    }
+}
+
+fn check_command(field: &'static str, command: &str) -> Check {
+    if command.trim().is_empty() || command.contains('\0') {
+        return invalid(field, "the command is empty or contains a NUL byte");
+    }
+    match command.len() > MAX_COMMAND {
+        true => invalid(field, "the command is longer than the limit of 8K; call a script instead"),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,47 @@
+//! Checks the package managers that `--project` needs. Every function here may block.
+
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
+
+use super::{Check, tool_output};
+use crate::project::programs;
+use drigs_client::api::WorkerView;
+use drigs_core::model::PackageManager;
+
+pub fn checks(worker: Option<&WorkerView>) -> [Check; 2] {
+    PackageManager::ALL.map(|manager| check(manager, worker))
+}
+
+fn check(manager: PackageManager, worker: Option<&WorkerView>) -> Check {
+    let name = manager.program();
+    let install = format!("install {name} in /usr/local/bin, and restart the worker");
+    let announced = worker.map(|it| it.capabilities.contains(manager.capability()));
+    let path = match (programs::find(manager), announced) {
+        (None, Some(true)) => return Check::ok(name, format!("the running worker has {name}")),
+        (None, _) => {
+            return Check::skipped(
+                name,
+                format!("{name} is not installed; only jobs with --project need it"),
+            );
+        }
+        (Some(path), Some(false)) => {
+            let message =
+                format!("{} exists, but the running worker has not found it", path.display());
+            return Check::warning(name, message, &install);
+        }
+        (Some(path), Some(true) | None) => path,
+    };
+    match tool_output(&path.to_string_lossy(), &["--version"]) {
+        Err(error) => Check::error(name, format!("{} fails: {error}", path.display()), &install),
+        Ok(_) if rustix::process::geteuid().is_root() && !is_public(&path) => Check::warning(
+            name,
+            format!("jobs of other users cannot run {}", path.display()),
+            &install,
+        ),
+        Ok(version) => Check::ok(name, format!("{} at {}", version.trim(), path.display())),
+    }
+}
+
+fn is_public(path: &Path) -> bool {
+    let allows = |it: &Path| fs::metadata(it).is_ok_and(|it| it.permissions().mode() & 0o001 != 0);
+    path.ancestors().all(allows) && path.canonicalize().is_ok_and(|it| it.ancestors().all(allows))
+}

@@ -1,0 +1,207 @@
+//! The directories that a worker keeps between jobs: each user's cache, and datasets.
+//!
+//! Beside each directory `NAME` is `NAME.lock`, on which every attempt that uses the directory holds a shared lock. Its modification
+//! time is that of the last use. `NAME.size` has the last measured size.
+
+use std::{
+    fs::{self, DirBuilder, File, OpenOptions, TryLockError},
+    io,
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use serde::{Deserialize, Serialize};
+use tracing::{info, warn};
+
+use super::datasets;
+use crate::attempt_dir::{DataDir, allow_traversal, remove_tree, shortfall, size_on_disk};
+use drigs_core::model::{Bytes, UserName};
+
+const USERS: &str = "caches";
+const DATASETS: &str = "datasets";
+const LOCK: &str = ".lock";
+const SIZE: &str = ".size";
+/// The start of the name of a directory that is being deleted.
+const TRASH: &str = ".trash-";
+/// An entry is kept for this long after its use began, which covers the time between an attempt's download and its start.
+const MIN_AGE: Duration = Duration::from_secs(60);
+
+/// A directory that is kept between jobs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Entry(PathBuf);
+
+/// The sizes beyond which entries that are not in use are evicted.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    pub each_user: Bytes,
+    pub all_datasets: Bytes,
+}
+
+impl Entry {
+    pub fn of_user(data: &DataDir, user: &UserName) -> Entry {
+        // A user's name may end in `.lock`.
+        Entry(data.root().join(USERS).join(format!("{user}.d")))
+    }
+
+    pub fn of_dataset(data: &DataDir, name: &str) -> Entry {
+        Entry(data.root().join(DATASETS).join(name))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Protects the entry from eviction until the returned file is closed.
+    pub fn hold(&self) -> io::Result<File> {
+        let parent = self.0.with_file_name("");
+        DirBuilder::new().recursive(true).mode(0o711).create(&parent)?;
+        allow_traversal(&parent)?;
+        let file = open(&self.sibling(LOCK))?;
+        file.lock_shared()?;
+        file.set_modified(SystemTime::now())?;
+        Ok(file)
+    }
+
+    pub fn sibling(&self, suffix: &str) -> PathBuf {
+        let mut path = self.0.clone().into_os_string();
+        path.push(suffix);
+        path.into()
+    }
+
+    fn used_at(&self) -> SystemTime {
+        modified(&self.sibling(LOCK)).unwrap_or(SystemTime::UNIX_EPOCH)
+    }
+
+    /// Returns the exclusive lock of an entry that is not in use.
+    fn lock_if_idle(&self) -> Option<File> {
+        let file = open(&self.sibling(LOCK)).ok()?;
+        file.try_lock().ok()?;
+        // A time in the future means that the clock was set back.
+        self.used_at().elapsed().map_or(true, |age| age >= MIN_AGE).then_some(file)
+    }
+
+    /// Returns the disk usage. It is measured again only if the last measurement is older than `changed_at`.
+    fn size(&self, changed_at: SystemTime) -> u64 {
+        let record = self.sibling(SIZE);
+        let is_current = modified(&record).is_some_and(|at| at >= changed_at);
+        let known = fs::read_to_string(&record).ok().and_then(|text| text.parse().ok());
+        known.filter(|_| is_current).unwrap_or_else(|| {
+            let size = size_on_disk(&self.0).unwrap_or(0);
+            let _ = fs::write(record, size.to_string());
+            size
+        })
+    }
+
+    /// Deletes the entry, unless it is in use. Returns whether it did.
+    fn evict(&self) -> bool {
+        let Some(lock) = self.lock_if_idle() else { return false };
+        let trash = self.0.with_file_name(format!("{TRASH}{:x}", rand::random::<u64>()));
+        let moved = fs::rename(&self.0, &trash);
+        drop(lock);
+        match moved.and_then(|()| remove_tree(&trash)) {
+            Ok(()) => info!(path = %self.0.display(), "evicted from the cache"),
+            Err(error) => warn!(path = %self.0.display(), %error, "cannot evict from the cache"),
+        }
+        !self.0.exists()
+    }
+}
+
+/// Takes the exclusive lock of the file `path`, which is created if necessary. Calls `on_wait` if it must wait.
+pub fn lock(path: &Path, on_wait: impl FnOnce()) -> io::Result<File> {
+    let file = open(path)?;
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => {
+            on_wait();
+            file.lock()?;
+        }
+        Err(TryLockError::Error(error)) => return Err(error),
+    }
+    Ok(file)
+}
+
+/// Evicts the entries that exceed `limits`, and more while disk space is low, least recently used first. Blocks.
+pub fn trim(data: &DataDir, limits: Limits) {
+    let mut users = list(&data.root().join(USERS));
+    users.retain(|it| {
+        let is_large = || it.size(it.used_at()) > limits.each_user.0;
+        !(it.lock_if_idle().is_some() && is_large() && it.evict())
+    });
+    let mut complete = Vec::new();
+    for entry in list(&data.root().join(DATASETS)) {
+        match datasets::completed_at(&entry) {
+            Some(at) => complete.push((entry.size(at), entry)),
+            None => _ = entry.evict(),
+        }
+    }
+    let mut total: u64 = complete.iter().map(|(size, _)| size).sum();
+    for (size, entry) in &complete {
+        if total > limits.all_datasets.0 && entry.evict() {
+            total -= size;
+        }
+    }
+    users.extend(complete.into_iter().map(|(_, entry)| entry).filter(|it| it.0.exists()));
+    users.sort_by_cached_key(Entry::used_at);
+    let is_low = |_: &&Entry| shortfall(data.root()).is_ok_and(|bytes| bytes > 0);
+    users.iter().take_while(is_low).for_each(|entry| _ = entry.evict());
+}
+
+/// Returns the entries in `parent`, least recently used first, and finishes interrupted evictions.
+fn list(parent: &Path) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    for found in fs::read_dir(parent).into_iter().flatten().flatten() {
+        if found.file_name().as_encoded_bytes().starts_with(TRASH.as_bytes()) {
+            // The next pass tries again.
+            let _ = remove_tree(&found.path());
+        } else if found.file_type().is_ok_and(|kind| kind.is_dir()) {
+            entries.push(Entry(found.path()));
+        }
+    }
+    entries.sort_by_cached_key(Entry::used_at);
+    entries
+}
+
+pub fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)
+}
+
+pub(super) fn modified(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|it| it.modified()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// Creates an entry of one MiB that was last used `hours` ago.
+    fn fill(entry: Entry, hours: u64, is_complete: bool) -> (Entry, File) {
+        let lock = entry.hold().unwrap();
+        fs::create_dir(entry.path()).unwrap();
+        fs::write(entry.path().join("data"), vec![1; MIB]).unwrap();
+        if is_complete {
+            datasets::mark_complete(&entry).unwrap();
+        }
+        lock.set_modified(SystemTime::now() - Duration::from_secs(hours * 3600)).unwrap();
+        (entry, lock)
+    }
+
+    #[test]
+    fn the_oldest_idle_entries_beyond_the_limits_are_evicted() {
+        let root = tempfile::tempdir().unwrap();
+        let data = DataDir::at(root.path());
+        let dataset = |name, hours, done| fill(Entry::of_dataset(&data, name), hours, done);
+        let user = |name: &str, hours| fill(Entry::of_user(&data, &name.into()), hours, false);
+        let held = [dataset("in-use", 9, true), dataset("filling", 9, false), user("busy", 9)];
+        let (old, new) = (dataset("old", 5, true).0, dataset("new", 1, true).0);
+        let (partial, idle) = (dataset("partial", 1, false).0, user("idle", 1).0);
+        let starting = user("starting", 0).0;
+        trim(&data, Limits { each_user: Bytes(1000), all_datasets: Bytes(5 * MIB as u64 / 2) });
+        let exists = |entry: &Entry| entry.path().exists();
+        assert!(held.iter().map(|it| &it.0).chain([&new, &starting]).all(exists));
+        assert_eq!([&old, &partial, &idle].map(exists), [false; 3]);
+    }
+}

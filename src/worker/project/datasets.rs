@@ -1,0 +1,213 @@
+//! Fills datasets on this worker, and makes them read-only for jobs.
+//!
+//! A dataset's [`Entry`] has its contents in `data`, and the empty file `complete` once they are whole and on disk. The directory is
+//! filled in place, so that absolute links stay valid. Whoever fills it holds the lock of `NAME.fill`.
+
+use std::{
+    fs::{self, File, Permissions},
+    io::{self, Read as _, Write as _},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use rustix::process::{WaitOptions, waitpid};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    cache::{self, Entry},
+    cannot, notice, run, shell,
+};
+use crate::{
+    attempt_dir::{DataDir, allow_traversal, create_owned_dir, remove_tree},
+    driver::env::{is_inherited, is_proxy},
+    shim::start::switch_user,
+    system::{
+        account::Account,
+        sys::{self, Fork, SingleThreaded, error_text},
+    },
+};
+use drigs_core::model::{Dataset, DatasetSource};
+
+const DATA: &str = "data";
+const COMPLETE: &str = "complete";
+pub const FILL_LOCK: &str = ".fill";
+
+/// A dataset of an attempt on this worker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalDataset {
+    dataset: Dataset,
+    path: PathBuf,
+    /// `None` for a directory that the worker already has.
+    pub entry: Option<Entry>,
+    /// Whether the account of the dataset's owner was looked up, and so its command may run.
+    may_fill: bool,
+    owner: Option<Account>,
+}
+
+/// Returns the dataset's entry, unless it is a directory that the worker already has.
+pub fn entry(data: &DataDir, dataset: &Dataset) -> Option<Entry> {
+    let is_cached = !matches!(dataset.source, DatasetSource::Path(_));
+    is_cached.then(|| Entry::of_dataset(data, &dataset.directory_name()))
+}
+
+/// Returns the directory with the dataset's contents.
+pub fn path(data: &DataDir, dataset: &Dataset) -> PathBuf {
+    match &dataset.source {
+        DatasetSource::Path(path) => PathBuf::from(path),
+        DatasetSource::Stored { .. } | DatasetSource::Command(_) => {
+            contents(&Entry::of_dataset(data, &dataset.directory_name()))
+        }
+    }
+}
+
+pub fn contents(entry: &Entry) -> PathBuf {
+    entry.path().join(DATA)
+}
+
+pub fn completed_at(entry: &Entry) -> Option<SystemTime> {
+    cache::modified(&entry.path().join(COMPLETE))
+}
+
+/// Replaces what an earlier fill left by an empty entry.
+pub fn reset(entry: &Entry) -> io::Result<()> {
+    remove_tree(entry.path())?;
+    fs::create_dir(entry.path())?;
+    allow_traversal(entry.path())
+}
+
+/// Writes the entry's contents to disk, and then marks it as complete.
+pub fn mark_complete(entry: &Entry) -> io::Result<()> {
+    rustix::fs::syncfs(File::open(entry.path())?)?;
+    File::create(entry.path().join(COMPLETE)).map(drop)
+}
+
+/// Removes the write permissions at and below `dir`. Only its own mode then decides who can read the contents.
+pub fn seal(dir: &Path, shared: bool) -> io::Result<()> {
+    seal_below(dir)?;
+    fs::set_permissions(dir, Permissions::from_mode(if shared { 0o555 } else { 0o500 }))
+}
+
+fn seal_below(dir: &Path) -> io::Result<()> {
+    for found in fs::read_dir(dir)? {
+        let found = found?;
+        let (path, metadata) = (found.path(), found.metadata()?);
+        // A hard link may also have a name outside the dataset, which must not become readable.
+        let mode = match metadata.mode() {
+            _ if metadata.is_symlink() => continue,
+            mode if metadata.is_file() && metadata.nlink() > 1 => mode & 0o555,
+            mode if metadata.is_dir() || mode & 0o111 != 0 => 0o555,
+            _ => 0o444,
+        };
+        fs::set_permissions(&path, Permissions::from_mode(mode))?;
+        if metadata.is_dir() {
+            seal_below(&path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Fills the datasets that are not complete, and checks that the job's `account` can read all of them. For a job outside a
+/// container, also mounts them read-only. Call it in the job's process, before it gives up the worker's rights.
+pub fn provide(
+    proof: &SingleThreaded,
+    datasets: &[LocalDataset],
+    account: Option<&Account>,
+    in_container: bool,
+) -> Result<(), String> {
+    for local in datasets {
+        let id = &local.dataset.id;
+        let readable =
+            || fs::read_dir(&local.path).map(drop).map_err(|it| cannot("read", &local.path, &it));
+        let provided = local.fill(proof).and_then(|()| as_user(proof, account, readable));
+        provided.map_err(|cause| format!("cannot provide the dataset {id}: {cause}"))?;
+    }
+    if in_container || datasets.is_empty() {
+        return Ok(());
+    }
+    // Permissions alone do not stop root, nor a `chmod` by the files' owner.
+    let isolated = sys::unshare_mounts();
+    for LocalDataset { dataset, path, entry, .. } in datasets {
+        match &isolated {
+            Ok(()) => sys::mount_read_only(path).map_err(|it| cannot("mount", path, &it))?,
+            Err(_) if entry.is_some() && !rustix::process::geteuid().is_root() => {}
+            Err(error) => notice(&format!(
+                "only its permissions protect the dataset {}, because this worker cannot mount it read-only: {}",
+                dataset.id,
+                error_text(error)
+            )),
+        }
+    }
+    Ok(())
+}
+
+impl LocalDataset {
+    /// `owner` is the account of the dataset's owner, if it was looked up.
+    pub fn new(data: &DataDir, dataset: &Dataset, owner: Option<Option<Account>>) -> Self {
+        LocalDataset {
+            dataset: dataset.clone(),
+            path: path(data, dataset),
+            entry: entry(data, dataset),
+            may_fill: owner.is_some(),
+            owner: owner.flatten(),
+        }
+    }
+
+    fn fill(&self, proof: &SingleThreaded) -> Result<(), String> {
+        let is_incomplete = |entry: &&Entry| completed_at(entry).is_none();
+        let Some(entry) = self.entry.as_ref().filter(is_incomplete) else { return Ok(()) };
+        let id = &self.dataset.id;
+        let (DatasetSource::Command(script), true) = (&self.dataset.source, self.may_fill) else {
+            return Err(String::from("it was removed from this worker while the job was starting"));
+        };
+        let unwritable = |error| cannot("write to", entry.path(), &error);
+        let wait = || notice(&format!("waiting for another task that fills the dataset {id}"));
+        let _lock = cache::lock(&entry.sibling(FILL_LOCK), wait).map_err(unwritable)?;
+        if !is_incomplete(&entry) {
+            return Ok(());
+        }
+        notice(&format!("filling the dataset {id}"));
+        let owner = self.owner.as_ref();
+        reset(entry).and_then(|()| create_owned_dir(&self.path, owner)).map_err(unwritable)?;
+        let filled = as_user(proof, owner, || {
+            // The contents must not depend on the job, which may also be another user's.
+            let inherited = std::env::vars_os().filter(|(name, _)| {
+                name.to_str().is_some_and(|name| is_inherited(name) || is_proxy(name))
+            });
+            let mut command = shell(script);
+            command.envs(inherited).envs(owner.into_iter().flat_map(Account::env));
+            run(command.current_dir(&self.path), "its command")?;
+            seal(&self.path, self.dataset.shared).map_err(|it| cannot("protect", &self.path, &it))
+        });
+        let filled = filled.and_then(|()| mark_complete(entry).map_err(unwritable));
+        // The periodic cleanup tries again.
+        filled.inspect_err(|_| _ = remove_tree(entry.path()))
+    }
+}
+
+/// Runs `work` in a child process with the rights of `account`.
+fn as_user(
+    proof: &SingleThreaded,
+    account: Option<&Account>,
+    work: impl FnOnce() -> Result<(), String>,
+) -> Result<(), String> {
+    if account.is_none() {
+        return work();
+    }
+    let failed = |error: io::Error| format!("cannot start a process: {}", error_text(&error));
+    let (mut reader, mut writer) = io::pipe().map_err(failed)?;
+    match proof.fork().map_err(failed)? {
+        Fork::Child => {
+            let result = switch_user(account).map_err(failed).and_then(|()| work());
+            let _ = writer.write_all(&serde_json::to_vec(&result).unwrap_or_default());
+            sys::exit_now(0)
+        }
+        Fork::Parent(child) => {
+            drop(writer);
+            let mut report = Vec::new();
+            let _ = reader.read_to_end(&mut report);
+            let _ = waitpid(Some(child), WaitOptions::empty());
+            serde_json::from_slice(&report).unwrap_or_else(|_| Err("a process was killed".into()))
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Decides where an attempt's results file, cache, environment and datasets are on this worker.
+
+use std::{collections::BTreeMap, path::Path};
+
+use super::{
+    ENV_DIR, JobDirs, Setup,
+    cache::Entry,
+    datasets::{self, LocalDataset},
+    programs, results,
+};
+use crate::{attempt_dir::DataDir, driver::Work, system::account::Account};
+use drigs_core::model::{Assignment, UserName};
+
+/// Returns the attempt's directories and setup, and adds their variables and mounts to `work`. `owners` has the accounts of the
+/// users whose commands fill the job's datasets.
+pub fn plan(
+    data: &DataDir,
+    assignment: &Assignment,
+    owners: &BTreeMap<UserName, Option<Account>>,
+    work: &mut Work,
+) -> (JobDirs, Option<Box<Setup>>) {
+    let (spec, dir) = (&assignment.spec, data.attempt(assignment.attempt));
+    let (project, in_container) = (spec.project(), spec.uses_container());
+    let results_file = results::path(&dir, in_container || work.account.is_some());
+    let seen = match results_file.parent().filter(|_| in_container) {
+        Some(outside) => {
+            work.volumes.insert(text(outside), results::CONTAINER_DIR.to_owned());
+            Path::new(results::CONTAINER_DIR).join(results::FILE)
+        }
+        None => results_file.clone(),
+    };
+    work.variables.insert(results::VARIABLE.to_owned(), text(&seen));
+
+    let user = assignment.user.as_ref().filter(|_| in_container || project.environment.is_some());
+    let cache = user.map(|user| Entry::of_user(data, user));
+    work.cache = cache.as_ref().map(|it| text(it.path()));
+
+    let mut local = Vec::new();
+    for (used, dataset) in
+        project.datasets.iter().filter_map(|it| Some((it, it.resolved.as_ref()?)))
+    {
+        let outside = text(&datasets::path(data, dataset));
+        let seen = used.dir.clone().filter(|_| used.link().is_none()).unwrap_or(outside.clone());
+        work.volumes.insert(outside, format!("{seen}:ro"));
+        work.variables.insert(used.variable(), seen);
+        local.push(LocalDataset::new(data, dataset, owners.get(&dataset.id.owner).cloned()));
+    }
+    let setup = project.needs_setup().then(|| Setup {
+        datasets: local,
+        dir: dir.path().join(ENV_DIR),
+        environment: project.environment.clone(),
+        programs: programs::all().map(|(it, path)| (it.program().to_owned(), path)).collect(),
+        command: project.setup.clone(),
+    });
+    (JobDirs { account: work.account.clone(), results_file, cache }, setup.map(Box::new))
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}

@@ -1,0 +1,117 @@
+//! Downloads the datasets that are in the blob store, and links datasets into a job's working directory.
+
+use std::{
+    fs::{self, File, TryLockError},
+    io,
+    os::unix::fs::chown,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::task::spawn_blocking;
+
+use super::{
+    space::Shortfall,
+    user::{self, io_error},
+};
+use crate::{
+    attempt_dir::{create_owned_dir, remove_tree},
+    project::{
+        cache::{self, Entry},
+        datasets::{self, FILL_LOCK},
+    },
+    system::account::Account,
+};
+use drigs_client::api::blob::ChunkStore;
+use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
+use drigs_core::model::{Bytes, TreeRef};
+
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A download into the worker's cache of datasets.
+pub struct DatasetDownload {
+    pub entry: Entry,
+    pub tree: TreeRef,
+    pub part: String,
+    pub shared: bool,
+    /// The job's account. It is the dataset's owner, unless the dataset is shared.
+    pub account: Option<Account>,
+    pub shortfall: Arc<Shortfall>,
+}
+
+impl DatasetDownload {
+    /// Downloads the dataset, unless the worker has it. The caller must [hold](Entry::hold) the entry.
+    pub async fn run(self, store: &Arc<dyn ChunkStore>) -> anyhow::Result<()> {
+        let Some(lock) = self.lock().await? else { return Ok(()) };
+        let tree = Tree::open(store, self.tree.root).await?;
+        let selection = tree.select(Path::new(&self.part)).await?;
+        let part = selection.path.clone();
+        // The thread owns the lock, because it can outlive a cancelled task.
+        let write = move |download| {
+            let _lock = lock;
+            let size = Bytes(selection.range.end - selection.range.start);
+            let written = self.write(download, &selection.path, size);
+            written.inspect_err(|_| _ = remove_tree(self.entry.path()))
+        };
+        Ok(tree.download(&part, write).await?)
+    }
+
+    /// Returns the lock for filling the entry, or `None` once it is complete. Polls, so that the wait can be cancelled.
+    async fn lock(&self) -> io::Result<Option<File>> {
+        loop {
+            let entry = self.entry.clone();
+            let check = move || {
+                let file = cache::open(&entry.sibling(FILL_LOCK))?;
+                let locked = file.try_lock().map(|()| file);
+                io::Result::Ok(datasets::completed_at(&entry).is_none().then_some(locked))
+            };
+            match spawn_blocking(check).await?? {
+                None => return Ok(None),
+                Some(Ok(lock)) => return Ok(Some(lock)),
+                Some(Err(TryLockError::WouldBlock)) => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
+                Some(Err(TryLockError::Error(error))) => return Err(error),
+            }
+        }
+    }
+
+    fn write(&self, download: blob::Download, part: &Path, size: Bytes) -> blob::Result<()> {
+        let failed = || io_error("write to", self.entry.path());
+        let (partial, data) = (self.entry.path().join("partial"), datasets::contents(&self.entry));
+        let created = datasets::reset(&self.entry).and_then(|()| create_owned_dir(&partial, None));
+        created.map_err(failed())?;
+        let dir = user::open_dir(&partial)?;
+        self.shortfall.ensure_space(&dir, size)?;
+        let mut extractor = Extractor::new(&dir, Limits::with_size(self.tree.size.0))?;
+        download.copy_to(&mut extractor)?;
+        extractor.finish()?;
+        let publish = || {
+            let selected = partial.join(part);
+            match part.file_name().filter(|_| selected.is_file()) {
+                Some(name) => create_owned_dir(&data, None)
+                    .and_then(|()| fs::rename(&selected, data.join(name)))?,
+                None => fs::rename(selected.components().as_path(), &data)?,
+            }
+            remove_tree(&partial)?;
+            datasets::seal(&data, self.shared)?;
+            if let Some(account) = self.account.as_ref().filter(|_| !self.shared) {
+                chown(&data, Some(account.uid), None)?;
+            }
+            datasets::mark_complete(&self.entry)
+        };
+        publish().map_err(failed())
+    }
+}
+
+/// Creates the link `name` to `target` in the job's working directory. Like a mount, it replaces what the job's files have there.
+pub fn link(working_dir: &Dir, name: &str, target: &Path) -> blob::Result<()> {
+    let path = Path::new(name);
+    let parent = user::create_below(working_dir, path.parent().unwrap_or(Path::new("")))?;
+    let last = path.file_name().unwrap_or_default();
+    let removed = match parent.symlink_metadata(last) {
+        Ok(found) if found.is_dir() => parent.remove_dir_all(last),
+        Ok(_) => parent.remove_file(last),
+        Err(_) => Ok(()),
+    };
+    removed.and_then(|()| parent.symlink_contents(target, last)).map_err(io_error("create", name))
+}
