@@ -146,6 +146,8 @@ impl ServerArgs {
             notice_file: None,
             ephemeral: false,
             log_limit: String::from("64M"),
+            user_cache_size: String::from("50G"),
+            dataset_cache_size: String::from("500G"),
             keep_output: String::from("7d"),
             keep_output_size: String::from("10G"),
             cache_size: String::from("10G"),
