@@ -9,6 +9,7 @@ import { metricsSection, readMetrics } from "./metrics.js";
 import "./output.js";
 import { badge, hasFailed, howItEnded, isOver, place, rowLink, section, table, whyItWaits } from "./parts.js";
 import { artifactsSection, readArtifacts, readService, serviceSection } from "./remote.js";
+import { readResults, resultsSection } from "./results.js";
 import { yaml } from "./yaml.js";
 
 const TASKS = 50;
@@ -32,22 +33,24 @@ export async function read(visit, signal) {
   // The output shown is that of the task asked for, or of the first that has any; then it stays with that one.
   const chosen = asked[0] ?? [...job.task_list, ...tasks.items].find((it) => it.started_at || it.ended);
   visit.task = chosen?.index;
-  const [artifacts, service, metrics] = await Promise.all([
+  const [artifacts, service, metrics, results] = await Promise.all([
     readArtifacts(job, chosen, visit.artifacts, signal),
     readService(job, signal),
     readMetrics(job, chosen, query.attempt, signal),
+    readResults(job, tasks.items, signal),
   ]);
   visit.artifacts = artifacts;
-  return { job, explanation, tasks: tasks.items, next: tasks.next, chosen, artifacts, service, metrics };
+  return { job, explanation, tasks: tasks.items, next: tasks.next, chosen, artifacts, service, metrics, results };
 }
 
-export function draw({ job, explanation, tasks, next, chosen, artifacts, service, metrics }, { query }, refresh) {
+export function draw({ job, explanation, tasks, next, chosen, artifacts, service, metrics, results }, { query }, refresh) {
   const hasLeft = chosen || job.is_array;
   const jobFile = section("Job file", h("pre.spec", { tabindex: 0 }, yaml(jobFileOf(job.spec))));
   return [
     h("p.crumbs", {}, h("a", { href: listShown(), "data-key": "Escape" }, "Jobs"), ` / ${job.job_id}`),
     h("div.head", {}, h("h1", {}, job.name || `Job ${job.job_id}`, " ", badge(job.status)), actions(job, refresh)),
     explanationOf(job, explanation),
+    resultsSection(job, results, query),
     h("div.beside", {},
       h("div", {},
         chosen && outputOf(job, chosen, query),
@@ -151,6 +154,10 @@ function about(job) {
     ["Started", job.started_at && clockAndAge(job.started_at)],
     ["Ended", job.completed_at && clockAndAge(job.completed_at)],
     ["Run time", ran > 0 && `${duration(ran)}${job.time_limit ? ` of ${duration(job.time_limit * 1000)}` : ""}`],
+    ["Dependency file", job.spec.project_file],
+    ["Datasets", job.spec.datasets?.length > 0 && job.spec.datasets.map((dataset) => h("div", {}, dataset))],
+    ["Minimum CUDA", job.spec.resources?.min_cuda],
+    ["Git commit", job.spec.git_commit && [h("code", { title: job.spec.git_commit }, job.spec.git_commit.slice(0, 12)), job.spec.git_dirty && h("span.under", {}, "With uncommitted changes")]],
     ["Script", env.DRIGS_SCRIPT],
     ["Submit directory", env.DRIGS_SUBMIT_DIR],
     ["Virtual env", env.DRIGS_VIRTUAL_ENV],
