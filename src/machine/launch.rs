@@ -16,11 +16,16 @@ use crate::{
     records::{Controller, Endpoint, Env, Settings},
     service::Service,
 };
+use drigs_core::model::PackageManager;
+use drigs_worker::project::programs;
 
 #[derive(Serialize, Deserialize)]
 pub struct Launch {
     pub program: String,
     pub env: Env,
+    /// The installed package managers. They are listed so that a new one restarts the worker, which then announces it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tools: Vec<String>,
 }
 
 /// The variables that the agent controls.
@@ -67,6 +72,9 @@ pub fn worker_env(layout: &Layout, settings: &Settings, join: &[String]) -> Env 
     set("DRIGS_NAME", settings.name.clone());
     set("DRIGS_DATA_DIR", text(layout.worker()));
     set("DRIGS_TLS_CA", text(layout.ca()));
+    if !tools(layout).is_empty() {
+        set(programs::DIRECTORY_VARIABLE, text(layout.tools()));
+    }
     if is_root() {
         set("DRIGS_RUN_AS", String::from("per-user"));
     }
@@ -78,11 +86,17 @@ pub fn worker_env(layout: &Layout, settings: &Settings, join: &[String]) -> Env 
     env
 }
 
+/// Returns the names of the package managers that DRIGS has installed.
+pub fn tools(layout: &Layout) -> Vec<String> {
+    let names = PackageManager::ALL.into_iter().map(PackageManager::program);
+    names.filter(|name| layout.tools().join(name).is_file()).map(String::from).collect()
+}
+
 /// Replaces this process with a service's program.
 pub fn exec(layout: &Layout, service: Service, parent: Option<u32>) -> anyhow::Result<Infallible> {
     let mut command = match service.launch_file(layout) {
         Some(file) => {
-            let Launch { program, env } = load(&file)?;
+            let Launch { program, env, .. } = load(&file)?;
             let mut command = command(layout.program(&program));
             command.arg(service.name()).envs(env);
             command

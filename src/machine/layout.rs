@@ -52,6 +52,8 @@ entries! {
     /// A link to the agent's program.
     agent_program = "drigs",
     programs = "programs",
+    /// The package managers for projects.
+    tools = "tools",
     controller_config = "controller-config",
     controller_launch = "controller-launch.json",
     worker_launch = "worker-launch.json",

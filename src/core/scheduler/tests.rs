@@ -14,6 +14,7 @@ mod nodes;
 mod placing;
 mod policies;
 mod prefetch;
+mod projects;
 mod skipping;
 mod updates;
 mod vram;

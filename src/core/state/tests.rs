@@ -4,6 +4,7 @@ mod attempts;
 mod batch;
 mod cluster_events;
 mod conditions;
+mod datasets;
 mod dependencies;
 mod failover;
 mod gangs;

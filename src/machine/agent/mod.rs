@@ -210,12 +210,18 @@ impl Agent {
         env.retain(|_, value| !value.is_empty());
         let env = launch::controller_env(&self.layout, endpoint, own, env);
         let program = self.upgrade.tried_state(&self.state).controller_program;
-        self.daemons.run(Service::Controller, Some(Launch { program, env })).await
+        self.daemons
+            .run(Service::Controller, Some(Launch { program, env, tools: Vec::new() }))
+            .await
     }
 
     async fn run_worker(&mut self) -> anyhow::Result<()> {
         let env = launch::worker_env(&self.layout, &self.settings, &self.state.worker_join);
-        let launch = Launch { program: self.upgrade.tried_state(&self.state).program, env };
+        let launch = Launch {
+            program: self.upgrade.tried_state(&self.state).program,
+            env,
+            tools: launch::tools(&self.layout),
+        };
         self.daemons.run(Service::Worker, (!self.settings.leaving).then_some(launch)).await
     }
 

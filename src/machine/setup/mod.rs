@@ -7,6 +7,7 @@ mod files;
 mod finish;
 mod options;
 mod restore;
+mod tools;
 
 use std::{fs::File, time::Duration};
 
@@ -87,6 +88,9 @@ async fn run(
     }
     let work = async {
         let settings = prepare(&layout, changed).await?;
+        if !args.no_tools {
+            tools::install_missing(&layout).await;
+        }
         activate(&layout, &settings, services.as_mut()).await?;
         if resumes && !purpose.rebuilds && !settings.needs_policies {
             note(format!("starting {}", settings.name));

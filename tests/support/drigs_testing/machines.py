@@ -50,7 +50,7 @@ class Machine(Client):
         self.network, self.name, self.host = network, name, f"10.78.0.{number}"
         self.disk = Path(tempfile.mkdtemp(dir=network.dir))
         self.dir, self.log, self.services = self.disk / "lib/drigs", self.disk.with_suffix(".log"), []
-        self.env = {"PATH": PATH, "HOME": "/var/lib/home/pat", "LANG": "C.UTF-8"}
+        self.env = {"PATH": PATH, "HOME": "/var/lib/home/pat", "LANG": "C.UTF-8", "DRIGS_NO_TOOLS": "true"}
         self.boot()
         self.callback(self.cut_power)
 

@@ -43,7 +43,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 42, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 44, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -196,6 +196,7 @@ fn samples() -> Vec<(&'static str, Command)> {
                 user: "ada".into(),
                 key: "key".into(),
                 preferred: [1, 2, 7].into_iter().collect(),
+                fallback: None,
             })),
         ),
         ("reinstate_attempt", Command::ReinstateAttempt { attempt, worker, epoch }),
@@ -233,6 +234,7 @@ fn samples() -> Vec<(&'static str, Command)> {
     samples.extend(remote_samples(attempt, worker, epoch));
     samples.extend(update_samples(task));
     samples.extend(notify_samples());
+    samples.extend(project_samples(attempt, worker, epoch));
     samples.push(("submit_job_batch", submission(batch_job())));
     samples
 }
@@ -469,6 +471,8 @@ fn name_of(command: &Command) -> &'static str {
         Command::SetPriority { .. } => "set_priority",
         Command::UpdateJob { .. } => "update_job",
         Command::RequeueInStates { .. } => "requeue_in_states",
+        Command::ChangeDatasets(_) => "change_datasets",
+        Command::EndDataWait { .. } => "end_data_wait",
         Command::DeleteQueue { .. } => "delete_queue",
         Command::Once { .. } => "once",
         Command::RegisterWorker(_) => "register_worker",
@@ -496,6 +500,52 @@ fn name_of(command: &Command) -> &'static str {
         Command::SettleWorker { .. } => "settle_worker",
         Command::RaiseFeatureLevel { .. } => "raise_feature_level",
     }
+}
+
+fn project_samples(
+    attempt: AttemptId,
+    worker: WorkerId,
+    epoch: Epoch,
+) -> Vec<(&'static str, Command)> {
+    use drigs_core::model::{
+        DatasetChange, DatasetSource, DatasetUse, Environment, GitState, NewDataset, Project,
+        Results,
+    };
+    let tree = TreeRef { root: BlobHash([7; 32]), size: Bytes(9) };
+    let create = |source, gc_epoch| {
+        let dataset = NewDataset { name: "d".into(), source, shared: true, key: "key".into() };
+        Command::ChangeDatasets(DatasetChange::Create { owner: "ada".into(), dataset, gc_epoch })
+    };
+    let delete = DatasetChange::Delete { owner: "ada".into(), name: "d".into(), version: Some(2) };
+    let (reference, dir) = ("bob/d@2".parse().unwrap(), Some("data".into()));
+    let (file, resolve_at) = (Some("uv.lock".into()), Some(Timestamp(1_700_000_000_000)));
+    let mut spec = JobSpec::default();
+    spec.remote_mut().files = Some(tree);
+    *spec.project_mut() = Project {
+        environment: Some(Environment { file, resolve_at }),
+        setup: Some("make".into()),
+        datasets: vec![DatasetUse { reference, dir, resolved: None }],
+        min_cuda: "12.4".parse().ok(),
+        git: Some(GitState { commit: "a".repeat(40), dirty: true }),
+    };
+    let (preferred, fallback) = ("2".parse().unwrap(), "2-3".parse().ok());
+    let submission =
+        Box::new(SubmitJob { spec, user: "ada".into(), key: "key".into(), preferred, fallback });
+    let results =
+        Results { values: [("loss".into(), "0.1".into())].into(), error: Some("e".into()) };
+    let ending = Ending { results: Some(results.into()), ..outcome() };
+    vec![
+        (
+            "change_datasets_stored",
+            create(DatasetSource::Stored { tree, path: "out".into() }, Some(3)),
+        ),
+        ("change_datasets_command", create(DatasetSource::Command("make".into()), None)),
+        ("change_datasets_path", create(DatasetSource::Path("/data".into()), None)),
+        ("change_datasets_delete", Command::ChangeDatasets(delete)),
+        ("end_data_wait", Command::EndDataWait { job: JobId(12) }),
+        ("end_part_with_results", Command::EndPart { attempt, worker, epoch, ending }),
+        ("submit_stored_files_project", Command::SubmitJobWithFiles { submission, gc_epoch: 3 }),
+    ]
 }
 
 fn tokens_change(change: TokenChange) -> Command {

@@ -10,11 +10,12 @@ use uuid::Uuid;
 use crate::{
     model::{
         Array, AttemptId, Backend, BlobChange, BlobCommit, BlobHash, BlobKind, Bytes, Capabilities,
-        Dependency, DependencyKind, Distribution, EndReason, Ending, Epoch, Files, Gpu, GpuGrant,
-        GpuHealth, GpuUuid, Grant, IdempotencyKey, Input, JobId, JobSpec, JobUpdate, Layout,
-        LostAfter, MilliCpus, Millis, Placement, Policy, Queue, QueueName, Reservation, RetryCause,
-        Role, RuleChange, SecretChange, SecretId, Setting, Slice, TaskId, Timestamp, TokenChange,
-        TokenHash, TokenName, TreeRef, UserName, UserRule, WorkerId, WorkerName,
+        DatasetChange, DatasetRef, DatasetSource, DatasetUse, Dependency, DependencyKind,
+        Distribution, EndReason, Ending, Environment, Epoch, Files, Gpu, GpuGrant, GpuHealth,
+        GpuUuid, Grant, IdempotencyKey, Input, JobId, JobSpec, JobUpdate, Layout, LostAfter,
+        MilliCpus, Millis, NewDataset, Placement, Policy, Queue, QueueName, Reservation, Results,
+        RetryCause, Role, RuleChange, SecretChange, SecretId, Setting, Slice, TaskId, Timestamp,
+        TokenChange, TokenHash, TokenName, TreeRef, UserName, UserRule, WorkerId, WorkerName,
     },
     state::{Command, RegisterWorker, State, SubmitJob, Target},
 };
@@ -113,6 +114,10 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let (worker, epoch) = part(&mut words, state, attempt);
             let mut ending = ending(&mut words);
             ending.ran_for = words.take("ran").then(|| words.millis());
+            if words.take("result") {
+                let values = [(words.parse(), words.parse())].into();
+                ending.results = Some(Results { values, error: None }.into());
+            }
             if words.take("until") {
                 ending.at = Timestamp(words.millis().0);
             }
@@ -217,6 +222,8 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             Command::SettleWorker { worker, epoch: epoch(&mut words, state, worker) }
         }
         "blob" => Command::ChangeBlobs(blob_change(&mut words, state)),
+        "dataset" => Command::ChangeDatasets(dataset_change(&mut words, state)),
+        "end-data-wait" => Command::EndDataWait { job: words.parse() },
         "secret" => Command::ChangeSecrets(secret_change(&mut words)),
         "set" => Command::ChangeRules(RuleChange::Set(setting(&mut words))),
         "upgrade" => {
@@ -324,18 +331,19 @@ fn job(words: &mut Words, state: &State) -> Command {
     let mut user = UserName::from("ann");
     let mut key = format!("key-{}", state.counters.jobs_submitted + 1);
     let mut gc_epoch = state.counters.gc_epoch;
+    let (mut preferred, mut fallback) = Default::default();
     while words.rest.peek().is_some() {
         match words.next() {
             "user" => user = UserName::from(words.next()),
             "gc" => gc_epoch = words.parse(),
+            "data-on" => (preferred, fallback) = (words.parse(), Some(Default::default())),
             "key" => key = words.next().to_owned(),
             word => job_option(&mut spec, word, words),
         }
     }
     let key = IdempotencyKey::new(key);
     spec.depend_on_inputs();
-    let submission =
-        Box::new(SubmitJob { spec, user, key, preferred: Default::default(), fallback: None });
+    let submission = Box::new(SubmitJob { spec, user, key, preferred, fallback });
     match submission.spec.remote().files {
         Some(_) => Command::SubmitJobWithFiles { submission, gc_epoch },
         None => Command::SubmitJob(submission),
@@ -398,6 +406,15 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         "features" => {
             let all = words.next().split('&').map(str::to_owned).collect();
             spec.batch_mut().nodes.features.push(crate::model::Features { all });
+        }
+        "cuda" => spec.project_mut().min_cuda = Some(words.parse()),
+        "project" => {
+            let environment = Environment { file: Some(words.parse()), resolve_at: None };
+            spec.project_mut().environment = Some(environment);
+        }
+        "dataset" => {
+            let used = DatasetUse { reference: words.parse(), dir: None, resolved: None };
+            spec.project_mut().datasets.push(used);
         }
         "held" => spec.held = true,
         "preemptible" => spec.preemptible = true,
@@ -637,6 +654,23 @@ fn ending(words: &mut Words) -> Ending {
             Ending { blameless: words.take("blameless"), ..ending(reason) }
         }
     }
+}
+
+/// Parses `delete USER NAME[@VERSION]`, or `create USER NAME KEY (command WORD | path DIR | stored TREE SIZE) [shared]`.
+fn dataset_change(words: &mut Words, state: &State) -> DatasetChange {
+    let (action, owner) = (words.next(), UserName::from(words.next()));
+    let DatasetRef { name, version, .. } = words.parse();
+    if action == "delete" {
+        return DatasetChange::Delete { owner, name, version };
+    }
+    let key = IdempotencyKey::from(words.next());
+    let source = match words.next() {
+        "command" => DatasetSource::Command(words.parse()),
+        "path" => DatasetSource::Path(words.parse()),
+        _ => DatasetSource::Stored { tree: words.tree(), path: String::new() },
+    };
+    let dataset = NewDataset { name, source, shared: words.take("shared"), key };
+    DatasetChange::Create { owner, dataset, gc_epoch: Some(state.counters.gc_epoch) }
 }
 
 fn target(words: &mut Words) -> Target {

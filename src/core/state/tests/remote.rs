@@ -14,7 +14,7 @@ fn cluster() -> World {
 
 /// Runs script lines that are separated by semicolons, and asserts that none is rejected.
 #[track_caller]
-fn accept(world: &mut World, lines: &str) {
+pub(super) fn accept(world: &mut World, lines: &str) {
     for line in lines.split("; ") {
         let output = world.run(line);
         assert!(!output.contains(": NO, "), "{output}");
@@ -22,7 +22,7 @@ fn accept(world: &mut World, lines: &str) {
 }
 
 #[track_caller]
-fn reject(world: &mut World, line: &str, reason: &str) {
+pub(super) fn reject(world: &mut World, line: &str, reason: &str) {
     let output = world.run(line);
     assert!(output.contains(": NO, ") && output.contains(reason), "`{line}` gave: {output}");
 }
