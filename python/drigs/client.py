@@ -16,10 +16,10 @@ from urllib.parse import quote
 from drigs import git
 from drigs.context import with_context
 from drigs.download import Artifact, extract, reporting_interruption
-from drigs.errors import JobFailed, NotFound, Unavailable, Unreachable
+from drigs.errors import Invalid, JobFailed, NotFound, Unavailable, Unreachable
 from drigs.login import SavedUrls, saved_login
 from drigs.models import ComputeDevice, Job, JobStatus, WorkerInfo, read
-from drigs.projects import Dataset, TaskResult, with_project
+from drigs.projects import Dataset, TaskResult, is_project, with_project
 from drigs.selection import Selection
 from drigs.services import Service
 from drigs.spec import Work, command_words, job_file, with_settings
@@ -137,51 +137,69 @@ class Client:
             "priority": priority,
             "queue": queue,
             "files": files,
-            "artifacts": None if artifacts is None else path_list(artifacts),
-            "inputs": _texts(inputs),
-            "secrets": _texts(secrets),
+            "artifacts": artifacts,
+            "inputs": inputs,
+            "secrets": secrets,
             "service": service,
-            "ports": None if port is None else [port],
-            "notify": _texts(notify),
-            "notify_to": _texts(notify_to),
+            "port": port,
+            "notify": notify,
+            "notify_to": notify_to,
             "project": project or None,
-            "project_file": project_file and os.fspath(project_file),
+            "project_file": project_file,
             "setup": setup,
-            "datasets": _texts(datasets),
+            "datasets": datasets,
             "min_cuda": min_cuda,
             "sweep": sweep,
-            **(more or {}),
-            **(extra or {}),
         }
+        said = {**_as_job_keys(said), **(more or {}), **(extra or {})}
         job = job_file(work, {name: it for name, it in said.items() if it is not None})
         job["execution"]["env"] = with_context(job["execution"]["env"], export, self._access_token)
-        return self._send("/v1/jobs", job, strict, idempotency_key or key)
+        files = job.pop("files", None)
+        return self._send("/v1/jobs", job, with_project(files, job) if is_project(job) else files, strict, idempotency_key or key)
 
     def rerun(
         self,
+        /,
         job: str | Job,
         command: Sequence[str] | str | None = None,
         *,
+        extra: Mapping[str, Any] | None = None,
         strict: bool = False,
         idempotency_key: str | None = None,
         **changes: Any,
     ) -> str:
         """Submits a job or task again with the same files, versions and settings, and returns the new job's id.
 
-        `changes` are keys of a job file, or `gpus`, `env` and the others that `submit` has at the top. `project=True` uploads the
-        current directory in place of the original files.
+        `changes` and `extra` are the settings of `submit`, except `export`. `project=True` uploads the current directory in place of
+        the original files.
         """
-        changed: dict[str, Any] = {"execution": {} if command is None else {"entrypoint": command}}
-        changed["execution"]["env"] = changes.pop("env", {})
-        return self._send(_path(job, "rerun"), with_settings(changed, changes), strict, idempotency_key)
+        said = {name: it for name, it in {**_as_job_keys(changes), **(extra or {})}.items() if it is not None}
+        env = said.pop("env", {})
+        changed = with_settings({}, said)
+        execution = changed["execution"] = dict(changed.get("execution", {}))
+        execution["env"] = {**execution.get("env", {}), **env}
+        if command is not None:
+            execution["entrypoint"] = command if isinstance(command, str) else list(command)
+        files = changed.pop("files", None)
+        files = with_project(files, changed) if changed.get("project") else files
+        return self._send(_path(job, "rerun"), changed, files, strict, idempotency_key)
 
-    def _send(self, path: str, job: dict[str, Any], strict: bool, key: str | None) -> str:
-        if files := with_project(job.pop("files", None), job):
-            uploaded = files if isinstance(files, Files) else self._upload(files, job, depth=1)
-            job["files_handle"] = uploaded.handle
-            job = {**({} if isinstance(files, Files) else git.state()), **job}
-        headers = {"Idempotency-Key": key or str(uuid.uuid4())}
-        answer = self._json("POST", path, body=job, headers=headers, query={"strict": strict or None, "default_user": present_user()})
+    def _send(self, path: str, job: dict[str, Any], files: Files | Paths | None, strict: bool, key: str | None) -> str:
+        origin: dict[str, str | bool] = {}
+        if isinstance(files, Files):
+            job["files_handle"] = files.handle
+        elif files:
+            paths = path_list(files)
+            job["files_handle"] = self._upload(paths, job, depth=1).handle
+            origin = {} if "git_commit" in job else git.state(paths)
+        headers, query = {"Idempotency-Key": key or str(uuid.uuid4())}, {"strict": strict or None, "default_user": present_user()}
+        try:
+            answer = self._json("POST", path, body={**job, **origin}, headers=headers, query=query)
+        except Invalid as error:
+            # An older controller cannot record the commit, which the job does not need.
+            if not any(f"unknown key `{name}`" in error.detail for name in origin):
+                raise
+            answer = self._json("POST", path, body=job, headers=headers, query=query)
         for warning in answer.get("warnings", ()):
             warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=3)
         return str(answer["job_id"])
@@ -554,9 +572,21 @@ def _path(job: str | Job, *more: str) -> str:
     return "/".join(("/v1/jobs", quote(str(job), safe=""), *more))
 
 
-def _texts(values: str | Job | Iterable[str | Job] | None) -> list[str] | None:
-    if values is None:
-        return None
+def _as_job_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts the arguments of `submit` to the names and types that a job file has. Leaves out those that are None."""
+    converted = {name: it for name, it in settings.items() if it is not None}
+    for name in converted.keys() & {"inputs", "secrets", "notify", "notify_to", "datasets"}:
+        converted[name] = _texts(converted[name])
+    if "artifacts" in converted:
+        converted["artifacts"] = path_list(converted["artifacts"])
+    if "project_file" in converted:
+        converted["project_file"] = os.fspath(converted["project_file"])
+    if "port" in converted:
+        converted["ports"] = [converted.pop("port")]
+    return converted
+
+
+def _texts(values: str | Job | Iterable[str | Job]) -> list[str]:
     return [str(values)] if isinstance(values, (str, Job)) else [str(it) for it in values]
 
 

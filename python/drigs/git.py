@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+from collections.abc import Iterable
 from pathlib import Path
 
 from drigs import ignore
@@ -69,10 +70,14 @@ def ignores(rules: Rules, path: Path, is_directory: bool) -> bool:
     return rules is not None and ignore.excludes(rules, path, is_directory)
 
 
-def state() -> dict[str, str | bool]:
-    """Returns the job file's keys for the commit of the current directory, if Git can tell it."""
+def state(uploaded: Iterable[str]) -> dict[str, str | bool]:
+    """Returns the job file's keys for the commit of the current directory, if Git can tell it and any `uploaded` path overlaps it."""
+    here = Path.cwd()
+    paths = (Path(it).resolve() for it in uploaded)
+    if _repository(here) is None or not any(it.is_relative_to(here) or here.is_relative_to(it) for it in paths):
+        return {}
     try:
-        output = _git(Path.cwd(), "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-unormal").stdout
+        output = _git(here, "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-unormal").stdout
     except OSError:
         return {}
     commit = re.search(rb"(?m)^# branch\.oid (\w+)$", output)

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import glob
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
 from drigs.models import JobStatus
 from drigs.upload import Files, Paths, path_list
 
-#: Files that an environment needs, and that Git often ignores.
-PINS = ("uv.lock", "pixi.lock", "*.py.lock", ".python-version")
+#: Files that an environment needs. They are uploaded even if Git ignores them.
+DEPENDENCY_FILES = ("uv.lock", "pixi.lock", "pyproject.toml", "requirements.txt", "environment.yml", "environment.yaml", ".python-version")
 
 
 @dataclass(frozen=True)
@@ -35,8 +34,8 @@ class TaskResult:
 
     task_id: str
     status: JobStatus
-    parameters: dict[str, str]
-    results: dict[str, str]
+    parameters: dict[str, str] = field(default_factory=dict)
+    results: dict[str, str] = field(default_factory=dict)
     #: Why the task's results file was rejected.
     results_error: str | None = None
 
@@ -46,10 +45,13 @@ def is_project(job: Mapping[str, Any]) -> bool:
 
 
 def with_project(files: Files | Paths | None, job: Mapping[str, Any]) -> Files | Paths | None:
-    """Returns what to upload for the job file `job`: `files`, and for a project also the current directory."""
-    if isinstance(files, Files) or not is_project(job) or "files_handle" in job:
+    """Returns what to upload for the project with the job file `job`: `files` and the current directory."""
+    if isinstance(files, Files) or "files_handle" in job:
         return files
     named = str(job.get("project_file") or "")
-    directories = {"", glob.escape(os.path.dirname(named))}
-    pins = [it for directory in directories for pattern in PINS for it in glob.glob(os.path.join(directory, pattern))]
-    return [*path_list(files or ()), ".", *sorted(pins), *filter(os.path.isfile, [named])]
+    entrypoint = job["execution"].get("entrypoint") or ()
+    words = entrypoint.split() if isinstance(entrypoint, str) else map(str, entrypoint)
+    needed = {named, *(f"{it}.lock" for it in (named, *words) if it.endswith(".py"))}
+    needed.update(os.path.join(directory, name) for directory in ("", os.path.dirname(named)) for name in DEPENDENCY_FILES)
+    inside = (it for it in needed if not os.path.isabs(it) and ".." not in it.split("/"))
+    return [*path_list(files or ()), ".", *sorted(filter(os.path.isfile, inside))]

@@ -43,7 +43,7 @@ class Selection:
 
     @classmethod
     def whole(cls, path: Path) -> Selection:
-        """Selects a file, or all files below a directory, without the directory's name. No ignore file applies."""
+        """Selects a file, or all files and empty directories below a directory, without the directory's name. No ignore file applies."""
 
         def fail(error: OSError) -> None:
             raise error
@@ -53,7 +53,7 @@ class Selection:
             selection.files, selection.roots = {Path(path.name): real}, [(real, Path(path.name))]
             return selection
         found = (Path(parent, it) for parent, directories, names in os.walk(real, onerror=fail) for it in directories + names)
-        selection.files = {it.relative_to(real): it for it in found if it.is_symlink() or it.is_file()}
+        selection.files = {it.relative_to(real): it for it in found if it.is_symlink() or it.is_file() or _is_empty_directory(it)}
         selection.roots = [(real, Path())]
         return selection
 
@@ -110,3 +110,7 @@ class Selection:
                 else:
                     pending.append((path, name, git.enter(rules, path, self.warnings), own))
         return files, left_out
+
+
+def _is_empty_directory(path: Path) -> bool:
+    return path.is_dir() and not os.listdir(path)

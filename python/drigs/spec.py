@@ -8,7 +8,7 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,8 +29,9 @@ PART_OF = {
     "container": "runtime",
 }
 TIME_KEYS = ("begin", "time_limit", "grace", "lost_after", "stall_after")
+PROJECT_KEYS = ("min_cuda", "resolve_at", "setup", "datasets", "git_commit")
 #: Keys whose values are text, even where they look like numbers, booleans or dates.
-TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "exclude", "sweep", "min_cuda", *TIME_KEYS)
+TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "exclude", "sweep", *TIME_KEYS, *PROJECT_KEYS)
 
 
 class SpecParseError(ValueError):
@@ -57,7 +58,7 @@ def with_settings(job: dict[str, Any], settings: Mapping[str, Any]) -> dict[str,
     """Puts each setting into its part of the job file `job`."""
     for name, value in settings.items():
         if name == "sweep" and isinstance(value, Mapping):
-            value = {key: it if isinstance(it, (str, int, float)) else [str(one) for one in it] for key, it in value.items()}
+            value = {key: _sweep_values(it) for key, it in value.items()}
         if name not in PART_OF:
             job[name] = value
             continue
@@ -107,6 +108,13 @@ def load_workload_spec(filepath: str | Path) -> WorkloadSpec:
 def dump_workload_spec(spec: WorkloadSpec) -> str:
     """JSON, which every reader of YAML reads as well."""
     return json.dumps(spec.job_file(), indent=2)
+
+
+def _sweep_values(values: object) -> object:
+    """Converts any collection, such as a range or a NumPy array, to a list. Booleans stay as they are in a job file."""
+    if isinstance(values, str) or not isinstance(values, Iterable):
+        return values
+    return [it if it is None or isinstance(it, bool) else str(it) for it in values]
 
 
 def _parsed(text: str) -> object:

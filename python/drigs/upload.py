@@ -60,6 +60,10 @@ def _member(name: Path, path: Path, link: str | None) -> Iterator[bytes]:
         header.type, header.linkname = tarfile.SYMTYPE, link
         yield header.tobuf(tarfile.GNU_FORMAT)
         return
+    if path.is_dir():
+        header.type, header.mode = tarfile.DIRTYPE, 0o755
+        yield header.tobuf(tarfile.GNU_FORMAT)
+        return
     with path.open("rb") as file:
         status = os.fstat(file.fileno())
         header.size, header.mode = status.st_size, status.st_mode & 0o777

@@ -29,6 +29,11 @@ class Fake:
         class Handler(BaseHTTPRequestHandler):
             def answer(self) -> None:
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+                while self.headers.get("Transfer-Encoding") == "chunked":
+                    chunk = self.rfile.read(int(self.rfile.readline(), 16) + 2)[:-2]
+                    if not chunk:
+                        break
+                    body += chunk
                 fake.requests.append(Request(self.command, self.path, dict(self.headers), body))
                 answer = left.pop(0)
                 if answer is None:
