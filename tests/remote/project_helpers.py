@@ -143,6 +143,10 @@ class ProjectTest(ClusterTest):
         self.finish(job)
         return [value for task in self.tasks(job) for value in re.findall(r"(?m)\bgot (.*)$", self.logs(task["task_id"]))]
 
+    def ran_on(self, job):
+        self.finish(job)
+        return self.tasks(job)[0]["worker_names"]
+
     def start_failure(self, job):
         """Waits until a job has failed before its command started, and returns the message."""
         ended = self.finish(job, "FAILED").ended

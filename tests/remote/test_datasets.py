@@ -1,6 +1,7 @@
 """Datasets: their sources, versions and sharing, how workers fill and protect them, and placement."""
 
 import os
+import re
 
 from docker_worker import add_docker_worker
 from drigs_testing import wait_for
@@ -29,7 +30,7 @@ class Datasets(DatasetTest):
         cls.first, cls.second = cls.add_worker(has_tools=False), cls.add_worker(has_tools=False)
 
     def test_a_local_directory_is_uploaded_whole_and_given_without_a_copy(self):
-        self.write({"set/.gitignore": "*", "set/a/rows": "uploaded", "data/stale": "", "one.csv": "single"})
+        self.write({"set/.gitignore": "*", "set/a/rows": "uploaded\n", "data/stale": "", "one.csv": "single"})
         (self.dir / "set/empty").mkdir()
         (self.dir / "set/link").symlink_to("a/rows")
         self.create("local-set", "set")
@@ -47,7 +48,7 @@ class Datasets(DatasetTest):
         self.create("made", "--from-job", f"{job}:out/part")
         self.assertIn("nothing", self.cluster.error("dataset", "create", "wrong", "--from-job", f"{job}:nothing"))
         self.assertIn(f"job {job}", self.cluster.error("dataset", "create", "theirs", "--from-job", job, token=self.bob))
-        self.cluster.drigs("delete", job)
+        self.cluster.drigs("storage", "delete", job)
         self.assertEqual(self.got(self.read("made", *on(self.second))), ["made"])
 
     def test_a_command_fills_once_and_no_task_sees_a_part(self):
@@ -68,7 +69,7 @@ class Datasets(DatasetTest):
         self.second.shell("mkdir /var/tmp/existing; echo there >/var/tmp/existing/rows")
         self.create("existing", "--worker-path", "/var/tmp/existing")
         job = self.read("existing")
-        self.assertEqual((self.got(job), self.tasks(job)[0]["worker_names"]), (["there"], [self.second.name]))
+        self.assertEqual((self.got(job), self.ran_on(job)), (["there"], [self.second.name]))
         message = self.start_failure(self.read("existing", *on(self.first)))
         self.assertRegex(message, "dataset ann/existing@1: cannot read `/var/tmp/existing`: [Nn]o such file")
 
@@ -101,9 +102,9 @@ class Datasets(DatasetTest):
         for job in waiting, released:
             self.cluster.drigs("update", job, "--begin", "now")
         self.cluster.drigs("release", released)
-        self.assertEqual(self.finish(released).workers, [self.first.name])
+        self.assertEqual(self.ran_on(released), [self.first.name])
         (self.second.dir / "scratch/free").touch()
-        self.assertEqual(self.finish(waiting).workers, [self.second.name])
+        self.assertEqual(self.ran_on(waiting), [self.second.name])
 
     def test_a_failed_fill_leaves_nothing_and_the_next_job_tries_again(self):
         """codalab/codalab-worksheets#952 and #986: a failed download kept failing all later runs on that worker."""
@@ -244,7 +245,11 @@ class Accounts(DatasetTest):
         self.create("large", "--command", "head -c 8M /dev/zero >large; echo filled >rows")
         filler = leave_free(self.disk, 2 << 20)
         self.addCleanup(filler.unlink, missing_ok=True)
-        self.assertRegex(self.start_failure(self.read("large@1")), "dataset ann/large@1.*the worker's disk has")
+        # A download that does not fit is the worker's fault, so the job is tried again.
+        stored = self.read("large@1")
+        wait_for(lambda: self.explain(stored), lambda: re.search("dataset ann/large@1.*the worker's disk has", self.explain(stored)))
+        self.cluster.drigs("cancel", stored)
+        self.finish(stored, "CANCELLED")
         job = self.read("large@2")
         self.assertIn("dataset ann/large@2: its command failed", self.start_failure(job))
         self.assertIn("No space left on device", self.logs(job))

@@ -39,8 +39,7 @@ class Environments(ProjectTest):
         self.lock_with_uv()
         self.index.add_wheel("locked", "2.0")
         done = self.cluster.drigs("run", "--project", *MAIN)
-        self.assertEqual(done.stdout, "got 1.0\n")
-        self.assertRegex(done.stderr, r"(?s)building the environment from uv.lock\n.*locked==1.0.*built the environment in ")
+        self.assertRegex(done.stdout, r"(?s)building the environment from uv.lock\n.*locked==1.0.*built the environment in .*\ngot 1.0\n$")
 
     def test_pyproject_without_a_lock_also_under_uv_run(self):
         self.index.add_wheel("unlocked")
@@ -179,7 +178,7 @@ class Environments(ProjectTest):
         versions = {it["name"]: it["labels"]["cuda-version"] for it in self.cluster.json("workers") if it["gpus"]}
         self.assertEqual(versions, {self.first.name: "12.4", self.second.name: "13.0"})
         job = self.cluster.submit("-G", "1", "--min-cuda", "12.10", "--", "true")
-        self.assertEqual(self.finish(job).workers, [self.second.name])
+        self.assertEqual(self.ran_on(job), [self.second.name])
         job = self.cluster.submit("-G", "1", "--min-cuda", "14", "--", "true")
         self.addCleanup(self.cluster.drigs, "cancel", job)
         self.assertIn("the job needs CUDA 14.0, but the newest driver supports 13.0", self.explain(job))

@@ -122,10 +122,7 @@ async fn copy_finished(
         Some(Place::Code) => {
             let (job, kind) = (target.job(), BlobKind::Files);
             let filter = StoredFilter { job, kind, task: None, attempt: None, node: None };
-            let mut files = StoredFiles::find(session.api, filter, session.consistency).await?;
-            // All tasks of an array have the same files.
-            files.is_array = false;
-            files
+            StoredFiles::find(session.api, filter, session.consistency).await?
         }
         _ => args.stored.find(target, session).await?,
     };

@@ -63,6 +63,10 @@ impl StoredFiles {
         filter: StoredFilter,
         consistency: Consistency,
     ) -> Result<StoredFiles> {
+        // All tasks, attempts and nodes of a job get the same submitted files.
+        let is_for_job = filter.kind == BlobKind::Files;
+        let whole_job = StoredFilter { task: None, attempt: None, node: None, ..filter };
+        let filter = if is_for_job { whole_job } else { filter };
         let StoredFilter { job, kind, task, attempt, node } = filter;
         let (mut latest, mut latest_attempts) = (BTreeMap::new(), BTreeMap::new());
         let (mut after, mut is_array) = (None, false);
@@ -71,7 +75,7 @@ impl StoredFiles {
             let page = api.list_blobs(request, consistency).await?;
             for view in page.blobs {
                 let key = view.key;
-                is_array |= view.blob.array && task.is_none();
+                is_array |= view.blob.array && task.is_none() && !is_for_job;
                 if attempt.is_none_or(|attempt| attempt == key.attempt) {
                     latest_attempts.insert(key.task, key.attempt);
                     latest.insert((key.task, key.node), (key, view.blob.tree.root));
