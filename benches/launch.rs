@@ -45,6 +45,8 @@ async fn main() {
 
 fn launch(job: u64) -> Launch {
     Launch {
+        dirs: None,
+        setup: None,
         attempt: AttemptId { task: TaskId { job: JobId(job), index: 0 }, number: 1 },
         nonce: format!("bench-{job}"),
         argv: vec!["true".to_owned()],

@@ -38,10 +38,10 @@ def add_worker(lab: Lab, client: Path, data: Path) -> None:
 
 
 def first_line(lab: Lab, *command: object, cwd: Path) -> float:
-    """Returns the seconds until the command prints `ready`."""
+    """Returns the seconds until the command prints `ready`, which can follow the output of a build."""
     started = time.monotonic()
     process = lab.spawn(*command, cwd=cwd, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    assert process.stdout.readline() == "ready\n", command
+    assert "ready\n" in process.stdout, command
     seconds = time.monotonic() - started
     assert process.wait(TIMEOUT) == 0, command
     return seconds

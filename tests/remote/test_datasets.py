@@ -156,6 +156,7 @@ class Datasets(DatasetTest):
             (["dataset", "create", "a", "--worker-path", "relative"], "absolute"),
             (["submit", "--dataset", "unknown", "--", "true"], "no dataset `unknown`"),
             (["submit", "--dataset", "valid@2", "--", "true"], "no dataset `valid@2`"),
+            (["submit", "--dataset", "valid@1=a", "--dataset", "valid@2=b", "--", "true"], "each name once"),
             (["submit", "--dataset", "valid=../up", "--", "true"], ".."),
             (["submit", "--dataset", "valid=/data", "--", "true"], "only a container"),
         ]:

@@ -1,7 +1,9 @@
 """`--project` and `--setup` with the real uv and pixi. Each test has its own packages, because the workers' caches are shared."""
 
+import contextlib
 import json
 import time
+import warnings
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -47,13 +49,28 @@ class Environments(ProjectTest):
         self.write_project({"pyproject.toml": pyproject("unlocked"), "main.py": version_script("unlocked")})
         self.assertEqual(self.got(self.submit(*sh("python main.py; uv run main.py; test ! -e .venv"))), ["2.0", "2.0"])
 
+    def test_a_workspace_member_gets_the_workspaces_lock_or_a_warning(self):
+        self.index.add_wheel("common")
+        member = {"part/pyproject.toml": pyproject("common").replace("app", "The_Part"), "part/main.py": version_script("common")}
+        self.write_project({"pyproject.toml": pyproject(more="[tool.uv.workspace]\nmembers = ['part']\n"), **member})
+        self.lock_with_uv()
+        self.index.add_wheel("common", "2.0")
+        self.assertEqual(self.got(self.submit("--project-file", "part/pyproject.toml", "--", "python", "part/main.py")), ["1.0"])
+        warning = f"{self.dir}/uv.lock is outside this directory"
+        stderr = self.cluster.drigs("submit", "--dry-run", "--project", *MAIN, cwd=self.dir / "part").stderr
+        self.assertRegex(stderr, f"{warning}.* --project-file part/pyproject.toml")
+        with contextlib.chdir("part"), warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            self.cluster.drigs("cancel", self.client.submit(["true"], project=True, extra={"hold": True}))
+        self.assertIn(warning, str(caught[0].message))
+
     def test_script_header_with_and_without_a_lock(self):
         self.index.add_wheel("inline")
         script = "# /// script\n# requires-python = '>=3.8'\n# dependencies = ['inline']\n# ///\n" + version_script("inline")
         self.write_project({"main.py": script, "bin/locked.py": script, "requirements.txt": "unused"})
         self.lock_with_uv("--script", "bin/locked.py", "--config-file", "uv.toml")
         self.index.add_wheel("inline", "2.0")
-        jobs = [self.submit(*MAIN), self.submit("--", "python", "bin/locked.py")]
+        jobs = [self.submit(*MAIN), self.submit("--", "python", "-W", "ignore", "bin/locked.py")]
         self.assertEqual([self.got(job) for job in jobs], [["2.0"], ["1.0"]])
 
     def test_requirements_and_a_named_file_replace_the_submitters_environment(self):
@@ -169,6 +186,8 @@ class Environments(ProjectTest):
         plain = self.cluster.submit("--no-project", *sh("echo got ${VIRTUAL_ENV-none} $A; test ! -e main.py"))
         self.assertEqual([self.got(job), self.got(plain)], [["1.0", "table flag"], ["none table"]])
         self.assertEqual([(it.cpus, it.time_limit) for it in [self.finish(job), self.finish(plain)]], [(2, 7200), (2, 3600)])
+        self.write({"pyproject.toml": pyproject(more="[tool.drigs]\ngpus = 1\n")})
+        self.assertIn("2 GPUs", self.cluster.drigs("submit", "--dry-run", "--gpus-per-node", "2", "--", "true").stdout)
         self.write({"pyproject.toml": pyproject(more="[tool.drigs]\ngpuz = 1\n")})
         self.assertRegex(self.cluster.error("submit", "--", "true"), r"pyproject.toml, \[tool.drigs\].*gpuz")
         self.write({"pyproject.toml": pyproject("configured")})

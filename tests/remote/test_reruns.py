@@ -61,6 +61,7 @@ class Reruns(ProjectTest):
         self.assertEqual(table[0].split(), ["TASK", "lr", "code", "loss", "STATE", "TIME"])
         self.assertEqual(table[1].split()[:5], [f"{job}.0", "10", "original", "10", "COMPLETED"])
         self.assertIn("choose one of: lr, code, loss", self.cluster.error("results", job, "--sort", "accuracy"))
+        self.assertIn("use --sweep lr=VALUE", self.cluster.error("rerun", job, "-e", "lr=1"))
         best = self.rerun(rows[0]["task_id"], "--sweep", "WORD=a,b")
         self.assertEqual(self.got(best), ["original 1e-05 a", "original 1e-05 b"])
 

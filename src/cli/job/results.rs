@@ -21,7 +21,7 @@ pub struct ResultsArgs {
     /// A job, or one task of an array, such as 12.3
     #[arg(value_name = "JOB")]
     target: TargetRef,
-    /// Sort by this result or parameter, lowest first. Tasks without a number for it come last
+    /// Sort by this column of results or parameters, lowest first. Tasks without a number for it come last
     #[arg(long, value_name = "KEY")]
     sort: Option<String>,
     /// Sort highest first
@@ -49,8 +49,8 @@ pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Fai
     let mut rows = Vec::from_iter(&tasks);
     warn(&tasks, &keys, &mut session.screen);
     if let Some(name) = &args.sort {
-        let key = keys.iter().rfind(|key| key.name() == name).ok_or_else(|| {
-            let known = Vec::from_iter(keys.iter().take(20).map(|key| key.name())).join(", ");
+        let key = keys.iter().find(|key| key.header(&keys) == *name).ok_or_else(|| {
+            let known = Vec::from_iter(keys.iter().take(20).map(|it| it.header(&keys))).join(", ");
             let hint = if keys.is_empty() { "there are none yet" } else { "choose one of: " };
             Failure::usage(format!(
                 "--sort: no task has a result or parameter `{name}`; {hint}{known}"
@@ -134,7 +134,8 @@ fn duration(task: &TaskView, screen: &Screen<'_>) -> Option<Millis> {
 fn table(rows: &[&TaskView], keys: &[Key<'_>], screen: &Screen<'_>) -> String {
     let table = Table::new(rows).column("TASK", |task| task.task_id.as_str());
     let table = keys.iter().fold(table, |table, key| {
-        table.named_column(&key.header(keys), |task| Cell::optional(key.value(task)))
+        let cell = |task: &&TaskView| key.value(task).map(|it| it.replace('\n', "\\n"));
+        table.named_column(&key.header(keys), |task| Cell::optional(cell(task)))
     });
     let elapsed = |task: &&TaskView| task.started_at.map(|at| screen.elapsed(at, task.ended_at));
     table
@@ -165,15 +166,12 @@ impl<'a> Key<'a> {
         task.parameters.keys().map(|it| Key::Parameter(it)).chain(results.map(|it| Key::Result(it)))
     }
 
-    fn name(self) -> &'a str {
-        let (Key::Parameter(name) | Key::Result(name)) = self;
-        name
-    }
-
-    /// Returns the column's name, with a prefix if another column has the same.
+    /// Returns the column's name, with a prefix if another column has the same. `all` is sorted.
     fn header(self, all: &[Key<'_>]) -> String {
         match self {
-            Key::Result(name) if FIXED.contains(&name) || all.contains(&Key::Parameter(name)) => {
+            Key::Result(name)
+                if FIXED.contains(&name) || all.binary_search(&Key::Parameter(name)).is_ok() =>
+            {
                 format!("results.{name}")
             }
             Key::Parameter(name) if FIXED.contains(&name) => format!("parameters.{name}"),

@@ -123,10 +123,10 @@ impl Prepared {
 
     fn from_complete(mut draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
         let directory = env.directory.as_deref().unwrap_or("/");
-        project::select(&mut draft, directory)?;
+        let warnings = project::select(&mut draft, directory)?;
         let mut upload = Upload::select(&mut draft, directory)?;
         if draft.is_project() {
-            upload = upload.map(Upload::for_project);
+            upload = upload.map(|it| it.for_project(warnings));
         }
         if let Some(git) = upload.as_ref().and_then(Upload::git_state) {
             (draft.project.commit, draft.project.dirty) = (Some(git.commit), Some(git.dirty));

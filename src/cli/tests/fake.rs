@@ -213,6 +213,8 @@ const GANG: u32 = 50;
 
 pub fn task(index: u32, status: TaskState) -> TaskView {
     TaskView {
+        parameters: Default::default(),
+        results: None,
         task_id: format!("14.{index}"),
         index,
         status,

@@ -88,7 +88,7 @@ pub fn find(dir: &(impl Source + ?Sized), command: &[String]) -> Result<String, 
     let other = others.into_iter().find(has).filter(|_| !lists_dependencies);
     other.or(get(&["project"]).map(|_| PYPROJECT)).map(str::to_owned).ok_or_else(|| {
         String::from(
-            "this directory has no uv.lock, pixi.lock, pyproject.toml with a [project] table, requirements.txt or environment.yml, and the command is no script with a `# /// script` header; change to the project's directory, name a file with --project-file, or use --files .",
+            "this directory has no uv.lock, pixi.lock, pyproject.toml with a [project] table, requirements.txt or environment.yml, and the command names no script with a `# /// script` header; change to the project's directory, name a file with --project-file, or use --files .",
         )
     })
 }
@@ -96,9 +96,7 @@ pub fn find(dir: &(impl Source + ?Sized), command: &[String]) -> Result<String, 
 /// Returns the lock file that belongs to the dependency file `file`, if the project has one.
 pub fn lock_of(dir: &(impl Source + ?Sized), file: &str) -> Option<String> {
     let lock = match DependencyFormat::of(file)? {
-        DependencyFormat::UvProject => {
-            Path::new(file).with_file_name("uv.lock").to_str()?.to_owned()
-        }
+        DependencyFormat::UvProject => return uv_lock_of(dir, file),
         DependencyFormat::Script => format!("{file}.lock"),
         DependencyFormat::PixiLock => file.to_owned(),
         DependencyFormat::Requirements | DependencyFormat::CondaEnvironment => return None,
@@ -182,17 +180,25 @@ pub fn default_flags(dir: &Path) -> Result<Option<Vec<String>>, String> {
     Ok(Some(flags))
 }
 
-/// Returns the script of a command such as `python -u train.py`, `uv run train.py` or `./train.py`.
+/// Returns the first word of `command` that ends in `.py`, unless it is outside the project.
 fn script_of(command: &[String]) -> Option<&str> {
-    let is_launcher = |word: &&str| {
-        let is_python = word
-            .strip_prefix("python")
-            .is_some_and(|version| version.chars().all(|c| c.is_ascii_digit() || c == '.'));
-        is_python || ["uv", "run", "--script", "-u", "-B", "-O", "-OO"].contains(word)
-    };
-    let script = command.iter().map(String::as_str).find(|word| !is_launcher(word))?;
+    let script = command.iter().find(|word| word.ends_with(".py"))?;
     let is_inside = !script.starts_with('/') && !script.split('/').any(|part| part == "..");
-    (is_inside && script.ends_with(".py")).then(|| script.trim_start_matches("./"))
+    is_inside.then(|| script.trim_start_matches("./"))
+}
+
+/// Returns the `uv.lock` beside `file`, or else that of the uv workspace whose member it describes.
+fn uv_lock_of(dir: &(impl Source + ?Sized), file: &str) -> Option<String> {
+    let locks = Path::new(file).ancestors().skip(1).map(|it| it.join("uv.lock"));
+    let mut locks = locks.filter_map(|it| it.to_str().map(str::to_owned)).enumerate();
+    let (depth, lock) = locks.find(|(_, it)| dir.has(it))?;
+    let is_member = || {
+        let (project, locked) = (read_toml(dir, file).ok()??, read_toml(dir, &lock).ok()??);
+        let name = lookup(&project, &["project", "name"])?.as_str()?;
+        let name = name.to_lowercase().replace(['_', '.'], "-");
+        Some(lookup(&locked, &["manifest", "members"])?.as_array()?.contains(&name.into()))
+    };
+    (depth == 0 || is_member() == Some(true)).then_some(lock)
 }
 
 /// Returns the TOML text of a script's `script` block (<https://peps.python.org/pep-0723/>).
@@ -272,6 +278,7 @@ mod tests {
         let requirements = ("requirements.txt", "");
         for (files, command, expected) in [
             (&[("a.py", INLINE), ("uv.lock", "")][..], "python3.12 -u ./a.py", "a.py"),
+            (&[("a.py", INLINE), ("uv.lock", "")], "torchrun --nnodes 2 a.py", "a.py"),
             (&[("a.py", INLINE), ("uv.lock", "")], "python b.py a.py", "uv.lock"),
             (
                 &[("a.py", "# /// script\nimport a"), requirements],

@@ -27,6 +27,14 @@ impl Draft {
         self.merge(base)
     }
 
+    /// Like [`over`](Self::over), and either way of giving the number of GPUs also overrides the other.
+    #[doc(hidden)]
+    pub fn over_defaults(self, mut base: Draft) -> Draft {
+        base.gpus.take_if(|_| self.gpus_per_node.is_some());
+        base.gpus_per_node.take_if(|_| self.gpus.is_some());
+        self.over(base)
+    }
+
     /// Fills in the defaults and validates the resulting spec.
     ///
     /// # Errors

@@ -35,7 +35,10 @@ impl Rerun<'_> {
         (base.dependencies, base.conditions, base.begin, base.held) = (None, None, None, None);
         self.select_tasks(&mut base, &changes);
         forget_derived(&mut base, original);
-        base.gpus.take_if(|_| changes.gpus_per_node.is_some());
+        if let Some(name) = changes.env.keys().find(|name| base.sweep.contains_key(*name)) {
+            let message = format!("`{name}` is a sweep parameter; use --sweep {name}=VALUE");
+            return Err(place.error(message));
+        }
         if changes.command.is_some() {
             base.env.remove(SCRIPT);
         }
@@ -43,7 +46,7 @@ impl Rerun<'_> {
             base.remote.files = None;
             (base.project.commit, base.project.dirty, base.project.min_cuda) = (None, None, None);
         }
-        Ok(changes.over(base))
+        Ok(changes.over_defaults(base))
     }
 
     /// Adds the original's settings that no job file has.

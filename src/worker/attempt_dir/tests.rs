@@ -19,6 +19,8 @@ fn attempt(job: u64) -> AttemptId {
 
 fn launch(job: u64) -> Launch {
     Launch {
+        dirs: None,
+        setup: None,
         attempt: attempt(job),
         nonce: "n0nce".to_owned(),
         argv: vec!["true".to_owned()],

@@ -42,6 +42,8 @@ fn launch(job: u64, argv: &[&str]) -> Launch {
         ("DRIGS_ATTEMPT_NONCE".to_owned(), nonce.clone()),
     ]);
     Launch {
+        dirs: None,
+        setup: None,
         attempt: attempt(job),
         nonce,
         argv: argv.iter().map(|word| (*word).to_owned()).collect(),

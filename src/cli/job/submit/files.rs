@@ -105,8 +105,9 @@ impl Upload {
         Some(Upload { selection: Arc::new(selection), size, warnings, ..self.clone() })
     }
 
-    /// Leaves out the virtual environments, which the worker's own replaces.
-    pub fn for_project(self) -> Upload {
+    /// Leaves out the virtual environments, which the worker's own replaces, and adds `warnings`.
+    pub fn for_project(mut self, warnings: Vec<String>) -> Upload {
+        self.warnings.extend(warnings);
         match self.without_venvs() {
             Some(smaller) => Upload { warnings: self.warnings, ..smaller },
             None => self,

@@ -781,6 +781,7 @@ fn outcome() -> Ending {
         tail: None,
         ran_for: None,
         metrics: None,
+        results: None,
     }
 }
 

@@ -125,6 +125,7 @@ impl Cluster {
         let missing = lacks.iter().map(|it| MissingPaths {
             directory: it.contains('d'),
             environments: it.matches('e').count() as u32,
+            ..MissingPaths::default()
         });
         let missing = state.workers.keys().copied().zip(missing).collect();
         submission.preferred = preferred_workers(state, &submission.spec, &missing);

@@ -49,6 +49,11 @@ impl JobSpec {
             return invalid("git_commit", "must be a full commit hash");
         }
         let variables = Vec::from_iter(project.datasets.iter().map(DatasetUse::variable));
+        let mut numbered = variables.iter().take(MAX_DATASETS).enumerate();
+        if let Some((_, name)) = numbered.find(|(at, it)| variables[..*at].contains(it)) {
+            let message = format!("two datasets would set ${name}; a job can use each name once");
+            return invalid("datasets", message);
+        }
         check_list("datasets", &variables, MAX_DATASETS)?;
         project.datasets.iter().try_for_each(|dataset| self.check_dataset_dir(dataset))
     }

@@ -48,10 +48,10 @@ impl State {
         user: &UserName,
     ) -> Result<&Dataset, Rejection> {
         let rows = self.dataset_rows(reference.owner.as_ref().unwrap_or(user), &reference.name);
-        let mut versions = rows.filter_map(|(_, record)| record.dataset.as_ref());
-        let found = versions.rfind(|it| reference.version.is_none_or(|n| n == it.id.version));
-        let usable = found.filter(|it| it.shared || it.id.owner == *user);
-        usable.ok_or_else(|| InvalidValue::NoDataset(reference.to_string()).into())
+        let versions = rows.filter_map(|(_, record)| record.dataset.as_ref());
+        let mut usable = versions.filter(|it| it.shared || it.id.owner == *user);
+        let found = usable.rfind(|it| reference.version.is_none_or(|n| n == it.id.version));
+        found.ok_or_else(|| InvalidValue::NoDataset(reference.to_string()).into())
     }
 
     /// Checks that the datasets of a job exist, and that `user` may use them.

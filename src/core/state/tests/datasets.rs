@@ -50,6 +50,9 @@ fn others_use_only_shared_versions() {
     let mut world = cluster();
     accept(&mut world, "dataset create ann d k1 path /d shared; job j user bob dataset ann/d");
     accept(&mut world, "dataset create ann d k2 path /e; job j user bob dataset ann/d@1");
+    accept(&mut world, "job j user bob dataset ann/d");
+    let newest_shared = &world.state.jobs.values().last().unwrap().spec.project().datasets[0];
+    assert_eq!(newest_shared.reference.version, Some(1));
     reject(&mut world, "job j user bob dataset ann/d@2", "no dataset");
     reject(&mut world, "job j user bob dataset d", "no dataset");
 }
