@@ -52,7 +52,7 @@ def compare(title: str, runs: int, base: Callable[[], float], other: Callable[[]
     rounds = [(base(), other()) for _ in range(runs + 1)][1:]
     first, second = (statistics.median(times) for times in zip(*rounds, strict=True))
     print(f"{title}: {first:.3f} s and {second:.3f} s, difference {second - first:+.3f} s, ratio {second / first:.2f}")
-    return second - first
+    return float(second - first)
 
 
 def project(lab: Lab, client: Path, packages: list[str], runs: int) -> bool:

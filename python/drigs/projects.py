@@ -71,4 +71,4 @@ def _outside_files(named: str) -> Iterator[str]:
     for name in ("uv.lock", "uv.toml", ".python-version"):
         above = next((it for it in searched[: depth + 1] if (it / name).is_file()), here)
         if above != here:
-            yield f"{above / name} is outside this directory, so the worker does not get it; to use it, submit from there with `project_file`"
+            yield f"{above / name} is outside this directory, so the worker does not get it; submit from there, with `project_file`"
