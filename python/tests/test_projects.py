@@ -90,6 +90,6 @@ class Projects(unittest.TestCase):
             self.assertEqual(drigs.Client(fake.url).results("7"), [drigs.TaskResult("7.0", drigs.JobStatus.COMPLETED, {}, {})])
 
     def test_a_job_file_keeps_dates_and_versions_as_text(self) -> None:
-        spec = parse_workload_spec("execution: {entrypoint: a}\nresolve_at: 2026-01-31\nsetup: true\nresources: {min_cuda: 12.10}")
+        spec = parse_workload_spec("execution: {entrypoint: a}\nresolve_at: 2026-01-31\nsetup: yes\nresources: {min_cuda: 12.10}")
         job = spec.job_file()
-        self.assertEqual((job["resolve_at"], job["setup"], job["resources"]["min_cuda"]), ("2026-01-31", "true", "12.10"))
+        self.assertEqual((job["resolve_at"], job["setup"], job["resources"]["min_cuda"]), ("2026-01-31", "yes", "12.10"))
