@@ -116,7 +116,7 @@ fn implied_cuda(dir: &(impl Source + ?Sized), file: &str) -> Result<Option<CudaV
     let majors: Vec<u32> = match (DependencyFormat::of(file), &lock) {
         (Some(DependencyFormat::PixiLock), _) => text.lines().filter_map(pixi_runtime).collect(),
         (Some(DependencyFormat::Requirements), _) => {
-            let pins = text.lines().filter_map(|line| line.split_once("=="));
+            let pins = text.split(['\r', '\n']).filter_map(|line| line.split_once("=="));
             pins.filter_map(|(name, version)| runtime_major(name, version)).collect()
         }
         (_, Some(_)) => {

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::{BlobKey, BlobKind, BlobRef, Bytes, JobId, Timestamp, TreeRef, UserName};
+use crate::model::{
+    BlobKey, BlobKind, BlobRef, Bytes, Dataset, JobId, Timestamp, TreeRef, UserName,
+};
 use crate::state::{
-    State,
+    Table,
     indexes::{count, toggle},
 };
 
@@ -27,11 +29,15 @@ pub(super) struct UserTrees {
 }
 
 impl BlobIndex {
-    pub fn build(state: &State) -> BlobIndex {
-        let retained = state.retained_jobs.iter().map(|(job, at)| (*at, *job)).collect();
+    pub fn build<'a>(
+        blobs: &Table<BlobKey, BlobRef>,
+        retained: &Table<JobId, Timestamp, Timestamp>,
+        datasets: impl Iterator<Item = &'a Dataset>,
+    ) -> BlobIndex {
+        let retained = retained.iter().map(|(job, at)| (*at, *job)).collect();
         let mut index = BlobIndex { retained, ..BlobIndex::default() };
-        state.blobs.iter().for_each(|(key, blob)| index.update(*key, blob, true));
-        for dataset in state.all_datasets() {
+        blobs.iter().for_each(|(key, blob)| index.update(*key, blob, true));
+        for dataset in datasets {
             dataset.tree().into_iter().for_each(|it| index.count_tree(&dataset.id.owner, it, true));
         }
         index

@@ -41,7 +41,7 @@ impl State {
     }
 
     fn check_blobs(&self) {
-        let rebuilt = BlobIndex::build(self);
+        let rebuilt = BlobIndex::build(&self.blobs, &self.retained_jobs, self.all_datasets());
         assert_eq!(
             self.blob_index, rebuilt,
             "the blob index differs from the one rebuilt from the state's blob records"

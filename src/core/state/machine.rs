@@ -182,7 +182,7 @@ impl State {
     /// Rebuilds the indexes after the tables were loaded from the store.
     pub fn rebuild(&mut self) {
         self.indexes = Indexes::build(&self.workers, &self.jobs, &self.tasks, &self.keys);
-        self.blob_index = BlobIndex::build(self);
+        self.blob_index = BlobIndex::build(&self.blobs, &self.retained_jobs, self.all_datasets());
         self.feed = Feed::default();
     }
 

@@ -173,7 +173,7 @@ mod tests {
             (200, conda("bin/a", works), false, None),
             (200, zip("bin/a", works), true, Some("has the wrong checksum")),
             (200, conda("bin/a", fails), false, Some("it does not run here: no libssl")),
-            (403, Vec::new(), false, Some("403 Forbidden")),
+            (403, Vec::new(), false, Some("client error (403")),
         ] {
             let dir = tempfile::tempdir().unwrap();
             let sha256 = sha256(&package[usize::from(is_changed)..]);

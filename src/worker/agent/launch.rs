@@ -182,7 +182,7 @@ impl LaunchBuilder {
             let entry = datasets::entry(&self.dir, dataset);
             match self.accounts.of(Some(&dataset.id.owner)).await {
                 Ok(account) => _ = owners.insert(dataset.id.owner.clone(), account),
-                Err(_) if entry.as_ref().and_then(datasets::completed_at).is_some() => {}
+                Err(_) if entry.as_ref().and_then(project::Entry::completed_at).is_some() => {}
                 Err(Refusal::Never(cause) | Refusal::NotNow(cause)) => {
                     let message =
                         format!("cannot fill the dataset {} as its owner: {cause}", dataset.id);

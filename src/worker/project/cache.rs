@@ -11,26 +11,21 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use super::datasets;
+use super::Entry;
 use crate::attempt_dir::{DataDir, allow_traversal, remove_tree, shortfall, size_on_disk};
 use drigs_core::model::{Bytes, UserName};
 
 const USERS: &str = "caches";
 const DATASETS: &str = "datasets";
+const COMPLETE: &str = "complete";
 const LOCK: &str = ".lock";
 const SIZE: &str = ".size";
 /// The start of the name of a directory that is being deleted.
 const TRASH: &str = ".trash-";
 /// An entry is kept for this long after its use began, which covers the time between an attempt's download and its start.
 const MIN_AGE: Duration = Duration::from_secs(60);
-
-/// A directory that is kept between jobs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Entry(PathBuf);
 
 /// The sizes beyond which entries that are not in use are evicted.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +63,17 @@ impl Entry {
         let mut path = self.0.clone().into_os_string();
         path.push(suffix);
         path.into()
+    }
+
+    /// Returns when a dataset's contents were marked as complete.
+    pub fn completed_at(&self) -> Option<SystemTime> {
+        modified(&self.0.join(COMPLETE))
+    }
+
+    /// Writes a dataset's contents to disk, and then marks them as complete.
+    pub fn mark_complete(&self) -> io::Result<()> {
+        rustix::fs::syncfs(File::open(&self.0)?)?;
+        File::create(self.0.join(COMPLETE)).map(drop)
     }
 
     fn used_at(&self) -> SystemTime {
@@ -131,7 +137,7 @@ pub fn trim(data: &DataDir, limits: Limits) {
     });
     let mut complete = Vec::new();
     for entry in list(&data.root().join(DATASETS)) {
-        match datasets::completed_at(&entry) {
+        match entry.completed_at() {
             Some(at) => complete.push((entry.size(at), entry)),
             None => _ = entry.evict(),
         }
@@ -167,7 +173,7 @@ pub fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)
 }
 
-pub(super) fn modified(path: &Path) -> Option<SystemTime> {
+fn modified(path: &Path) -> Option<SystemTime> {
     fs::metadata(path).and_then(|it| it.modified()).ok()
 }
 
@@ -183,7 +189,7 @@ mod tests {
         fs::create_dir(entry.path()).unwrap();
         fs::write(entry.path().join("data"), vec![1; MIB]).unwrap();
         if is_complete {
-            datasets::mark_complete(&entry).unwrap();
+            entry.mark_complete().unwrap();
         }
         lock.set_modified(SystemTime::now() - Duration::from_secs(hours * 3600)).unwrap();
         (entry, lock)

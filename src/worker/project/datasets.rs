@@ -4,46 +4,31 @@
 //! filled in place, so that absolute links stay valid. Whoever fills it holds the lock of `NAME.fill`.
 
 use std::{
-    fs::{self, File, Permissions},
+    fs::{self, Permissions},
     io::{self, Read as _, Write as _},
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
-    time::SystemTime,
 };
 
 use rustix::process::{WaitOptions, waitpid};
-use serde::{Deserialize, Serialize};
 
 use super::{
-    cache::{self, Entry},
-    cannot, notice, run, shell,
+    Entry, cache,
+    command::{cannot, notice, run, shell},
+    settings::LocalDataset,
 };
 use crate::{
     attempt_dir::{DataDir, allow_traversal, create_owned_dir, remove_tree},
     driver::env::{is_inherited, is_proxy},
-    shim::start::switch_user,
     system::{
-        account::Account,
+        account::{Account, switch_user},
         sys::{self, Fork, SingleThreaded, error_text},
     },
 };
 use drigs_core::model::{Dataset, DatasetSource};
 
 const DATA: &str = "data";
-const COMPLETE: &str = "complete";
 pub const FILL_LOCK: &str = ".fill";
-
-/// A dataset of an attempt on this worker.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LocalDataset {
-    dataset: Dataset,
-    path: PathBuf,
-    /// `None` for a directory that the worker already has.
-    pub entry: Option<Entry>,
-    /// Whether the account of the dataset's owner was looked up, and so its command may run.
-    may_fill: bool,
-    owner: Option<Account>,
-}
 
 /// Returns the dataset's entry, unless it is a directory that the worker already has.
 pub fn entry(data: &DataDir, dataset: &Dataset) -> Option<Entry> {
@@ -65,21 +50,11 @@ pub fn contents(entry: &Entry) -> PathBuf {
     entry.path().join(DATA)
 }
 
-pub fn completed_at(entry: &Entry) -> Option<SystemTime> {
-    cache::modified(&entry.path().join(COMPLETE))
-}
-
 /// Replaces what an earlier fill left by an empty entry.
 pub fn reset(entry: &Entry) -> io::Result<()> {
     remove_tree(entry.path())?;
     fs::create_dir(entry.path())?;
     allow_traversal(entry.path())
-}
-
-/// Writes the entry's contents to disk, and then marks it as complete.
-pub fn mark_complete(entry: &Entry) -> io::Result<()> {
-    rustix::fs::syncfs(File::open(entry.path())?)?;
-    File::create(entry.path().join(COMPLETE)).map(drop)
 }
 
 /// Removes the write permissions at and below `dir`. Only its own mode then decides who can read the contents.
@@ -154,7 +129,7 @@ impl LocalDataset {
     }
 
     fn fill(&self, proof: &SingleThreaded) -> Result<(), String> {
-        let is_incomplete = |entry: &&Entry| completed_at(entry).is_none();
+        let is_incomplete = |entry: &&Entry| entry.completed_at().is_none();
         let Some(entry) = self.entry.as_ref().filter(is_incomplete) else { return Ok(()) };
         let id = &self.dataset.id;
         let (DatasetSource::Command(script), true) = (&self.dataset.source, self.may_fill) else {
@@ -179,7 +154,7 @@ impl LocalDataset {
             run(command.current_dir(&self.path), "its command")?;
             seal(&self.path, self.dataset.shared).map_err(|it| cannot("protect", &self.path, &it))
         });
-        let filled = filled.and_then(|()| mark_complete(entry).map_err(unwritable));
+        let filled = filled.and_then(|()| entry.mark_complete().map_err(unwritable));
         // The periodic cleanup tries again.
         filled.inspect_err(|_| _ = remove_tree(entry.path()))
     }

@@ -13,7 +13,10 @@ use std::{
 
 use serde::Deserialize;
 
-use super::{Setup, cache, cannot, check_status, notice, run};
+use super::{
+    Setup, cache,
+    command::{cannot, check_status, notice, run},
+};
 use crate::{attempt_dir::Launch, driver::env::SHELL_PATH, system::clock::BootTime};
 use drigs_client::api::json::rfc3339;
 use drigs_client::spec::dependency_file;

@@ -4,59 +4,29 @@
 //! and output, and stops or pauses with it. The shim learns that the setup has ended when `exec` closes the process's error pipe.
 
 pub mod cache;
+mod command;
 pub mod datasets;
 mod environment;
 mod plan;
 pub mod programs;
 pub mod results;
+mod settings;
 
 use std::{
-    collections::BTreeMap,
     fs::{self, File},
-    io::{self, Write as _},
-    path::{Path, PathBuf},
-    process::{Command, Stdio},
+    io,
 };
 
-use serde::{Deserialize, Serialize};
-
-pub use self::plan::plan;
-use self::{cache::Entry, datasets::LocalDataset};
-use crate::{
-    attempt_dir::{AttemptDir, Launch, allow_traversal, create_owned_dir},
-    system::{account::Account, sys::error_text},
+use self::command::{cannot, notice, run, shell};
+pub use self::{
+    plan::plan,
+    settings::{ENV_DIR, Entry, JobDirs, MAX_SETUP_TIME, SETUP_DONE, Setup},
 };
-use drigs_core::model::{Environment, Millis, submit_context::Variables};
+use crate::attempt_dir::{AttemptDir, Launch, allow_traversal, create_owned_dir};
+use drigs_core::model::submit_context::Variables;
 
-/// The subdirectory of an attempt's directory that holds its environment. It is deleted when the attempt is archived.
-pub const ENV_DIR: &str = "env";
-/// An empty file in an attempt's directory, which the shim creates when the setup has ended.
-pub const SETUP_DONE: &str = "setup-done";
-/// Time after which a job that is still in its setup is stopped, because no time limit applies there.
-pub const MAX_SETUP_TIME: Millis = Millis::from_hours(6);
 /// The file in [`ENV_DIR`] with the outcome of the build, for the attempt's other processes.
 const OUTCOME: &str = "outcome.json";
-
-/// The places outside its working directory to which a job can write.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobDirs {
-    /// The job's account, also if it runs in a container.
-    pub account: Option<Account>,
-    pub results_file: PathBuf,
-    /// The cache of the job's user.
-    pub cache: Option<Entry>,
-}
-
-/// The work to do before a job's command starts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Setup {
-    pub datasets: Vec<LocalDataset>,
-    pub dir: PathBuf,
-    pub environment: Option<Environment>,
-    /// The paths of the package managers that the worker has, by name.
-    pub programs: BTreeMap<String, PathBuf>,
-    pub command: Option<String>,
-}
 
 /// Creates the directories of a starting attempt. Returns the locks that keep its caches from being evicted.
 pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
@@ -124,36 +94,4 @@ impl Setup {
         }
         Ok(added)
     }
-}
-
-/// Returns a command without environment variables that runs `script`, and stops at its first failure.
-fn shell(script: &str) -> Command {
-    let mut command = Command::new("/bin/sh");
-    command.args(["-e", "-c", script]).env_clear();
-    command
-}
-
-/// Runs `command`, whose output goes to the job's. The error quotes none of it, because only there are secrets masked.
-fn run(command: &mut Command, name: &str) -> Result<(), String> {
-    let status = command.stdin(Stdio::null()).status();
-    check_status(status, command, name)
-}
-
-fn check_status(
-    status: io::Result<std::process::ExitStatus>,
-    command: &Command,
-    name: &str,
-) -> Result<(), String> {
-    match status.map_err(|error| cannot("run", Path::new(command.get_program()), &error))? {
-        status if status.success() => Ok(()),
-        status => Err(format!("{name} failed ({status}); the job's output has the cause")),
-    }
-}
-
-fn notice(text: &str) {
-    let _ = io::stderr().write_all(format!("drigs: {text}\n").as_bytes());
-}
-
-fn cannot(verb: &str, path: &Path, error: &io::Error) -> String {
-    format!("cannot {verb} `{}`: {}", path.display(), error_text(error))
 }

@@ -2,12 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use super::{
-    ENV_DIR, JobDirs, Setup,
-    cache::Entry,
-    datasets::{self, LocalDataset},
-    programs, results,
-};
+use super::{ENV_DIR, Entry, JobDirs, Setup, datasets, programs, results, settings::LocalDataset};
 use crate::{attempt_dir::DataDir, driver::Work, system::account::Account};
 use drigs_core::model::{Assignment, UserName};
 

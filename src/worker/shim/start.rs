@@ -13,11 +13,10 @@ use rustix::{
     fs::Mode,
     io::Errno,
     process::{
-        Gid, Pid, Resource, Rlimit, Signal, Uid, WaitOptions, chdir, getpid, getppid, getrlimit,
+        Pid, Resource, Rlimit, Signal, WaitOptions, chdir, getpid, getppid, getrlimit,
         ioctl_tiocsctty, set_parent_process_death_signal, setpgid, setrlimit, setsid, umask,
         waitpid,
     },
-    thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},
 };
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +30,7 @@ use crate::{
     },
     project::datasets,
     system::{
-        account::Account,
+        account::{Account, switch_user},
         clock::wall_clock,
         process::Process,
         sys::{self, Fork, SingleThreaded, error_text},
@@ -564,22 +563,8 @@ fn prepare(launch: &Launch, stdio: &Stdio<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Permanently gives this single-threaded process the rights of `account`.
-pub fn switch_user(account: Option<&Account>) -> io::Result<()> {
-    become_user(account).map_err(|(_, error)| error)
-}
-
-/// Switches to `account`. The per-thread system calls suffice, because the process has one thread.
 fn become_user(account: Option<&Account>) -> Result<(), StepError> {
-    let Some(account) = account else { return Ok(()) };
-    let change = || -> Result<(), Errno> {
-        let groups: Vec<Gid> = account.groups.iter().copied().map(Gid::from_raw).collect();
-        let (user, group) = (Uid::from_raw(account.uid), Gid::from_raw(account.gid));
-        set_thread_groups(&groups)?;
-        set_thread_res_gid(group, group, group)?;
-        set_thread_res_uid(user, user, user)
-    };
-    change().map_err(|error| (Step::User, error.into()))
+    switch_user(account).map_err(|error| (Step::User, error))
 }
 
 /// Makes the kernel kill this process if `parent` dies. The signal is tied to the parent *thread*, and shims and watchdogs have only

@@ -22,11 +22,12 @@ use rustix::{
     thread::set_name,
 };
 
-use super::start::{StartError, switch_user};
+use super::start::StartError;
 use crate::{
     attempt_dir::JobStdio,
     launcher::descriptors,
     system::{
+        account::switch_user,
         process::Process,
         sys::{self, Fork, SingleThreaded, error_text},
     },

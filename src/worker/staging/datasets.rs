@@ -18,7 +18,7 @@ use super::{
 use crate::{
     attempt_dir::{create_owned_dir, remove_tree},
     project::{
-        cache::{self, Entry},
+        Entry, cache,
         datasets::{self, FILL_LOCK},
     },
     system::account::Account,
@@ -64,7 +64,7 @@ impl DatasetDownload {
             let check = move || {
                 let file = cache::open(&entry.sibling(FILL_LOCK))?;
                 let locked = file.try_lock().map(|()| file);
-                io::Result::Ok(datasets::completed_at(&entry).is_none().then_some(locked))
+                io::Result::Ok(entry.completed_at().is_none().then_some(locked))
             };
             match spawn_blocking(check).await?? {
                 None => return Ok(None),
@@ -97,7 +97,7 @@ impl DatasetDownload {
             if let Some(account) = self.account.as_ref().filter(|_| !self.shared) {
                 chown(&data, Some(account.uid), None)?;
             }
-            datasets::mark_complete(&self.entry)
+            self.entry.mark_complete()
         };
         publish().map_err(failed())
     }

@@ -14,10 +14,7 @@ use tokio::{
 
 use super::user;
 use crate::{
-    attempt_dir::DataDir,
-    config::Config,
-    project::{cache::Entry, datasets},
-    shim::activate::check_usable,
+    attempt_dir::DataDir, config::Config, project::Entry, shim::activate::check_usable,
     system::account::Accounts,
 };
 use drigs_client::rpc::session::{PathQuery, PathReport, WorkerMessage};
@@ -53,8 +50,7 @@ async fn check(mut accounts: Accounts, name: &UserName, paths: HostPaths) -> Opt
 }
 
 fn count_uncached(data: &DataDir, names: &[String]) -> u32 {
-    let is_missing =
-        |name: &&String| datasets::completed_at(&Entry::of_dataset(data, name)).is_none();
+    let is_missing = |name: &&String| Entry::of_dataset(data, name).completed_at().is_none();
     names.iter().filter(is_missing).count() as u32
 }
 

@@ -10,7 +10,10 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use nix::unistd::{User, getgrouplist};
-use rustix::process::geteuid;
+use rustix::{
+    process::{Gid, Uid, geteuid},
+    thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},
+};
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::timeout};
 
@@ -206,6 +209,16 @@ fn look_up(worker: &WorkerName, run_as: &RunAs, mut name: String) -> Result<Acco
 
 fn lookup_failed(reason: impl Display) -> Refusal {
     Refusal::NotNow(format!("cannot look up user accounts on this worker: {reason}"))
+}
+
+/// Permanently gives this process the rights of `account`. It must have one thread, because the system calls apply to one.
+pub fn switch_user(account: Option<&Account>) -> io::Result<()> {
+    let Some(account) = account else { return Ok(()) };
+    let groups: Vec<Gid> = account.groups.iter().copied().map(Gid::from_raw).collect();
+    let (user, group) = (Uid::from_raw(account.uid), Gid::from_raw(account.gid));
+    set_thread_groups(&groups)?;
+    set_thread_res_gid(group, group, group)?;
+    Ok(set_thread_res_uid(user, user, user)?)
 }
 
 #[cfg(test)]

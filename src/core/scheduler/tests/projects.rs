@@ -18,7 +18,22 @@ fn a_job_runs_only_where_the_driver_supports_its_cuda_version() {
          follow
          explain 2
          explain 3",
-        expect![[]],
+        expect![[r#"
+            feature level 15
+            1.0 -> new gpu 0
+            4.0 -> new
+            1 wait: PRIORITY
+            1 wait: INFEASIBLE
+            new reserved for 2 until some time
+            2: QUEUED RESOURCES
+              1 worker (new): insufficient GPUs (1 requested, 0 free)
+              1 worker (unknown): no CUDA version reported, and the job needs 12.8
+              1 worker (old): the driver supports CUDA 12.4, and the job needs 12.8
+              1.0.1 is using 1 GPU, 1 CPU on new; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
+            3: QUEUED INFEASIBLE
+              no worker can run this job: the job needs CUDA 13.0, but the newest driver supports 12.10; use packages for an older CUDA, or override that with --min-cuda
+        "#]],
     );
 }
 
@@ -30,7 +45,12 @@ fn a_project_needs_a_worker_with_its_package_manager() {
          job j files x 1M project pixi.lock
          follow
          explain 1",
-        expect![[]],
+        expect![[r#"
+            feature level 15
+            1 wait: INFEASIBLE
+            1: QUEUED INFEASIBLE
+              no worker can run this job: the matching workers need the program pixi (see `drigs doctor` there)
+        "#]],
     );
 }
 
@@ -47,6 +67,19 @@ fn a_job_waits_for_the_worker_with_its_data_until_the_wait_ends() {
          explain 2
          end-data-wait 2
          follow",
-        expect![[]],
+        expect![[r#"
+            feature level 15
+            dataset create ann d k command true: nothing
+            1.0 -> b
+            1 wait: PRIORITY
+            2: QUEUED RESOURCES
+              1 worker (b): insufficient CPUs (1 requested, 0 free)
+              1 worker (a): not known to have the job's datasets
+              1.0.1 is using 1 CPU on b; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
+              the job waits up to 1m for the workers that had its datasets when it was submitted; to allow all workers, run `drigs release 2`
+            end-data-wait 2: nothing
+            2.0 -> a
+        "#]],
     );
 }

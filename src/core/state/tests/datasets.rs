@@ -2,7 +2,7 @@
 
 use super::remote::{accept, reject};
 use crate::model::{Job, JobId, Millis, Timestamp};
-use crate::state::testing::World;
+use crate::state::testing::{World, parse_command};
 
 fn cluster() -> World {
     let mut world = World::default();
@@ -112,9 +112,8 @@ fn results_are_kept_from_their_level_on_and_up_to_their_limit() {
 }
 
 #[test]
-fn earlier_levels_have_no_datasets_or_projects() {
-    let mut world = World::default();
-    accept(&mut world, "level 14");
-    reject(&mut world, "dataset create ann d k command a", "level 15");
-    reject(&mut world, "job j cuda 12", "level 15");
+fn datasets_and_projects_need_their_feature_level() {
+    for line in ["dataset create ann d k command a", "job j cuda 12", "job j dataset d data-on 1"] {
+        assert_eq!(parse_command(line, &World::default().state).level(), 15, "{line}");
+    }
 }
