@@ -85,7 +85,7 @@ impl Rerun<'_> {
     }
 }
 
-/// Clears the settings that have the value which the others imply, so that they follow a change of those.
+/// Clears derived settings, such as one rank for each GPU, so that they are computed again from the changed job.
 fn forget_derived(base: &mut Draft, original: &JobSpec) {
     let one_per_gpu = original.request.gpus.count.max(1).saturating_mul(original.nodes());
     base.distribution
