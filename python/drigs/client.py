@@ -532,10 +532,10 @@ class Client:
         return [read(Service, it) for it in self._json("GET", "/v1/services")]
 
     def wait_for_service(self, name: str, timeout: float = 600) -> Service:
-        """Returns a service once one of its tasks is ready. Raises `NotFound` if all of its jobs have ended, or `TimeoutError`."""
+        """Returns a service once it is ready or asleep. Raises `NotFound` if all of its jobs have ended, or `TimeoutError`."""
         deadline = time.monotonic() + timeout
         while service := next((it for it in self.services() if it.name == name), None):
-            if service.ready:
+            if service.ready or service.asleep:
                 return service
             if time.monotonic() >= deadline:
                 raise TimeoutError(f"service {name} is not ready after {timeout:g} s: {service.problem or 'no task is running'}")

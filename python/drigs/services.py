@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True)
@@ -21,3 +21,7 @@ class Service:
     urls: list[str]
     #: Why a task is not ready.
     problem: str | None = None
+    #: The names by which requests to a gateway's `/v1` select the service.
+    models: list[str] = field(default_factory=list)
+    #: Whether the service waits for a request before it starts.
+    asleep: bool = False

@@ -83,6 +83,10 @@ pub(crate) async fn print_urls(session: &mut Session<'_>, job: JobId) {
         for url in list.urls(service) {
             session.screen.note(format!("service {}: {url}", service.name));
         }
+        for model in &service.models {
+            let urls = Vec::from_iter(list.gateways.iter().map(|url| format!("{url}/v1")));
+            session.screen.note(format!("model {model}: {}", urls.join(" ")));
+        }
     }
 }
 
@@ -103,7 +107,12 @@ fn table(rows: &[Row<'_>], all_urls: bool, screen: &Screen<'_>) -> String {
         .column("~JOBS", |row| {
             row.service.jobs.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
         })
-        .column(">READY", |row| format!("{}/{}", row.service.ready, row.service.running))
+        .column(">READY", |row| match row.service.asleep {
+            true => String::from("asleep"),
+            false => format!("{}/{}", row.service.ready, row.service.running),
+        })
+        .when(rows.iter().any(|row| !row.service.models.is_empty()))
+        .column("MODEL", |row| row.service.models.join(","))
         .column("URL", |row| {
             if all_urls { row.urls.join(" ").into() } else { Cell::optional(row.urls.first()) }
         })

@@ -154,7 +154,10 @@ fn remote_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
         let callers = if service.shared { "all users" } else { "its owner" };
         let check = service.ready_path.as_deref().unwrap_or("TCP");
         let prefix = if service.keep_prefix { ", keeps its path prefix" } else { "" };
-        format!("{}, for {callers}, readiness check {check}{prefix}", service.name)
+        let model = service.model.as_ref().map(|name| format!(", model {name}"));
+        let sleep = service.sleep_after.map(|time| format!(", sleeps after {time}"));
+        let more = String::from_iter(model.into_iter().chain(sleep));
+        format!("{}, for {callers}, readiness check {check}{prefix}{more}", service.name)
     });
     [
         ("Files", joined(remote.files.iter().map(|tree| tree.size))),
@@ -256,7 +259,7 @@ fn worker(worker: &WorkerView, screen: &Screen<'_>) -> String {
 fn state(detail: &JobDetail) -> String {
     let job = &detail.job;
     let mut text = job.status.to_string();
-    if let (false, Some(reason)) = (job.status.is_final(), job.reason) {
+    if let (false, Some(reason)) = (job.status.is_final(), job.reason_code()) {
         let _ = write!(text, " ({reason}; see `drigs explain {}`)", job.job_id);
     }
     if let (true, Some(ended)) = (job.status.is_final(), &job.ended) {

@@ -150,7 +150,7 @@ pub fn reason_or_worker(job: &JobView) -> String {
     if let (true, Some(ended)) = (job.status.is_final(), &job.ended) {
         return outcome(ended);
     }
-    match (&job.reason, job.workers.as_slice()) {
+    match (job.reason_code(), job.workers.as_slice()) {
         (_, [first, second, third, rest @ ..]) if !rest.is_empty() => {
             format!("{first},{second},{third},+{}", rest.len())
         }

@@ -146,6 +146,7 @@ pub fn jobs() -> Vec<JobView> {
         ended: None,
         time_limit_ms: None,
         warnings: Vec::new(),
+        asleep: false,
     };
     let ended = |reason: &str, exit_code, signal| EndingView {
         reason: reason.to_owned(),

@@ -109,6 +109,12 @@ declare_calls! {
         CallInfo { routing, ..CallInfo::read("list services", &Consistency::Stale) }
     }
 
+    /// For controllers: tells the leader about one gateway's requests to the services that sleep.
+    #[doc(hidden)]
+    Unary ReportTraffic for Admin: fn report_traffic(report: super::services::TrafficReport) -> () {
+        CallInfo { audit_target: None, ..CallInfo::write("report traffic", "") }
+    }
+
     Unary ListQueues for Viewer: fn queues(consistency: Consistency) -> Vec<QueueView> {
         CallInfo::read("list queues", consistency)
     }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::Serialize;
 
-use drigs_core::model::{JobId, UserName};
+use drigs_core::model::{AttemptId, JobId, Millis, UserName};
 
 /// The cluster's services, and the gateways through which they are reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +29,39 @@ pub struct ServiceView {
     /// The reason why one of the service's tasks is busy or not ready; `None` if at least one task is running and all running tasks
     /// pass the readiness check.
     pub problem: Option<String>,
+    /// The names by which requests to `/v1` select the service's jobs.
+    pub models: Vec<String>,
+    /// Whether all tasks are asleep, so that the next request wakes one.
+    pub asleep: bool,
+}
+
+/// One gateway's requests to the services that [sleep](drigs_core::model::Sleep).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TrafficReport {
+    pub controller: u64,
+    pub jobs: Vec<JobTraffic>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobTraffic {
+    pub job: JobId,
+    /// The [version](drigs_core::model::Sleep::version) that the gateway obeys.
+    pub version: u64,
+    /// Number of requests that wait for a ready task.
+    pub waiting: u32,
+    /// The time since a request last ended or a task became ready. `None` if neither has happened.
+    pub idle_for: Option<Millis>,
+    /// The attempts that have been ready.
+    pub attempts: Vec<AttemptTraffic>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AttemptTraffic {
+    pub attempt: AttemptId,
+    /// Number of requests and WebSockets in progress.
+    pub requests: u32,
+    /// The time since a request last ended, or else since the attempt became ready.
+    pub idle_for: Millis,
 }
 
 impl ServiceList {

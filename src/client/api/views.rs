@@ -42,6 +42,9 @@ pub struct JobView {
     /// How the job ran differently than submitted, such as without its directory or Python environment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Whether the job is a service that waits for a request before it starts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub asleep: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +60,13 @@ pub struct TaskCountsView {
 }
 
 impl JobView {
+    /// Returns the code that users see as the reason why the job is waiting. Released clients reject a new [`WaitReason`], so
+    /// `ASLEEP` is none.
+    #[doc(hidden)]
+    pub fn reason_code(&self) -> Option<&'static str> {
+        if self.asleep { Some("ASLEEP") } else { self.reason.map(WaitReason::as_str) }
+    }
+
     /// Whether at least one of the job's tasks is in `state`. `Completed` is an exception: it matches only if every task has
     /// completed, because clients take it to mean that the job succeeded.
     pub fn matches_state(&self, state: TaskState) -> bool {

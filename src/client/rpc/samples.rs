@@ -211,6 +211,7 @@ pub fn job() -> JobView {
         ended: Some(ended()),
         time_limit_ms: Some(4),
         warnings: Vec::new(),
+        asleep: false,
     }
 }
 

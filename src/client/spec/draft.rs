@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use crate::spec::{Draft, InputError, Span, builder::Merge, fields::FIELDS, files, remote};
 use drigs_core::model::{
-    Array, Backend, Environment, Files, GitState, IndexSet, JobSpec, Launcher, Layout, Timestamp,
+    Array, Backend, Environment, Files, GitState, IndexSet, JobSpec, Launcher, Layout, Service,
+    Timestamp,
     submit_context::{self, SUBMIT_DIR},
 };
 
@@ -46,6 +47,9 @@ impl Draft {
         };
         command.extend(self.args.take().unwrap_or_default());
         let mut spec = JobSpec { name: default_name(&command), command, ..JobSpec::default() };
+        if self.remote.service.is_none() {
+            self.remote.service = self.remote.model.as_deref().map(Service::name_for_model);
+        }
         for field in FIELDS.iter() {
             let Some(apply) = &field.apply else { continue };
             apply(&mut self, &mut spec);

@@ -416,6 +416,26 @@ job_fields! {
             .node_key("service.keep_prefix", Kind::Bool, Node::boolean)
             .write_some(|spec| spec.remote().keeps_prefix().then_some(json!(true)))
             .apply(|spec, keep| spec.remote_mut().service.get_or_insert_default().keep_prefix = keep);
+        /// Serve the job as this model at the cluster's OpenAI-compatible URL. Implies --service.
+        model: Option<String> => flag(NETWORK, "--model NAME", value::text)
+            .key("service.model", Kind::Text, value::text)
+            .write_some(|spec| Some(json!(spec.remote().service.as_ref()?.model.as_ref()?)))
+            .apply(|spec, name| spec.remote_mut().service.get_or_insert_default().model = Some(name));
+        /// Stop the service after this long without requests, such as 10m. The next request starts it again.
+        sleep_after: Option<Millis> => flag(NETWORK, "--sleep-after TIME", value::time_limit)
+            .key("service.sleep_after", Kind::Text, value::time_limit)
+            .write_some(|spec| Some(json!(format::duration(spec.remote().service.as_ref()?.sleep_after?))))
+            .apply(|spec, time| spec.remote_mut().service.get_or_insert_default().sleep_after = Some(time));
+        /// With --sleep-after, how long a request waits for the service to start. Defaults to 5m.
+        wake_timeout: Option<Millis> => flag(NETWORK, "--wake-timeout TIME", value::time_limit)
+            .key("service.wake_timeout", Kind::Text, value::time_limit)
+            .write_some(|spec| Some(json!(format::duration(spec.remote().service.as_ref()?.wake_timeout?))))
+            .apply(|spec, time| spec.remote_mut().service.get_or_insert_default().wake_timeout = Some(time));
+        /// With --sleep-after and --array, run one task for every N concurrent requests. Defaults to 4.
+        requests_per_task: Option<u32> => flag(NETWORK, "--requests-per-task N", value::count)
+            .key("service.requests_per_task", Kind::Count, value::count)
+            .write_some(|spec| Some(json!(spec.remote().service.as_ref()?.requests_per_task?)))
+            .apply(|spec, count| spec.remote_mut().service.get_or_insert_default().requests_per_task = Some(count));
     }
 
     struct ProjectDraft in |draft| &mut draft.project => {

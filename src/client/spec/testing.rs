@@ -21,13 +21,14 @@ const TEXTS: &str = "0 1 2 64 100 1024 65535 65536 100000 1000000 4294967295 900
     now+1h 9999-01-01T00:00Z 0-999999 0-1998:2%1 4294967293-4294967295 singleton after:1 aftercorr:1 afternotok:2.4294967295 \
     w[1-1000] 1.0:a=b 0000000000000000000000000000000000000000000000000000000000000000:1 a100:80GB:1 a q /a";
 /// The settings that a key may require.
-const CONTEXTS: [&str; 10] = [
+const CONTEXTS: [&str; 11] = [
     "",
     "array: 0-2",
     "resources: {gpus: 1, gpu_memory: 1G}\nretry: 1",
     "runtime: {container: a}",
     "distribution: {world_size: 2}",
     "service: a",
+    "service: {name: a, sleep_after: 1m}",
     "notify: end",
     "files_handle: '0000000000000000000000000000000000000000000000000000000000000000:1'",
     "files_handle: '0000000000000000000000000000000000000000000000000000000000000000:1'\nproject: true",

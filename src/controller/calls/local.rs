@@ -20,7 +20,7 @@ use crate::{
     auth::audit::AuditLog,
     blobs::Storage,
     calls::{
-        replica::{Replica, database_error},
+        replica::{Replica, database_error, unavailable},
         views,
     },
     gateway::registry::Registry,
@@ -127,6 +127,11 @@ impl LocalApi {
             }
             Call::ListGpus { .. } => Reply::ListGpus(self.list_gpus()),
             Call::ListServices { .. } => Reply::ListServices(self.service_registry.list(raft)),
+            Call::ReportTraffic { report } => {
+                let term = replica.term().ok_or_else(|| unavailable("not the leader"))?;
+                term.record_traffic(report);
+                Reply::ReportTraffic(())
+            }
             Call::ListQueues { .. } => Reply::ListQueues(raft.read(views::queues)),
             Call::PutQueue { name, queue } => {
                 Reply::PutQueue(changes.put_queue(name, queue).await?)

@@ -6,12 +6,13 @@ use axum::http::{HeaderMap, request::Parts};
 
 use super::{
     headers::text,
-    registry::{Registry, Service},
+    models::Bodies,
+    registry::{Key, Registry, Service},
     sessions::Sessions,
 };
 use crate::auth::{admission::Admission, principal::Principal};
 use crate::rest::{self, GatewaySignIn, Problem, ServiceSession};
-use drigs_client::api::{Answer, ApiError, ErrorKind, services::without_port};
+use drigs_client::api::{Answer, Api, ApiError, ErrorKind, services::without_port};
 use drigs_client::rpc::{admit::Credentials, auth::reword_for_http};
 use drigs_core::model::{Role, UserName};
 
@@ -23,6 +24,9 @@ pub struct Authenticator {
     pub admission: Admission,
     pub registry: Arc<Registry>,
     pub sessions: Sessions,
+    /// The API with all rights.
+    pub api: Arc<dyn Api>,
+    pub bodies: Bodies,
     /// The URL scheme with which clients reach the gateway.
     pub scheme: &'static str,
     /// The port on which the gateway listens.
@@ -87,7 +91,7 @@ impl GatewaySignIn for Authenticator {
     fn sign_in(self: Arc<Self>, request: Parts, prefix: String) -> Answer<ServiceSession> {
         Box::pin(async move {
             let principal = self.admission.authenticate(&credentials(&request)).await?;
-            let service = self.registry.find(&prefix).await?;
+            let service = self.registry.find(&Key::Path(prefix.clone())).await?;
             let url = format!("{}{prefix}/", self.browser_url(text(&request.headers, "host"))?);
             // Require ownership even of a shared service, because its scripts would run on the same origin as the caller's own
             // services.
@@ -105,9 +109,18 @@ impl GatewaySignIn for Authenticator {
 }
 
 impl Client {
-    /// Checks that the client may call the service at the path `prefix`, and audits a refusal.
-    pub fn authorize(&self, service: &Service, prefix: &str) -> Result<(), ApiError> {
-        let result = match &self.scope {
+    /// Checks that the client may call a service, and audits a refusal.
+    pub fn authorize(&self, service: &Service) -> Result<(), ApiError> {
+        let result = self.check(service);
+        if result.is_err() {
+            self.principal.audit(ACTION, service.prefix.clone(), &result);
+        }
+        result
+    }
+
+    /// Like [`Self::authorize`], without an audit record.
+    pub fn check(&self, service: &Service) -> Result<(), ApiError> {
+        match &self.scope {
             Some(owner) if *owner != service.owner => {
                 let message = format!(
                     "this browser session is valid only for the services of {owner}; open other users' services in a private window"
@@ -116,11 +129,7 @@ impl Client {
             }
             _ if service.shared => self.principal.require(Role::User, ACTION),
             _ => self.principal.require_owner(&service.owner, ACTION),
-        };
-        if result.is_err() {
-            self.principal.audit(ACTION, prefix.to_owned(), &result);
         }
-        result
     }
 }
 

@@ -19,12 +19,13 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    sync::{Notify, OwnedSemaphorePermit, Semaphore, watch},
     time::{Instant, sleep, timeout},
 };
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
+use super::load::{Counted, Load};
 use crate::{calls::replica::unavailable, workers::relay::Relay};
 use drigs_client::api::stream::{Duplex, StreamRequest, StreamTarget};
 use drigs_client::api::{ApiError, ErrorKind};
@@ -42,6 +43,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const BUSY_PROBE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const PROBE_INTERVAL_READY: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL_NOT_READY: Duration = Duration::from_secs(1);
+/// The interval between checks of a task that is not ready, while a request waits for it to wake.
+const PROBE_INTERVAL_WAKING: Duration = Duration::from_millis(40);
 const MAX_PROBE_BODY_BYTES: usize = 64 * 1024;
 
 /// Where a task of a service listens, and how its readiness is checked.
@@ -68,6 +71,9 @@ enum Readiness {
 pub struct Endpoint {
     pub target: Target,
     relay: Relay,
+    load: Arc<Load>,
+    /// Notified while a request waits for the task to wake.
+    pub awaited: Notify,
     readiness: watch::Sender<Readiness>,
     permits: Arc<Semaphore>,
     /// The pool of idle connections to the task, each with the time at which its last response ended.
@@ -91,6 +97,8 @@ pub struct ResponseBody {
     connection: Option<Connection>,
     endpoint: Arc<Endpoint>,
     _permit: OwnedSemaphorePermit,
+    /// Keeps the service awake until the response has ended.
+    pub counted: Option<Counted>,
 }
 
 #[derive(Debug)]
@@ -101,11 +109,13 @@ struct Connection {
 }
 
 impl Endpoint {
-    pub fn new(target: Target, relay: Relay) -> Endpoint {
+    pub fn new(target: Target, relay: Relay, load: Arc<Load>) -> Endpoint {
         let problem = format!("task {} has not passed a readiness check yet", target.attempt.task);
         Endpoint {
             target,
             relay,
+            load,
+            awaited: Notify::new(),
             readiness: watch::Sender::new(Readiness::NotReady(problem)),
             permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
             idle: Mutex::default(),
@@ -171,6 +181,7 @@ impl Endpoint {
                         connection: Some(connection),
                         endpoint: self.clone(),
                         _permit: permit,
+                        counted: None,
                     }));
                 }
                 Err(mut error) => match error.take_message() {
@@ -197,7 +208,9 @@ impl Endpoint {
                 self.check().await;
                 // A request that cannot connect also marks the task as not ready. Check again before the waiting requests give up.
                 if timeout(PROBE_INTERVAL_READY, self.until_not_ready()).await.is_ok() {
-                    sleep(PROBE_INTERVAL_NOT_READY).await;
+                    sleep(PROBE_INTERVAL_WAKING).await;
+                    let rest = PROBE_INTERVAL_NOT_READY - PROBE_INTERVAL_WAKING;
+                    let _ = timeout(rest, self.awaited.notified()).await;
                 }
             }
         };
@@ -223,6 +236,9 @@ impl Endpoint {
         let readiness = problem.clone().map_or(Readiness::Ready, Readiness::NotReady);
         if self.readiness.send_replace(readiness).takes_requests() != problem.is_none() {
             info!(%attempt, ready = problem.is_none(), problem = problem.as_deref(), "service readiness changed");
+        }
+        if problem.is_none() {
+            self.load.record_ready(attempt);
         }
     }
 

@@ -6,12 +6,15 @@ use std::{
 };
 
 use axum::{
+    Json,
     body::Body,
     extract::{ConnectInfo, Request},
-    http::{Method, StatusCode, Uri, Version, uri::Authority},
+    http::{Method, StatusCode, Uri, Version, request::Parts, uri::Authority},
     response::{IntoResponse as _, Redirect, Response},
 };
 use hyper::upgrade::{self, OnUpgrade, Upgraded};
+use percent_encoding::percent_decode_str;
+use serde_json::json;
 use tokio::time::Instant;
 use tracing::info;
 
@@ -19,11 +22,15 @@ use super::{
     auth::{ACTION, Authenticator, Client},
     endpoint::{ResponseBody, SendError},
     headers::{self, PublicUrl},
+    load::Counted,
+    models,
+    registry::{Key, Service, Waker},
 };
 use crate::auth::principal::Principal;
-use crate::rest::Problem;
-use drigs_client::api::{ApiError, ErrorKind};
+use crate::{calls::replica::unavailable, rest::Problem};
+use drigs_client::api::{Api as _, ApiError, Consistency, ErrorKind, TargetRef};
 use drigs_client::rpc::peer::Peer;
+use drigs_core::model::Role;
 
 /// How long the gateway holds a request while none of the service's tasks is ready. Each controller checks readiness separately, so
 /// another one may already have told the client that the service is ready. The wait is long enough for this controller's next
@@ -47,6 +54,15 @@ pub struct Tunnel {
     /// The task's response to the WebSocket handshake. It is kept so that the open WebSocket counts as one of the task's active
     /// requests.
     pub handshake: ResponseBody,
+}
+
+/// Where a request goes.
+struct Route {
+    key: Key,
+    /// The path and query that the job gets.
+    path: String,
+    /// Whether the request is a health check, which neither wakes a service nor keeps it awake.
+    is_probe: bool,
 }
 
 #[derive(Default)]
@@ -75,9 +91,21 @@ impl Proxy {
         self.state().tunnel.take()
     }
 
-    pub async fn handle(&self, request: Request) -> Result<Response, Problem> {
+    pub async fn handle(&self, request: Request) -> Response {
+        // The services of a user named `v1` keep their paths.
+        let prefix = Key::Path(split_path(request.uri()).0.to_owned());
+        let is_for_models =
+            request.uri().path().starts_with("/v1/") && self.auth.registry.get(&prefix).is_none();
+        match self.route(request, is_for_models).await {
+            Ok(response) => response,
+            Err(problem) if is_for_models => models::error_response(problem),
+            Err(problem) => problem.into_response(),
+        }
+    }
+
+    async fn route(&self, request: Request, is_for_models: bool) -> Result<Response, Problem> {
         let (mut parts, body) = request.into_parts();
-        let host = headers::text(&parts.headers, "host").to_owned();
+        let host = headers::text(&parts.headers, "host");
         if parts.method == Method::CONNECT || host.parse::<Authority>().is_err() {
             let detail = "the request uses CONNECT or has no valid `Host` header; send an ordinary HTTP request for /USER/NAME/";
             return Err(Problem::new(ErrorKind::Invalid, detail));
@@ -86,14 +114,69 @@ impl Proxy {
         self.state().principal = None;
         let client = self.auth.authenticate(&parts).await?;
         self.state().principal = Some(client.principal.clone());
+        if is_for_models {
+            return self.route_by_model(parts, body, &client).await;
+        }
 
         let (prefix, rest) = split_path(&parts.uri);
-        let url = PublicUrl { scheme: self.auth.scheme, host, prefix: prefix.to_owned() };
+        let key = Key::Path(prefix.to_owned());
+        let service = self.auth.registry.find(&key).await?;
         if !rest.starts_with('/') {
             // Relative links in the service's pages need the trailing slash.
-            self.auth.registry.find(prefix).await?;
             return Ok(Redirect::temporary(&format!("{prefix}/{rest}")).into_response());
         }
+        client.authorize(&service)?;
+        let ready_path = service.waker.as_ref().and_then(|it| it.ready_path.as_deref());
+        let is_probe = matches!(parts.method, Method::GET | Method::HEAD)
+            && ready_path.is_some_and(|path| path == rest && path != "/");
+        if is_probe && service.is_asleep {
+            return Ok(Json(json!({ "status": "asleep" })).into_response());
+        }
+        let route = Route { key, path: rest.to_owned(), is_probe };
+        self.forward(parts, body, &client, &service, route).await
+    }
+
+    async fn route_by_model(
+        &self,
+        parts: Parts,
+        body: Body,
+        client: &Client,
+    ) -> Result<Response, Problem> {
+        client.principal.require(Role::User, ACTION)?;
+        let registry = &self.auth.registry;
+        let usable = || {
+            Vec::from_iter(registry.models().into_iter().filter(|it| client.check(&it.1).is_ok()))
+        };
+        let listed =
+            parts.uri.path().strip_prefix("/v1/models").filter(|_| parts.method == Method::GET);
+        if let Some("" | "/") = listed {
+            return Ok(models::list(&usable()));
+        }
+        let described = listed.and_then(|it| it.strip_prefix('/'));
+        let (name, body) = match described {
+            Some(name) => (percent_decode_str(name).decode_utf8_lossy().into_owned(), body),
+            None => self.auth.bodies.find_model(&parts, body).await?,
+        };
+        let key = Key::Model(name.clone());
+        let service = registry.find(&key).await.map_err(|_| models::unknown(&name, &usable()))?;
+        client.authorize(&service)?;
+        if described.is_some() {
+            return Ok(Json(models::describe(&name, &service)).into_response());
+        }
+        let path = parts.uri.path_and_query().map(ToString::to_string).unwrap_or_default();
+        self.forward(parts, body, client, &service, Route { key, path, is_probe: false }).await
+    }
+
+    async fn forward(
+        &self,
+        mut parts: Parts,
+        body: Body,
+        client: &Client,
+        service: &Service,
+        route: Route,
+    ) -> Result<Response, Problem> {
+        let host = headers::text(&parts.headers, "host").to_owned();
+        let url = PublicUrl { scheme: self.auth.scheme, host, prefix: service.prefix.clone() };
         parts.version = Version::HTTP_11;
         let upgrade = parts
             .extensions
@@ -101,7 +184,8 @@ impl Proxy {
             .filter(|_| headers::is_websocket(&parts.headers));
         headers::rewrite_request(&mut parts.headers, &url, self.peer.address);
 
-        let mut response = self.send(Request::from_parts(parts, body), &client, &url).await?;
+        let mut response =
+            self.send(Request::from_parts(parts, body), client, &url, &route).await?;
         // With chunked encoding, the client can tell a truncated response from a complete one.
         *response.version_mut() = Version::HTTP_11;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
@@ -123,25 +207,41 @@ impl Proxy {
         mut request: Request,
         client: &Client,
         url: &PublicUrl,
+        Route { key, path: rest, is_probe }: &Route,
     ) -> Result<Response<ResponseBody>, Problem> {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        let rest = split_path(request.uri()).1.to_owned();
+        let (registry, began) = (&self.auth.registry, Instant::now());
         let (mut tries, mut overloaded) = (0, Vec::new());
         let mut overload: Option<ApiError> = None;
+        let mut counted = Counted::new(registry.load.clone());
+        let mut awaited = None;
         loop {
-            let service = self.auth.registry.find(&url.prefix).await?;
-            client.authorize(&service, &url.prefix)?;
-            self.audit(&client.principal, &url.prefix);
-            let Some(endpoint) = service.pick(&overloaded).filter(|_| tries < MAX_TRIES) else {
+            let available = registry.load.available.notified();
+            let service = registry.find(key).await.map_err(|error| match awaited {
+                Some(job) => unavailable(format!(
+                    "{key} ended while it was starting; see `drigs logs {job}`"
+                )),
+                None => error,
+            })?;
+            client.authorize(&service)?;
+            self.audit(&client.principal, &service.prefix);
+            let waker = service.waker.as_ref().filter(|_| !is_probe);
+            let picked = service.pick(&overloaded).filter(|_| tries < MAX_TRIES || waker.is_some());
+            let Some(endpoint) =
+                picked.filter(|it| *is_probe || counted.send_to(it.target.attempt))
+            else {
                 if let Some(error) = overload {
                     return Err(error.into());
                 }
-                if Instant::now() >= deadline {
-                    let cause = service.problem().unwrap_or_else(|| String::from("retry later"));
-                    let detail = format!("the service {} is not ready: {cause}", url.prefix);
-                    return Err(Problem::new(ErrorKind::Unavailable, detail));
+                if began.elapsed() >= waker.map_or(READY_TIMEOUT, |it| it.timeout) {
+                    let cause = self.why_not_ready(client, &service, waker).await;
+                    return Err(unavailable(format!("{key} is not ready: {cause}")).into());
                 }
-                tokio::time::sleep(READY_POLL_INTERVAL).await;
+                if let Some(waker) = waker {
+                    counted.wait_for(waker.job)?;
+                    awaited = Some(waker.job);
+                    service.check_soon();
+                }
+                let _ = tokio::time::timeout(READY_POLL_INTERVAL, available).await;
                 continue;
             };
             let attempt = endpoint.target.attempt;
@@ -155,6 +255,7 @@ impl Proxy {
             match endpoint.send(request).await {
                 Ok(mut response) => {
                     headers::rewrite_response(response.headers_mut(), url, endpoint.target.port);
+                    response.body_mut().counted = Some(counted);
                     return Ok(response);
                 }
                 Err(SendError::Unsent(unsent, error)) => {
@@ -178,6 +279,28 @@ impl Proxy {
                     return Err(bad_gateway(url, &cause));
                 }
             }
+        }
+    }
+
+    /// Returns why a service has no ready task. For one that could not wake, this is what `drigs explain` would tell the client.
+    async fn why_not_ready(
+        &self,
+        client: &Client,
+        service: &Service,
+        waker: Option<&Waker>,
+    ) -> String {
+        let Some(Waker { job, .. }) = waker.filter(|_| !service.has_running_tasks()) else {
+            return service.problem().unwrap_or_else(|| String::from("retry later"));
+        };
+        let explained = async {
+            let api = client.principal.restrict(self.auth.api.clone())?;
+            api.explain(TargetRef::Job(*job), Consistency::Linearizable).await
+        };
+        match explained.await {
+            Ok(explanation) => {
+                format!("job {job} is {}: {}", explanation.state, explanation.lines.join("; "))
+            }
+            Err(error) => format!("job {job} has not started: {error}"),
         }
     }
 

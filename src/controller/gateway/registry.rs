@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    fmt,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
@@ -13,38 +14,66 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::endpoint::{Endpoint, Target};
+use super::load::{JobState, Load};
 use crate::raft::Raft;
 use crate::workers::relay::Relay;
 use drigs_client::api::services::{ServiceList, ServiceView, path_prefix};
 use drigs_client::api::{ApiError, ErrorKind};
-use drigs_core::model::{AttemptId, Job, JobId, PartStatus, UserName};
+use drigs_core::model::{self, AttemptId, Job, JobId, PartStatus, Timestamp, UserName};
 use drigs_core::state::State;
 
 /// Minimum time between two scans of the cluster state for services.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// The same, while a request waits for a service to wake.
+const REFRESH_INTERVAL_WAKING: Duration = Duration::from_millis(5);
 /// How long a request for an unknown service waits, in case its submission has not been replicated here yet.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of a service's tasks that get readiness checks and requests.
-const MAX_ENDPOINTS: usize = 256;
 
 #[derive(Debug, Default)]
 pub struct Registry {
     /// The base URL of this controller's gateway. Unset if the gateway is disabled.
     pub gateway_url: OnceLock<String>,
-    /// The services, by their path `/USER/NAME`.
-    services: watch::Sender<BTreeMap<String, Arc<Service>>>,
+    pub(super) load: Arc<Load>,
+    services: watch::Sender<BTreeMap<Key, Arc<Service>>>,
 }
 
+/// What selects the jobs that can get a request. The jobs of one key belong to one user.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    /// A service's path, `/USER/NAME`.
+    Path(String),
+    Model(String),
+}
+
+/// The unfinished jobs with one [`Key`].
 #[derive(Debug)]
 pub struct Service {
     pub owner: UserName,
     pub shared: bool,
+    /// The path `/USER/NAME` of the oldest job.
+    pub prefix: String,
+    pub submitted_at: Timestamp,
+    /// Set if one of the jobs sleeps.
+    pub waker: Option<Waker>,
+    /// Whether all tasks are asleep.
+    pub is_asleep: bool,
     endpoints: Vec<Arc<Endpoint>>,
-    /// The ID of the service's oldest job.
+    /// The ID of the oldest job.
     job: JobId,
     /// A counter for distributing requests round-robin among the service's equally loaded tasks.
     next: Arc<AtomicUsize>,
 }
+
+/// The job for which requests wait while no task is ready.
+#[derive(Clone, Debug)]
+pub struct Waker {
+    pub job: JobId,
+    pub timeout: Duration,
+    pub ready_path: Option<String>,
+}
+
+/// A job of a service.
+type Member<'a> = (JobId, &'a Job, &'a model::Service);
 
 impl Registry {
     /// Follows the cluster state, and runs a readiness check for each task of a service. Returns when the replica stops.
@@ -52,67 +81,111 @@ impl Registry {
         let mut applied = raft.applied();
         let mut monitors = BTreeMap::new();
         loop {
+            let (found, sleepers) = raft.read(|state| (discover(state), sleepers(state)));
+            self.load.follow(sleepers);
             let mut previous = std::mem::take(&mut monitors);
             let mut endpoint = |target: Target| {
-                let attempt = target.attempt;
-                let monitor =
-                    previous.remove(&attempt).unwrap_or_else(|| start_monitor(target, &relay));
-                let endpoint = Arc::clone(&monitor.0);
-                monitors.insert(attempt, monitor);
-                endpoint
+                let monitor = monitors.entry(target.attempt).or_insert_with_key(|attempt| {
+                    previous.remove(attempt).unwrap_or_else(|| self.start_monitor(target, &relay))
+                });
+                Arc::clone(&monitor.0)
             };
             let mut services = BTreeMap::new();
-            for (view, targets) in raft.read(discover) {
-                let prefix = path_prefix(&view.user, &view.name);
-                let service = Service {
-                    owner: view.user,
-                    shared: view.shared,
-                    endpoints: targets.into_iter().map(&mut endpoint).collect(),
-                    job: view.jobs[0],
-                    next: self.get(&prefix).map(|old| old.next.clone()).unwrap_or_default(),
-                };
-                services.insert(prefix, Arc::new(service));
+            for (key, mut service, targets) in found {
+                service.endpoints = targets.into_iter().map(&mut endpoint).collect();
+                service.next = self.get(&key).map(|old| old.next.clone()).unwrap_or_default();
+                services.insert(key, Arc::new(service));
             }
             self.services.send_replace(services);
             drop(previous);
-            tokio::time::sleep(REFRESH_INTERVAL).await;
+            let is_waking = self.load.has_waiting();
+            if is_waking {
+                self.load.available.notify_waiters();
+            }
+            let interval = if is_waking { REFRESH_INTERVAL_WAKING } else { REFRESH_INTERVAL };
+            tokio::time::sleep(interval).await;
             if applied.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Returns the service at the path `prefix`.
+    /// Returns a service, and waits a moment for one that is unknown.
     ///
     /// # Errors
     /// `NotFound` if no unfinished job provides it.
-    pub async fn find(&self, prefix: &str) -> Result<Arc<Service>, ApiError> {
+    pub async fn find(&self, key: &Key) -> Result<Arc<Service>, ApiError> {
         let mut services = self.services.subscribe();
-        let appeared = async { services.wait_for(|all| all.contains_key(prefix)).await.is_ok() };
+        let appeared = async { services.wait_for(|all| all.contains_key(key)).await.is_ok() };
         let _ = tokio::time::timeout(REPLICATION_TIMEOUT, appeared).await;
-        self.get(prefix).ok_or_else(|| {
-            let message = format!(
-                "no unfinished job provides a service at `{prefix}`; `drigs services` lists the URLs"
-            );
+        self.get(key).ok_or_else(|| {
+            let what = match key {
+                Key::Path(prefix) => format!("a service at `{prefix}`"),
+                Key::Model(_) => key.to_string(),
+            };
+            let message =
+                format!("no unfinished job provides {what}; `drigs services` lists the URLs");
             ApiError::new(ErrorKind::NotFound, message)
         })
     }
 
+    pub fn get(&self, key: &Key) -> Option<Arc<Service>> {
+        self.services.borrow().get(key).cloned()
+    }
+
+    /// Returns all models with their names, sorted.
+    pub fn models(&self) -> Vec<(String, Arc<Service>)> {
+        let model = |(key, service): (&Key, &Arc<Service>)| match key {
+            Key::Model(name) => Some((name.clone(), service.clone())),
+            Key::Path(_) => None,
+        };
+        self.services.borrow().iter().filter_map(model).collect()
+    }
+
     /// Lists the services with their readiness as seen from this controller, and this controller's gateway.
     pub fn list(&self, raft: &Raft) -> ServiceList {
-        let with_readiness = |(mut view, _): (ServiceView, Vec<Target>)| {
-            if let Some(service) = self.get(&path_prefix(&view.user, &view.name)) {
-                view.ready = view.running.min(service.ready().count() as u32);
-                view.problem = service.problem();
+        let view = |state: &State, jobs: Vec<Member>| {
+            let (found, targets) = describe(state, &jobs);
+            let checked = self.get(&Key::Path(found.prefix.clone()));
+            let checked = checked.as_deref().unwrap_or(&found);
+            let mut models = Vec::from_iter(jobs.iter().filter_map(|it| it.2.model.clone()));
+            models.sort_unstable();
+            models.dedup();
+            ServiceView {
+                name: jobs[0].2.name.clone(),
+                user: found.owner.clone(),
+                jobs: jobs.iter().map(|(id, ..)| *id).collect(),
+                shared: found.shared,
+                ready: targets.len().min(checked.ready().count()) as u32,
+                running: targets.len() as u32,
+                problem: checked.problem().filter(|_| !found.is_asleep),
+                models,
+                asleep: found.is_asleep,
             }
-            view
         };
-        let services = raft.read(discover).into_iter().map(with_readiness).collect();
+        let services = raft.read(|state| {
+            let groups = group(state, |(_, job, it)| Some((it.name.clone(), job.user.clone())));
+            groups.into_values().map(|jobs| view(state, jobs)).collect()
+        });
         ServiceList { gateways: self.gateway_url.get().cloned().into_iter().collect(), services }
     }
 
-    fn get(&self, prefix: &str) -> Option<Arc<Service>> {
-        self.services.borrow().get(prefix).cloned()
+    fn start_monitor(
+        &self,
+        target: Target,
+        relay: &Relay,
+    ) -> (Arc<Endpoint>, AbortOnDropHandle<()>) {
+        let endpoint = Arc::new(Endpoint::new(target, relay.clone(), self.load.clone()));
+        (endpoint.clone(), AbortOnDropHandle::new(tokio::spawn(endpoint.monitor())))
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Key::Path(prefix) => write!(f, "the service {prefix}"),
+            Key::Model(name) => write!(f, "the model `{name}`"),
+        }
     }
 }
 
@@ -134,48 +207,83 @@ impl Service {
         self.endpoints.iter().find_map(|endpoint| endpoint.problem())
     }
 
+    pub fn has_running_tasks(&self) -> bool {
+        !self.endpoints.is_empty()
+    }
+
+    /// Makes the next readiness checks come sooner, because a request waits.
+    pub fn check_soon(&self) {
+        self.endpoints.iter().for_each(|endpoint| endpoint.awaited.notify_one());
+    }
+
     fn ready(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         self.endpoints.iter().filter(|endpoint| endpoint.takes_requests())
     }
 }
 
-fn start_monitor(target: Target, relay: &Relay) -> (Arc<Endpoint>, AbortOnDropHandle<()>) {
-    let endpoint = Arc::new(Endpoint::new(target, relay.clone()));
-    (endpoint.clone(), AbortOnDropHandle::new(tokio::spawn(endpoint.monitor())))
+/// Returns each service and model without its endpoints, and its running tasks.
+fn discover(state: &State) -> Vec<(Key, Service, Vec<Target>)> {
+    let paths = group(state, |(_, job, it)| Some(Key::Path(path_prefix(&job.user, &it.name))));
+    let models = group(state, |(.., it)| it.model.clone().map(Key::Model));
+    let found = paths.into_iter().chain(models).map(|(key, jobs)| (key, describe(state, &jobs)));
+    found.map(|(key, (service, targets))| (key, service, targets)).collect()
 }
 
-/// Returns each service with its running tasks, without checking readiness. Every service has at least one job.
-fn discover(state: &State) -> Vec<(ServiceView, Vec<Target>)> {
-    let mut jobs_by_service: BTreeMap<_, Vec<(JobId, &Job)>> = BTreeMap::new();
-    for name in state.service_names() {
-        for (id, job) in state.service_jobs(name) {
-            jobs_by_service.entry((name, &job.user)).or_default().push((id, job));
-        }
+/// Groups the jobs of all services by `key`, oldest first. No group is empty.
+fn group<K: Ord>(state: &State, key: fn(&Member) -> Option<K>) -> BTreeMap<K, Vec<Member<'_>>> {
+    let mut groups: BTreeMap<K, Vec<Member>> = BTreeMap::new();
+    for (key, member) in state.services().filter_map(|it| Some((key(&it)?, it))) {
+        groups.entry(key).or_default().push(member);
     }
-    let is_shared = |job: &Job| job.spec.remote().service.as_ref().is_some_and(|it| it.shared);
-    let mut services = Vec::new();
-    for ((name, user), jobs) in jobs_by_service {
-        let running = jobs.iter().flat_map(|(id, job)| running_tasks(state, *id, job));
-        let targets: Vec<Target> = running.take(MAX_ENDPOINTS).collect();
-        let view = ServiceView {
-            name: name.to_owned(),
-            user: user.clone(),
-            jobs: jobs.iter().map(|(id, _)| *id).collect(),
-            shared: jobs.iter().all(|(_, job)| is_shared(job)),
-            ready: 0,
-            running: targets.len() as u32,
-            problem: Some(not_running(jobs[0].0)),
+    groups.values_mut().for_each(|jobs| jobs.sort_by_key(|(id, ..)| *id));
+    groups
+}
+
+fn describe(state: &State, jobs: &[Member]) -> (Service, Vec<Target>) {
+    let (id, oldest, settings) = jobs[0];
+    // During an update, requests wake the new version, unless the old one is awake anyway.
+    let sleepers = jobs.iter().filter(|(_, job, _)| job.sleep.is_some());
+    let waker = sleepers.max_by_key(|(id, job, _)| {
+        (state.is_eligible(job, state.counters.now), !job.is_fully_asleep(), *id)
+    });
+    let service = Service {
+        owner: oldest.user.clone(),
+        shared: jobs.iter().all(|(.., it)| it.shared),
+        prefix: path_prefix(&oldest.user, &settings.name),
+        submitted_at: oldest.submitted_at,
+        waker: waker.map(|(id, _, it)| {
+            let timeout = it.wake_timeout.unwrap_or(model::Service::DEFAULT_WAKE_TIMEOUT);
+            let timeout = Duration::from_millis(timeout.0);
+            Waker { job: *id, timeout, ready_path: it.ready_path.clone() }
+        }),
+        is_asleep: jobs.iter().all(|(_, job, _)| job.is_fully_asleep()),
+        endpoints: Vec::new(),
+        job: id,
+        next: Arc::default(),
+    };
+    let running = jobs.iter().flat_map(|(id, job, _)| running_tasks(state, *id, job));
+    (service, running.take(model::Service::MAX_TASKS).collect())
+}
+
+fn sleepers(state: &State) -> BTreeMap<JobId, JobState> {
+    let describe = |(id, job, _): Member| {
+        let version = job.sleep.as_ref()?.version;
+        let live = || {
+            state.tasks_of(id).filter_map(|(task, row)| {
+                Some(AttemptId { task: *task, number: row.attempt()?.number })
+            })
         };
-        services.push((view, targets));
-    }
-    services
+        let awake = live().filter(|it| !job.is_asleep(it.task.index)).collect();
+        Some((id, JobState { version, live: live().collect(), awake }))
+    };
+    state.services().filter_map(describe).collect()
 }
 
-/// Returns the tasks of a job that can receive requests: those that are running on their first node and are not being stopped.
+/// Returns the tasks of a job that can receive requests: those that run on their first node, and are not asleep or being stopped.
 fn running_tasks(state: &State, id: JobId, job: &Job) -> impl Iterator<Item = Target> {
     let remote = job.spec.remote();
     state.tasks_of(id).filter_map(move |(task, row)| {
-        let active = row.attempt().filter(|attempt| attempt.stop.is_none())?;
+        let active = row.attempt().filter(|it| it.stop.is_none() && !job.is_asleep(task.index))?;
         active.parts.first().filter(|part| part.status == PartStatus::Running)?;
         let attempt = AttemptId { task: *task, number: active.number };
         let service = remote.service.as_ref()?;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use axum::{body::Body, http::Request, response::IntoResponse as _, serve::Listener};
+use axum::{body::Body, http::Request, serve::Listener};
 use futures::FutureExt as _;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -78,7 +78,7 @@ async fn serve_connection(
     let handler = proxy.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let proxy = handler.clone();
-        async move { Ok::<_, Infallible>(proxy.handle(request.map(Body::new)).await.into_response()) }.boxed()
+        async move { Ok::<_, Infallible>(proxy.handle(request.map(Body::new)).await) }.boxed()
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())

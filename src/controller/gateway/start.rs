@@ -32,6 +32,7 @@ impl Gateway {
         let (raft, registry) = (&controller.replica.raft, controller.service_registry.clone());
         let mut tasks = JoinSet::new();
         tasks.spawn(registry.clone().run(raft.clone(), controller.relay.clone()));
+        tasks.spawn(registry.load.clone().report(config.id, controller.router.clone()));
         let mut peers = config.peers.clone();
         peers.extend(raft.members().borrow().clone());
         let addresses: Vec<String> = peers.values().cloned().collect();
@@ -54,6 +55,8 @@ impl Gateway {
             port: bound.port(),
             configured_url,
             registry,
+            api: controller.router.clone(),
+            bodies: Default::default(),
         });
         tasks.spawn(server::serve(listener, config.tls.clone(), look_up_uids, auth.clone()));
         Ok(Gateway { sign_in: Some(auth), _tasks: tasks })

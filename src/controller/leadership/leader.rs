@@ -170,7 +170,7 @@ impl Leader {
                         return LoopExit::Deposed;
                     }
                 }
-                () = wait_for_work(&mut applied, not_before) => {}
+                () = wait_for_work(term, &mut applied, not_before) => {}
             }
         }
     }
@@ -203,10 +203,14 @@ impl Leader {
     }
 }
 
-/// Waits for the next scheduling round. Sleeps until `not_before`, and then until the cluster state changes or [`TICK`] has
-/// passed.
-async fn wait_for_work(applied: &mut watch::Receiver<u64>, not_before: Instant) {
+/// Waits for the next scheduling round. Sleeps until `not_before`, and then until the cluster state changes, a gateway
+/// reports, or [`TICK`] has passed.
+async fn wait_for_work(term: &Term, applied: &mut watch::Receiver<u64>, not_before: Instant) {
     tokio::time::sleep_until(not_before).await;
     // An error means that Raft has shut down, which the caller detects separately.
-    let _ = tokio::time::timeout(TICK, applied.changed()).await;
+    tokio::select! {
+        biased;
+        _ = tokio::time::timeout(TICK, applied.changed()) => {}
+        () = term.replan.notified() => {}
+    }
 }

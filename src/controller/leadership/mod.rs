@@ -1,8 +1,12 @@
 //! The work that only the leader does.
 
+#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
+mod autoscaler;
 pub(crate) mod leader;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod reconcile;
 pub(crate) mod term;
+#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
+pub(crate) mod traffic;
 pub(crate) mod upgrade;
 pub(crate) mod watchdog;

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::autoscaler;
 use crate::workers::lease::{Lease, Leases};
 use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{
@@ -70,7 +71,9 @@ pub fn reconcile(
     if limits.placements == 0 {
         return commands;
     }
+    commands.extend(autoscaler::commands(state, &leases.traffic, now));
     let plan = planner.plan(state, &view(state, leases, now), limits.placements);
+    commands.extend(autoscaler::early_sleeps(state, plan.sleeps));
     commands.extend(plan.recalls.into_iter().map(|attempt| Command::RecallAttempt { attempt }));
     let preempted = plan.preemptions.into_iter();
     commands.extend(preempted.map(|attempt| Command::PreemptAttempt { attempt }));
@@ -93,6 +96,7 @@ pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
         lease: leases.lease().length,
         vram: leases.readings.vram().clone(),
         countdowns: awaited.map(|(id, worker)| (*id, leases.countdown(*id, worker))).collect(),
+        idle: autoscaler::idle(state, &leases.traffic, now),
     }
 }
 

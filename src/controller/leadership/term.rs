@@ -5,6 +5,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -17,7 +18,7 @@ use crate::{
         wakeups::Wakeups,
     },
 };
-use drigs_client::rpc::session::Report;
+use drigs_client::{api::services::TrafficReport, rpc::session::Report};
 use drigs_core::model::{Millis, Timestamp, WorkerId};
 use drigs_core::state::{Command, Outcome};
 
@@ -33,6 +34,8 @@ pub struct Term {
     pub lease: Lease,
     leases: Mutex<Arc<Leases>>,
     pub wakeups: Wakeups,
+    /// Starts a reconcile round before its time.
+    pub(crate) replan: Notify,
     rounds: AtomicU64,
     /// Cancelled when this controller stops leading.
     pub ended: CancellationToken,
@@ -63,7 +66,18 @@ impl Term {
         let leases = raft.read(|state| Leases::take_over(lease, state, clock.now()));
         let leases = Mutex::new(Arc::new(leases));
         let (wakeups, rounds) = (raft.read(Wakeups::new), AtomicU64::new(0));
-        Term { number, raft, fence, clock, lease, leases, wakeups, rounds, ended }
+        Term {
+            number,
+            raft,
+            fence,
+            clock,
+            lease,
+            leases,
+            wakeups,
+            replan: Notify::new(),
+            rounds,
+            ended,
+        }
     }
 
     /// After each applied log entry, wakes the worker sessions that the entry concerns. Runs until the term ends.
@@ -120,6 +134,12 @@ impl Term {
             leases.readings.record_isolation(worker, report.confinement.as_ref());
             leases.failover.record_report(worker, report.renewal.clone());
         });
+    }
+
+    pub(crate) fn record_traffic(&self, report: TrafficReport) {
+        let (members, now) = (self.raft.members().borrow().keys().copied().collect(), self.now());
+        self.change_leases(|leases| leases.traffic.record(report, members, now));
+        self.replan.notify_one();
     }
 
     /// Updates the leader's fast failover data: which machine each voter runs on, and the status of the workers'

@@ -62,6 +62,10 @@ impl Problem {
             reason: None,
         }
     }
+
+    pub(crate) fn detail(&self) -> &str {
+        &self.detail
+    }
 }
 
 fn status_of(kind: ErrorKind) -> StatusCode {

@@ -10,7 +10,7 @@ use drigs_client::api::{
     EndingView, GpuView, JobDetail, JobView, TaskCountsView, TaskView, WorkerView, json::rfc3339,
 };
 use drigs_client::spec;
-use drigs_core::model::{Timestamp, WaitReason};
+use drigs_core::model::Timestamp;
 
 /// A job's status and resource request.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -209,6 +209,7 @@ pub struct Device {
 /// Builds a job response from a job summary. The `spec` and `allocation` fields stay empty, because the summary lacks them.
 impl From<JobView> for Job {
     fn from(view: JobView) -> Job {
+        let reason = view.reason_code();
         let ended: Option<Ended> = view.ended.map(Ended::from);
         let error_message = ended.as_ref().map(Ended::describe);
         Job {
@@ -217,7 +218,7 @@ impl From<JobView> for Job {
             user: view.user.to_string(),
             queue: view.queue,
             status: view.status.to_string(),
-            reason: view.reason.map(|reason: WaitReason| reason.to_string()),
+            reason: reason.map(String::from),
             priority: view.priority,
             submitted_at: timestamp(view.submitted_at),
             started_at: view.started_at.map(timestamp),

@@ -50,6 +50,10 @@ pub(super) struct Service {
     problem: Option<String>,
     /// The service's URL on each reachable controller.
     urls: Vec<String>,
+    /// The names by which requests to a gateway's `/v1` select the service.
+    models: Vec<String>,
+    /// Whether the service waits for a request before it starts.
+    asleep: bool,
 }
 
 /// List services with their URLs and readiness.
@@ -72,6 +76,8 @@ pub(super) async fn list(
         running: view.running,
         problem: view.problem.clone(),
         urls: list.urls(view),
+        models: view.models.clone(),
+        asleep: view.asleep,
     };
     Ok(Json(list.services.iter().map(service).collect()))
 }

@@ -9,6 +9,7 @@ use std::{
 use uuid::Uuid;
 
 use super::readings::Readings;
+use crate::leadership::traffic::Traffic;
 use crate::workers::failover::Observations;
 use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{LostAfter, Millis, Silence, Timestamp, Worker, WorkerId};
@@ -32,6 +33,7 @@ pub struct Lease {
 pub struct Leases {
     pub failover: Observations,
     pub readings: Readings,
+    pub(crate) traffic: Traffic,
     lease: Lease,
     leading_since: Timestamp,
     last_quorum_ack: Timestamp,
@@ -90,6 +92,7 @@ impl Leases {
         Leases {
             failover: Observations::default(),
             readings: Readings::default(),
+            traffic: Traffic::new(now),
             lease,
             leading_since: now,
             last_quorum_ack: now,

@@ -70,6 +70,7 @@ pub use self::jobs::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::jobs::key::IdempotencyKey;
 pub use self::jobs::project::{DependencyFormat, Environment, GitState, PackageManager, Project};
 pub use self::jobs::remote::{Input, Remote, Service};
+pub use self::jobs::sleep::Sleep;
 pub use self::jobs::spec::ShortSpec;
 pub use self::jobs::spec::{
     Array, Backend, Checkpoint, Container, Dependency, Distribution, GpuRequest, JobSpec, Launcher,

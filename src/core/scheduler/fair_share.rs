@@ -45,7 +45,7 @@ pub fn standings(state: &State, now: Timestamp) -> Standings {
     let mut recent = RecentUsage::new(state, now);
     let mut waiting: BTreeMap<(&QueueName, Option<&UserName>), u64> = BTreeMap::new();
     for job in state.pending().filter_map(|id| state.jobs.get(&id)) {
-        if state.is_eligible(job, now) {
+        if state.is_eligible(job, now) && !job.is_fully_asleep() {
             recent.add(&job.spec.queue, &job.user, ResourceTime::default());
             for user in [None, Some(&job.user)] {
                 *waiting.entry((&job.spec.queue, user)).or_default() += 1;

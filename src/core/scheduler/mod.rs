@@ -19,6 +19,7 @@ mod fragmentation;
 mod gang;
 mod group;
 mod hosts;
+mod idle;
 mod ledger;
 mod order;
 mod placement;

@@ -94,3 +94,8 @@ impl Rank {
 fn age_credit(time: Timestamp) -> u64 {
     time.0 * AGE_CREDIT_RATE
 }
+
+/// Returns the priority of the job's queue, and that of the job.
+pub(super) fn priority(state: &State, job: &Job) -> (u32, u32) {
+    (state.queues.get(&job.spec.queue).map_or(0, |queue| queue.priority), job.spec.priority)
+}

@@ -26,6 +26,8 @@ pub struct View {
     pub vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
     /// The countdown of each unreachable worker that has attempts. Only `drigs explain` uses it.
     pub countdowns: BTreeMap<WorkerId, Countdown>,
+    /// The attempts of models that have no request, and may go to sleep for a waiting job, each with the time of its last use.
+    pub idle: BTreeMap<AttemptId, Timestamp>,
 }
 
 /// What the leader waits for before it gives up the attempts of an unreachable worker.
@@ -78,6 +80,8 @@ pub struct Plan {
     pub recalls: Vec<AttemptId>,
     /// Attempts to preempt.
     pub preemptions: Vec<AttemptId>,
+    /// [Idle](View::idle) attempts to put to sleep.
+    pub sleeps: Vec<AttemptId>,
     /// Number of jobs that still have waiting tasks, by waiting reason. Jobs queued behind an equivalent job that cannot start
     /// share its reason. Jobs that the round did not reach before its placement limit are not counted.
     pub waiting: BTreeMap<WaitReason, usize>,

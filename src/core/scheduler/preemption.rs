@@ -6,6 +6,8 @@
 //! Under the FIFO, priority and fair-share orders, a preempted job must have a lower priority or use GPUs that are guaranteed to
 //! another queue. The attempts that lose the least work are chosen. Under the shortest-job-first orders (`srsf` and `las`), jobs
 //! are preempted if that clearly raises the expected rate of job completions.
+//!
+//! The same search chooses the [`idle`] tasks that go to sleep. They cost almost nothing, so they are chosen first.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -22,12 +24,14 @@ use super::{
     fleet::Slot,
     gang::{Requests, part_requests, spread_gpus},
     hosts::Hosts,
-    order::{Position, SortKey, Utility, rank, rank_by_service},
+    idle,
+    order::{Position, SortKey, Utility, priority, rank, rank_by_service},
     subqueue::Subqueue,
 };
 use crate::{
     model::{
         AttemptId, GpuSet, Job, JobId, Layout, Millis, QueueOrder, StopReason, TaskId, Timestamp,
+        WorkerId,
     },
     state::State,
 };
@@ -62,6 +66,8 @@ pub(super) struct Preemptions {
     /// The preempted job is requeued only once it has stopped everywhere. Until then, lower-ranked jobs could otherwise take its
     /// workers.
     pub vacated: BTreeMap<Slot, SortKey>,
+    /// The result of [`idle::any`] at the start of the round.
+    pub has_idle: bool,
     /// Groups of equivalent jobs for which this round found nothing to preempt, so that the search is not repeated.
     no_victims: BTreeSet<(ClassId, Option<Subqueue>)>,
     /// The earliest time at which an attempt that is too new to preempt will have run long enough. The scheduler retries then.
@@ -80,6 +86,8 @@ struct Search<'a> {
     preemptions: &'a Preemptions,
     candidate: &'a Candidate<'a>,
     hosts: &'a Hosts,
+    /// The workers that the waiting task avoids.
+    avoid: &'a BTreeSet<WorkerId>,
 }
 
 /// The result of a preemption search: what the waiting job will use on each worker, and the attempts to stop to make room.
@@ -114,7 +122,7 @@ struct VictimSet {
 impl Preemptions {
     /// Loads the preemptions from earlier rounds whose victims are still stopping.
     pub fn new(cx: &Context) -> Self {
-        let mut preemptions = Preemptions::default();
+        let mut preemptions = Preemptions { has_idle: idle::any(cx), ..Preemptions::default() };
         for id in cx.stopping.iter().filter(|_| !cx.uses_utility()) {
             let Some(attempt) = cx.state.live_attempt(*id) else { continue };
             let key = requeued_key(cx, *id).filter(|_| attempt.stop == Some(StopReason::Preempted));
@@ -136,7 +144,7 @@ impl Preemptions {
 
     /// Makes room for a waiting job. Reserves the resources of attempts that are already stopping, and preempts more attempts if
     /// the job needs more. Returns whether resources are now reserved for the job.
-    pub fn reserve(&mut self, cx: &mut Context, candidate: &Candidate) -> bool {
+    pub fn reserve<'a>(&mut self, cx: &mut Context<'a>, candidate: &Candidate<'a>) -> bool {
         if self.has_reservation(candidate.id) {
             return true;
         }
@@ -146,14 +154,22 @@ impl Preemptions {
         if self.no_victims.contains(&scope) || !self.may_preempt(cx, candidate.job) {
             return false;
         }
-        let search = Search { cx, preemptions: self, candidate, hosts: cx.classes.hosts(class) };
+        let avoid = cx.avoided(candidate);
+        let hosts = cx.classes.hosts(class);
+        let search = Search { cx, preemptions: self, candidate, hosts, avoid };
         let Some((requests, victims)) = search.run() else {
-            self.no_victims.insert(scope);
+            self.no_victims.extend(candidate.avoid.is_none().then_some(scope));
             cx.wake_at(self.next_preemptible.get());
             return false;
         };
-        self.victim_keys.extend(victims.iter().filter_map(|victim| requeued_key(cx, *victim)));
-        cx.plan.preemptions.extend(&victims);
+        for victim in &victims {
+            if cx.view.idle.contains_key(victim) {
+                cx.plan.sleeps.push(*victim);
+            } else {
+                self.victim_keys.extend(requeued_key(cx, *victim));
+                cx.plan.preemptions.push(*victim);
+            }
+        }
         cx.stopping.extend(victims);
         cx.preemptors.insert(candidate.id);
         self.reserved.push(Reservation::on_workers(cx, candidate, requests));
@@ -168,14 +184,16 @@ impl Preemptions {
                 || lowest < priority(cx.state, job)
                 || cx.state.queues.get(&job.spec.queue).is_some_and(|it| it.guaranteed_gpus > 0)
         };
-        self.may_preempt_any(cx)
-            && (!cx.stopping.is_empty() || self.min_priority(cx).is_some_and(has_victims))
+        self.has_idle
+            || self.may_preempt_any(cx)
+                && (!cx.stopping.is_empty() || self.min_priority(cx).is_some_and(has_victims))
     }
 
     /// Whether a preemption search could be worth running for a job with a high enough priority.
     pub fn may_preempt_any(&self, cx: &Context) -> bool {
-        cx.state.policy().preemptions > 0
-            && (!cx.stopping.is_empty() || self.min_priority(cx).is_some())
+        self.has_idle
+            || cx.state.policy().preemptions > 0
+                && (!cx.stopping.is_empty() || self.min_priority(cx).is_some())
     }
 
     fn min_priority(&self, cx: &Context) -> Option<(u32, u32)> {
@@ -200,7 +218,8 @@ impl Search<'_> {
         if hosts.class.layout == Layout::Anywhere && hosts.feasible(cx.fleet).next().is_none() {
             // The gain of a preemption can be computed only for a fixed number of nodes.
             let may_preempt = !cx.uses_utility() && !is_behind;
-            return (uses_stopping || may_preempt).then(|| self.fit_spread(may_preempt))?;
+            let may_fit = uses_stopping || may_preempt || self.preemptions.has_idle;
+            return may_fit.then(|| self.fit_spread(may_preempt))?;
         }
         let slots = || hosts.feasible(cx.fleet).filter(|slot| self.may_start(*slot));
         let has_required = !hosts.class.requirements.required.is_empty();
@@ -232,7 +251,15 @@ impl Search<'_> {
     }
 
     fn may_start(&self, slot: Slot) -> bool {
-        self.cx.window(self.candidate).may_start(self.cx.fleet.capacity(slot).id, self.cx.view.now)
+        let id = self.cx.fleet.capacity(slot).id;
+        !self.avoid.contains(&id) && self.cx.window(self.candidate).may_start(id, self.cx.view.now)
+    }
+
+    /// Whether a possible victim can be chosen. A task that a worker has failed preempts nothing, but idle tasks sleep for it.
+    fn may_choose(&self, victim: AttemptId, may_preempt: bool) -> bool {
+        !self.cx.stopping.contains(&victim)
+            && (may_preempt && self.candidate.avoid.is_none()
+                || self.cx.view.idle.contains_key(&victim))
     }
 
     /// Returns the worker's GPUs that match the job.
@@ -249,7 +276,7 @@ impl Search<'_> {
     fn victim_set(&self, slot: Slot) -> Option<VictimSet> {
         let (request, eligible) = (&self.hosts.class.request, self.gpus(slot));
         let victims = self.victims(slot);
-        let mut victims = victims.iter().filter(|it| !self.cx.stopping.contains(&it.attempt));
+        let mut victims = victims.iter().filter(|it| self.may_choose(it.attempt, true));
         let mut capacity = self.future_capacity(slot);
         let mut stopped = Vec::new();
         while !capacity.fits(request, eligible) {
@@ -307,8 +334,9 @@ impl Search<'_> {
         };
         let mut found = spread(&capacities);
         let mut stopped = Vec::new();
-        if found.is_none() && may_preempt {
-            let victims = self.cheapest(&capacities);
+        if found.is_none() && (may_preempt || self.preemptions.has_idle) {
+            let mut victims = self.cheapest(&capacities);
+            victims.retain(|(victim, _)| self.may_choose(*victim, may_preempt));
             let victim_gpus: usize = victims.iter().map(|(_, (_, gpus))| gpus).sum();
             let is_possible = victim_gpus + free_gpus(&capacities) >= wanted;
             let mut victims = is_possible.then_some(victims)?.into_iter();
@@ -368,6 +396,9 @@ impl Search<'_> {
     fn cost(&self, held: &Allocation) -> Option<Utility> {
         let (cx, job) = (self.cx, self.candidate.job);
         let (state, now) = (cx.state, cx.view.now);
+        if cx.view.idle.contains_key(&held.attempt) {
+            return idle::cost(cx, job, held.attempt);
+        }
         let other = state.jobs.get(&held.attempt.task.job)?;
         let task = state.tasks.get(&held.attempt.task)?;
         let attempt = task.attempt()?;
@@ -549,9 +580,4 @@ pub(super) fn is_preemptible(state: &State, job: &Job, task: TaskId) -> bool {
 /// Whether a task of `job` that has been preempted `preemptions` times may be preempted again.
 fn may_be_preempted(state: &State, job: &Job, preemptions: u32) -> bool {
     job.spec.preemptible && preemptions < state.policy().preemptions
-}
-
-/// Returns the priority of the job's queue, and that of the job.
-fn priority(state: &State, job: &Job) -> (u32, u32) {
-    (state.queues.get(&job.spec.queue).map_or(0, |queue| queue.priority), job.spec.priority)
 }

@@ -12,6 +12,7 @@ use super::{
     fleet::Slot,
     gang::{Parts, select_gang},
     group::Blocker,
+    idle,
     placement::gpu_sets,
     preemption::{Preemptions, is_preemptible},
     prefetch,
@@ -101,7 +102,10 @@ impl<'a> Round<'a> {
         let failure = self.failed.get(&self.fit_key(&candidate.subqueue));
         let reason = match failure.map(|failure| failure.reason) {
             // Equivalent tasks see the same capacity, but their owners have different quotas.
-            Some(_) if self.cx.is_over_quota(&candidate.subqueue) => WaitReason::Quota,
+            Some(_) if self.cx.is_over_quota(&candidate.subqueue) => {
+                idle::free_quota(&mut self.cx, candidate);
+                WaitReason::Quota
+            }
             // This job may be allowed to preempt even though the equivalent job was not.
             Some(reason) if self.try_preempt(candidate, reason) => reason,
             Some(reason) => return Progress::Blocked(reason, self.blocker(candidate, reason)),
@@ -125,7 +129,9 @@ impl<'a> Round<'a> {
         }
         let mut blocker = Blocker::all(reason);
         if !reason.needs_capacity() {
-            return Some(blocker);
+            // A job with a higher priority may be allowed to put idle tasks to sleep.
+            let is_final = reason != WaitReason::Quota || !self.preemptions.has_idle;
+            return is_final.then_some(blocker);
         }
         // The reason of a `--nodes any` job does not tell whether enough GPUs were free.
         let has_free_capacity =
@@ -185,7 +191,7 @@ impl<'a> Round<'a> {
     ) -> Result<Option<WaitReason>, WaitReason> {
         let state = self.cx.state;
         let mut skipped = None;
-        for task in state.requeued_of(candidate.id) {
+        for task in state.requeued_awake(candidate.id) {
             if self.cx.placed.get(&task.job).is_some_and(|placed| placed.contains(&task.index)) {
                 continue;
             }
@@ -216,6 +222,7 @@ impl<'a> Round<'a> {
             return Err(WaitReason::MaxRunning);
         }
         if self.cx.is_over_quota(subqueue) {
+            idle::free_quota(&mut self.cx, candidate);
             return Err(WaitReason::Quota);
         }
         let parts = self.find(candidate, task).inspect_err(|reason| {
@@ -255,8 +262,8 @@ impl<'a> Round<'a> {
     }
 
     fn try_preempt(&mut self, candidate: &Candidate<'a>, reason: WaitReason) -> bool {
-        let may_preempt = reason.needs_capacity() && candidate.avoid.is_none();
-        may_preempt && self.preemptions.reserve(&mut self.cx, candidate)
+        let may_preempt = candidate.avoid.is_none() || self.preemptions.has_idle;
+        reason.needs_capacity() && may_preempt && self.preemptions.reserve(&mut self.cx, candidate)
     }
 
     /// Finds workers and resources for a task.

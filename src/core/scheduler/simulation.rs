@@ -56,7 +56,8 @@ pub(super) struct Simulation<'a> {
 impl<'a> Simulation<'a> {
     /// Prepares a simulation that continues with the decisions of `planner`.
     pub fn new(state: State, planner: &Planner, view: &View, assumed_end: AssumedEnd<'a>) -> Self {
-        let view = View { vram: vram_of_shares(&state, view), ..view.clone() };
+        let view =
+            View { vram: vram_of_shares(&state, view), idle: BTreeMap::new(), ..view.clone() };
         let reservation_ends = state.rules().bookings.values().map(|it| it.until);
         let timers = reservation_ends.filter(|at| *at > view.now).collect();
         let mut planner = planner.fork();

@@ -135,7 +135,7 @@ impl Subqueues {
         let job = state.jobs.get(&id);
         let wait_state = job.and_then(|job| {
             let retry = retry_times(state, id).min();
-            if job.queued.is_empty() && retry.is_none() {
+            if job.queued_awake().is_empty() && retry.is_none() {
                 return None;
             }
             blocked_state(state, id, job, retry, now).or_else(|| {
@@ -222,7 +222,7 @@ fn blocked_state(
 
 /// Returns the time at which each requeued task of the job may be retried.
 pub(super) fn retry_times(state: &State, id: JobId) -> impl Iterator<Item = Timestamp> {
-    state.requeued_of(id).filter_map(|task| match &state.tasks.get(&task)?.status {
+    state.requeued_awake(id).filter_map(|task| match &state.tasks.get(&task)?.status {
         TaskStatus::Queued { not_before, .. } => Some(*not_before),
         TaskStatus::Active(_) | TaskStatus::Ended { .. } => None,
     })

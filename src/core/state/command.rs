@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::level::{
     BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CONTAINER_OPTIONS, EXACT_RESULTS_LEVEL,
-    GANGS, OOM_CAUSES, PROJECTS_LEVEL, REMOTE_LEVEL, RESTRICTED_QUEUES, RULES,
+    GANGS, OOM_CAUSES, PROJECTS_LEVEL, REMOTE_LEVEL, RESTRICTED_QUEUES, RULES, SERVING_LEVEL,
     SHARED_CLUSTER_LEVEL, TOKENS, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
 };
 use crate::model::{
@@ -203,6 +203,16 @@ pub enum Command {
     EndDataWait {
         job: JobId,
     },
+    /// Puts tasks of a service to [sleep](crate::model::Sleep), or wakes them.
+    SetAsleep {
+        job: JobId,
+        tasks: IndexSet,
+        asleep: bool,
+    },
+    /// Stops the attempt of a task that is asleep, and requeues the task without using a retry.
+    StopAsleep {
+        attempt: AttemptId,
+    },
     /// Marks the point at which the cluster was recovered or restored from a backup. Log entries may have been lost, so existing
     /// jobs are not placed until all workers have confirmed what they run.
     BeginGeneration {
@@ -286,6 +296,7 @@ impl Command {
             Command::Once { command, .. } => command.level(),
             Command::RecordWarning { .. } => EXACT_RESULTS_LEVEL,
             Command::ChangeDatasets(_) | Command::EndDataWait { .. } => PROJECTS_LEVEL,
+            Command::SetAsleep { .. } | Command::StopAsleep { .. } => SERVING_LEVEL,
             Command::SubmitJob(submission) | Command::SubmitJobWithFiles { submission, .. }
                 if !submission.preferred.is_empty() =>
             {
@@ -354,6 +365,7 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
         (CONTAINER_OPTIONS, spec.container.as_ref().is_some_and(|it| it.is_tuned())),
         (REMOTE_LEVEL, spec.remote.is_some()),
         (EXACT_RESULTS_LEVEL, spec.remote().keeps_prefix()),
+        (SERVING_LEVEL, spec.remote().needs_serving_level()),
         (SHARED_CLUSTER_LEVEL, spec.constraints.is_some() || spec.sweep.is_some()),
         (SHARED_CLUSTER_LEVEL, spec.notify.is_some()),
         (BATCH_LEVEL, spec.batch.is_some()),

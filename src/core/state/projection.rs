@@ -121,6 +121,10 @@ impl State {
                 let text = format!("{attempt}: {} returned with its result", self.name_of(*id));
                 job("REINSTATED", attempt.task.job, text)
             }
+            Command::SetAsleep { job: id, tasks, asleep } => {
+                let event = if *asleep { "SLEEP" } else { "WAKE" };
+                job(event, *id, format!("job {id}, {}", counted(tasks.len(), "task")))
+            }
             Command::PutQueue { name, .. } => Note::new("QUEUE", format!("queue {name}")),
             Command::ChangeRules(change) => Note::new("RULES", rule(change)),
             Command::ChangeTokens(change) => Note::new("TOKEN", token(change)),
@@ -137,6 +141,7 @@ impl State {
             | Command::ChangeSecrets(_)
             | Command::ChangeDatasets(_)
             | Command::EndDataWait { .. }
+            | Command::StopAsleep { .. }
             | Command::ChangeNotifications(_)
             | Command::RegisterWorker(_)
             | Command::StartPart { .. }

@@ -6,8 +6,8 @@ use uuid::Uuid;
 
 use crate::model::{
     Attempt, AttemptId, Bytes, EndReason, GpuUuid, Job, JobId, Link, MilliCpus, PartStatus, Policy,
-    Rules, Secret, SecretId, Settings, Task, TaskId, TaskState, TaskStatus, Timestamp, UserName,
-    Worker, WorkerId, WorkerName,
+    Rules, Secret, SecretId, Service, Settings, Task, TaskId, TaskState, TaskStatus, Timestamp,
+    UserName, Worker, WorkerId, WorkerName,
 };
 use crate::state::{
     Bookmark, State, Touched,
@@ -64,6 +64,13 @@ impl State {
         self.indexes.services.keys().map(String::as_str)
     }
 
+    /// Returns all unfinished jobs that are services, by service name and then oldest first.
+    #[doc(hidden)]
+    pub fn services(&self) -> impl Iterator<Item = (JobId, &Job, &Service)> {
+        let jobs = self.service_names().flat_map(|name| self.service_jobs(name));
+        jobs.filter_map(|(id, job)| Some((id, job, job.spec.remote().service.as_ref()?)))
+    }
+
     /// Returns a worker's index among the nodes of an attempt, and the attempt's job. Returns `None` unless the attempt is assigned
     /// to the worker and has not ended there.
     pub fn assigned_node(&self, attempt: AttemptId, worker: WorkerId) -> Option<(u32, &Job)> {
@@ -97,6 +104,13 @@ impl State {
     /// Returns the tasks of `job` that were placed before and are waiting to run again.
     pub fn requeued_of(&self, job: JobId) -> impl Iterator<Item = TaskId> + '_ {
         self.indexes.requeued.range(task_range(job)).copied()
+    }
+
+    /// Like [`Self::requeued_of`], without the tasks that are asleep.
+    pub(crate) fn requeued_awake(&self, job: JobId) -> impl Iterator<Item = TaskId> + '_ {
+        let is_asleep =
+            |id: &TaskId| self.jobs.get(&id.job).is_some_and(|it| it.is_asleep(id.index));
+        self.requeued_of(job).filter(move |id| !is_asleep(id))
     }
 
     /// Whether a job must not be placed because it may already be running. A disaster recovery or a restore from backup can lose
@@ -247,12 +261,16 @@ impl State {
         }
     }
 
-    /// Returns the user-visible state of a task. A queued task is PENDING while its job is held, or waits for a dependency or its
-    /// begin time.
+    /// Returns the user-visible state of a task. A queued task is PENDING while it is asleep, or its job is held or waits for a
+    /// dependency or its begin time.
     pub fn state_of(&self, id: TaskId, task: &Task) -> TaskState {
         let job = self.jobs.get(&id.job);
         let is_blocked = job.is_some_and(|job| !self.is_eligible(job, self.counters.now));
+        let is_asleep = job.is_some_and(|job| job.is_asleep(id.index));
         match self.task_state(task) {
+            _ if is_asleep && matches!(task.status, TaskStatus::Queued { .. }) => {
+                TaskState::Pending
+            }
             TaskState::Queued if is_blocked => TaskState::Pending,
             state => state,
         }

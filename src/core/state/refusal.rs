@@ -38,6 +38,8 @@ pub enum InvalidValue {
 /// The reason for rejecting a request that conflicts with the current state of a job or queue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
+    #[error("the model `{name}` belongs to job {job} of another user; choose another name")]
+    ModelTaken { name: String, job: JobId },
     #[error(
         "job {job} has started, so its {setting} cannot be changed; to restart it with other settings, run `drigs hold {job}` and `drigs requeue {job}`, then update and release it"
     )]

@@ -71,9 +71,9 @@ impl State {
             }
             let Some(key) = key(job) else { continue };
             let waits = |last| until.since(self.waits_since(job, last).unwrap_or(until)).0;
-            let again = self.requeued_of(id).filter_map(|task| self.tasks.get(&task));
+            let again = self.requeued_awake(id).filter_map(|task| self.tasks.get(&task));
             let again: u64 = again.map(|task| waits(last_ending(task))).sum();
-            let first = job.queued.len().saturating_mul(waits(None));
+            let first = job.queued_awake().len().saturating_mul(waits(None));
             let gpus = 1000 * u64::from(request.count) * u64::from(job.spec.nodes());
             let gpu_hours_waited = scale(Millis(first.saturating_add(again)), gpus);
             if gpu_hours_waited > Millis(0) {
@@ -89,13 +89,16 @@ impl State {
     /// - For a first attempt, the latest of the job's submission, its `--begin` time and the end of its dependencies. Time on hold
     ///   counts as waiting.
     /// - `None` for a finished task that was requeued with `drigs requeue`, because the time of that command is not stored.
+    ///
+    /// The time for which a service was asleep does not count.
     fn waits_since(&self, job: &Job, last: Option<&Ending>) -> Option<Timestamp> {
+        let woken_at = job.sleep.as_ref().map_or(Timestamp(0), |sleep| sleep.woken_at);
         if let Some(last) = last {
-            return Some(last.at);
+            return Some(last.at.max(woken_at));
         }
         let ended = |on: &Dependency| self.jobs.get(&on.job)?.finished_at;
         let unblocked = job.spec.dependencies.iter().filter_map(ended).max();
-        let begin = job.spec.begin.max(unblocked).unwrap_or_default();
+        let begin = job.spec.begin.max(unblocked).unwrap_or_default().max(woken_at);
         (job.attempt_base == 0).then_some(job.submitted_at.max(begin))
     }
 

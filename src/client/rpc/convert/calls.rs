@@ -9,7 +9,7 @@ use prost::Message;
 use super::checks::{Checked, is_set, valid_name, valid_weight, within};
 use super::wire::{Malformed, Wire, invalid};
 use crate::api::records::{JobRecord, RecordFilter, RecordPage, TaskRecord, TaskStart};
-use crate::api::services::{ServiceList, ServiceView};
+use crate::api::services::{AttemptTraffic, JobTraffic, ServiceList, ServiceView, TrafficReport};
 use crate::api::{
     ActRequest, Acted, ApiError, BlobFilter, BlobPage, BlobView, Call, ClusterView, Consistency,
     EndingView, ErrorKind, EventCursor, EventFilter, EventPage, EventView, GpuView, JobAction,
@@ -19,11 +19,12 @@ use crate::api::{
     TaskView, TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerAction, WorkerView,
 };
 use crate::rpc::proto;
+use drigs_core::level::SERVING_LEVEL;
 use drigs_core::model::{
     BlobKind, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, StartBasis, TaskId,
     Usage, UsageBy, UserName, WaitReason,
 };
-use drigs_core::state::Target;
+use drigs_core::state::{Target, spec_level};
 
 /// The body of a gRPC response, as a stream of encoded protobuf messages. A unary call has exactly one message.
 type Frames = BoxStream<'static, Result<Bytes, ApiError>>;
@@ -101,6 +102,7 @@ bind! {
     ActOnWorker(worker, action): ActOnWorkerRequest -> one Nothing;
     ListGpus(consistency): ListRequest -> one GpuList;
     ListServices(consistency): ListRequest -> one ServiceList;
+    ReportTraffic(report): TrafficReport -> one Nothing;
     ListQueues(consistency): ListRequest -> one QueueList;
     PutQueue(name, queue): PutQueueRequest -> one Nothing;
     DeleteQueue(name): DeleteQueueRequest -> one Nothing;
@@ -157,6 +159,7 @@ convert!(
             ..Default::default()
         };
         let field = match () {
+            () if spec_level(spec) >= SERVING_LEVEL => &mut request.serving_spec,
             // A Git commit alone needs no field: older controllers may ignore it.
             () if spec.project().affects_run() => &mut request.project_spec,
             () if spec.remote().keeps_prefix() => &mut request.exact_spec,
@@ -170,7 +173,8 @@ convert!(
     |request, _| Ok(SubmitRequest {
         spec: Wire::from_proto(
             request
-                .project_spec
+                .serving_spec
+                .or(request.project_spec)
                 .or(request.exact_spec)
                 .or(request.batch_spec)
                 .or(request.remote_spec)
@@ -194,7 +198,7 @@ message!(JobFilter + Consistency <=> ListJobsRequest {
 message!(JobPage <=> JobPage { jobs, next });
 message!(JobView <=> JobView in "job." {
     job_id, name, user, queue, status, reason, priority, tasks, nodes, is_array, workers, ended,
-    time_limit_ms, warnings,
+    time_limit_ms, warnings, asleep,
     submitted_at: submitted_at_ms,
     started_at: started_at_ms,
     completed_at: completed_at_ms,
@@ -324,7 +328,12 @@ message!((String, WorkerAction) <=> ActOnWorkerRequest { worker where is_set, ac
 oneof!(WorkerAction <=> act_on_worker_request::Action { Drain { reason }, Resume(), Forget() });
 wrapper!(Vec<GpuView> => GpuList.gpus);
 message!(ServiceList <=> ServiceList { gateways, services });
-message!(ServiceView <=> ServiceView { name, user, jobs, shared, ready, running, problem });
+message!(ServiceView <=> ServiceView {
+    name, user, jobs, shared, ready, running, problem, models, asleep,
+});
+message!(TrafficReport <=> TrafficReport { controller, jobs });
+message!(JobTraffic <=> JobTraffic { job, version, waiting, idle_for: idle_for_ms, attempts });
+message!(AttemptTraffic <=> AttemptTraffic { attempt, requests, idle_for: idle_for_ms });
 message!(GpuView <=> GpuView {
     worker, device_id, uuid, model_name, compute_capability, state, reason, held_by, vram_guard,
     total_memory_bytes, available_memory_bytes, used_memory_bytes, foreign_memory_bytes,

@@ -86,6 +86,8 @@ oneof!(Command <=> command::Kind {
     ChangeNotifications(change),
     ChangeDatasets(change),
     EndDataWait { job },
+    SetAsleep { job, tasks, asleep },
+    StopAsleep { attempt },
 });
 convert!(
     SubmitJob,

@@ -437,7 +437,7 @@ fn remote_spec(files: TreeRef) -> JobSpec {
         name: "chat".into(),
         ready_path: Some("/health".into()),
         shared: true,
-        keep_prefix: false,
+        ..Service::default()
     };
     let remote = Remote {
         files: Some(files),
@@ -473,6 +473,8 @@ fn name_of(command: &Command) -> &'static str {
         Command::RequeueInStates { .. } => "requeue_in_states",
         Command::ChangeDatasets(_) => "change_datasets",
         Command::EndDataWait { .. } => "end_data_wait",
+        Command::SetAsleep { .. } => "set_asleep",
+        Command::StopAsleep { .. } => "stop_asleep",
         Command::DeleteQueue { .. } => "delete_queue",
         Command::Once { .. } => "once",
         Command::RegisterWorker(_) => "register_worker",
@@ -543,6 +545,11 @@ fn project_samples(
         ("change_datasets_path", create(DatasetSource::Path("/data".into()), None)),
         ("change_datasets_delete", Command::ChangeDatasets(delete)),
         ("end_data_wait", Command::EndDataWait { job: JobId(12) }),
+        (
+            "set_asleep",
+            Command::SetAsleep { job: JobId(12), tasks: "1-3".parse().unwrap(), asleep: true },
+        ),
+        ("stop_asleep", Command::StopAsleep { attempt: "12.1.2".parse().unwrap() }),
         ("end_part_with_results", Command::EndPart { attempt, worker, epoch, ending }),
         ("submit_stored_files_project", Command::SubmitJobWithFiles { submission, gc_epoch: 3 }),
     ]

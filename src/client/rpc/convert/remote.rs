@@ -12,7 +12,11 @@ message!(Remote <=> Remote in "remote." {
     files, artifacts, inputs, checkpoint_sync, secrets, ports, service, interactive,
 });
 message!(Input <=> Input { job, task, path, dest });
-message!(Service <=> JobService { name, ready_path, shared, keep_prefix });
+message!(Service <=> JobService {
+    name, ready_path, shared, keep_prefix, model, requests_per_task,
+    sleep_after: sleep_after_ms,
+    wake_timeout: wake_timeout_ms,
+});
 convert!(Capabilities, u32, |set| set.0, |bits, _| Ok(Capabilities(bits)));
 
 convert!(BlobHash, bytes::Bytes, |hash| bytes::Bytes::copy_from_slice(&hash.0), |bytes, field| {

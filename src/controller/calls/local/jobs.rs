@@ -61,7 +61,7 @@ impl JobQueries {
                 state.jobs.range(..=*number).next_back().is_some_and(|(id, job)| {
                     let has_tasks =
                         !job.queued.is_empty() || state.requeued_of(*id).next().is_some();
-                    has_tasks && job.hold.is_none()
+                    has_tasks && job.hold.is_none() && !job.is_fully_asleep()
                 })
             };
             jobs.iter().any(waits) || (jobs.is_empty() && state.pending().next().is_some())

@@ -46,6 +46,7 @@ const WAITS = {
   DEPENDENCY: "waiting for dependencies",
   BEGIN_TIME: "begin time not reached",
   QUOTA: "queue or user quota reached",
+  ASLEEP: "asleep until the next request",
   MAX_RUNNING: "array at its limit of running tasks",
   BACKOFF: "waiting to retry",
   RESOURCES: "waiting for resources",

@@ -71,6 +71,9 @@ pub struct Attempt {
     /// Whether the attempt was given up, and then [reinstated](crate::state::Command::ReinstateAttempt) to receive its result.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reinstated: bool,
+    /// Whether the attempt is being stopped because its service goes to sleep.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sleeps: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -171,7 +174,7 @@ named_enum! {
 pub enum StopReason {
     User,
     Preempted,
-    /// A user requeued the task.
+    /// A user requeued the task, or its service goes to sleep.
     Requeue,
     /// The attempt is being stopped because it runs on several nodes and has failed on one of them.
     GangFailed,
@@ -180,7 +183,7 @@ pub enum StopReason {
 named_enum! {
     /// The user-visible state of a task or job. The names match DRIGS 0.1.
     pub enum TaskState {
-        /// The job is held, or is waiting for a dependency or its begin time.
+        /// The job is held, is waiting for a dependency or its begin time, or is a service that is asleep.
         Pending = "PENDING",
         Queued = "QUEUED",
         /// The task has an allocation but has not started.

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use crate::model::{
-    Input, JobId, JobSpec, Secret, Service,
+    Input, JobId, JobSpec, Millis, Secret, Service,
     check::{Check, FILES_WITH_WORKING_DIR, find_control, invalid},
 };
 
@@ -11,8 +11,10 @@ use crate::model::{
 const MAX_ENTRIES: usize = 64;
 const MAX_PATH_LEN: usize = 1024;
 const MAX_SECRET_NAME_LEN: usize = 128;
-/// A service name must be a valid DNS label (RFC 1123), which has at most this many characters.
-const MAX_SERVICE_NAME_LEN: usize = 63;
+const MAX_SERVICE_NAME_LEN: usize = Service::MAX_NAME_LEN;
+const MAX_MODEL_LEN: usize = 256;
+const MIN_SLEEP_AFTER: Millis = Millis::from_secs(1);
+const MAX_SLEEP_AFTER: Millis = Millis::from_secs(365 * 24 * 3600);
 
 impl JobSpec {
     pub(crate) fn check_remote(&self) -> Check {
@@ -42,7 +44,36 @@ impl JobSpec {
         if remote.ports.contains(&0) {
             return invalid("ports", "0 is not a port (1 to 65535)");
         }
-        remote.service.iter().try_for_each(check_service)
+        let Some(service) = &remote.service else { return Ok(()) };
+        service.model.as_deref().map_or(Ok(()), check_model)?;
+        check_service(service)?;
+        self.check_sleep(service)
+    }
+
+    fn check_sleep(&self, service: &Service) -> Check {
+        let Some(sleep_after) = service.sleep_after else {
+            return match (service.wake_timeout, service.requests_per_task) {
+                (Some(_), _) => invalid("wake_timeout", "requires --sleep-after"),
+                (_, Some(_)) => invalid("requests_per_task", "requires --sleep-after"),
+                (None, None) => Ok(()),
+            };
+        };
+        if !(MIN_SLEEP_AFTER..=MAX_SLEEP_AFTER).contains(&sleep_after) {
+            let message = format!("must be from {MIN_SLEEP_AFTER} to {MAX_SLEEP_AFTER}");
+            return invalid("sleep_after", message);
+        }
+        let (max_timeout, max_tasks) = (Service::MAX_WAKE_TIMEOUT, Service::MAX_TASKS);
+        if service.wake_timeout.is_some_and(|it| it == Millis(0) || it > max_timeout) {
+            return invalid("wake_timeout", format!("must be above 0 and at most {max_timeout}"));
+        }
+        if service.requests_per_task == Some(0) {
+            return invalid("requests_per_task", "must be at least 1");
+        }
+        if self.tasks() > max_tasks as u64 {
+            let message = format!("a service that sleeps can have at most {max_tasks} tasks");
+            return invalid("sleep_after", message);
+        }
+        Ok(())
     }
 
     /// Validates a checkpoint directory that is given as a path relative to the job's working directory. Such a path is allowed
@@ -114,6 +145,16 @@ pub(super) fn check_relative_path(field: &'static str, path: &str) -> Check {
         return Ok(());
     };
     invalid(field, problem)
+}
+
+fn check_model(name: &str) -> Check {
+    if (1..=MAX_MODEL_LEN).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic()) {
+        return Ok(());
+    }
+    let message = format!(
+        "{name:?} is not a model name; use up to {MAX_MODEL_LEN} ASCII characters without spaces, such as Qwen/Qwen3-8B"
+    );
+    invalid("model", message)
 }
 
 fn check_service(Service { name, ready_path, .. }: &Service) -> Check {

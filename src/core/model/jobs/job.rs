@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{
     Blockers, DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Layout, Millis, Notified,
-    NotifyEvent, Refusals, Timestamp, UserName, is_default,
+    NotifyEvent, Refusals, Sleep, Timestamp, UserName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -70,6 +70,10 @@ pub struct Job {
     /// How the first attempt that did not run as submitted differed, for example because its worker lacked the Python environment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<Arc<String>>,
+    /// Set if the job is a service that sleeps.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleep: Option<Arc<Sleep>>,
 }
 
 /// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
@@ -112,6 +116,7 @@ impl Job {
             hold: spec.held.then(|| Hold { by: user.clone(), at: now }),
             queued: spec.indices(),
             waits_for: spec.dependencies.iter().map(|it| (it.job, it.kind)).collect(),
+            sleep: Sleep::initial(&spec, now).map(Arc::new),
             spec: Arc::new(spec),
             user,
             submitted_at: now,
@@ -160,19 +165,47 @@ impl Job {
         !self.waits_for.is_empty() || blockers.any(|blocker| blocker.tasks.is_empty())
     }
 
-    /// Returns the unstarted tasks that do not wait for a corresponding task of another job (`aftercorr`).
-    pub fn ready_tasks(&self) -> Cow<'_, IndexSet> {
-        let blockers = self.blockers.iter().flat_map(|it| it.values());
-        blockers.fold(Cow::Borrowed(&self.queued), |ready, blocker| {
-            Cow::Owned(ready.without(&blocker.tasks))
-        })
+    /// Whether a task of this service is asleep.
+    #[doc(hidden)]
+    pub fn is_asleep(&self, index: u32) -> bool {
+        self.sleep.as_ref().is_some_and(|sleep| sleep.tasks.contains(index))
     }
 
-    /// Returns the unstarted tasks that wait for a corresponding task of another job (`aftercorr`).
+    /// Returns the unfinished tasks of this service that are asleep.
+    #[doc(hidden)]
+    pub fn asleep_tasks(&self) -> IndexSet {
+        let Some(sleep) = &self.sleep else { return IndexSet::new() };
+        sleep.tasks.without(&self.completed).without(&self.failed).without(&self.cancelled)
+    }
+
+    /// Whether the job is unfinished, and all of its unfinished tasks are asleep.
+    #[doc(hidden)]
+    pub fn is_fully_asleep(&self) -> bool {
+        let asleep = self.asleep_tasks().len();
+        asleep > 0 && asleep + self.ended() == self.spec.tasks()
+    }
+
+    /// Returns the unstarted tasks that are not asleep.
+    pub(crate) fn queued_awake(&self) -> Cow<'_, IndexSet> {
+        match &self.sleep {
+            Some(sleep) => Cow::Owned(self.queued.without(&sleep.tasks)),
+            None => Cow::Borrowed(&self.queued),
+        }
+    }
+
+    /// Returns the unstarted tasks that are not asleep, and do not wait for a corresponding task of another job (`aftercorr`).
+    pub fn ready_tasks(&self) -> Cow<'_, IndexSet> {
+        let blockers = self.blockers.iter().flat_map(|it| it.values());
+        blockers
+            .fold(self.queued_awake(), |ready, blocker| Cow::Owned(ready.without(&blocker.tasks)))
+    }
+
+    /// Returns the unstarted tasks that are asleep, or wait for a corresponding task of another job (`aftercorr`).
     pub fn blocked_tasks(&self) -> IndexSet {
-        self.blockers
-            .as_ref()
-            .map_or_else(IndexSet::new, |_| self.queued.without(&self.ready_tasks()))
+        match self.ready_tasks() {
+            Cow::Borrowed(_) => IndexSet::new(),
+            Cow::Owned(ready) => self.queued.without(&ready),
+        }
     }
 
     /// Returns the jobs that this job still waits for, with any kind of dependency.

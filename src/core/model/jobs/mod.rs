@@ -9,6 +9,7 @@ pub(super) mod key;
 pub mod path_pattern;
 pub(super) mod project;
 pub(super) mod remote;
+pub(super) mod sleep;
 pub(super) mod spec;
 pub mod submit_context;
 pub(super) mod sweep;

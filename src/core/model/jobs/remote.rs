@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{AttemptId, BlobKey, BlobRef, Capabilities, JobId, TreeRef, is_default};
+use crate::model::{AttemptId, BlobKey, BlobRef, Capabilities, JobId, Millis, TreeRef, is_default};
 
 /// A job's settings for the data and connections that controllers relay: file transfers, secrets, ports and its HTTP service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +56,42 @@ pub struct Service {
     /// Whether requests reach the job with the path prefix `/USER/NAME`, which the gateway otherwise removes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keep_prefix: bool,
+    /// The name by which requests to the gateways' OpenAI-compatible URL select the service.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub model: Option<String>,
+    /// The time without requests after which the service releases its resources, until the next request.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sleep_after: Option<Millis>,
+    /// How long a request to a service that sleeps waits for a ready task.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub wake_timeout: Option<Millis>,
+    /// In an array that sleeps, the number of concurrent requests for each awake task.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub requests_per_task: Option<u32>,
+}
+
+impl Service {
+    /// A service name must be a valid DNS label (RFC 1123), which has at most this many characters.
+    pub(crate) const MAX_NAME_LEN: usize = 63;
+    /// Maximum number of a service's tasks that get requests.
+    #[doc(hidden)]
+    pub const MAX_TASKS: usize = 256;
+    #[doc(hidden)]
+    pub const DEFAULT_REQUESTS_PER_TASK: u32 = 4;
+    #[doc(hidden)]
+    pub const DEFAULT_WAKE_TIMEOUT: Millis = Millis::from_secs(5 * 60);
+    /// Less than the time after which a gateway closes a silent connection.
+    #[doc(hidden)]
+    pub const MAX_WAKE_TIMEOUT: Millis = Millis::from_secs(14 * 60);
+
+    /// Returns the service name of a model that was submitted without one.
+    #[doc(hidden)]
+    pub fn name_for_model(model: &str) -> String {
+        let words = model.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+        let mut name = Vec::from_iter(words).join("-").to_ascii_lowercase();
+        name.truncate(Service::MAX_NAME_LEN);
+        String::from(if name.is_empty() { "model" } else { name.trim_end_matches('-') })
+    }
 }
 
 /// The empty default, for jobs that use no file transfers, secrets, ports or service.
@@ -86,6 +122,12 @@ impl Remote {
     #[doc(hidden)]
     pub fn keeps_prefix(&self) -> bool {
         self.service.as_ref().is_some_and(|service| service.keep_prefix)
+    }
+
+    /// Whether the job is a model, or a service that sleeps.
+    #[doc(hidden)]
+    pub fn needs_serving_level(&self) -> bool {
+        self.service.as_ref().is_some_and(|it| it.model.is_some() || it.sleep_after.is_some())
     }
 
     pub(crate) fn required_capabilities(&self) -> Capabilities {

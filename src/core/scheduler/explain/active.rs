@@ -66,6 +66,7 @@ impl Active<'_> {
             line += match stop {
                 StopReason::User => "; stopping (cancelled)",
                 StopReason::Preempted => "; stopping (preempted)",
+                StopReason::Requeue if attempt.sleeps => "; stopping (going to sleep)",
                 StopReason::Requeue => "; stopping (requeued)",
                 StopReason::GangFailed => "; stopping (the job failed on another node)",
             };

@@ -14,7 +14,9 @@ pub(super) use self::infeasible::infeasible_class;
 pub use self::infeasible::{beyond_quota, infeasible};
 use self::waiting::Waiting;
 use crate::{
-    model::{EndReason, Explanation, Job, JobId, TaskId, TaskState, TaskStatus, WaitReason},
+    model::{
+        EndReason, Explanation, Job, JobId, TaskId, TaskState, TaskStatus, WaitReason, counted,
+    },
     scheduler::{
         Planner, View,
         avoidance::follows_preference,
@@ -60,6 +62,9 @@ pub fn explain_with(
         (Some(index), _) if !job.spec.indices().contains(index) => {
             return Err(Rejection::UnknownTask(id, index));
         }
+        (Some(index), Some(row)) if job.is_asleep(index) && row.attempt().is_none() => {
+            TaskState::Pending
+        }
         (_, Some(row)) => state.task_state(row),
         (Some(index), _) if job.completed.contains(index) => TaskState::Completed,
         (Some(index), _) if job.cancelled.contains(index) => TaskState::Cancelled,
@@ -90,6 +95,16 @@ pub fn explain_with(
     if index.is_none() && job.spec.tasks() > 1 {
         result.lines.push(count_tasks(&counts()));
     }
+    let asleep = job.asleep_tasks();
+    if index.map_or(job.is_fully_asleep(), |index| asleep.contains(index)) {
+        result.lines.push(String::from("asleep until the service gets requests"));
+        result.lines.extend(active.describe(index));
+        return Ok(result);
+    }
+    if index.is_none() && !asleep.is_empty() {
+        let tasks = counted(asleep.len(), "task");
+        result.lines.push(format!("{tasks} asleep until the service gets more requests"));
+    }
     let reasons = planner.reasons(state, view);
     result.reason = reasons.of(id);
     if let Some(TaskStatus::Queued { not_before, .. }) = row.map(|row| &row.status)
@@ -102,7 +117,7 @@ pub fn explain_with(
         // Other tasks of the array can start, but this task waits for its corresponding task.
         result.reason = Some(WaitReason::Dependency);
     }
-    let is_waiting = !job.queued.is_empty() || state.requeued_of(id).next().is_some();
+    let is_waiting = !job.queued_awake().is_empty() || state.requeued_awake(id).next().is_some();
     if let Some(reason) = result.reason.filter(|_| is_waiting) {
         let waiting = Waiting { state, now: view.now, reasons: &reasons, id, job };
         result.lines.extend(waiting.describe(reason));

@@ -161,7 +161,7 @@ impl Waiting<'_> {
             let why = why.map_or(String::new(), |message| format!(": {message}"));
             Some(format!("{task} failed{ended} and will be retried {retry}{why}"))
         };
-        state.requeued_of(self.id).filter_map(line).take(MAX_LISTED).collect()
+        state.requeued_awake(self.id).filter_map(line).take(MAX_LISTED).collect()
     }
 
     fn gang_needs(&self) -> Vec<String> {

@@ -67,6 +67,7 @@ impl State {
             prefetched,
             adjustable,
             reinstated: false,
+            sleeps: false,
         };
         job.queued.remove(id.index);
         job.highest_attempt = job.highest_attempt.max(number);
@@ -78,7 +79,7 @@ impl State {
 
     /// Returns the record of a task that is waiting to be placed, or a new record if the task has never been placed.
     fn waiting_task(&self, id: TaskId, job: &Job) -> Result<Task, Rejection> {
-        if !self.is_eligible(job, self.now()) {
+        if !self.is_eligible(job, self.now()) || job.is_asleep(id.index) {
             return Err(Rejection::TaskNotQueued(id));
         }
         match self.tasks.get(&id) {
@@ -404,6 +405,11 @@ impl State {
         if let Some(refusal) = self.deciding_refusal(&attempt).filter(|_| !succeeded) {
             ending = Ending { at: ending.at, ..refusal };
         }
+        let sleeps = attempt.sleeps && attempt.stop == Some(StopReason::Requeue);
+        if sleeps {
+            let message = Some(String::from("the service went to sleep"));
+            ending = Ending { message, ..Ending::new(EndReason::Preempted, ending.at) };
+        }
         let tries_elsewhere = self.is_refusal(&ending) && std::mem::take(&mut ending.blameless);
         let cannot_start = self.is_refusal(&ending)
             && !tries_elsewhere
@@ -437,7 +443,8 @@ impl State {
         let next = next.filter(|_| !is_fatal && !forbids_requeue);
         // A reinstated attempt was charged when it was given up.
         if !attempt.reinstated {
-            self.charge(id.task.job, &attempt, next.is_some() || ending.is_clusters_fault());
+            let is_wasted = !sleeps && (next.is_some() || ending.is_clusters_fault());
+            self.charge(id.task.job, &attempt, is_wasted);
             self.charge_share(id.task.job, &attempt);
         }
         self.emit_end(id, &attempt, &ending, next.is_some());

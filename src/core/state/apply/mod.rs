@@ -17,6 +17,7 @@ mod refusals;
 mod remote;
 mod rules;
 mod secrets;
+mod sleep;
 mod tokens;
 mod update;
 mod vram;
@@ -104,6 +105,8 @@ impl State {
             Command::ChangeSecrets(change) => self.change_secrets(change),
             Command::ChangeDatasets(change) => self.change_datasets(change),
             Command::EndDataWait { job } => self.end_data_wait(job),
+            Command::SetAsleep { job, tasks, asleep } => self.set_asleep(job, &tasks, asleep),
+            Command::StopAsleep { attempt } => self.stop_asleep(attempt),
             Command::ChangeNotifications(change) => self.change_notifications(change),
             Command::RetireJobs { jobs } => Ok(self.retire_jobs(jobs)),
             Command::DrainWorker { worker, reason } => self.drain_worker(worker, reason),

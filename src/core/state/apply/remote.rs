@@ -1,7 +1,7 @@
-//! Checks that a job's inputs, secrets and service name are available when it is submitted or requeued.
+//! Checks that a job's inputs, secrets, service name and model name are available when it is submitted or requeued.
 
 use crate::model::{Input, Remote, SecretId, UserName};
-use crate::state::{Rejection, State};
+use crate::state::{Conflict, Rejection, State};
 
 impl State {
     pub(super) fn check_remote(&self, remote: &Remote, user: &UserName) -> Result<(), Rejection> {
@@ -23,6 +23,13 @@ impl State {
             && other.user != *user
         {
             return Err(Rejection::ServiceNameTaken { name: service.name.clone(), job });
+        }
+        if let Some(name) = remote.service.as_ref().and_then(|it| it.model.as_ref())
+            && let Some((job, other, _)) =
+                self.services().find(|(.., it)| it.model.as_ref() == Some(name))
+            && other.user != *user
+        {
+            return Err(Conflict::ModelTaken { name: name.clone(), job }.into());
         }
         Ok(())
     }

@@ -224,6 +224,10 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
         "blob" => Command::ChangeBlobs(blob_change(&mut words, state)),
         "dataset" => Command::ChangeDatasets(dataset_change(&mut words, state)),
         "end-data-wait" => Command::EndDataWait { job: words.parse() },
+        verb @ ("sleep" | "wake") => {
+            Command::SetAsleep { job: words.parse(), tasks: words.parse(), asleep: verb == "sleep" }
+        }
+        "stop-asleep" => Command::StopAsleep { attempt: words.parse() },
         "secret" => Command::ChangeSecrets(secret_change(&mut words)),
         "set" => Command::ChangeRules(RuleChange::Set(setting(&mut words))),
         "upgrade" => {
@@ -390,6 +394,10 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         }
         "secret" => spec.remote_mut().secrets.push(words.parse()),
         "service" => spec.remote_mut().service.get_or_insert_default().name = words.parse(),
+        "model" => spec.remote_mut().service.get_or_insert_default().model = Some(words.parse()),
+        "sleeps" => {
+            spec.remote_mut().service.get_or_insert_default().sleep_after = Some(words.millis());
+        }
         "when" => spec.constraints.get_or_insert_default().conditions.push(words.parse()),
         "exclude" => spec.constraints.get_or_insert_default().exclude = words.names(),
         "notify" => {
