@@ -1,6 +1,6 @@
-"""Chats with an OpenAI-compatible DRIGS service, and keeps the conversation in a file. Needs openai.
+"""Chats with a model on a DRIGS cluster, and keeps the conversation in a file. Needs openai.
 
-    DRIGS_TOKEN=… DRIGS_TLS_CA=ca.pem python3 chat.py https://ctl1:61000/ann/chat/ https://ctl2:61000/ann/chat/
+    DRIGS_TOKEN=… DRIGS_TLS_CA=ca.pem python3 chat.py --model smol https://ctl1:61000/v1 https://ctl2:61000/v1
 
 Each line of input is one message. The history stays on this machine, so it outlives the worker.
 """
@@ -12,6 +12,7 @@ import ssl
 import sys
 import tempfile
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import openai
 
@@ -37,9 +38,16 @@ def save(path: Path, messages: Messages) -> None:
     Path(draft.name).replace(path)
 
 
+def only_model(client: openai.OpenAI) -> str:
+    names = [model.id for model in client.models.list()]
+    if len(names) != 1:
+        sys.exit(f"choose a model with --model; {client.base_url} has {', '.join(names) or 'none'}")
+    return names[0]
+
+
 def stream_reply(client: openai.OpenAI, messages: Messages, args: argparse.Namespace) -> str:
     """Prints the reply as it arrives, and returns it once it is complete."""
-    model = client.models.list(timeout=15).data[0].id
+    model = args.model or only_model(client)
     options = {"max_tokens": args.max_tokens, "temperature": args.temperature}
     reply, is_complete = "", False
     for chunk in client.chat.completions.create(model=model, messages=messages, stream=True, **options):
@@ -66,7 +74,8 @@ def ask(clients: list[openai.OpenAI], messages: Messages, args: argparse.Namespa
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("urls", nargs="+", metavar="URL", help="the service's URLs, from `drigs services NAME`")
+    parser.add_argument("urls", nargs="+", metavar="URL", help="the /v1 URLs of the controllers, or the URLs of one service")
+    parser.add_argument("--model", help="the model's name (default: the only one)")
     parser.add_argument("--history", type=Path, default="chat.json", help="the conversation's file (default: %(default)s)")
     parser.add_argument("--max-tokens", type=int, default=512)
     parser.add_argument("--temperature", type=float, default=0.3)
@@ -74,7 +83,8 @@ def main() -> None:
     http = openai.DefaultHttpxClient(verify=ssl.create_default_context(cafile=os.environ.get("DRIGS_TLS_CA")))
     # A local cluster without a secret needs no token, but the client requires a key.
     token = os.environ.get("DRIGS_TOKEN") or "none"
-    clients = [openai.OpenAI(base_url=f"{url.rstrip('/')}/v1", api_key=token, http_client=http, max_retries=0) for url in args.urls]
+    urls = [url if urlsplit(url).path.rstrip("/") == "/v1" else f"{url.rstrip('/')}/v1" for url in args.urls]
+    clients = [openai.OpenAI(base_url=url, api_key=token, http_client=http, max_retries=0) for url in urls]
     history = load(args.history)
     print(f"{len(history)} earlier messages in {args.history}. Type a message, or Ctrl-D to quit.", file=sys.stderr)
     for line in filter(None, map(str.strip, sys.stdin)):

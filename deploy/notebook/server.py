@@ -1,6 +1,6 @@
 """A small OpenAI-compatible chat server for a Hugging Face model. Needs torch and transformers.
 
-    drigs submit --service chat --files server.py -- python3 server.py HuggingFaceTB/SmolLM2-135M-Instruct
+    drigs submit --model smol --sleep-after 10m --files server.py -- python3 server.py HuggingFaceTB/SmolLM2-135M-Instruct
 
 It generates one reply at a time. It listens on loopback only, and leaves authentication to the DRIGS gateway.
 """

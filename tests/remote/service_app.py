@@ -38,6 +38,12 @@ class Handler(BaseHTTPRequestHandler):
         self.head(200, content_length=len(body), content_type="text/plain", **extra)
         self.wfile.write(body)
 
+    def on_v1(self):
+        """Behaves like a model: returns the request's body, and the job in a header."""
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.head(200, content_length=len(body), x_job=os.environ["DRIGS_JOB_ID"], x_path=self.path)
+        self.wfile.write(body)
+
     def on_last(self):
         self.describe(connection="close")
 

@@ -33,8 +33,8 @@ def wait_until_ready(cluster, name, count=1):
 class GatewayTest(ClusterTest):
     token = ""
 
-    def send(self, url, token=None, method="GET", headers=None):
-        """Sends a request's headers, and returns the connection. An empty `token` sends none."""
+    def send(self, url, token=None, method="GET", headers=None, body=None):
+        """Sends a request, and returns the connection. An empty `token` sends none."""
         parts = urlsplit(url)
         if parts.scheme == "https":
             context = ssl.create_default_context(cafile=self.cluster.ca)
@@ -46,7 +46,9 @@ class GatewayTest(ClusterTest):
         connection.putrequest(method, url.split(parts.netloc, 1)[1])
         for name, value in {**({"Authorization": f"Bearer {token}"} if token else {}), **(headers or {})}.items():
             connection.putheader(name, value)
-        connection.endheaders()
+        if body is not None:
+            connection.putheader("Content-Length", len(body))
+        connection.endheaders(body)
         return connection
 
     def request(self, url, **options):
@@ -61,8 +63,8 @@ class GatewayTest(ClusterTest):
     def refused(self, status, text, url, **options):
         self.assertIn(text, self.get(url, status, **options)["detail"])
 
-    def wait_until_served(self, url):
-        wait_for(f"{url} to respond", lambda: self.request(url).status == 200)
+    def wait_until_served(self, url, **options):
+        wait_for(f"{url} to respond", lambda: self.request(url, **options).status == 200)
 
 
 class Proxying(GatewayTest):

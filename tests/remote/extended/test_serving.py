@@ -105,7 +105,8 @@ class Serving(unittest.TestCase):
         shutil.copytree(directory, cluster.cwd / "model")
         shutil.copy(NOTEBOOK / "server.py", cluster.cwd)
         cluster.drigs("secret", "set", "HF_TOKEN", input="not-a-real-token", token=self.token)
-        flags = ["--service", "chat", "--secret", "HF_TOKEN", "--files", "server.py", "--files", "model", "--lost-after", "15s"]
+        flags = ["--model", "chat", "--sleep-after", "1h", "--secret", "HF_TOKEN", "--files", "server.py", "--files", "model"]
+        flags += ["--lost-after", "15s"]
         job = cluster.submit(*flags, "-e", "HF_HUB_OFFLINE=1", "--", PYTHON, "server.py", "model", token=self.token, timeout=900)
         urls = wait_until_ready(cluster, "chat")["urls"]
 
@@ -117,7 +118,7 @@ class Serving(unittest.TestCase):
         cluster.wait_for_output(job, "generation stopped")
         leader = cluster.leader()
         urls.insert(0, urls.pop(leader.id - 1))
-        chat = [NOTEBOOK / "chat.py", "--temperature", 0, "--max-tokens", 24, *urls]
+        chat = [NOTEBOOK / "chat.py", "--temperature", 0, "--max-tokens", 24, *(url.replace("ann/chat/", "v1") for url in urls)]
         self.python(*chat, stdin="My favourite city is Lisbon.\n")
 
         context = ssl.create_default_context(cafile=cluster.ca)

@@ -277,7 +277,7 @@ fn an_array_grows_at_once_and_shrinks_after_the_idle_time() {
 /// A swap aborted the other model's request (ggml-org/llama.cpp#22447, mostlygeek/llama-swap#19).
 #[test]
 fn models_take_turns_under_every_policy() {
-    for policy in ["order=priority", "order=fifo", "order=srsf", "order=las", "preemptions=0"] {
+    for policy in ["priority", "fifo", "srsf", "las", "preemptions 0"] {
         let mut cluster = two_models(&[&format!("policy {policy}")]);
         cluster.with_requests(2, 1, 1);
         assert_eq!(cluster.with_requests(1, 1, 30), "2.0", "{policy}");
@@ -317,17 +317,17 @@ fn a_model_sleeps_early_only_if_that_lets_a_job_start() {
 
 #[test]
 fn a_model_does_not_sleep_for_a_lower_priority() {
-    let mut cluster = Cluster::new(&["worker w gpus 1 capable", &format!("{MODEL_A} priority 5")]);
-    cluster.script(&["job low gpus 1 priority 4"]);
+    let mut cluster = Cluster::new(&["worker w gpus 1 capable", &format!("{MODEL_A} prio 5")]);
+    cluster.script(&["job low gpus 1 prio 4"]);
     assert_eq!(cluster.after(10), "1.0");
-    cluster.script(&["job equal gpus 1 priority 5"]);
+    cluster.script(&["job equal gpus 1 prio 5"]);
     assert_eq!(cluster.after(5), "3.0");
 }
 
 #[test]
 fn models_take_turns_within_a_quota() {
     let mut cluster =
-        Cluster::new(&["worker w gpus 4 capable", "queue default max 1", MODEL_A, MODEL_B]);
+        Cluster::new(&["worker w gpus 4 capable", "queue default max-gpus 1", MODEL_A, MODEL_B]);
     assert_eq!(cluster.after(10), "2.0");
     assert_eq!(cluster.with_requests(1, 1, 5), "1.0");
 }
