@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use drigs_core::level::COMPACT_JOBS;
 use drigs_core::model::{
     BlobRef, Blockers, DependencyKind, Destination, FirstFailure, GpuFaults, Hold, IndexSet, Job,
-    JobId, JobSpec, Millis, Notification, Notified, PastUsage, Queue, Refusals, Secret, Task,
-    Timestamp, Token, UserName, Worker, is_default,
+    JobId, JobSpec, Millis, Notification, Notified, PastUsage, Queue, Refusals, Secret, Sleep,
+    Task, Timestamp, Token, UserName, Worker, is_default,
 };
 use drigs_core::state::KeyUse;
 
@@ -140,6 +140,8 @@ struct ShortJob {
     fallback: Option<Arc<IndexSet>>,
     #[serde(default, skip_serializing_if = "is_default")]
     warning: Option<Arc<String>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    sleep: Option<Arc<Sleep>>,
 }
 
 mod shared_spec {

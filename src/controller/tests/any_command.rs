@@ -335,7 +335,8 @@ fn step() -> impl Strategy<Value = Step> {
 /// Generates steps that use blobs, inputs, secrets and services, mixed with all other steps.
 fn remote_step() -> impl Strategy<Value = Step> {
     let line = prop_oneof![
-        4 => "job j artifacts( files [xy] [12]M| inline 1K)?( array 0-1)?( service s)?( user bob)?",
+        4 => "job j artifacts( files [xy] [12]M| inline 1K)?( array 0-1)?( service s( serves m)?( sleeps 1m)?)?( user bob)?",
+        2 => "(sleep|wake) [1-3] (0|1|0-2)|stop-asleep [1-3][.][01][.][12]",
         2 => "job j( input [1-3]| secret A| nodes 2)",
         8 => "blob (artifacts|checkpoint|log) [1-3][.]0[.](1|1|2) [xy] [12]M seq [0-2]( gc [01])?",
         2 => "blob (gc [01]|expire [1-3]|delete [1-3] (all|files|artifacts))",

@@ -18,6 +18,7 @@ mod remote;
 mod results;
 mod scale;
 mod shares;
+mod sleep;
 mod tokens;
 mod updates;
 mod usage;

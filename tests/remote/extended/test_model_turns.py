@@ -62,6 +62,7 @@ class Turns(unittest.TestCase):
             file = directory / f"{index}.gguf"
             subprocess.run([PYTHON, Path(__file__).with_name("gpt2_gguf.py"), model, file], check=True, timeout=1200)
             commands[model] = [shutil.which("llama-server"), "-m", file, "-t", 1, "-np", 1, "--chat-template", "chatml"]
+            commands[model] += ["--no-warmup", "--fit", "off"]
         cluster = self.enterContext(Cluster(tls=True, worker_args=["--gpus", "simulated:1xT4"]))
         token = cluster.token("ann")
         self.client = cluster.spawn(PYTHON, "-c", CLIENT, token=token, stdin=subprocess.PIPE, stdout=subprocess.PIPE)

@@ -12,8 +12,8 @@ use drigs_core::state::{Command, testing::World};
 
 const LEASE: Lease = Lease { length: Millis::from_secs(3600) };
 const STEP: Millis = Millis(500);
-const MODEL_A: &str = "job a gpus 1 service a model a sleeps 10m";
-const MODEL_B: &str = "job b gpus 1 service b model b sleeps 10m";
+const MODEL_A: &str = "job a gpus 1 service a serves a sleeps 10m";
+const MODEL_B: &str = "job b gpus 1 service b serves b sleeps 10m";
 
 /// A cluster with two gateways. Gateway 1 gets all requests.
 struct Cluster {
@@ -197,7 +197,7 @@ fn idle_time_counts_from_the_end_of_a_request() {
 #[test]
 fn a_start_is_never_interrupted() {
     let mut cluster =
-        Cluster::new(&["worker w gpus 1 capable", "job a gpus 1 service a model a sleeps 5s"]);
+        Cluster::new(&["worker w gpus 1 capable", "job a gpus 1 service a serves a sleeps 5s"]);
     cluster.becomes_ready = false;
     cluster.with_requests(1, 1, 2);
     cluster.script(&["job train gpus 1"]);

@@ -394,7 +394,7 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         }
         "secret" => spec.remote_mut().secrets.push(words.parse()),
         "service" => spec.remote_mut().service.get_or_insert_default().name = words.parse(),
-        "model" => spec.remote_mut().service.get_or_insert_default().model = Some(words.parse()),
+        "serves" => spec.remote_mut().service.get_or_insert_default().model = Some(words.parse()),
         "sleeps" => {
             spec.remote_mut().service.get_or_insert_default().sleep_after = Some(words.millis());
         }
