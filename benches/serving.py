@@ -16,7 +16,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
-from drigs_testing import TIMEOUT, Lab, reserved_address, wait_for
+from drigs_testing import TIMEOUT, Lab, reserved_address
 
 MAX_WAKE_SECONDS = 0.3
 #: Sends one event at once, like a model that takes no time. The argument delays its start.
@@ -33,7 +33,7 @@ time.sleep(float(sys.argv[1]))
 http.server.ThreadingHTTPServer(("127.0.0.1", int(os.environ["DRIGS_SERVICE_PORT"])), Handler).serve_forever()
 """
 NGINX = """
-daemon off; master_process off; pid nginx.pid; error_log stderr; events {}
+daemon off; master_process off; user root; pid nginx.pid; error_log stderr; events {}
 http {
     access_log off;
     client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
@@ -111,7 +111,7 @@ def proxying(lab: Lab, requests: int) -> None:
         lab.spawn("nginx", "-p", lab.dir, "-c", "nginx.conf", "-e", "stderr")
         addresses = {"direct": direct, "nginx": nginx, "gateway": gateway}
         for address in addresses.values():
-            wait_for(address, lambda it=address: first_answer(it, "warm", lab.secret))
+            first_answer(address, "warm", lab.secret)
         connections = {name: http.client.HTTPConnection(address, timeout=TIMEOUT) for name, address in addresses.items()}
         rounds = [{name: first_token(it, "warm", lab.secret) for name, it in connections.items()} for _ in range(requests)]
     medians = {name: 1000 * statistics.median(it[name] for it in rounds) for name in addresses}

@@ -105,7 +105,7 @@ class Sleeping(SleepTest):
         flags = ["--sleep-after", "1h", "--wake-timeout", "1s"]
         self.submit("-G", 1, "--service", "crowded", *flags, *APP)
         self.cluster.wait_for_state(self.submit("--service", "deaf", *flags, "--", "sleep", 600), "RUNNING")
-        for name, reason in ("crowded", rf"QUEUED: .*GPU.*job {holder}"), ("deaf", "port"):
+        for name, reason in ("crowded", rf"QUEUED: .*insufficient GPUs.*{holder}.0.1 is using"), ("deaf", "port"):
             response = self.request(f"{self.gateways[0]}/ann/{name}/")
             self.assertEqual((response.status, response.headers["Retry-After"]), (503, "1"))
             self.assertRegex(json.load(response)["detail"], reason)

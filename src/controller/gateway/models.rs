@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -22,6 +22,8 @@ const MIB: usize = 1 << 20;
 const MAX_BODY_BYTES: usize = 64 * MIB;
 /// Maximum total size of the request bodies that one gateway holds.
 const MAX_HELD_BYTES: usize = 256 * MIB;
+/// A larger body is parsed on a thread of its own, so that it cannot delay heartbeats.
+const MAX_INLINE_BYTES: usize = 64 * 1024;
 /// Time allowed for each further piece of a request's body to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -51,16 +53,16 @@ impl Bodies {
     /// the unchanged body.
     pub async fn find_model(&self, request: &Parts, body: Body) -> Result<(String, Body), Problem> {
         let bytes = self.read(request, body).await?;
-        let model = match multer::parse_boundary(text(&request.headers, "content-type")) {
-            _ if bytes.is_empty() => serde_urlencoded::from_str(request.uri.query().unwrap_or(""))
+        let boundary = multer::parse_boundary(text(&request.headers, "content-type")).ok();
+        let body = bytes.clone();
+        let model = match bytes.len() {
+            0 => serde_urlencoded::from_str(request.uri.query().unwrap_or(""))
                 .map(|it: Named| it.model)
                 .map_err(|error| format!("invalid query: {error}")),
-            Ok(boundary) => model_in_form(bytes.clone(), boundary)
+            1..=MAX_INLINE_BYTES => model_in_body(body, boundary),
+            _ => tokio::task::spawn_blocking(|| model_in_body(body, boundary))
                 .await
-                .map_err(|error| format!("invalid multipart form: {error}")),
-            Err(_) => serde_json::from_slice(&bytes)
-                .map(|it: Named| it.model)
-                .map_err(|error| format!("the body must be an uncompressed JSON object: {error}")),
+                .map_err(|error| Problem::new(ErrorKind::Internal, error.to_string()))?,
         };
         let missing = "the request has no `model`; add one from GET /v1/models, or use the service's own URL (`drigs services`)";
         let model = model.and_then(|it| it.ok_or_else(|| missing.to_owned()));
@@ -149,6 +151,19 @@ pub fn error_response(problem: Problem) -> Response {
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Response::from_parts(parts, json!({ "error": error, "detail": message }).to_string().into())
+}
+
+/// `boundary` is set for a multipart form.
+fn model_in_body(body: Bytes, boundary: Option<String>) -> Result<Option<String>, String> {
+    match boundary {
+        Some(boundary) => model_in_form(body, boundary)
+            .now_or_never()
+            .unwrap_or(Err(multer::Error::IncompleteStream))
+            .map_err(|error| format!("invalid multipart form: {error}")),
+        None => serde_json::from_slice(&body)
+            .map(|it: Named| it.model)
+            .map_err(|error| format!("the body must be an uncompressed JSON object: {error}")),
+    }
 }
 
 async fn model_in_form(body: Bytes, boundary: String) -> multer::Result<Option<String>> {
