@@ -28,7 +28,7 @@ pub use self::slurm::fuzz as fuzz_slurm;
 pub use self::slurm::run_if_asked as run_slurm_command;
 use self::{
     admin::{cluster, notify, settings, storage, token, user},
-    attach::{exec, outage, port_forward, services, shell},
+    attach::{exec, outage, port_forward, services, shell, ssh, ssh_proxy},
     context::connect,
     data::{artifacts, cp, dataset, secret},
     job::{explain, inspect, job_actions, jobs, logs, rerun, results, run, submit, update, wait},
@@ -165,6 +165,14 @@ enum Command {
     Cluster(cluster::ClusterArgs),
     /// Run a command in a running job
     Exec(exec::ExecArgs),
+    /// Connect to a running job with OpenSSH
+    Ssh(ssh::SshArgs),
+    /// Print the entry for ~/.ssh/config with which ssh, scp, rsync and editors reach jobs
+    #[command(after_help = ssh::CONFIG_EXAMPLES)]
+    SshConfig,
+    /// Connect stdin and stdout to a job's SSH server, as ssh's ProxyCommand
+    #[command(hide = true)]
+    SshProxy { host: String },
     /// Forward local ports to a running job
     PortForward(port_forward::PortForwardArgs),
     /// List services and their URLs
@@ -227,6 +235,9 @@ pub fn main(
         Command::Man { dir } => help::write_man_pages(tree(), dir),
         Command::Login(args) => login::run(args, &arguments.global),
         Command::Slurm(args) => slurm::run(args),
+        Command::Ssh(args) => ssh::run(args, &arguments.global),
+        Command::SshConfig => ssh::print_config(&arguments.global),
+        Command::SshProxy { .. } => run(arguments, offline, doctor).inspect_err(ssh_proxy::report),
         _ => run(arguments, offline, doctor),
     };
     match result {
@@ -377,6 +388,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Events(args) => events::run(args, session).await,
         Command::Cluster(args) => cluster::run(args, session).await,
         Command::Exec(args) => exec::run(args, session).await,
+        Command::SshProxy { host } => ssh_proxy::run(&host, session).await,
         Command::PortForward(args) => port_forward::run(args, session).await,
         Command::Services(args) => services::run(args, session).await,
         Command::Cp(args) => cp::run(args, session).await,
@@ -387,6 +399,8 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Notify(args) => notify::run(args, session).await,
         Command::Login(_)
         | Command::Slurm(_)
+        | Command::Ssh(_)
+        | Command::SshConfig
         | Command::Completions { .. }
         | Command::Help { .. }
         | Command::Man { .. } => {

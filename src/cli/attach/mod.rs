@@ -8,4 +8,6 @@ pub(crate) mod port_forward;
 pub(crate) mod running;
 pub(crate) mod services;
 pub(crate) mod shell;
+pub(crate) mod ssh;
+pub(crate) mod ssh_proxy;
 pub(crate) mod step;

@@ -20,7 +20,9 @@ use crate::{
     Failure, Session,
     job::{submit, wait},
 };
-use drigs_client::api::exec::{ATTACH_TIMEOUT, ExecRequest, ExitStatus, RECONNECT_TIMEOUT};
+use drigs_client::api::exec::{
+    ATTACH_TIMEOUT, ExecRequest, ExitStatus, MIN_IDLE_TIMEOUT, RECONNECT_TIMEOUT,
+};
 use drigs_client::api::stream::{Duplex, StreamRequest, StreamTarget};
 use drigs_client::api::{ErrorKind, JobAction, SubmitRequest, TargetRef, output::parts};
 use drigs_client::spec::SpecFlags;
@@ -37,6 +39,9 @@ pub struct ShellArgs {
     /// Command to run on the worker [default: your shell]
     #[arg(value_name = "COMMAND", last = true)]
     words: Vec<String>,
+    /// End the job after this long without typing, output, a foreground program, CPU use, or an exec or SSH session
+    #[arg(long, value_name = "TIME", value_parser = drigs_client::spec::nonzero_seconds)]
+    idle_timeout: Option<Millis>,
     #[command(flatten)]
     spec: SpecFlags,
 }
@@ -44,6 +49,7 @@ pub struct ShellArgs {
 const EXAMPLES: &str = "\
 Examples:
   drigs shell -G 1 -t 2h
+  drigs shell -G 1 --idle-timeout 30m
   drigs shell -G 1 --files . -- python3 -i model.py
   drigs shell -G 1 --container pytorch/pytorch
 
@@ -66,6 +72,10 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
             Err(_) => format!("a command goes after `--`: drigs shell -- {word}"),
         }));
     }
+    let idle_timeout = args.idle_timeout;
+    if idle_timeout.is_some_and(|timeout| timeout < MIN_IDLE_TIMEOUT) {
+        return Err(Failure::usage(format!("--idle-timeout must be at least {MIN_IDLE_TIMEOUT}")));
+    }
     if !io::stdin().is_terminal() || session.screen.width.is_none() {
         return Err(Failure::usage(
             "`drigs shell` needs a terminal; in scripts, use `drigs run -- COMMAND`",
@@ -82,6 +92,11 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
             "`drigs shell` does not support --array, and supports --container only with one node and one rank",
         ));
     }
+    if idle_timeout.is_some() && job.spec.nodes() > 1 {
+        return Err(Failure::usage(
+            "--idle-timeout watches only one node; limit a shell on several nodes with --time",
+        ));
+    }
     let mut interactive = job.spec.clone();
     interactive.remote_mut().interactive = true;
     interactive.command = match args.words.is_empty() {
@@ -91,9 +106,9 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
     let mut listener = None;
     if !needs_old_worker(&interactive, session).await? {
         job.spec = interactive;
-    } else if job.has_files() || job.spec.container.is_some() {
+    } else if job.has_files() || job.spec.container.is_some() || idle_timeout.is_some() {
         return Err(Failure::failed(
-            "no upgraded worker can run this shell, and older workers do not support --files or --container in `drigs shell`; upgrade the controllers and workers",
+            "no upgraded worker can run this shell, and older workers do not support --files, --container or --idle-timeout in `drigs shell`; upgrade the controllers and workers",
         ));
     } else {
         listener = Some(legacy::Listener::bind(&mut job.spec, &args.words, session.api).await?);
@@ -108,7 +123,7 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
 
     let mut signals = Signals::catch(&[SIGINT, SIGTERM, SIGHUP])?;
     let result = tokio::select! {
-        result = interact(id, listener, session) => result,
+        result = interact(id, listener, idle_timeout, session) => result,
         signal = signals.next() => Err(killed_by(signal)),
     };
     match result {
@@ -160,11 +175,12 @@ async fn needs_old_worker(spec: &JobSpec, session: &Session<'_>) -> Result<bool,
 async fn interact(
     id: JobId,
     legacy: Option<legacy::Listener>,
+    idle_timeout: Option<Millis>,
     session: &mut Session<'_>,
 ) -> Result<Option<ExitStatus>, Failure> {
     let Some(listener) = legacy else {
         let attempt = wait_for_start(id, session).await?;
-        return attach(attempt, session).await.map(Some);
+        return attach(attempt, idle_timeout, session).await.map(Some);
     };
     let monitor = async {
         loop {
@@ -214,11 +230,16 @@ async fn wait_for_start(job: JobId, session: &mut Session<'_>) -> Result<Attempt
 }
 
 /// Connects the local terminal to the job's terminal. Reconnects if a controller or the worker daemon goes away.
-async fn attach(attempt: AttemptId, session: &mut Session<'_>) -> Result<ExitStatus, Failure> {
+async fn attach(
+    attempt: AttemptId,
+    idle_timeout: Option<Millis>,
+    session: &mut Session<'_>,
+) -> Result<ExitStatus, Failure> {
     let request = || ExecRequest {
         stdin: true,
         terminal: Some(local_terminal()),
         attach: true,
+        idle_timeout,
         ..ExecRequest::default()
     };
     let mut stream = open_stream(attempt, ATTACH_TIMEOUT, session).await?;

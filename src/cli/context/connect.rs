@@ -146,6 +146,17 @@ impl GlobalArgs {
             .map_err(|error| Failure::usage(drigs_client::spec::one_line_error(&error)))
     }
 
+    /// Returns the connection settings that flags or variables give, as variables for another `drigs` process.
+    pub(crate) fn variables(&self) -> Result<Vec<(&'static str, std::ffi::OsString)>, Failure> {
+        let given = [
+            ("DRIGS_CONTROLLERS", self.controllers.clone().map(Into::into)),
+            ("DRIGS_TOKEN", self.secret.read().map_err(usage_error)?.map(Into::into)),
+            ("DRIGS_TLS_CA", self.tls_ca.clone().map(Into::into)),
+            ("DRIGS_PROXY", self.proxy.clone().map(Into::into)),
+        ];
+        Ok(given.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
+    }
+
     pub(crate) fn deadline(&self) -> Duration {
         self.deadline.map_or(ClientConfig::DEFAULT_DEADLINE, |it| {
             it.to_duration().max(Duration::from_millis(1))

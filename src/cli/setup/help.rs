@@ -15,7 +15,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
             "explain",
         ],
     ),
-    ("Connect to jobs", &["exec", "port-forward", "services"]),
+    ("Connect to jobs", &["exec", "ssh", "ssh-config", "port-forward", "services"]),
     ("Files and secrets", &["cp", "artifacts", "dataset", "secret"]),
     ("Manage jobs", &["cancel", "hold", "release", "requeue", "update"]),
     (

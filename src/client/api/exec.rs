@@ -19,6 +19,10 @@ pub const STDIN_WINDOW: usize = 2 << 20;
 pub const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the job that `drigs shell` submitted waits for the client to reconnect, for example through another controller.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often a connected `drigs exec` or SSH session tells the job's shell that the job is in use.
+pub const IN_USE_INTERVAL: Duration = Duration::from_millis(500);
+/// The shortest [`ExecRequest::idle_timeout`]. It spans several of [`IN_USE_INTERVAL`].
+pub const MIN_IDLE_TIMEOUT: Millis = Millis::from_secs(2);
 /// Exit code when DRIGS itself failed, rather than the user's command. `docker exec` and `timeout` use the same code.
 pub const EXEC_FAILED: u8 = 125;
 pub(crate) const MAX_PAYLOAD: usize = 1 << 20;
@@ -42,6 +46,12 @@ pub struct ExecRequest {
     /// to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signal: Option<SignalRequest>,
+    /// Runs an SSH server for one connection on stdin and stdout. Only a worker that does not know this field runs `command`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ssh: bool,
+    /// With `attach`, ends the shell once it has been idle for this long. The worker confirms that with [`Frame::Ready`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idle_timeout: Option<Millis>,
 }
 
 /// Identifies a step: a group of processes that a client starts on a job's nodes.
@@ -90,7 +100,8 @@ pub struct ExitStatus {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// Tells the worker daemon that the process that supervises the job is ready to receive a command. Never sent to the client.
+    /// Tells the worker daemon that the process that supervises the job is ready to receive a command. A client gets it only as the
+    /// first frame after a request with an [`idle_timeout`](ExecRequest::idle_timeout).
     Ready,
     /// The command to run. This is the first frame that the client sends.
     Request(ExecRequest),

@@ -3,7 +3,7 @@
 //! worker dials back for each one.
 
 pub(crate) mod exec;
-mod port;
+pub(crate) mod port;
 mod sockets;
 mod target;
 

@@ -94,6 +94,11 @@ impl Process {
         self.has_in_masks(signal, &["SigCgt:"])
     }
 
+    /// Whether the process ignores `signal`.
+    pub(crate) fn ignores(self, signal: Signal) -> bool {
+        self.has_in_masks(signal, &["SigIgn:"])
+    }
+
     fn has_in_masks(self, signal: Signal, masks: &[&str]) -> bool {
         let status = read_kernel_file(&self.proc_dir().join("status")).unwrap_or_default();
         let is_set = |kind: &str| {

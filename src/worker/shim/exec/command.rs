@@ -31,6 +31,7 @@ use crate::{
     system::sys::{self, Reaped, SingleThreaded, WaitStatus},
 };
 use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, STDIN_WINDOW, Terminal};
+use drigs_core::model::submit_context::{SCRIPT, Variables};
 
 /// Ctrl-D, which ends the input of a terminal.
 const END_OF_INPUT: u8 = 4;
@@ -66,6 +67,41 @@ pub struct Pipes {
 }
 
 impl Command {
+    /// Starts the client's command in `job`, inside the job's container if it has one. That container must be running.
+    pub fn start_in(
+        proof: &SingleThreaded,
+        job: &Launch,
+        request: &ExecRequest,
+    ) -> Result<Command, StartError> {
+        let mut launch = Launch { argv: request.command.clone(), ..job.clone() };
+        launch.env.remove(SCRIPT);
+        let mut in_container = None;
+        if let Some(container) = &job.container {
+            launch.argv = in_container.insert(ExecProcesses::new()).command_line(
+                container,
+                request,
+                &mut Variables::new(),
+            );
+        }
+        Ok(Command { in_container, ..Command::start(proof, launch, request)? })
+    }
+
+    /// Runs `main` on pipes, in a new process with the cgroups, mounts and account of `launch`. The process exits with the code that
+    /// `main` returns.
+    pub fn fork(
+        proof: &SingleThreaded,
+        launch: &Launch,
+        main: impl FnOnce() -> u8,
+    ) -> Result<Command, StartError> {
+        let (pipes, streams) = Pipes::new()?;
+        let request = ExecRequest { stdin: true, ..ExecRequest::default() };
+        Command::start_on(proof, launch, &request, pipes, streams, || {
+            // This closes the pipe on which the parent waits for `exec`.
+            sys::close_from(3);
+            sys::exit_now(main().into())
+        })
+    }
+
     /// Starts the command that `launch` describes, on pipes or on a pseudo-terminal as the client's `request` asks.
     pub fn start(
         proof: &SingleThreaded,
@@ -79,7 +115,8 @@ impl Command {
             }
             None => Pipes::new()?,
         };
-        Command::start_on(proof, &launch, request, pipes, streams)
+        let pre_exec = || start::make_checkpoint_dir(&launch);
+        Command::start_on(proof, &launch, request, pipes, streams, pre_exec)
     }
 
     /// Starts a command on pipes, except that its stdout is a pseudo-terminal that passes all bytes unchanged. Programs flush their
@@ -95,7 +132,8 @@ impl Command {
         modes.output_modes -= OutputModes::OPOST;
         tcsetattr(&peer, OptionalActions::Now, &modes).map_err(io::Error::from)?;
         (pipes.stdout, streams[1]) = (Some(master), peer);
-        Command::start_on(proof, launch, request, pipes, streams)
+        let pre_exec = || start::make_checkpoint_dir(launch);
+        Command::start_on(proof, launch, request, pipes, streams, pre_exec)
     }
 
     fn start_on(
@@ -104,6 +142,7 @@ impl Command {
         request: &ExecRequest,
         mut pipes: Pipes,
         streams: [OwnedFd; 3],
+        pre_exec: impl FnOnce(),
     ) -> Result<Command, StartError> {
         pipes.input_ended = !request.stdin;
         for file in [&pipes.stdin, &pipes.stdout, &pipes.stderr].into_iter().flatten() {
@@ -118,8 +157,13 @@ impl Command {
             is_terminal: request.terminal.is_some(),
             shows_notices: request.attach,
         };
-        let main = start::start_with(proof, launch, &stdio, || start::make_checkpoint_dir(launch))?;
+        let main = start::start_with(proof, launch, &stdio, pre_exec)?;
         Ok(Command { main, status: None, in_container: None, pipes })
+    }
+
+    /// Returns the pid of the command's main process.
+    pub fn pid(&self) -> i32 {
+        self.main.process.pid
     }
 
     /// Reaps the command's exited processes, and returns whether any remain.
@@ -207,6 +251,11 @@ impl Pipes {
         let pipes = Pipes { stdin, stdout, terminal: Some(master), ..Pipes::default() };
         pipes.resize(terminal.rows, terminal.columns);
         Ok((pipes, [peer.try_clone()?, peer.try_clone()?, peer]))
+    }
+
+    /// Takes the descriptors of stdin, stdout and stderr, for a caller that does the I/O itself.
+    pub fn take_streams(&mut self) -> [Option<File>; 3] {
+        [self.stdin.take(), self.stdout.take(), self.stderr.take()]
     }
 
     pub fn resize(&self, rows: u16, columns: u16) {

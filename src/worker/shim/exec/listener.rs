@@ -13,20 +13,20 @@ use super::{
     command::Command,
     connection::{Connection, accept},
     session::{JOB_ENDED, Session, detach},
+    ssh,
     step::signal_steps,
 };
 use crate::{
     attempt_dir::{AttemptDir, Launch},
-    driver::docker::{Contained, ExecProcesses},
+    driver::{docker::Contained, env::INTERACTIVE},
     shim::start,
     system::{process::Process, sys::SingleThreaded},
 };
 use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, SignalRequest};
-use drigs_core::model::submit_context::{SCRIPT, Variables};
 
 /// Name of the Unix socket in an attempt's directory to which the worker daemon sends `drigs exec` requests.
 pub const EXEC_SOCKET: &str = "exec.sock";
-/// Maximum number of concurrent `drigs exec` commands in one attempt on one worker.
+/// Maximum number of concurrent `drigs exec` commands and SSH connections in one attempt on one worker.
 const MAX_SESSIONS: usize = 64;
 /// How long `drigs exec` waits for the job's container to start. The job counts as running as soon as `docker run` is launched.
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -64,7 +64,7 @@ impl ExecListener {
         self.sessions.retain(|session| session.is_alive());
         let refusal = if self.sessions.len() >= MAX_SESSIONS {
             ExitStatus::failed(format!(
-                "the job already runs the maximum of {MAX_SESSIONS} `drigs exec` commands; wait for one to finish"
+                "the job already runs the maximum of {MAX_SESSIONS} `drigs exec` commands and SSH connections; wait for one to finish"
             ))
         } else {
             match start::fork_helper(proof, || serve(proof, &socket, dir, job, mains)) {
@@ -97,7 +97,10 @@ fn serve(
     let mut session = Session::new(Some(client), vec![JOB_ENDED.as_raw()])?;
     let started = match request.signal {
         Some(signal) => Err(send_signal(signal, dir, job, mains)),
-        None => start_command(proof, &mut session, job, &request),
+        None => {
+            session.shells.extend(mains.filter(|_| job.env.contains_key(INTERACTIVE)));
+            start_command(proof, &mut session, job, &request)
+        }
     };
     Ok(session.run(started).code)
 }
@@ -136,20 +139,14 @@ fn start_command(
     job: &Launch,
     request: &ExecRequest,
 ) -> Result<Command, ExitStatus> {
-    let mut launch = Launch { argv: request.command.clone(), ..job.clone() };
-    launch.env.remove(SCRIPT);
-    let mut in_container = None;
     if let Some(container) = &job.container {
         wait_for_container(session, container)?;
-        launch.argv = in_container.insert(ExecProcesses::new()).command_line(
-            container,
-            request,
-            &mut Variables::new(),
-        );
     }
-    let mut command = Command::start(proof, launch, request)?;
-    command.in_container = in_container;
-    Ok(command)
+    session.outlives_client = request.ssh;
+    Ok(match request.ssh {
+        true => ssh::start_server(proof, job)?,
+        false => Command::start_in(proof, job, request)?,
+    })
 }
 
 fn wait_for_container(session: &mut Session, container: &Contained) -> Result<(), ExitStatus> {

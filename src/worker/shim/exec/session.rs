@@ -16,9 +16,13 @@ use rustix::{
 use super::{
     command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes},
     connection::{Connection, accept},
+    idle::{IN_USE, IdleTimer},
 };
-use crate::{shim::tree, system::sys};
-use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, RECONNECT_TIMEOUT};
+use crate::{
+    shim::tree,
+    system::{process::Process, sys},
+};
+use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, IN_USE_INTERVAL, RECONNECT_TIMEOUT};
 
 /// Time between asking a command to exit and killing it.
 pub const KILL_AFTER: Duration = Duration::from_secs(1);
@@ -36,6 +40,12 @@ pub struct Session {
     disconnected_at: Instant,
     /// The listening socket on which a disconnected client can reconnect. If it is `None`, a disconnect ends the command at once.
     pub listener: Option<UnixListener>,
+    /// Whether a disconnect only closes the command's pipes, and leaves it to the command to exit.
+    pub outlives_client: bool,
+    /// The main processes of the `drigs shell` job that this session keeps from being idle.
+    pub shells: Vec<Process>,
+    /// If set, the command is ended when this timer expires.
+    pub idle: Option<IdleTimer>,
     /// The signal that asks the job to save a checkpoint, if this process should forward it to the command.
     pub checkpoint_signal: Option<Signal>,
     /// The signals by which this process learns that the job is ending.
@@ -61,6 +71,9 @@ impl Session {
             client,
             disconnected_at: Instant::now(),
             listener: None,
+            outlives_client: false,
+            shells: Vec::new(),
+            idle: None,
             checkpoint_signal: None,
             stop_signals,
             signals: sys::signal_fd()?,
@@ -113,7 +126,7 @@ impl Session {
     /// Relays input and output until the command exits, and returns its exit status. An error gives the reason why the command must
     /// be stopped early, such as a disconnected client.
     fn relay(&mut self, command: &mut Command) -> Result<ExitStatus, &'static str> {
-        let mut output_deadline = None;
+        let (mut output_deadline, mut next_notice) = (None, Instant::now());
         loop {
             command.reap();
             if let Some(request) = self.accept_client() {
@@ -127,11 +140,19 @@ impl Session {
                     self.client = None;
                     self.disconnected_at = Instant::now();
                     command.pipes.discard_input();
+                    if self.outlives_client {
+                        command.pipes = Pipes::default();
+                    }
                 }
             }
             let now = Instant::now();
+            if now >= next_notice {
+                self.shells.iter().for_each(|shell| drop(shell.signal(IN_USE)));
+                next_notice = now + IN_USE_INTERVAL;
+            }
             let grace = if self.listener.is_some() { RECONNECT_TIMEOUT } else { Duration::ZERO };
-            let reconnect_deadline = self.client.is_none().then(|| self.disconnected_at + grace);
+            let is_abandoned = self.client.is_none() && !self.outlives_client;
+            let reconnect_deadline = is_abandoned.then(|| self.disconnected_at + grace);
             if let Some(status) = &command.status {
                 let deadline = *output_deadline.get_or_insert(now + OUTPUT_GRACE);
                 if command.pipes.is_output_closed() || now >= deadline {
@@ -141,8 +162,13 @@ impl Session {
                 return Err("the command was stopped because the job ended");
             } else if reconnect_deadline.is_some_and(|deadline| now >= deadline) {
                 return Err("the client disconnected");
+            } else if self.idle.as_mut().is_some_and(IdleTimer::has_expired) {
+                return Err("the shell was closed because it was idle for its --idle-timeout");
             }
-            self.wait(Some(&command.pipes), output_deadline.or(reconnect_deadline));
+            let next_check = self.idle.as_ref().map(IdleTimer::next_check);
+            let next_notice = (!self.shells.is_empty()).then_some(next_notice);
+            let next = [reconnect_deadline, next_check, next_notice].into_iter().flatten().min();
+            self.wait(Some(&command.pipes), output_deadline.or(next));
         }
     }
 
@@ -154,7 +180,10 @@ impl Session {
         client.read()?;
         while let Some(frame) = client.next_frame()? {
             match frame {
-                Frame::Stdin(bytes) => command.pipes.queue_input(&bytes)?,
+                Frame::Stdin(bytes) => {
+                    self.idle.iter_mut().for_each(IdleTimer::restart);
+                    command.pipes.queue_input(&bytes)?;
+                }
                 Frame::StdinEnd => command.pipes.end_input(),
                 Frame::Resize { rows, columns } => command.pipes.resize(rows, columns),
                 Frame::Signal(number) => {
@@ -175,7 +204,10 @@ impl Session {
         command.pipes.write_input();
         client.write()?;
         if client.has_capacity() {
-            command.pipes.read_frames().iter().for_each(|frame| client.queue(frame));
+            for frame in command.pipes.read_frames() {
+                self.idle.iter_mut().for_each(IdleTimer::restart);
+                client.queue(&frame);
+            }
         }
         Ok(delivered)
     }
@@ -183,7 +215,10 @@ impl Session {
     /// Accepts a pending client connection, and returns its request. The new connection replaces the current one, which may have
     /// failed unnoticed.
     fn accept_client(&mut self) -> Option<ExecRequest> {
-        let (client, request) = Connection::handshake(accept(self.listener.as_ref()?)?).ok()?;
+        let (mut client, request) = Connection::handshake(accept(self.listener.as_ref()?)?).ok()?;
+        if request.idle_timeout.is_some() {
+            client.queue(&Frame::Ready);
+        }
         self.client = Some(client);
         Some(request)
     }
@@ -241,6 +276,8 @@ impl Session {
                 self.is_job_ending = true;
             } else if let Some(signal) = self.checkpoint_signal.filter(|it| it.as_raw() == number) {
                 tree::signal_handlers(signal);
+            } else if number == IN_USE.as_raw() {
+                self.idle.iter_mut().for_each(IdleTimer::restart);
             }
         }
     }

@@ -12,6 +12,7 @@ use rustix::process::Signal;
 
 use super::{
     command::Command,
+    idle::IdleTimer,
     session::{Session, detach},
 };
 use crate::{
@@ -69,7 +70,9 @@ fn serve(
     if let Some(container) = &job.container {
         container.add_run_flags(&mut launch.argv, stdio_flags(&request));
     }
-    let status = session.run(Command::start(proof, launch, &request).map_err(ExitStatus::from));
+    let started = Command::start(proof, launch, &request).map_err(ExitStatus::from);
+    session.idle = request.idle_timeout.map(|timeout| IdleTimer::new(timeout.to_duration(), job));
+    let status = session.run(started);
     if !status.message.is_empty() {
         print_stderr(format_args!("drigs: {}", status.message));
     }

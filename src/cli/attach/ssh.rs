@@ -1,0 +1,136 @@
+//! `drigs ssh` and `drigs ssh-config`: the settings with which OpenSSH reaches jobs.
+
+use std::{
+    env, fmt,
+    io::{self, Write as _},
+    os::unix::process::CommandExt as _,
+    path::PathBuf,
+    process::Command,
+    str::FromStr,
+};
+
+use clap::Args;
+
+use crate::{Failure, context::connect::GlobalArgs};
+use drigs_client::api::TargetRef;
+use drigs_client::telemetry::print_stderr;
+
+#[derive(Args, Clone, Debug)]
+#[command(override_usage = "drigs ssh [OPTIONS] ID [--] [SSH OPTION]… [COMMAND]…", after_help = EXAMPLES)]
+pub struct SshArgs {
+    /// Job or task ID, such as 12 or 12.3
+    #[arg(value_name = "ID")]
+    target: TargetRef,
+    /// Options for ssh, and a command line for the job's shell [default: an interactive shell]
+    #[arg(value_name = "COMMAND", trailing_var_arg = true, allow_hyphen_values = true)]
+    words: Vec<String>,
+    /// Node of a multi-node job
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    node: u32,
+}
+
+/// A job's SSH host name: `JOB[.TASK][.nodeN].drigs`.
+#[derive(Clone, Copy, Debug)]
+pub struct Host {
+    pub target: TargetRef,
+    pub node: u32,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  drigs ssh 12
+  drigs ssh 12 nvidia-smi
+  drigs ssh 12 -N -L 8888:localhost:8888
+
+Exits with the command's exit code, or 255 if the connection fails. For scp, rsync and editors, see `drigs ssh-config`.";
+
+pub const CONFIG_EXAMPLES: &str = "\
+Examples:
+  drigs ssh-config >> ~/.ssh/config
+  ssh 12.drigs
+  scp -r 12.drigs:results .
+  ssh 12.3.node1.drigs      # task 3 of job 12, on its second node";
+
+const DOMAIN: &str = ".drigs";
+
+/// Replaces this process with `ssh`.
+pub fn run(args: &SshArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    let mut ssh = Command::new("ssh");
+    // The token is among the variables, and `drigs` refuses to get it in both ways.
+    ssh.env_remove("DRIGS_TOKEN_FILE").envs(global.variables()?);
+    ssh.args(options()?.map(|(name, value)| format!("-o{name}={value}")));
+    // A shared connection with this host name could lead to another cluster.
+    ssh.arg("-oControlPath=none");
+    let host = Host { target: args.target, node: args.node };
+    let error = ssh.arg(host.to_string()).args(&args.words).exec();
+    Err(Failure::failed(format!(
+        "cannot run `ssh`: {error}; install OpenSSH's client, or use `drigs exec {} -it -- bash`",
+        args.target
+    )))
+}
+
+pub fn print_config(global: &GlobalArgs) -> Result<(), Failure> {
+    let lines = options()?.map(|(name, value)| format!("  {name} {value}\n"));
+    // The first line break ends the last line of a file to which the entry is appended.
+    write!(io::stdout(), "\nHost *{DOMAIN}\n{}", lines.concat())?;
+    let names: Vec<&str> = global.variables()?.into_iter().map(|(name, _)| name).collect();
+    if !names.is_empty() {
+        print_stderr(format_args!(
+            "drigs: the entry holds no connection settings; give ssh and your editor the variables {}, or save them with `drigs login`",
+            names.join(", ")
+        ));
+    }
+    Ok(())
+}
+
+/// Returns OpenSSH's options for a job. The stream already authenticates both ends, so the host key is new for each connection, and
+/// is neither checked nor stored.
+fn options() -> Result<[(&'static str, String); 5], Failure> {
+    let program = program()?;
+    let text = program.to_str().filter(|text| !text.contains(char::is_control));
+    let quoted = text.and_then(|text| shlex::try_quote(text).ok()).ok_or_else(|| {
+        Failure::failed(format!("ssh cannot run {program:?}; install drigs under a plainer path"))
+    })?;
+    Ok([
+        ("ProxyCommand", format!("{} ssh-proxy '%h'", quoted.replace('%', "%%"))),
+        ("StrictHostKeyChecking", "no".to_owned()),
+        ("UserKnownHostsFile", "/dev/null".to_owned()),
+        ("GlobalKnownHostsFile", "/dev/null".to_owned()),
+        ("LogLevel", "ERROR".to_owned()),
+    ])
+}
+
+/// Returns this program's absolute path, because an editor may have another `PATH`. Prefers a link in `PATH`, which survives upgrades.
+fn program() -> io::Result<PathBuf> {
+    let own = env::current_exe()?.canonicalize()?;
+    let path = env::var_os("PATH").unwrap_or_default();
+    let is_own = |it: &PathBuf| it.is_absolute() && it.canonicalize().is_ok_and(|it| it == own);
+    let link = env::split_paths(&path).map(|dir| dir.join("drigs")).find(is_own);
+    Ok(link.unwrap_or(own))
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.node {
+            0 => write!(f, "{}{DOMAIN}", self.target),
+            node => write!(f, "{}.node{node}{DOMAIN}", self.target),
+        }
+    }
+}
+
+impl FromStr for Host {
+    type Err = Failure;
+
+    fn from_str(text: &str) -> Result<Host, Failure> {
+        let parse = || {
+            let name = text.strip_suffix(DOMAIN)?;
+            let (target, node) = name.split_once(".node").unwrap_or((name, "0"));
+            Some(Host { target: target.parse().ok()?, node: node.parse().ok()? })
+        };
+        parse().ok_or_else(|| {
+            Failure::usage(format!(
+                "`{text}` names no job; use 12.drigs, 12.3.drigs for a task, or 12.node1.drigs for a node"
+            ))
+        })
+    }
+}
