@@ -160,9 +160,9 @@ class Native(CommonTests, SshTest):
 
     def test_each_direction_ends_on_its_own(self):
         client = self.start(self.host, "echo first; exec >&- 2>&-; read code; exit $code", stdin=PIPE)
-        self.assertEqual(client.stdout.readline(), "first\n")
-        client.communicate("9\n", TIMEOUT)
-        self.assertEqual(client.returncode, 9)
+        self.assertEqual(client.stdout.read(), "first\n")
+        print(9, file=client.stdin, flush=True)
+        self.assertEqual(client.wait(TIMEOUT), 9)
         self.assertEqual(self.sh("(sleep 1.5; echo late) & echo early").stdout, "early\nlate\n")
 
     def test_a_terminal_delivers_all_output_and_ends_with_its_command(self):
@@ -268,7 +268,9 @@ class Native(CommonTests, SshTest):
         self.assertEqual(terminal.wait(), 129)
 
 
-class Container(CommonTests, SshTest):
+class Container(SshTest):
+    """`extended/test_ssh_with_features.py` runs the common tests in a container."""
+
     options = {**SshTest.options, "workers": 0}
 
     @classmethod
@@ -278,12 +280,12 @@ class Container(CommonTests, SshTest):
         cls.prepare("--container", "small")
 
     def test_files_are_the_containers_or_refused(self):
-        self.assertEqual(self.sh("ls /.dockerenv").stdout, "/.dockerenv\n")
-        self.assertIn("image has no sftp-server", self.local("scp $H:/etc/passwd .", check=False).stderr)
+        self.assertEqual(self.sh("id -u; ls /.dockerenv").stdout, "1\n/.dockerenv\n")
+        self.assertIn("add the package openssh-sftp-server", self.local("scp $H:/etc/passwd .", check=False).stderr)
         self.assertFalse((self.cluster.cwd / "passwd").exists())
 
     def test_forwarding_reaches_only_the_containers_ports(self):
-        self.sh("mkdir /tmp/www; echo hello >/tmp/www/note; httpd -p 127.0.0.1:9030 -h /tmp/www")
+        self.sh("echo hello >~/note; httpd -p 127.0.0.1:9030 -h ~")
         request = {"input": "GET /note HTTP/1.0\r\n\r\n", "check": False}
         self.assertIn("hello", self.cluster.run(*self.ssh, "-Wlocalhost:9030", self.host, **request).stdout)
         controller = self.cluster.controllers[0].host

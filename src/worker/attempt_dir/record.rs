@@ -319,6 +319,11 @@ impl Launch {
         self.steps.as_ref().is_some_and(|steps| steps.is_standby)
     }
 
+    /// Whether the command runs in a container.
+    pub(crate) fn is_contained(&self) -> bool {
+        self.container.is_some()
+    }
+
     /// Whether the job's working directory is the one that holds its unpacked `--files`.
     pub fn runs_in_its_files(&self) -> bool {
         Path::new(&self.working_dir).ends_with(format!("{}/{FILES}", self.attempt))

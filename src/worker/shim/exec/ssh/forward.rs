@@ -17,13 +17,14 @@ use rustix::io::ioctl_fionbio;
 use tokio::{net::TcpStream, sync::Notify};
 use tokio_util::either::Either;
 
-use super::{channel, child};
+use super::{channel, wait};
 use crate::{
     attempt_dir::Launch,
     launcher::descriptors,
     shim::start,
     stream::port,
     system::{
+        account::switch_user,
         process::Process,
         sys::{self, SingleThreaded, error_text},
     },
@@ -79,26 +80,30 @@ pub async fn run(
 impl Destination {
     /// Returns why the job cannot forward to this destination.
     ///
-    /// The server is outside a job's container, and may have the worker's rights. It then reaches only what `drigs port-forward` does.
+    /// The server is outside a job's container, so it sees none of its files. In Docker's network, it reaches only what
+    /// `drigs port-forward` does.
     fn refusal(&self, job: &Launch) -> Option<&'static str> {
         let is_loopback = |host: &str| {
             host.eq_ignore_ascii_case("localhost")
                 || host.parse().is_ok_and(|it: IpAddr| it.is_loopback())
         };
         match self {
-            Destination::Tcp(host, _) if job.container.is_none() || is_loopback(host) => None,
-            _ if job.container.is_some() => Some(
-                "a job in a container forwards only to its own TCP ports; use localhost:PORT, and run a proxy in the job for anything else",
+            Destination::Tcp(host, _) if job.container.is_some() && !is_loopback(host) => Some(
+                "a job in Docker forwards only to its own TCP ports; use localhost:PORT, and run a proxy in the job for anything else",
             ),
-            Destination::Unix(path) if path.starts_with('/') => None,
-            Destination::Tcp(..) | Destination::Unix(_) => {
+            Destination::Unix(_) if job.is_contained() => {
+                Some("cannot forward to a Unix socket in a container; listen on a TCP port")
+            }
+            Destination::Unix(path) if !path.starts_with('/') => {
                 Some("cannot forward to a relative socket path; give an absolute one")
             }
+            Destination::Tcp(..) | Destination::Unix(_) => None,
         }
     }
 
-    /// Blocks until the connection is made.
+    /// Becomes the job's user, and blocks until the connection is made.
     fn connect(&self, job: &Launch, shim: Process) -> io::Result<OwnedFd> {
+        switch_user(job.account.as_ref())?;
         let socket = match self {
             Destination::Unix(path) => return Ok(UnixStream::connect(path)?.into()),
             Destination::Tcp(_, port) if job.container.is_some() => {
@@ -127,7 +132,7 @@ async fn open(
         }
     });
     let pid = helper.map_err(|error| io::Error::other(error.message().to_owned()))?.process.pid;
-    child::wait(pid).await?;
+    wait::child(pid).await?;
     let mut answer = descriptors::Reader { socket: &ours, descriptors: VecDeque::new() };
     let mut error = String::new();
     answer.read_to_string(&mut error)?;

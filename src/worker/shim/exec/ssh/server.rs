@@ -1,6 +1,6 @@
 //! The process that serves one SSH connection.
 
-use std::{io, os::fd::AsFd as _, sync::Arc, time::Duration};
+use std::{io, os::fd::AsFd as _, sync::Arc};
 
 use anyhow::Context as _;
 use russh::{
@@ -8,16 +8,13 @@ use russh::{
     server::{Config, start_stream},
 };
 use rustix::{
-    process::{DumpableBehavior, Signal, getppid, set_dumpable_behavior},
+    process::{DumpableBehavior, Signal, Uid, getppid, getuid, set_dumpable_behavior},
     thread::set_name,
 };
-use tokio::{
-    io::unix::AsyncFd,
-    net::unix::pipe::{Receiver, Sender},
-};
+use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio_util::task::TaskTracker;
 
-use super::handler::Handler;
+use super::{handler::Handler, wait};
 use crate::{
     attempt_dir::Launch,
     shim::{exec::command::Command, start::StartError},
@@ -39,7 +36,18 @@ const MAX_QUEUED_MESSAGES: usize = 1 << 20;
 pub fn start(proof: &SingleThreaded, job: &Launch) -> Result<Command, StartError> {
     let shim = getppid().and_then(|pid| Process::with_pid(pid.as_raw_nonzero().get()));
     let shim = shim.ok_or_else(|| io::Error::other("the job has ended"))?;
-    Command::fork(proof, job, || match run(job.clone(), shim) {
+    let (mut server, mut commands) = (job.clone(), job.clone());
+    if job.is_contained() {
+        // Each command switches the user, and does its own setup.
+        (server.account, server.dirs) = (None, None);
+    } else {
+        // The commands inherit these from the server, which has no rights to set them up.
+        commands.account = None;
+        commands.groups.clear();
+        commands.setup.iter_mut().for_each(|setup| setup.datasets.clear());
+    }
+    let worker = getuid();
+    Command::fork(proof, &server, || match run(commands, shim, worker) {
         Ok(()) => 0,
         Err(error) => {
             print_stderr(format_args!("drigs: the job's SSH server failed: {error:#}"));
@@ -48,24 +56,22 @@ pub fn start(proof: &SingleThreaded, job: &Launch) -> Result<Command, StartError
     })
 }
 
-fn run(mut job: Launch, shim: Process) -> anyhow::Result<()> {
+fn run(job: Launch, shim: Process, worker: Uid) -> anyhow::Result<()> {
     // The job's stop and checkpoint signals are meant for the commands.
     sys::block_signals();
     set_name(c"drigs-ssh")?;
-    // The commands inherit these from this process, which no longer has the rights to set them up.
-    if job.account.take().is_some() {
-        // This process has a copy of the shim's memory.
+    // This process has a copy of the shim's memory.
+    if getuid() != worker {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     }
-    job.groups.clear();
-    job.setup.iter_mut().for_each(|setup| setup.datasets.clear());
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let sessions = TaskTracker::new();
         let served = tokio::select! {
             biased;
-            result = hangup() => result.context("cannot receive signals"),
+            // The session sends this when the job ends.
+            result = wait::signal(Signal::HUP) => result.context("cannot receive signals"),
             result = serve(Handler::new(job, shim, sessions.clone())) => result,
         };
         // The kernel would kill the remaining commands with this process, even those that ignore SIGHUP.
@@ -88,17 +94,5 @@ async fn serve(handler: Handler) -> anyhow::Result<()> {
     match async { start_stream(Arc::new(config), stream, handler).await?.1.await }.await {
         Ok(()) | Err(russh::Error::IO(_) | russh::Error::Disconnect) => Ok(()),
         Err(error) => Err(error.into()),
-    }
-}
-
-/// Waits for SIGHUP, which the session sends when the job ends.
-async fn hangup() -> io::Result<()> {
-    let signals = AsyncFd::new(sys::signal_fd()?)?;
-    loop {
-        signals.readable().await?.clear_ready();
-        let mut pending = std::iter::from_fn(|| sys::wait_signal(Duration::ZERO));
-        if pending.any(|number| number == Signal::HUP.as_raw()) {
-            return Ok(());
-        }
     }
 }

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     channel::{self, STDERR},
-    child, sftp,
+    sftp, wait,
 };
 use crate::{
     attempt_dir::Launch,
@@ -52,10 +52,13 @@ pub enum Control {
 /// Service accounts have a `SHELL` that runs nothing, and images rarely set one.
 const SHELL: &str = r#""$SHELL" -c : </dev/null >/dev/null 2>&1 || export SHELL="$(command -v bash || echo /bin/sh)"; exec "$SHELL" "$@""#;
 /// Runs an image's own SFTP server, from where Debian, Red Hat, Alpine and SUSE install it.
-const SFTP_IN_CONTAINER: &str = r#"for dir in /usr/lib/openssh /usr/libexec/openssh /usr/lib/ssh /usr/libexec/ssh; do
-    [ ! -x $dir/sftp-server ] || exec $dir/sftp-server
+const SFTP_IN_CONTAINER: &str = r#"remedy="add the package openssh-sftp-server to the image"
+for dir in /usr/lib/openssh /usr/libexec/openssh /usr/lib/ssh /usr/libexec/ssh; do
+    [ -x $dir/sftp-server ] || continue
+    id -un >/dev/null 2>&1 && exec $dir/sftp-server -e
+    remedy="add uid $(id -u) to the image's /etc/passwd, which sftp-server needs"
 done
-echo "drigs: the job's image has no sftp-server; add the package openssh-sftp-server to it, or copy with drigs cp, rsync or tar" >&2
+echo "drigs: the job's container cannot serve scp or sftp; $remedy, or copy with drigs cp, rsync or tar" >&2
 exit 127"#;
 /// More than a pseudo-terminal can hold.
 const MAX_FINAL_OUTPUT: u64 = 1 << 20;
@@ -77,7 +80,7 @@ pub async fn run(
             if command.status.is_none() {
                 command.signal_exactly(Signal::HUP, false);
                 command.pipes = Pipes::default();
-                let _ = child::wait(command.pid()).await;
+                let _ = wait::child(command.pid()).await;
             }
             let status = match relayed {
                 Ok(Some(status)) => status,
@@ -123,7 +126,7 @@ fn start(
             })?;
             &["/bin/sh", "-c", SHELL, "sh", "-c", &line]
         }
-        Program::Sftp if job.container.is_some() => &["/bin/sh", "-c", SFTP_IN_CONTAINER],
+        Program::Sftp if job.is_contained() => &["/bin/sh", "-c", SFTP_IN_CONTAINER],
         Program::Sftp => &["/proc/self/exe", sftp::ARGUMENT],
     };
     let command = words.iter().map(|word| (*word).to_owned()).collect();
@@ -160,7 +163,7 @@ async fn relay(
         }
     });
     let pid = command.pid();
-    let mut exit = pin!(child::wait(pid));
+    let mut exit = pin!(wait::child(pid));
     let mut is_sent = false;
     while !is_sent || command.status.is_none() {
         tokio::select! {
