@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import secrets
 import socket
 import subprocess
 import time
@@ -13,6 +12,7 @@ from cluster import ClusterTest
 from docker_worker import add_docker_worker
 from drigs_testing import TIMEOUT, wait_for
 from terminal import Terminal, is_running
+from test_exec import unique_duration
 
 # Answers with the size of a request once that has ended, or endlessly if the request is empty. Listens on a port and a Unix socket.
 COUNTER = """import socket, sys, threading
@@ -31,10 +31,6 @@ def serve(server):
 for server in socket.create_server(("127.0.0.1", 9000)), socket.create_server("/var/tmp/counter", family=socket.AF_UNIX):
     threading.Thread(target=serve, args=[server]).start()
 print("listening", flush=True)"""
-
-
-def unique_duration():
-    return str(10**8 + secrets.randbelow(10**8))
 
 
 def connect(port):
@@ -70,6 +66,9 @@ class SshTest(ClusterTest):
         aliases = "".join(f'{name}() {{ command {name} -F {self.config} "$@"; }}\n' for name in ("ssh", "scp", "sftp"))
         env = {"H": self.host, "RSYNC_RSH": f"ssh -F {self.config}"}
         return self.cluster.run("bash", "-ec", aliases + script, env=env, **options)
+
+    def shell_with_timeout(self, *command):
+        return Terminal(self.cluster, "shell", *self.flags, "--idle-timeout", "2s", "--", *command, env={"DRIGS_TOKEN": self.token})
 
     def start(self, *args, **options):
         client = self.cluster.spawn(*self.ssh, *args, **{"stdin": DEVNULL, "stdout": PIPE, "stderr": PIPE, **options})
@@ -127,7 +126,7 @@ class CommonTests:
 
     def test_an_idle_shell_ends_but_not_while_a_foreground_program_runs(self):
         """codenvy/codenvy#2537: a workspace was stopped while a program ran in it."""
-        terminal = Terminal(self.cluster, "shell", *self.flags, "--idle-timeout", "2s", "--", "sh", env={"DRIGS_TOKEN": self.token})
+        terminal = self.shell_with_timeout("sh")
         terminal.type("/bin/sleep 3; echo job$((1 + 1))=$DRIGS_JOB_ID.\n")
         terminal.expect("job2=")
         job = terminal.expect(".")
@@ -171,7 +170,7 @@ class Native(CommonTests, SshTest):
 
     def test_scp_and_rsync_copy_trees_in_both_directions(self):
         """coder/coder#11786, tailscale/tailscale#8592: scp exited with 1 after a complete transfer."""
-        done = self.local("""mkdir -p 'in/a b/empty'; head -c 3M /dev/urandom >in/weights; touch in/{1..120} in/é; echo x >in/script
+        done = self.local("""mkdir -p 'in/a b/empty'; head -c 3M /dev/urandom >in/weights; touch in/é; echo x >in/script
             chmod 444 in/weights; chmod 751 in/script; find in -exec touch -d 2020-02-02 {} +
             list() { (cd $1; find . -mindepth 1 -printf '%p %y %m %T@\\n' | sort); }
             scp -rp in $H:copied; scp -rp $H:copied by-scp; rsync -a in/ $H:synced/; rsync -a $H:synced/ by-rsync/
@@ -186,6 +185,7 @@ class Native(CommonTests, SshTest):
         listing = self.cluster.run("sftp", "-F", self.config, "-b-", self.host, input="\n".join(commands)).stdout
         self.assertRegex(listing, r"(?s)\n-rw------- .* 5 .*a\n.*\nlrwxrwxrwx .*link\n")
         self.assertEqual(self.sh("readlink d/link; stat -c %h d/a; ls d").stdout.split(), ["a", "2", "a", "hard", "link"])
+        self.assertEqual(self.local("ssh $H 'mkdir many; touch many/{1..250}'; echo ls -1 many | sftp -b- $H | grep -c many/").stdout, "250\n")
         for script, error in (
             ("scp $H:missing .", "No such file"),
             ("scp $H:/etc/shadow .", "Permission denied"),
@@ -230,7 +230,8 @@ class Native(CommonTests, SshTest):
         self.assertLess(int(counters.read_text().split()[3]), 4 << 20)
 
     def test_a_session_says_that_its_job_ended(self):
-        done = self.sh("touch done; sleep 3600", host=f"{self.submit(command=('sh', '-c', 'until [ -e done ]; do sleep 0.1; done'))}.drigs", check=False)
+        job = self.submit(command=("sh", "-c", "until [ -e done ]; do sleep 0.1; done"))
+        done = self.sh("touch done; sleep 3600", host=f"{job}.drigs", check=False)
         self.assertEqual(done.returncode, 255)
         self.assertIn("the job ended", done.stderr)
 
@@ -259,7 +260,7 @@ class Native(CommonTests, SshTest):
         """skypilot-org/skypilot#6292, coder/coder#3191: machines were stopped under a connected editor."""
         self.assertIn("at least 2s", self.cluster.error("shell", "--idle-timeout", "1s"))
         script = "echo job=$DRIGS_JOB_ID.; until [ -e connected ]; do :; done; exec sleep 3600"
-        terminal = Terminal(self.cluster, "shell", *self.flags, "--idle-timeout", "2s", "--", "sh", "-c", script, env={"DRIGS_TOKEN": self.token})
+        terminal = self.shell_with_timeout("sh", "-c", script)
         terminal.expect("job=")
         job = terminal.expect(".")
         time.sleep(3)

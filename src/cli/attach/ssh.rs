@@ -41,6 +41,7 @@ Examples:
   drigs ssh 12
   drigs ssh 12 nvidia-smi
   drigs ssh 12 -N -L 8888:localhost:8888
+  drigs ssh 12 -- -o ServerAliveInterval=30
 
 Exits with the command's exit code, or 255 if the connection fails. For scp, rsync and editors, see `drigs ssh-config`.";
 

@@ -64,7 +64,9 @@ impl IdleTimer {
         let cpu_ticks: u64 = processes.iter().map(|(_, activity)| activity.cpu_ticks).sum();
         let cpu = cpu_ticks.saturating_sub(self.cpu_ticks) as f64 / sys::ticks_per_second() as f64;
         let is_working = cpu >= BUSY_CPU * (now - self.checked_at).as_secs_f64();
-        if is_working || processes.iter().any(is_foreground_program) {
+        // A container that has not been found is still starting, or may be in use.
+        if is_working || self.scope.lacks_container() || processes.iter().any(is_foreground_program)
+        {
             self.used_at = now;
         }
         (self.checked_at, self.cpu_ticks) = (now, cpu_ticks);
