@@ -1,7 +1,9 @@
 //! DRIGS: a lightweight, highly available scheduler for GPU work.
 //!
 //! This crate is the only stable Rust API of DRIGS. Connect with [`rpc::client::Client`], call the methods of [`api::Api`], and
-//! describe jobs with [`model::JobSpec`]. The crates that it is built from are internal.
+//! describe jobs with [`model::JobSpec`]. The crates that it is built from are internal. It is empty on systems other than Linux.
+
+#![cfg(target_os = "linux")]
 
 /// Re-exports items under their released names: `deprecated_aliases! { path::NewName as OldName }`.
 macro_rules! deprecated_aliases {

@@ -35,3 +35,13 @@ jobs:
           apt-get update
           apt-get install -y --no-install-recommends python3-venv
       - run: bash .ci/run
+
+  macos-client:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup target add aarch64-apple-darwin
+      - run: .ci/macos

@@ -9,11 +9,11 @@ import time
 import uuid
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any, cast
 from urllib.parse import quote
 
-from drigs import git
+from drigs import git, laptop
 from drigs.context import with_context
 from drigs.download import Artifact, extract, reporting_interruption
 from drigs.errors import Invalid, JobFailed, NotFound, Unavailable, Unreachable
@@ -65,6 +65,7 @@ class Client:
         ca = ca or os.environ.get("DRIGS_TLS_CA") or login.get("tls_ca")
         proxy = os.environ.get("DRIGS_PROXY", login.get("proxy"))
         self._access_token = token
+        self._is_laptop = laptop.is_laptop()
         urls = url.split(",") if isinstance(url, str) else url
         self._transport = Transport(urls, token, ca, patience if timeout is None else timeout, proxy)
         if token and token == login.get("token"):
@@ -113,7 +114,7 @@ class Client:
         names of `extra` and `idempotency_key`.
 
         The job gets this process's umask and its venv or conda environment. `export="NONE"` leaves the environment out, and
-        `export="ALL"` passes all variables.
+        `export="ALL"` passes all variables. From macOS and Windows, it gets none of these, and not the current directory either.
 
         `files`, `artifacts`, `inputs`, `secrets`, `service` and `port` work like the flags of `drigs submit`. `files` also takes the
         result of `upload`, and `service` also takes `{"name": "chat", "ready_path": "/health", "shared": True}`.
@@ -152,9 +153,13 @@ class Client:
             "sweep": sweep,
         }
         said = {**_as_job_keys(said), **(more or {}), **(extra or {})}
-        job = job_file(work, {name: it for name, it in said.items() if it is not None})
-        job["execution"]["env"] = with_context(job["execution"]["env"], export, self._access_token)
+        job = job_file(work, {name: it for name, it in said.items() if it is not None}, self._is_laptop)
+        job["execution"]["env"] = with_context(job["execution"]["env"], export, self._access_token, self._is_laptop)
         files = job.pop("files", None)
+        if self._is_laptop:
+            laptop.check_settings(job)
+            for message in laptop.check_files(job, bool(files or is_project(job) or job.get("files_handle"))):
+                warnings.warn(message, stacklevel=2)
         return self._send("/v1/jobs", job, with_project(files, job) if is_project(job) else files, strict, idempotency_key or key)
 
     def rerun(
@@ -181,6 +186,8 @@ class Client:
         if command is not None:
             execution["entrypoint"] = command if isinstance(command, str) else list(command)
         files = changed.pop("files", None)
+        if self._is_laptop:
+            laptop.check_settings(changed)
         files = with_project(files, changed) if changed.get("project") else files
         return self._send(_path(job, "rerun"), changed, files, strict, idempotency_key)
 
@@ -439,7 +446,7 @@ class Client:
     def _upload(self, paths: Paths, job: Mapping[str, Any], depth: int = 0) -> Files:
         """`depth` is the number of calls between this one and the public method."""
         archive = Archive(paths, depth)
-        for message in job_warnings(job, archive.selection):
+        for message in job_warnings(job, archive.selection, self._is_laptop):
             warnings.warn(message, stacklevel=3 + depth)
         return self._post_files(archive)
 
@@ -578,12 +585,18 @@ def _as_job_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
     for name in converted.keys() & {"inputs", "secrets", "notify", "notify_to", "datasets"}:
         converted[name] = _texts(converted[name])
     if "artifacts" in converted:
-        converted["artifacts"] = path_list(converted["artifacts"])
+        paths = converted["artifacts"]
+        converted["artifacts"] = [_posix(it) for it in ([paths] if isinstance(paths, (str, os.PathLike)) else paths)]
     if "project_file" in converted:
-        converted["project_file"] = os.fspath(converted["project_file"])
+        converted["project_file"] = os.fspath(converted["project_file"]).replace(os.sep, "/")
     if "port" in converted:
         converted["ports"] = [converted.pop("port")]
     return converted
+
+
+def _posix(path: StrPath) -> str:
+    """Returns a path on a worker. A string stays as it is, because a backslash in it escapes a wildcard."""
+    return path.as_posix() if isinstance(path, PurePath) else os.fspath(path)
 
 
 def _texts(values: str | Job | Iterable[str | Job]) -> list[str]:
@@ -592,11 +605,11 @@ def _texts(values: str | Job | Iterable[str | Job]) -> list[str]:
 
 def _stored(path: StrPath, checkpoint: bool, attempt: int | None, node: int | None) -> dict[str, str | int | None]:
     """Returns the query parameters that select stored files."""
-    return {"path": os.fspath(path), "kind": "checkpoint" if checkpoint else None, "attempt": attempt, "node": node}
+    return {"path": _posix(path), "kind": "checkpoint" if checkpoint else None, "attempt": attempt, "node": node}
 
 
 def present_user() -> str | None:
     try:
         return getpass.getuser()
-    except (OSError, KeyError):  # In a container nobody may have a name.
+    except (OSError, KeyError, ImportError):  # In a container nobody may have a name.
         return None

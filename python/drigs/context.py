@@ -19,11 +19,15 @@ NOT_CAPTURED = re.compile(
 MIN_EMBEDDED_TOKEN_LENGTH = 16
 
 
-def with_context(env: Mapping[str, str], export: str | None, token: str | None) -> dict[str, str]:
-    """Returns `env` with this process's context added. Values that contain an access token are never captured."""
+def with_context(env: Mapping[str, str], export: str | None, token: str | None, is_laptop: bool = False) -> dict[str, str]:
+    """Returns `env` with this process's context added, except on a laptop. Values that contain an access token are never captured."""
     mode = None if export is None else export.upper()
     if mode not in (None, "ALL", "NONE"):
         raise ValueError(f"export must be 'ALL', 'NONE' or None, not {export!r}; pass single variables in `env`")
+    if is_laptop and mode == "ALL":
+        raise ValueError("export='ALL' would send this laptop's PATH and other paths; pass the variables that the job needs in `env`")
+    if is_laptop:
+        return dict(env)
     context = _umask()
     if mode != "NONE" and not any(name in env for name in INTERPRETER_VARIABLES):
         context.update(_active_environments())

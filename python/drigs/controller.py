@@ -74,6 +74,8 @@ class LocalController(Client):
         """Only after `stop`: a new controller is running already."""
         if self._guard is not None:
             return
+        if sys.platform != "linux":
+            raise DrigsError("LocalController needs Linux; use `drigs.Client` with the URL of a cluster")
         drigs = program.find()
         home = self.data_dir or Path(tempfile.mkdtemp(prefix="drigs-"))
         home.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -83,6 +85,7 @@ class LocalController(Client):
         self.environment = {"DRIGS_CONTROLLERS": grpc, "DRIGS_URL": f"http://{http}", "DRIGS_TOKEN": token}
         super().__init__(f"http://{http}", token)
         self._transport.proxy = None
+        self._is_laptop = False
         server = [drigs, "server", "--data-dir", str(home), "--listen", grpc, "--http", http, "--gpus", self._gpus]
         self._worker = home / "worker"
         env = {**_surroundings(), "DRIGS_TOKEN": token, "WORKER": str(self._worker), "REMOVE": "" if self.data_dir else str(home)}

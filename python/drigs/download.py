@@ -6,8 +6,10 @@ import contextlib
 import http.client
 import itertools
 import os
+import re
 import shutil
 import ssl
+import sys
 import tarfile
 import tempfile
 from collections.abc import Iterator
@@ -16,6 +18,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from drigs.errors import DrigsError, Unreachable
+
+#: Matches a name that Windows would reject, change, or take for a device. See "Naming Files, Paths, and Namespaces" in its manual.
+NOT_ON_WINDOWS = re.compile(r'[<>:"\\|?*\x00-\x1f]|[ .]\Z|\A(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[1-9¹²³]) *(\.|\Z)', re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -52,7 +57,8 @@ def extract(stream: BinaryIO, directory: Path) -> None:
             stream.read()
         for source, target in list(_moves(Path(temporary), directory)):
             if target.is_file() and not source.is_symlink():
-                with source.open("rb") as file:
+                # Windows syncs only a file that is open for writing.
+                with source.open("r+b" if sys.platform == "win32" else "rb") as file:
                     os.fsync(file.fileno())
                 # A private file stays private.
                 old_mode = target.stat().st_mode
@@ -61,15 +67,19 @@ def extract(stream: BinaryIO, directory: Path) -> None:
 
 
 def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> None:
+    if sys.platform == "win32" and any(NOT_ON_WINDOWS.search(it) for it in member.name.split("/") if it != "."):
+        raise DrigsError(f"{member.name!r} is not a valid file name on Windows; get the file with read_artifact()")
     name = Path(member.name)
     path = root / name
-    if name.is_absolute() or ".." in name.parts or any((root / parent).is_symlink() for parent in name.parents):
+    if name.anchor or ".." in name.parts or any((root / parent).is_symlink() for parent in name.parents):
         raise DrigsError(f"refusing to extract {member.name!r}, which points outside the directory being extracted")
     path.parent.mkdir(parents=True, exist_ok=True)
+    if os.path.lexists(path) and path.name not in os.listdir(path.parent) and not member.isdir():
+        raise DrigsError(f"{member.name!r} and another file have the same name on this disk, which ignores case; use read_artifact()")
     if member.isdir():
         path.mkdir(exist_ok=True)
     elif member.issym() and _stays_inside(name, Path(member.linkname)):
-        path.symlink_to(member.linkname)
+        _link(path, member)
     elif member.isfile() and (contents := archive.extractfile(member)):
         mode = 0o777 if member.mode & 0o100 else 0o666
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
@@ -78,10 +88,20 @@ def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> Non
         raise DrigsError(f"refusing to extract {member.name!r}, which is a special file or a link that points outside the target directory")
 
 
+def _link(path: Path, member: tarfile.TarInfo) -> None:
+    try:
+        path.symlink_to(member.linkname.replace("/", os.sep))
+    except OSError as error:
+        if sys.platform == "win32":
+            remedy = "turn on Developer Mode in Windows, or download the link's target"
+            raise DrigsError(f"cannot create the symbolic link {member.name!r}: {error.strerror}; {remedy}") from error
+        raise
+
+
 def _stays_inside(link: Path, target: Path) -> bool:
     """`..` is allowed only at the start of a target, because the meaning of `a/..` depends on whether `a` is another link."""
     descent = list(itertools.dropwhile(lambda part: part == "..", target.parts))
-    return not target.is_absolute() and ".." not in descent and target.parts.count("..") < len(link.parts)
+    return not target.anchor and ".." not in descent and target.parts.count("..") < len(link.parts)
 
 
 def _moves(source: Path, target: Path) -> Iterator[tuple[Path, Path]]:

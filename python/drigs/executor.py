@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
-from drigs import call
+from drigs import call, laptop
 from drigs.client import POLL, Client
 from drigs.errors import Conflict, JobFailed, Unavailable, Unreachable
 from drigs.models import Job, JobStatus
@@ -112,7 +112,7 @@ class Executor(concurrent.futures.Executor):
         if self._is_shut:
             raise RuntimeError("cannot schedule new futures after shutdown")
         name = self._settings.get("name") or getattr(fn, "__name__", type(fn).__name__)
-        env = {**self._settings.get("env", {}), **_packed(self._mark, fn, args, kwargs)}
+        env = {**self._settings.get("env", {}), **_packed(self._mark, fn, args, kwargs, self._client._is_laptop)}
         settings = {**self._settings, "name": f"{name}.{self._mark}", "env": env}
         job = self._client.submit([self._python, "-c", inspect.getsource(call)], **settings)
         future: JobFuture[T] = JobFuture(self._client, job)
@@ -187,12 +187,16 @@ class Executor(concurrent.futures.Executor):
             future.ends(result)
 
 
-def _packed(mark: str, fn: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, str]:
+def _packed(mark: str, fn: Callable[..., Any], args: Any, kwargs: Any, is_laptop: bool) -> dict[str, str]:
     """The call, as variables of the job: other users of the worker see a program's arguments, but not those."""
-    pickled = pickle.dumps((fn, args, kwargs))
+    pickled = (laptop.pickled if is_laptop else pickle.dumps)((fn, args, kwargs))
     script = _script(fn) if b"__main__" in pickled or b"__mp_main__" in pickled else None
     installed = (sys.prefix, sys.base_prefix)
     paths = [os.path.abspath(path) for path in sys.path if not path.startswith(installed)]
+    if is_laptop:
+        paths = [name for name in map(laptop.relative, paths) if name]
+        if script and os.path.exists(script[0]):
+            script = laptop.relative(script[0]) or os.path.basename(script[0]), script[1]
     packed = base64.b64encode(zlib.compress(pickle.dumps((mark, paths, script, pickled)))).decode()
     if len(packed) > MOST:
         raise ValueError(f"the serialized call is {len(packed) >> 10} KiB and the limit is {MOST >> 10} KiB; pass large data by path")

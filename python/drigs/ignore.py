@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import os
 import re
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -65,7 +66,7 @@ def read(file: Path, base: Path, warnings: list[str]) -> Patterns:
 
 def excludes(patterns: Patterns, path: Path, is_directory: bool) -> bool:
     """Whether the last rule that matches `path` excludes it. Does not consider its parent directories."""
-    names = {base: bytes(path.relative_to(base)) for base in {rule.base for rule in patterns}}
+    names = {base: os.fsencode(path.relative_to(base).as_posix()) for base in {rule.base for rule in patterns}}
     for rule in reversed(patterns):
         if (is_directory or not rule.only_directories) and rule.regex.fullmatch(names[rule.base]):
             return not rule.is_negated
@@ -75,7 +76,7 @@ def excludes(patterns: Patterns, path: Path, is_directory: bool) -> bool:
 def read_text(file: Path) -> str:
     """Returns the text of an optional file, which is empty if the file cannot be read."""
     try:
-        return os.fsdecode(file.read_bytes())
+        return file.read_bytes().decode(sys.getfilesystemencoding(), "surrogateescape")
     except OSError:
         return ""
 

@@ -17,7 +17,7 @@ class Links:
     def __init__(self, selection: Selection) -> None:
         self._selection = selection
         #: The target that each link gets in the job's working directory.
-        self.targets = {name: os.readlink(path) for name, path in sorted(selection.files.items()) if path.is_symlink()}
+        self.targets = {name: os.readlink(path).replace(os.sep, "/") for name, path in sorted(selection.files.items()) if path.is_symlink()}
         self._uploaded = {it for name in selection.files for it in (name, *name.parents)} if self.targets else set()
         # A path that the user named is not left out, whatever the rules of another path say.
         left_out = selection.left_out.keys() - selection.files.keys() - {root for _, root in selection.roots}
@@ -26,7 +26,7 @@ class Links:
             real = Path(os.path.realpath(selection.files[name]))
             copies = [root / real.relative_to(origin) for origin, root in selection.roots if real.is_relative_to(origin)]
             if copy := next((it for it in copies if it in self._uploaded and it not in incomplete), None):
-                self.targets[name] = os.path.relpath("/" / copy, "/" / name.parent)
+                self.targets[name] = os.path.relpath("/" / copy, "/" / name.parent).replace(os.sep, "/")
 
     def check(self) -> None:
         """Raises the error that the controller would give, but before the upload and for all links."""
@@ -52,5 +52,5 @@ class Links:
         """Returns None if the link is absolute or may leave the job's directory. After another link, `..` can lead anywhere."""
         target = Path(self.targets[name])
         destination = Path(os.path.normpath(name.parent / target))
-        is_external = target.is_absolute() or ".." in (*destination.parts, *dropwhile(lambda it: it == "..", target.parts))
+        is_external = target.anchor or ".." in (*destination.parts, *dropwhile(lambda it: it == "..", target.parts))
         return None if is_external else destination

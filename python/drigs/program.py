@@ -18,6 +18,8 @@ def find() -> str:
     beside = str(Path(__file__).parent.parent / "bin")
     found = next((path for place in [*scripts, beside] if (path := shutil.which("drigs", path=place))), None)
     found = found or shutil.which("drigs")
+    if found is None and sys.platform != "linux":
+        raise FileNotFoundError("cannot find the `drigs` program: this wheel has only the Python client (docs/guide/laptops.md)")
     if found is None:
         raise FileNotFoundError("cannot find the `drigs` program: install the DRIGS wheel (docs/administration/install.md), or set DRIGS_BIN to its path")
     return found
@@ -25,5 +27,8 @@ def find() -> str:
 
 def main() -> None:
     """`python -m drigs` is `drigs`."""
-    program = find()
+    try:
+        program = find()
+    except FileNotFoundError as error:
+        sys.exit(f"drigs: {error}")
     os.execv(program, [program, *sys.argv[1:]])

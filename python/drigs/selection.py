@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import sys
+import unicodedata
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -92,7 +94,7 @@ class Selection:
             own += ignore.read(directory / ignore.DRIGSIGNORE, parent, self.warnings)
             # A file system that ignores case may spell a name differently than Git.
             listed = rules.get(directory, ()) if isinstance(rules, dict) else ()
-            for entry in {*os.listdir(directory), *listed} - {".git"}:
+            for entry in {*(_precomposed(directory, it) for it in os.listdir(directory)), *listed} - {".git"}:
                 path, name = directory / entry, parent / entry
                 is_file = path.is_symlink() or path.is_file()
                 if not is_file and not path.is_dir():
@@ -110,6 +112,13 @@ class Selection:
                 else:
                     pending.append((path, name, git.enter(rules, path, self.warnings), own))
         return files, left_out
+
+
+def _precomposed(directory: Path, name: str) -> str:
+    """On macOS, returns a name in Unicode's form NFC, as Git does. macOS finds a file by either form, but Linux does not."""
+    composed = unicodedata.normalize("NFC", name) if sys.platform == "darwin" else name
+    is_same_file = composed != name and os.path.lexists(directory / composed)
+    return composed if is_same_file and os.path.samestat(os.lstat(directory / composed), os.lstat(directory / name)) else name
 
 
 def _is_empty_directory(path: Path) -> bool:

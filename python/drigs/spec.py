@@ -38,7 +38,7 @@ class SpecParseError(ValueError):
     """A text is no job file, or no size."""
 
 
-def job_file(work: Work, settings: Mapping[str, Any]) -> dict[str, Any]:
+def job_file(work: Work, settings: Mapping[str, Any], is_laptop: bool = False) -> dict[str, Any]:
     """What is submitted for `work`, with the `settings` laid over it."""
     if isinstance(work, WorkloadSpec):
         job = work.job_file()
@@ -48,7 +48,7 @@ def job_file(work: Work, settings: Mapping[str, Any]) -> dict[str, Any]:
         job = {"execution": {"entrypoint": work if isinstance(work, str) else list(work)}}
     execution = dict(job.get("execution") or {})
     # The worker starts the job there, if it has this directory too.
-    here = {} if execution.get("working_dir") else {"DRIGS_SUBMIT_DIR": os.getcwd()}
+    here = {} if is_laptop or execution.get("working_dir") else {"DRIGS_SUBMIT_DIR": os.getcwd()}
     execution["env"] = {**here, **(execution.get("env") or {}), **settings.get("env", {})}
     job["execution"] = execution
     return with_settings(job, {name: value for name, value in settings.items() if name != "env"})

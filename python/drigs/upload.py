@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import tarfile
 import warnings
 from collections.abc import Iterable, Iterator
@@ -55,7 +56,7 @@ def path_list(paths: Paths) -> list[str]:
 
 
 def _member(name: Path, path: Path, link: str | None) -> Iterator[bytes]:
-    header = tarfile.TarInfo(str(name))
+    header = tarfile.TarInfo(name.as_posix())
     if link is not None:
         header.type, header.linkname = tarfile.SYMTYPE, link
         yield header.tobuf(tarfile.GNU_FORMAT)
@@ -66,7 +67,8 @@ def _member(name: Path, path: Path, link: str | None) -> Iterator[bytes]:
         return
     with path.open("rb") as file:
         status = os.fstat(file.fileno())
-        header.size, header.mode = status.st_size, status.st_mode & 0o777
+        # Windows does not record which files are executable, so all are, as in `docker build`.
+        header.size, header.mode = status.st_size, 0o755 if sys.platform == "win32" else status.st_mode & 0o777
         yield header.tobuf(tarfile.GNU_FORMAT)
         remaining = header.size
         while remaining:

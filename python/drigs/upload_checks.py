@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -18,23 +19,45 @@ from drigs.selection import Selection
 SETUPTOOLS_PREFIX = "__editable__"
 
 
-def job_warnings(job: Mapping[str, Any], selection: Selection) -> Iterator[str]:
+def job_warnings(job: Mapping[str, Any], selection: Selection, is_laptop: bool = False) -> Iterator[str]:
     """`job` has the form of a job file."""
-    execution = job["execution"]
-    entrypoint = execution.get("entrypoint") or []
-    command = [entrypoint] if isinstance(entrypoint, str) else [str(word) for word in entrypoint]
-    command += map(str, execution.get("args") or [])
-    results = job.get("artifacts") or []
-    yield from _left_out(command, [results] if isinstance(results, str) else results, selection)
-    if not ((job.get("runtime") or {}).get("container_image") or is_project(job)):
-        env = {name.removeprefix("DRIGS_EXPORT_"): str(value) for name, value in execution["env"].items()}
+    command = command_of(job)
+    yield from _left_out(command, results_of(job), selection)
+    if is_laptop:
+        yield from _line_endings(command, selection)
+    elif not ((job.get("runtime") or {}).get("container_image") or is_project(job)):
+        env = {name.removeprefix("DRIGS_EXPORT_"): str(value) for name, value in job["execution"]["env"].items()}
         yield from _originals(command, env, selection)
 
 
-def _left_out(command: list[str], results: list[str], selection: Selection) -> Iterator[str]:
+def command_of(job: Mapping[str, Any]) -> list[str]:
+    entrypoint = job["execution"].get("entrypoint") or []
+    command = [entrypoint] if isinstance(entrypoint, str) else [str(word) for word in entrypoint]
+    return command + [str(word) for word in job["execution"].get("args") or []]
+
+
+def results_of(job: Mapping[str, Any]) -> list[str]:
+    results = job.get("artifacts") or []
+    return [results] if isinstance(results, str) else results
+
+
+def possible_paths(command: list[str]) -> set[str]:
+    """Returns each argument, and the option values, quoted texts and words in it."""
     words = {it for word in command for it in (word, word.partition("=")[2], *re.split("['\"]", word))}
-    words.update(re.split(r"""[\s'"`=,:;&|<>()\[\]]""", " ".join(command)))
-    for name in sorted(set(map(Path, words))):
+    return words.union(re.split(r"""[\s'"`=,:;&|<>()\[\]]""", " ".join(command)))
+
+
+def _line_endings(command: list[str], selection: Selection) -> Iterator[str]:
+    """Warns about the job's program and its shell scripts, if they have the line endings of Windows."""
+    program = " ".join(command).split()[:1]
+    for name in sorted({Path(it) for it in possible_paths(command) if it.endswith(".sh") or it in program} & selection.files.keys()):
+        with contextlib.suppress(OSError), selection.files[name].open("rb") as file:
+            if file.readline(4096).endswith(b"\r\n"):
+                yield f"{name} has CRLF line endings, with which Linux cannot run it; save it with LF, or set `eol=lf` in .gitattributes"
+
+
+def _left_out(command: list[str], results: list[str], selection: Selection) -> Iterator[str]:
+    for name in sorted(set(map(Path, possible_paths(command)))):
         above = next((it for it in (name, *name.parents) if it in selection.left_out), None)
         if above is None or any(name.is_relative_to(it) for it in results):
             continue

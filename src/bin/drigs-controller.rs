@@ -1,12 +1,16 @@
 //! The `drigs-controller` program.
 
+#[cfg(target_os = "linux")]
 use clap::Parser;
+#[cfg(target_os = "linux")]
 use drigs::{controller::ControllerArgs, role::Allocator};
 
+#[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
 /// Run a DRIGS controller, which replicates the cluster state and schedules jobs while it is the leader.
+#[cfg(target_os = "linux")]
 #[derive(Parser)]
 #[command(version, long_version = drigs::long_version())]
 struct Arguments {
@@ -14,6 +18,7 @@ struct Arguments {
     controller: ControllerArgs,
 }
 
+#[cfg(target_os = "linux")]
 fn main() -> std::process::ExitCode {
     drigs::worker::run_if_asked();
     if let Some(code) = drigs::cli::run_slurm_command() {
@@ -23,4 +28,9 @@ fn main() -> std::process::ExitCode {
         Ok(arguments) => drigs::role::controller(arguments.controller),
         Err(code) => code,
     }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn main() -> std::process::ExitCode {
+    drigs_cli::client_only::refuse("drigs-controller")
 }

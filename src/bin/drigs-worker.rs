@@ -1,9 +1,12 @@
 //! The `drigs-worker` program.
 
+#[cfg(target_os = "linux")]
 use clap::Parser;
+#[cfg(target_os = "linux")]
 use drigs::worker::WorkerArgs;
 
 /// Run a DRIGS worker, which joins a cluster and runs jobs on this machine.
+#[cfg(target_os = "linux")]
 #[derive(Parser)]
 #[command(version, long_version = drigs::long_version())]
 struct Arguments {
@@ -11,6 +14,7 @@ struct Arguments {
     worker: WorkerArgs,
 }
 
+#[cfg(target_os = "linux")]
 fn main() -> std::process::ExitCode {
     drigs::worker::run_if_asked();
     if let Some(code) = drigs::cli::run_slurm_command() {
@@ -20,4 +24,9 @@ fn main() -> std::process::ExitCode {
         Ok(arguments) => drigs::role::worker(arguments.worker),
         Err(code) => code,
     }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn main() -> std::process::ExitCode {
+    drigs_cli::client_only::refuse("drigs-worker")
 }

@@ -2,7 +2,9 @@
 
 use std::{ffi::OsString, process::ExitCode};
 
+#[cfg(target_os = "linux")]
 use clap::{CommandFactory as _, Parser};
+#[cfg(target_os = "linux")]
 use drigs::{
     cli::{self, lab::LabArgs},
     controller::{self, ControllerArgs},
@@ -10,10 +12,12 @@ use drigs::{
     worker::{self, WorkerArgs},
 };
 
+#[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: role::Allocator = role::Allocator;
 
 /// Subcommands that run a service instead of the client.
+#[cfg(target_os = "linux")]
 #[derive(Parser)]
 #[command(name = "drigs", version, long_version = drigs::long_version(), propagate_version = true, disable_help_subcommand = true)]
 enum Role {
@@ -29,6 +33,7 @@ enum Role {
     Machine(drigs_machine::MachineCommand),
 }
 
+#[cfg(target_os = "linux")]
 fn main() -> ExitCode {
     worker::run_if_asked();
     if let Some(code) = cli::run_slurm_command() {
@@ -46,6 +51,17 @@ fn main() -> ExitCode {
         Ok(Role::Machine(command)) => drigs_machine::run(command, &Role::command()),
         Err(code) => code,
     }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn main() -> ExitCode {
+    use drigs_cli::client_only;
+
+    let args: Vec<OsString> = std::env::args_os().collect();
+    drigs_cli::run_slurm_command().unwrap_or_else(|| match is_role(&args, false) {
+        true => client_only::refuse(&format!("drigs {}", args[1].display())),
+        false => client_only::main(args),
+    })
 }
 
 /// Returns whether the arguments start a service, such as a controller, instead of running a client command.

@@ -4,6 +4,7 @@
 
 mod admin;
 mod attach;
+pub mod client_only;
 mod context;
 mod data;
 mod job;

@@ -16,6 +16,7 @@ use tokio::{
 };
 
 use crate::context::{
+    platform::require_linux,
     signals::Signals,
     upstream::{Port, Upstream},
 };
@@ -33,6 +34,9 @@ pub async fn serve(
     session: &mut Session<'_>,
     ready: impl FnOnce(String, &mut Session<'_>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    require_linux(
+        "--local-port needs Linux, to keep other users of this machine from using the port; use the URL that `drigs services` prints, or `drigs port-forward`",
+    )?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
         Failure::failed(format!(
             "cannot listen on port {port}: {error}; choose another --local-port"

@@ -3,6 +3,7 @@
 pub(crate) mod context;
 mod dry_run;
 mod files;
+mod laptop;
 mod project;
 mod script_args;
 
@@ -11,6 +12,7 @@ use std::{fs, io::Read as _};
 use clap::Args;
 use uuid::Uuid;
 
+use crate::context::platform::Platform;
 use crate::slurm::{
     script::{self, SlurmScript},
     translation::Submitter,
@@ -22,9 +24,9 @@ use drigs_client::api::{
 use drigs_client::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext, sbatch::Mode};
 use drigs_core::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
 
-use self::files::Upload;
 pub use self::script_args::separate_script_args;
 use self::script_args::{has_extension, is_spec_file};
+use self::{files::Upload, laptop::Laptop};
 
 #[derive(Args, Clone, Debug)]
 #[command(
@@ -104,12 +106,18 @@ fn user(text: &str) -> Result<String, String> {
 pub struct Prepared {
     pub spec: JobSpec,
     upload: Option<Upload>,
+    laptop: Option<Laptop>,
 }
 
 impl Prepared {
     fn new(draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
-        let draft = project::with_defaults(draft, env.directory.as_deref().unwrap_or("/"))?;
-        Prepared::from_complete(context::capture(draft), env)
+        let directory = env.directory.as_deref().unwrap_or("/");
+        let (draft, platform) = (project::with_defaults(draft, directory)?, Platform::current()?);
+        let draft = match platform {
+            Platform::Linux => context::capture(draft),
+            Platform::Laptop => laptop::with_relative_script(draft, directory),
+        };
+        Prepared::from_complete(draft, env, platform)
     }
 
     /// Prepares a job that repeats another. It takes nothing from this shell or directory unless a flag says so.
@@ -117,11 +125,17 @@ impl Prepared {
     /// # Errors
     /// A setting is invalid.
     pub fn repeated(draft: Draft, screen: &Screen<'_>) -> Result<Prepared, InputError> {
-        let draft = if draft.export.is_some() { context::capture(draft) } else { draft };
-        Prepared::from_complete(draft, &submit_env(screen))
+        let platform = Platform::current()?;
+        let captures = draft.export.is_some() && platform == Platform::Linux;
+        let draft = if captures { context::capture(draft) } else { draft };
+        Prepared::from_complete(draft, &submit_env(screen), platform)
     }
 
-    fn from_complete(mut draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
+    fn from_complete(
+        mut draft: Draft,
+        env: &SubmitContext,
+        platform: Platform,
+    ) -> Result<Prepared, InputError> {
         let directory = env.directory.as_deref().unwrap_or("/");
         let warnings = project::select(&mut draft, directory)?;
         let mut upload = Upload::select(&mut draft, directory)?;
@@ -131,8 +145,11 @@ impl Prepared {
         if let Some(git) = upload.as_ref().and_then(Upload::git_state) {
             (draft.project.commit, draft.project.dirty) = (Some(git.commit), Some(git.dirty));
         }
-        let spec = draft.finish(env)?;
-        Ok(Prepared { upload: upload.map(|it| it.checked_against(&spec)), spec })
+        let (spec, laptop) = match platform {
+            Platform::Linux => (draft.finish(env)?, None),
+            Platform::Laptop => (laptop::finish(draft, env)?, Some(Laptop::current(directory))),
+        };
+        Ok(Prepared { upload: upload.map(|it| it.checked_against(&spec, platform)), spec, laptop })
     }
 
     pub fn has_files(&self) -> bool {
@@ -151,13 +168,18 @@ impl Prepared {
         Ok(self.clone().send(&mut build(self.spec.clone()), session).await??)
     }
 
-    /// Uploads the job's files and submits the job. The outer error means that the upload failed, so no job was created. The inner
+    /// Uploads the job's files and submits the job. The outer error means that a check or the upload failed, so no job was created. The inner
     /// error comes from the submission.
     async fn send(
         &mut self,
         request: &mut SubmitRequest,
         session: &mut Session<'_>,
     ) -> Result<Result<Submitted, ApiError>, Failure> {
+        if let Some(laptop) = &self.laptop
+            && let Some(warning) = laptop.check(&request.spec)?
+        {
+            session.screen.note(format!("drigs: warning: {warning}"));
+        }
         let api = session.api;
         let Some(upload) = &mut self.upload else { return Ok(api.submit(request.clone()).await) };
         match Box::pin(upload.attach(request, session)).await {

@@ -10,6 +10,7 @@ use tokio::{net::TcpListener, process::Command};
 
 use self::proxy::Proxy;
 use crate::context::{
+    platform::require_linux,
     signals::Signals,
     upstream::{Port, Upstream},
 };
@@ -27,6 +28,9 @@ pub struct DashboardArgs {
 }
 
 pub async fn run(args: DashboardArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    require_linux(
+        "`drigs dashboard` needs Linux, to keep other users of this machine from using your login; open the dashboard address that `drigs login` printed, and sign in with your token",
+    )?;
     let (client, connection) = (session.client()?, session.connection()?);
     let port = args.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {

@@ -3,6 +3,7 @@
 use std::{env, fs, io::Read as _};
 
 use crate::Failure;
+use crate::context::platform::{NO_EXPORT_ALL, Platform};
 use crate::slurm::options::{Opt, Options, Program};
 use crate::slurm::{variables, wrapper};
 use drigs_core::model::JobSpec;
@@ -35,7 +36,11 @@ pub fn select(options: &Options, token: Option<&str>) -> Result<Exported, Failur
     let from_file = options.parse(Opt::ExportFile, read_file)?;
     let is_all = has("ALL") && (from_file.is_none() || options.has(Opt::Export));
     assigned.extend(from_file.into_iter().flatten());
-    shell.retain(|name, _| is_all || items.contains(name));
+    let is_laptop = Platform::current()? == Platform::Laptop;
+    if is_laptop && is_all && options.has(Opt::Export) {
+        return Err(options.invalid(Opt::Export, NO_EXPORT_ALL));
+    }
+    shell.retain(|name, _| (is_all && !is_laptop) || items.contains(name));
     shell.extend(assigned.clone());
     shell.retain(|name, _| !GPU_VARIABLES.contains(&name.as_str()));
     if let Some(path) = shell.get_mut("PATH") {

@@ -11,11 +11,6 @@ use std::{
     thread,
 };
 
-use rustix::{
-    fs::{CWD, FileType, Mode, mknodat},
-    io::Errno,
-};
-
 use crate::{Failure, attach::outage::MAX_OUTAGE};
 
 /// The `drigs slurm` subcommand that keeps an allocation of `salloc` or `srun` alive. Its first argument selects a mode.
@@ -68,7 +63,16 @@ fn connect() -> io::Result<()> {
     io::Write::write_all(&mut pipe, code.as_bytes())
 }
 
+#[cfg(not(target_os = "linux"))]
 fn create_pipe() -> io::Result<PathBuf> {
+    Err(io::Error::other("jobs run only on Linux"))
+}
+
+#[cfg(target_os = "linux")]
+fn create_pipe() -> io::Result<PathBuf> {
+    use rustix::fs::{CWD, FileType, Mode, mknodat};
+    use rustix::io::Errno;
+
     let dir = std::env::var_os("DRIGS_TMPDIR")
         .ok_or_else(|| io::Error::other("DRIGS_TMPDIR is not set"))?;
     let path = PathBuf::from(dir).join("client.pipe");

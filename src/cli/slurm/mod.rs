@@ -37,7 +37,7 @@ use std::{ffi::OsString, path::Path, process::ExitCode};
 
 use clap::{Args, Subcommand};
 
-use crate::{Failure, code};
+use crate::{Failure, code, context::platform::Platform};
 use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
 
 /// The subcommands of `drigs slurm` that only workers and the other commands run.
@@ -94,6 +94,11 @@ fn find_command(args: &[OsString]) -> Option<(&str, &[OsString])> {
 fn run_command(name: &str, args: &[OsString]) -> Result<(), Failure> {
     if name == wrapper::JOB_WRAPPER {
         return Err(wrapper::run(name, args));
+    }
+    if ["sbatch", "srun", "salloc"].contains(&name) && Platform::current()? == Platform::Laptop {
+        return Err(Failure::failed(
+            "this command needs a Linux machine that shares your files with the workers; from a laptop, use `drigs submit --project SCRIPT`, `drigs run` or `drigs shell`",
+        ));
     }
     let as_text = |arg: &OsString| {
         let invalid = || format!("the argument `{}` is not valid UTF-8", arg.to_string_lossy());

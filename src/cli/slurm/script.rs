@@ -5,6 +5,7 @@
 //! it calls `srun`, or if its tasks need several nodes and it has no `--nodes`.
 
 use crate::Failure;
+use crate::context::platform::Platform;
 use crate::slurm::context::variable;
 use crate::slurm::options::{Opt, Options, Program, Source};
 use crate::slurm::resources::{self, Demand};
@@ -73,7 +74,9 @@ impl SlurmScript<'_> {
             if failure.kind.is_none() { Failure::usage(failure.message) } else { failure }
         };
         let mut translation = self.translate_for_cluster(submitter).await.map_err(as_usage)?;
-        if !translation.draft.files.is_empty() || translation.draft.remote.files.is_some() {
+        let has_files =
+            !translation.draft.files.is_empty() || translation.draft.remote.files.is_some();
+        if has_files || Platform::current()? == Platform::Laptop {
             translation.use_relative_paths();
         }
         Ok(translation)

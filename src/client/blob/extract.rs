@@ -90,6 +90,12 @@ impl Sink for Extractor {
         let failed = |error| Error::writing(&entry.path, error);
         let name = Path::new(entry.path.file_name().expect("a validated path has a file name"));
         let dir = self.enter(entry.path.parent().unwrap_or(Path::new(""))).map_err(failed)?;
+        if cfg!(target_os = "macos") && has_other_spelling(dir, name).map_err(failed)? {
+            return Err(Error::Refused(format!(
+                "`{}` and another file have the same name on this disk, which ignores case; copy them one at a time, to different directories",
+                entry.path.display()
+            )));
+        }
         // As in tar, the last entry with a name wins. If the earlier one cannot be removed, creating the new one reports the error.
         let _ = dir.remove_file(name);
         match &entry.kind {
@@ -155,6 +161,12 @@ fn prepare_replacement(dir: &Dir, name: &Path, old_mode: u32, new_mode: u32) -> 
         file.set_permissions(std::fs::Permissions::from_mode(mode))?;
     }
     file.sync_data()
+}
+
+/// Whether `name` leads to an entry of `dir` that has another name, as on a disk that ignores case.
+fn has_other_spelling(dir: &Dir, name: &Path) -> io::Result<bool> {
+    Ok(dir.symlink_metadata(name).is_ok()
+        && !dir.entries()?.flatten().any(|entry| entry.file_name() == name.as_os_str()))
 }
 
 /// Creates a directory. Returns false if something with that name already exists.

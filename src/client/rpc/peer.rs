@@ -1,11 +1,15 @@
 //! Where a request came from: the caller's IP address, its uid if it is local, and whether the request is cross-origin.
 
+#[cfg(target_os = "linux")]
 mod socket_owner;
 pub mod socket_table;
 
 use std::net::IpAddr;
 
 use tokio::net::TcpStream;
+
+#[cfg(target_os = "linux")]
+use self::socket_owner::client_uid;
 
 /// The source of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,11 +28,11 @@ const PROXY_HEADERS: [&str; 5] =
 
 impl Peer {
     /// Identifies the client of a new TCP connection by its IP address. With `look_up_uid`, also finds the uid of a loopback
-    /// client.
+    /// client, which only Linux can tell.
     pub fn accepted(stream: &TcpStream, look_up_uid: bool) -> Peer {
         let address = stream.peer_addr().ok().map(|address| address.ip().to_canonical());
         let is_local = address.is_some_and(|address| address.is_loopback());
-        let uid = if look_up_uid && is_local { socket_owner::client_uid(stream) } else { None };
+        let uid = if look_up_uid && is_local { client_uid(stream) } else { None };
         Peer { address, uid, cross_origin: false }
     }
 
@@ -43,4 +47,9 @@ impl From<Option<IpAddr>> for Peer {
     fn from(address: Option<IpAddr>) -> Peer {
         Peer { address, ..Peer::default() }
     }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn client_uid(_: &TcpStream) -> Option<u32> {
+    None
 }

@@ -82,7 +82,8 @@ impl<'a> DryRun<'a> {
             (None, Some(files)) => format!("a copy of --files ({} compressed)", files.size),
             (None, None) => match spec.remote().files {
                 Some(tree) => format!("a copy of --files ({})", tree.size),
-                None => String::from("the image's working directory"),
+                None if spec.uses_container() => String::from("the image's working directory"),
+                None => String::from("chosen by the worker, without your files"),
             },
         };
         let variables =

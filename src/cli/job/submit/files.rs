@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::{Failure, Session, screen::progress};
+use crate::{Failure, Session, context::platform::Platform, screen::progress};
 use drigs_client::api::{
     SubmitRequest,
     blob::{Scope, is_full},
@@ -71,13 +71,19 @@ impl Upload {
     }
 
     /// Adds warnings about the files that the job's command names but will not get, and about originals that it may import.
-    pub fn checked_against(mut self, spec: &JobSpec) -> Upload {
+    /// Leaves out a laptop's virtual environments, whose programs do not run on a worker.
+    pub fn checked_against(mut self, spec: &JobSpec, platform: Platform) -> Upload {
         let words: BTreeSet<&str> = spec.command.iter().flat_map(|it| possible_paths(it)).collect();
         let missing = words.into_iter().filter_map(|word| self.left_out_warning(word, spec));
         let missing: Vec<String> = missing.take(MAX_WARNINGS).collect();
         self.warnings.extend(missing);
-        self.warnings.extend(editable::warnings(spec, &self.selection));
-        self
+        if platform == Platform::Linux {
+            self.warnings.extend(editable::warnings(spec, &self.selection));
+            return self;
+        }
+        let Some(mut smaller) = self.without_venvs() else { return self };
+        smaller.warnings.append(&mut self.warnings);
+        smaller
     }
 
     /// Returns a copy of this upload that omits the Python virtual environments inside its directories, or `None` if it has none.
@@ -329,7 +335,7 @@ impl Upload {
 }
 
 /// Returns the parts of a command's argument that could be paths: all of it, an option's value, quoted text and words.
-fn possible_paths(argument: &str) -> impl Iterator<Item = &str> {
+pub fn possible_paths(argument: &str) -> impl Iterator<Item = &str> {
     let words = argument.split(|c: char| c.is_whitespace() || "'\"`=,:;&|<>()[]".contains(c));
     let value = argument.split_once('=').map(|(_, value)| value);
     [argument].into_iter().chain(value).chain(argument.split(['\'', '"'])).chain(words)

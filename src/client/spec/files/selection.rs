@@ -256,7 +256,22 @@ pub fn read_error(path: &Path, error: &io::Error) -> String {
 /// Lists a directory, without `.git`.
 fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(directory)?.map(|entry| Ok(entry?.path()));
+    #[cfg(target_os = "macos")]
+    let paths = paths.map(|path| path.map(precomposed));
     paths.filter(|path| !path.as_ref().is_ok_and(|it: &PathBuf| it.ends_with(".git"))).collect()
+}
+
+/// Returns `path` with its file name in Unicode's form NFC, as Git does. macOS finds a file by either form, but Linux does not, and
+/// programs and ignore files have the form that keyboards produce.
+#[cfg(target_os = "macos")]
+fn precomposed(path: PathBuf) -> PathBuf {
+    use std::os::unix::fs::MetadataExt as _;
+    use unicode_normalization::UnicodeNormalization as _;
+
+    let Some(name) = path.file_name().and_then(|it| it.to_str()) else { return path };
+    let composed = path.with_file_name(String::from_iter(name.nfc()));
+    let inode = |it: &Path| it.symlink_metadata().map(|it| it.ino()).ok();
+    if composed != path && inode(&composed) == inode(&path) { composed } else { path }
 }
 
 /// Whether a directory holds more than empty directories, or cannot be read.
