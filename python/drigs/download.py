@@ -74,7 +74,7 @@ def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> Non
     if name.anchor or ".." in name.parts or any((root / parent).is_symlink() for parent in name.parents):
         raise DrigsError(f"refusing to extract {member.name!r}, which points outside the directory being extracted")
     path.parent.mkdir(parents=True, exist_ok=True)
-    if os.path.lexists(path) and path.name not in os.listdir(path.parent) and not member.isdir():
+    if not member.isdir() and os.path.lexists(path) and path.name not in os.listdir(path.parent):
         raise DrigsError(f"{member.name!r} and another file have the same name on this disk, which ignores case; use read_artifact()")
     if member.isdir():
         path.mkdir(exist_ok=True)

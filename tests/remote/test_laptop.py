@@ -118,6 +118,8 @@ class Laptop(ProjectTest):
                 self.assertIn(message, self.cluster.error("submit", *args))
         outside_home = self.cluster.error("submit", "--files", ".", "--", self.dir / "train.py", env={"HOME": "/Users/ann"})
         self.assertIn("give it relative to the current directory", outside_home)
+        self.write({"mount.sh": header + "--container-image=a --container-mounts=./data:/data\ntrue"})
+        self.assertIn("/data` is a path on this laptop", self.cluster.error("submit", "mount.sh", env={"HOME": "/Users/ann"}))
         for command in "sbatch", "srun", "salloc":
             self.assertIn("from a laptop, use `drigs submit --project SCRIPT`", self.cluster.error("slurm", command, "all.sh"))
         self.assertIn("DRIGS_LAPTOP: `mac` is invalid", self.cluster.error("submit", "--", "true", env={"DRIGS_LAPTOP": "mac"}))

@@ -94,6 +94,12 @@ impl Laptop {
             let message = "this laptop's value does not fit a worker; leave the variable out, or give the workers' directories";
             return Err(Span::new("PATH").error(message));
         }
+        // Slurm's options resolve relative paths against the working directory.
+        let mut mounts = spec.container.iter().flat_map(|it| it.volumes.keys().chain([&it.image]));
+        if let Some(path) = mounts.find(|it| self.contains(Path::new(it))) {
+            let message = format!("`{path}` is a path on this laptop; give a path on the workers");
+            return Err(Span::new("the container").error(message));
+        }
         let has_directory = spec.env.contains_key(SUBMIT_DIR) || spec.uses_container();
         if has_directory && !spec.has_files() {
             return Ok(None);
@@ -127,6 +133,11 @@ impl Laptop {
         }
     }
 
+    /// Whether an absolute path is in the working directory. The root directory does not count, because workers have it too.
+    fn contains(&self, path: &Path) -> bool {
+        self.directory.parent().is_some() && path.starts_with(&self.directory)
+    }
+
     /// Returns the words of the command that are files below the working directory, except the job's script and artifacts.
     fn named_files<'a>(&'a self, spec: &'a JobSpec) -> impl Iterator<Item = &'a str> {
         let script = spec.env.get(SCRIPT).map(String::as_str);
@@ -135,11 +146,8 @@ impl Laptop {
         words.filter(move |word| {
             let path = self.directory.join(word);
             let mut artifacts = spec.remote().artifacts.iter();
-            // Every program, such as /bin/sh, is below the root directory.
-            let is_below = word.contains(['.', '/'])
-                && path.starts_with(&self.directory)
-                && (self.directory.parent().is_some() || !word.starts_with('/'));
-            is_below
+            word.contains(['.', '/'])
+                && (!word.starts_with('/') || self.contains(&path))
                 && path.is_file()
                 && !artifacts.any(|it| path.starts_with(self.directory.join(it)))
         })
