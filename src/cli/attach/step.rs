@@ -1,15 +1,9 @@
 //! The client side of a step: a group of processes on the nodes of a running job. Keeps a connection to each node, and replaces a
 //! broken connection for as long as the job runs.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    os::{linux::net::SocketAddrExt as _, unix::net},
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use rustix::process::getuid;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::UnixStream,
@@ -261,7 +255,11 @@ impl Link {
 
 /// Connects to the Unix socket of the process that supervises the job on this node. Fails unless the listener is root or the
 /// current user, because any user can bind a name in Linux's abstract socket namespace once it is free.
+#[cfg(target_os = "linux")]
 fn connect_locally(name: &str) -> io::Result<UnixStream> {
+    use rustix::process::getuid;
+    use std::os::{linux::net::SocketAddrExt as _, unix::net};
+
     let socket = net::UnixStream::connect_addr(&net::SocketAddr::from_abstract_name(name)?)?;
     socket.set_nonblocking(true)?;
     let socket = UnixStream::from_std(socket)?;
@@ -269,4 +267,9 @@ fn connect_locally(name: &str) -> io::Result<UnixStream> {
         true => Ok(socket),
         false => Err(io::ErrorKind::PermissionDenied.into()),
     }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn connect_locally(_: &str) -> io::Result<UnixStream> {
+    Err(io::Error::other("jobs run only on Linux"))
 }

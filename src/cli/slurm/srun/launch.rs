@@ -55,7 +55,7 @@ impl Launch<'_> {
             replaces_env,
             dir,
             needs_dir,
-            umask: Some(mask.bits()),
+            umask: Some(mask.bits() as _),
             limits: Limits::read(self.options, self.job.relation == Relation::Inside)?,
             ..Settings::default()
         };

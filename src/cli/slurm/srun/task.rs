@@ -88,7 +88,7 @@ pub fn run(command: &[String]) -> Result<(), Failure> {
             "this command is for internal use: `srun` runs it to start each task",
         ));
     };
-    settings.umask.iter().for_each(|mask| _ = umask(Mode::from_bits_truncate(*mask)));
+    settings.umask.iter().for_each(|mask| _ = umask(Mode::from_bits_truncate(*mask as _)));
     enter_dir(&settings)?;
     redirect(&settings)?;
     let mut env = environment(&settings);
