@@ -61,6 +61,7 @@ fn launch(job: u64) -> Launch {
         grace: Millis::from_secs(30),
         lost_grace: Millis::from_secs(5),
         container: None,
+        apptainer: None,
         held: Held::default(),
         log_limit: 64 << 20,
         stall_after: None,

@@ -110,6 +110,9 @@ pub struct WorkerArgs {
     /// Total size of datasets beyond which the least recently used are evicted
     #[arg(long, env = "DRIGS_DATASET_CACHE_SIZE", default_value = "500G", value_name = "SIZE", help_heading = OUTPUT)]
     pub dataset_cache_size: String,
+    /// Total size of Apptainer images beyond which the least recently used are evicted
+    #[arg(long, env = "DRIGS_IMAGE_CACHE_SIZE", default_value = "100G", value_name = "SIZE", help_heading = OUTPUT)]
+    pub image_cache_size: String,
     /// Size beyond which --checkpoint-sync leaves out a task's oldest checkpoints
     #[arg(long, env = "DRIGS_CHECKPOINT_BUDGET", default_value = "50G", value_name = "SIZE", help_heading = OUTPUT)]
     pub checkpoint_budget: String,
@@ -255,6 +258,8 @@ impl WorkerArgs {
                     .context("--user-cache-size")?,
                 all_datasets: Bytes::parse(&self.dataset_cache_size, Bytes::from_mib(1))
                     .context("--dataset-cache-size")?,
+                all_images: Bytes::parse(&self.image_cache_size, Bytes::from_mib(1))
+                    .context("--image-cache-size")?,
             },
             checkpoint_budget: Bytes::parse(&self.checkpoint_budget, Bytes::from_mib(1))
                 .context("--checkpoint-budget")?,

@@ -34,12 +34,13 @@ use self::{
     launcher::standby,
 };
 
-/// If this process was started as one of the worker's helper processes (job launcher, standby process or NVML reader), runs that helper and never
+/// If this process was started as one of the worker's helper processes (job launcher, standby process, container starter or NVML reader), runs that helper and never
 /// returns. Every program that can run a worker must call this function before it starts a second thread.
 pub fn run_if_asked() {
     cgroup::drop_ambient_capabilities();
     launcher::run_if_asked();
     standby::run_if_asked();
+    driver::apptainer::step::run_if_asked();
     gpu::nvml::run_if_asked();
 }
 

@@ -206,7 +206,7 @@ class Sbatch(ScriptTest):
             (["-a", "0-100000"], "--array: 100001 tasks exceed the limit of 100000 "),
             (["-a", "0-9999999"], "--array: 10000000 tasks exceed the limit of 100000 "),
             (["--reservation=none"], "no reservation `none`"),
-            (["--container-image=./a.sqsh"], "name an image in a registry"),
+            (["--container-image=./a.sqsh"], "need the program apptainer"),
         ]:
             with self.subTest(args):
                 self.assertIn(message, self.cluster.refused("sbatch", *args, "--wrap", "true"))

@@ -127,7 +127,7 @@ class InJob(StepTest):
             ('-w "$UNSET"', "Hostlist is empty"),
             ("-o 7", "the last task is 1"),
             ("--mpi=pmix", "use --mpi=none"),
-            ("--container-image=other", "give the same image to `sbatch`"),
+            ("--container-image=other", "needs Apptainer, which this worker lacks"),
             ("-O -n600", "at most 512 tasks"),
         ]:
             with self.subTest(options):

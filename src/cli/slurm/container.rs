@@ -3,7 +3,9 @@
 use crate::Failure;
 use crate::slurm::context::variable;
 use crate::slurm::options::{Opt, Options};
+use drigs_client::api::step::StepContainer;
 use drigs_client::spec::{self, Draft};
+use drigs_core::model::Container;
 
 /// Sets the job's image, mounts and working directory. Relative host paths count from `directory`. Returns warnings.
 pub fn translate(
@@ -46,26 +48,37 @@ pub fn translate(
     Ok(Vec::new())
 }
 
-/// Converts an image name of the form `[docker://][USER@][REGISTRY#]IMAGE[:TAG]` to Docker's form.
+/// Returns the container of a step that runs `command` in an image of its own.
+pub fn of_step(options: &Options, command: &[String]) -> Result<StepContainer, Failure> {
+    let mut draft = Draft::default();
+    translate(options, &std::env::current_dir()?.to_string_lossy(), &mut draft)?;
+    let (image, volumes) = (draft.container.image.unwrap_or_default(), draft.container.volumes);
+    let names = options.text(Opt::ContainerEnv).into_iter().flat_map(|list| list.split(','));
+    Ok(StepContainer {
+        container: Container { image, volumes, ..Container::default() },
+        command: command.to_vec(),
+        working_dir: draft.working_dir,
+        variables: names.map(str::to_owned).collect(),
+    })
+}
+
+/// Converts an image name of the form `[docker://][USER@][REGISTRY#]IMAGE[:TAG]` to Docker's form, and makes a path absolute.
 pub fn image(text: &str) -> Result<String, String> {
-    if text.starts_with(['/', '.']) || text.ends_with(".sqsh") || text.ends_with(".sif") {
-        return Err(format!(
-            "the image file `{text}` is not supported: name an image in a registry, or one that the workers' Docker has"
-        ));
-    }
-    let name = text.strip_prefix("docker://").or(text.strip_prefix("dockerd://")).unwrap_or(text);
-    Ok(match name.split_once('#') {
+    let directory = std::env::current_dir().unwrap_or_default();
+    let name = text.strip_prefix("dockerd://").unwrap_or(text);
+    let name = spec::image(name, directory.to_str().filter(|it| !it.is_empty()))?;
+    Ok(match name.split_once('#').filter(|_| !name.starts_with('/')) {
         Some((registry, path)) => {
             format!("{}/{path}", registry.rsplit('@').next().unwrap_or(registry))
         }
-        None => name.to_owned(),
+        None => name,
     })
 }
 
 /// Returns the error for a step that names another image than its job.
 pub fn step_image_error() -> Failure {
     Failure::failed(
-        "--container-image is not supported for a single step: give the same image to `sbatch` or `salloc`, and the whole job runs in it",
+        "a job in a container cannot start a step in another image: give --container-image only to `srun`, or give the same image to both",
     )
 }
 
@@ -80,6 +93,6 @@ mod tests {
             "example.org/lab/torch:2"
         );
         assert_eq!(image("ubuntu@sha256:ab").unwrap(), "ubuntu@sha256:ab");
-        assert!(image("./torch.sqsh").is_err());
+        assert_eq!(image("/images/./a#1.sqsh").unwrap(), "/images/a#1.sqsh");
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::api::exec::{Frame, MAX_PAYLOAD, Terminal};
-use drigs_core::model::{AllocatedNode, submit_context::Variables};
+use drigs_core::model::{AllocatedNode, Container, submit_context::Variables};
 
 /// The environment variable that names the Unix socket (in Linux's abstract namespace) through which `srun` inside a job starts
 /// processes on its own node, without going through a controller.
@@ -114,6 +114,20 @@ pub struct Start {
     /// Environment variables for all tasks, in addition to the job's.
     pub env: Variables,
     pub tasks: Vec<Task>,
+    /// The step's own container. Its command replaces `command`, which only workers without this feature run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub container: Option<Box<StepContainer>>,
+}
+
+/// The container in which each task of a step runs, in a job that has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StepContainer {
+    pub container: Container,
+    pub command: Vec<String>,
+    pub working_dir: Option<String>,
+    /// The names of variables that the container gets even if they describe the host, such as `PATH`.
+    pub variables: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

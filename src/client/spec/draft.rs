@@ -214,6 +214,9 @@ impl Draft {
         if let Some(path) = &self.working_dir {
             spec.working_dir = Some(absolute(path, directory).map_err(at("working_dir"))?);
         }
+        if let Some(container) = &mut spec.container {
+            container.image = image(&container.image, directory).map_err(at("container"))?;
+        }
         if let Some(path) = &self.checkpoint.dir {
             // The submitter's directory may not exist on the workers to which checkpoints are synced.
             let is_relative = spec.remote().checkpoint_sync && !path.starts_with('/');
@@ -276,4 +279,17 @@ pub fn absolute(path: &str, directory: Option<&str>) -> Result<String, String> {
         }
     }
     Ok(format!("/{}", parts.join("/")))
+}
+
+/// Returns an image as a job stores it: an absolute path, or a name in a registry without `docker://`.
+///
+/// # Errors
+/// The path is relative, and there is no `directory`.
+#[doc(hidden)]
+pub fn image(text: &str, directory: Option<&str>) -> Result<String, String> {
+    let is_path = text.starts_with(['/', '.']) || text.ends_with(".sif") || text.ends_with(".sqsh");
+    match text.strip_prefix("docker://") {
+        None if is_path && !text.contains("://") => absolute(text, directory),
+        name => Ok(name.unwrap_or(text).to_owned()),
+    }
 }

@@ -310,7 +310,7 @@ job_fields! {
     }
 
     struct ContainerDraft in |draft| &mut draft.container => {
-        /// Container image to run the job in.
+        /// Container image: a name in a registry, or the path of a .sif file, .sqsh file or directory on the workers.
         image: Option<String> => named("container")
             .flag(CONTAINER, "--container IMAGE", value::text)
             .node_key("runtime.container", Kind::Text, Node::text)

@@ -31,7 +31,7 @@ mod value;
 pub use self::builder::Kind;
 pub use self::constraints::{dependencies, worker_names};
 pub use self::draft::SubmitContext;
-pub use self::draft::absolute;
+pub use self::draft::{absolute, image};
 pub use self::entrypoint::shell_entrypoint;
 pub use self::error::{InputError, Span};
 pub use self::fields::Draft;

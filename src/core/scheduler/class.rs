@@ -202,7 +202,10 @@ impl JobClass {
     pub fn missing_backend(&self, worker: &Worker) -> Option<Backend> {
         let containers = self.containerized.then_some(Backend::Docker);
         let needed = [Some(self.backend), containers].into_iter().flatten();
-        needed.into_iter().find(|backend| !worker.backends.contains(backend))
+        // For a job that needs Apptainer, the missing capability is the more exact reason.
+        let needs_apptainer = self.capabilities.contains(Capabilities::APPTAINER);
+        let mut needed = needed.filter(|it| *it != Backend::Docker || !needs_apptainer);
+        needed.find(|backend| !worker.backends.contains(backend))
     }
 
     pub fn missing_label(&self, worker: &Worker) -> Option<(&String, &String)> {

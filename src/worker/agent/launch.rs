@@ -17,6 +17,7 @@ use crate::{
     config::Config,
     driver::{
         Limits, Work,
+        apptainer::{self, Apptainer},
         checkpoints::{self, Checkpoints},
         docker,
         env::{INTERACTIVE, SERVICE_PORT, SERVICE_PREFIX},
@@ -27,15 +28,17 @@ use crate::{
     gpu::{Gpus, guard::Mode},
     project::{self, datasets},
     staging::Staged,
-    system::account::{Account, Accounts, Refusal},
+    system::account::{Account, Accounts, Refusal, RunAs},
 };
 use drigs_client::api::services::path_prefix;
 use drigs_core::model::{
-    Assignment, Backend, DatasetSource, EndReason, Ending, Files, LostAfter, Millis, UserName,
+    Assignment, Backend, Capabilities, DatasetSource, EndReason, Ending, Files, LostAfter, Millis,
+    UserName,
 };
 
 pub struct LaunchBuilder {
     pub docker: docker::Monitor,
+    apptainer: Option<Apptainer>,
     pub groups: Arc<Groups>,
     config: Arc<Config>,
     dir: DataDir,
@@ -52,6 +55,7 @@ impl LaunchBuilder {
     pub async fn new(config: Arc<Config>, dir: DataDir, docker: docker::Monitor) -> Self {
         LaunchBuilder {
             docker,
+            apptainer: find_apptainer(!matches!(config.run_as, RunAs::Agent)).await,
             groups: find_cgroups(&dir, config.limits).await,
             accounts: Accounts::new(config.name.clone(), config.run_as.clone()),
             steps: StepPreparer::new(dir.clone(), config.ways.clone()),
@@ -74,8 +78,14 @@ impl LaunchBuilder {
 
     pub fn backends(&self) -> BTreeSet<Backend> {
         let mut backends = BTreeSet::from([Backend::Native, Backend::Distributed]);
-        backends.extend(self.docker.current().map(|_| Backend::Docker));
+        let has_runtime = self.docker.current().is_some() || self.apptainer.is_some();
+        backends.extend(has_runtime.then_some(Backend::Docker));
         backends
+    }
+
+    pub fn capabilities(&self) -> Capabilities {
+        let apptainer = self.apptainer.as_ref().map(|_| Capabilities::APPTAINER);
+        project::programs::capabilities() | apptainer.unwrap_or_default()
     }
 
     /// Builds the command, environment and limits with which an assigned attempt starts. If the attempt cannot start here, returns
@@ -101,7 +111,10 @@ impl LaunchBuilder {
             return Err(outcome);
         }
         let owners = self.dataset_owners(assignment).await?;
-        let (dirs, setup) = project::plan(&self.dir, assignment, &owners, &mut work);
+        let container = spec.container.as_deref().filter(|_| spec.uses_container());
+        let docker = container.filter(|it| !it.is_path()).and_then(|_| self.docker.current());
+        let in_apptainer = container.is_some() && docker.is_none();
+        let (dirs, setup) = project::plan(&self.dir, assignment, &owners, in_apptainer, &mut work);
         let portion = work.gang.as_ref().map(gang::Gang::portion);
         if let Some(steps) = &spec.batch().steps {
             // The job starts its own processes, so it gets no ranks and no rendezvous address.
@@ -119,22 +132,37 @@ impl LaunchBuilder {
         let snapshot = gpus.now();
         let is_enforced = self.config.vram_guard == Mode::Enforce;
         let minors = snapshot.minors_of(&work.gpus).filter(|_| is_enforced);
-        let is_restricted = spec.uses_container()
+        let is_restricted = docker.is_some()
             || minors.is_some_and(|minors| self.groups.restrict_gpus(*attempt, &minors));
         let visible = if is_restricted { Visibility::OwnGpus } else { Visibility::AllGpus };
         work.gpu_indices = self.config.gpu_ids.indices(&work.gpus, &snapshot, visible);
 
-        let no_docker =
-            || outcome_now(EndReason::NodeLost, "Docker is not responding on the worker");
-        let mut launch = match spec.container.as_ref().filter(|_| spec.uses_container()) {
+        let has_gpus = self.config.gpus.is_real();
+        let apptainer =
+            self.apptainer.as_ref().map(|it| apptainer::settings(it, &self.dir, &work, has_gpus));
+        let mut launch = match container {
             Some(container) => {
                 let mut container = container.clone();
                 container
                     .volumes
                     .extend(staged.iter().flat_map(|it| it.directories.volumes.clone()));
-                self.docker.current().ok_or_else(no_docker)?.launch(&work, &container)
+                match (docker, apptainer) {
+                    (Some(docker), _) => docker.launch(&work, &container),
+                    (None, Some(settings)) => apptainer::launch(settings, &work, container),
+                    (None, None) if container.is_path() => {
+                        let message = "the image is a path, and the worker has no usable Apptainer";
+                        return Err(outcome_now(EndReason::StartFailed, message));
+                    }
+                    (None, None) => {
+                        let message = "Docker is not responding on the worker";
+                        return Err(outcome_now(EndReason::NodeLost, message));
+                    }
+                }
             }
-            None => native::launch(&work),
+            None => {
+                let apptainer = apptainer.filter(|_| work.steps.is_some()).map(Box::new);
+                Launch { apptainer, ..native::launch(&work) }
+            }
         };
         if let Some(checkpoints) = &mut launch.checkpoints
             && let Some(dir) = staged.and_then(|it| it.plan.checkpoint_dir.as_ref())
@@ -255,4 +283,15 @@ impl LaunchBuilder {
             cache: None,
         }
     }
+}
+
+async fn find_apptainer(for_other_users: bool) -> Option<Apptainer> {
+    let probed = tokio::task::spawn_blocking(move || apptainer::probe(for_other_users)).await;
+    let (found, result) = probed.ok()??;
+    let program = found.program.display();
+    match &result {
+        Ok(()) => tracing::info!(%program, "Apptainer is available"),
+        Err(error) => tracing::warn!(%program, %error, "cannot use Apptainer (see `drigs doctor`)"),
+    }
+    result.ok().map(|()| found)
 }

@@ -224,7 +224,7 @@ impl Agent {
                 lease: None,
                 topology: config.topology.as_ref().or(snapshot.topology.as_ref()).cloned(),
                 leaves_at: config.leaves_at,
-                capabilities: crate::project::programs::capabilities(),
+                capabilities: self.runner.builder.capabilities(),
             },
             incarnation: self.incarnation,
             cluster_id: identity.cluster_id.clone(),

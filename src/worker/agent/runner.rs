@@ -598,10 +598,12 @@ impl Runner {
         let observations = running.filter_map(|tenant| {
             let Assignment { idle_gpus: rule, spec, .. } =
                 self.attempts.assignment(tenant.attempt)?;
-            let is_set_up =
-                || self.dir().attempt(tenant.attempt).path().join(project::SETUP_DONE).exists();
+            let has = |name| self.dir().attempt(tenant.attempt).path().join(name).exists();
+            // A container has a setup if it runs in Apptainer.
+            let has_setup =
+                || spec.project().needs_setup() || (spec.uses_container() && has(project::ENV_DIR));
             let rule = Some(*rule).filter(|it| {
-                it.warn_after().is_none() || !spec.project().needs_setup() || is_set_up()
+                it.warn_after().is_none() || !has_setup() || has(project::SETUP_DONE)
             })?;
             let utilization =
                 snapshot.utilization_of(&tenant.gpus).and_then(|it| it.into_iter().max());

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::files::{FILES, JobFiles};
 use crate::{
     cgroup::Group,
-    driver::{checkpoints::Checkpoints, docker::Contained, steps::StepSettings},
+    driver::{apptainer, checkpoints::Checkpoints, docker::Contained, steps::StepSettings},
     output::symptom::{Finding, Symptom},
     project::{JobDirs, Setup},
     system::{
@@ -72,9 +72,12 @@ pub struct Launch {
     pub stall_after: Option<Millis>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoints: Option<Checkpoints>,
-    /// The job's container. It can outlive the main process (the Docker client), so it is removed separately.
+    /// The job's Docker container. It can outlive the main process (the Docker client), so it is removed separately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Contained>,
+    /// Present if the job runs in Apptainer, or its steps may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub apptainer: Option<Box<apptainer::Settings>>,
     /// The cgroups that the job runs in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<Group>,
@@ -317,6 +320,16 @@ impl Launch {
     /// node.
     pub fn is_standby(&self) -> bool {
         self.steps.as_ref().is_some_and(|steps| steps.is_standby)
+    }
+
+    /// Returns the Apptainer container in which the command runs.
+    pub(crate) fn instance(&self) -> Option<(&apptainer::Settings, &apptainer::Instance)> {
+        self.apptainer.as_deref().and_then(|it| Some((it, it.instance.as_ref()?)))
+    }
+
+    /// Whether the command runs in Docker or Apptainer.
+    pub(crate) fn is_contained(&self) -> bool {
+        self.container.is_some() || self.instance().is_some()
     }
 
     /// Whether the job's working directory is the one that holds its unpacked `--files`.

@@ -35,6 +35,7 @@ fn launch(job: u64) -> Launch {
         grace: Millis(500),
         lost_grace: Millis(400),
         container: None,
+        apptainer: None,
         held: Held::default(),
         log_limit: 1 << 20,
         stall_after: None,

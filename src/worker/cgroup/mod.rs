@@ -181,7 +181,7 @@ impl Groups {
         Isolation { memory: has(|it| it.memory), cpus: has(|it| it.cpus), how }
     }
 
-    /// Adds to a job's start settings the cgroups that will enforce its resource limits. Leaves container jobs unchanged, because
+    /// Adds to a job's start settings the cgroups that will enforce its resource limits. Leaves Docker jobs unchanged, because
     /// Docker creates their cgroups.
     pub fn confine(&self, launch: Launch) -> Launch {
         if launch.container.is_some() {

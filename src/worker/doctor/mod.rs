@@ -1,6 +1,7 @@
 //! The checks of `drigs doctor`. They inspect the machine with the same code as a worker, so they see what a worker would see.
 
 mod accounts;
+mod apptainer;
 mod check;
 mod cluster;
 mod daemons;

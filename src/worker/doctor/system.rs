@@ -18,7 +18,11 @@ pub fn checks(worker: Option<&WorkerView>, has_gpus: bool) -> Vec<Check> {
     let service = Service::find();
     let service = service.as_ref();
     let mut checks = cgroups(worker, service, has_gpus);
-    checks.extend([docker(service, has_gpus), remove_ipc(service)]);
+    checks.extend([
+        docker(service, has_gpus),
+        super::apptainer::check(worker),
+        remove_ipc(service),
+    ]);
     checks.extend(super::programs::checks(worker));
     checks.extend([limits(service), shared_memory(), clock()]);
     checks
@@ -66,7 +70,10 @@ fn docker(service: Option<&Service>, has_gpus: bool) -> Check {
     const NAME: &str = "docker";
     const JOIN_GROUP: &str = "add the worker's user to the group docker, which grants root access (usermod -aG docker drigs), and restart the worker";
     let Some(probed) = Docker::probe(has_gpus) else {
-        return Check::skipped(NAME, "Docker is not installed; only jobs with --container need it");
+        return Check::skipped(
+            NAME,
+            "Docker is not installed; jobs with --container need it or Apptainer",
+        );
     };
     let service = service.filter(|_| env::var_os("DOCKER_HOST").is_none());
     let service_has_access =

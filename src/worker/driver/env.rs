@@ -55,6 +55,21 @@ const CLIENT_VARIABLES: [&str; 28] = [
     "TMPDIR",
     "XDG_",
 ];
+/// Prefixes of environment variables that refer to software on the submitter's machine, and so are not copied into containers.
+const HOST_SOFTWARE: [&str; 7] =
+    ["BASH_", "CONDA_", "CUDA_HOME", "CUDA_PATH", "PYTHONHOME", "PYTHONPATH", "VIRTUAL_ENV"];
+/// `HOME` in a container. The image has no account, and so no home directory, for the job's uid.
+pub const CONTAINER_HOME: &str = "/home/drigs-job";
+/// The cache directory in a container. It is outside `HOME`, which is temporary, so that downloaded models go to the user's cache on
+/// the worker.
+pub const CONTAINER_CACHE: &str = "/tmp/.cache";
+
+/// Whether a variable of a shell on the host is also valid in a container.
+pub fn is_portable(name: &str) -> bool {
+    !is_inherited(name)
+        && !affects_client(name)
+        && !HOST_SOFTWARE.iter().any(|it| name.starts_with(it))
+}
 
 /// Whether jobs inherit the variable `name` from the agent by default.
 pub fn is_inherited(name: &str) -> bool {

@@ -1,5 +1,6 @@
 //! Builds the command line and environment with which a worker starts a job, either as a native process or in a container.
 
+pub mod apptainer;
 pub mod checkpoints;
 pub mod docker;
 pub(super) mod env;

@@ -77,6 +77,7 @@ fn launch_with(
         checkpoints: work.checkpoints.clone(),
         files: work.files.clone().map(|files| JobFiles { files, owner: work.account.clone() }),
         container: None,
+        apptainer: None,
         groups: Vec::new(),
         account: work.account.clone(),
         hooks: Hooks::default(),

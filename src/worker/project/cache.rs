@@ -1,4 +1,4 @@
-//! The directories that a worker keeps between jobs: each user's cache, and datasets.
+//! The directories that a worker keeps between jobs: each user's cache, datasets and images.
 //!
 //! Beside each directory `NAME` is `NAME.lock`, on which every attempt that uses the directory holds a shared lock. Its modification
 //! time is that of the last use. `NAME.size` has the last measured size.
@@ -19,6 +19,7 @@ use drigs_core::model::{Bytes, UserName};
 
 const USERS: &str = "caches";
 const DATASETS: &str = "datasets";
+const IMAGES: &str = "images";
 const COMPLETE: &str = "complete";
 const LOCK: &str = ".lock";
 const SIZE: &str = ".size";
@@ -32,6 +33,7 @@ const MIN_AGE: Duration = Duration::from_secs(60);
 pub struct Limits {
     pub each_user: Bytes,
     pub all_datasets: Bytes,
+    pub all_images: Bytes,
 }
 
 impl Entry {
@@ -42,6 +44,15 @@ impl Entry {
 
     pub fn of_dataset(data: &DataDir, name: &str) -> Entry {
         Entry(data.root().join(DATASETS).join(name))
+    }
+
+    pub fn of_image(data: &DataDir, key: &str, version: &str) -> Entry {
+        Entry(data.root().join(IMAGES).join(format!("{key}-{version}")))
+    }
+
+    /// Returns the key and the version of an image.
+    fn image(&self) -> Option<(&str, &str)> {
+        self.0.file_name()?.to_str()?.split_once('-')
     }
 
     pub fn path(&self) -> &Path {
@@ -59,18 +70,27 @@ impl Entry {
         Ok(file)
     }
 
+    /// Like [`Self::hold`], with a read-only descriptor that programs inherit.
+    pub fn hold_across_exec(&self) -> io::Result<File> {
+        let _held = self.hold()?;
+        let file = File::open(self.sibling(LOCK))?;
+        file.lock_shared()?;
+        rustix::io::fcntl_setfd(&file, rustix::io::FdFlags::empty())?;
+        Ok(file)
+    }
+
     pub fn sibling(&self, suffix: &str) -> PathBuf {
         let mut path = self.0.clone().into_os_string();
         path.push(suffix);
         path.into()
     }
 
-    /// Returns when a dataset's contents were marked as complete.
+    /// Returns when the contents were marked as complete.
     pub fn completed_at(&self) -> Option<SystemTime> {
         modified(&self.0.join(COMPLETE))
     }
 
-    /// Writes a dataset's contents to disk, and then marks them as complete.
+    /// Writes the contents to disk, and then marks them as complete.
     pub fn mark_complete(&self) -> io::Result<()> {
         rustix::fs::syncfs(File::open(&self.0)?)?;
         File::create(self.0.join(COMPLETE)).map(drop)
@@ -135,8 +155,32 @@ pub fn trim(data: &DataDir, limits: Limits) {
         let is_large = || it.size(it.used_at()) > limits.each_user.0;
         !(it.lock_if_idle().is_some() && is_large() && it.evict())
     });
+    users.extend(trim_to(list(&data.root().join(DATASETS)), limits.all_datasets));
+    let mut images = list(&data.root().join(IMAGES));
+    images.retain(|it| {
+        let is_old = |(key, version)| newest_image(data, key).is_some_and(|it| it != version);
+        !(it.image().is_some_and(is_old) && it.evict())
+    });
+    users.extend(trim_to(images, limits.all_images));
+    users.sort_by_cached_key(Entry::used_at);
+    let is_low = |_: &&Entry| shortfall(data.root()).is_ok_and(|bytes| bytes > 0);
+    users.iter().take_while(is_low).for_each(|entry| _ = entry.evict());
+}
+
+/// Returns the version of the image `key` that was completed last.
+pub fn newest_image(data: &DataDir, key: &str) -> Option<String> {
+    let found = fs::read_dir(data.root().join(IMAGES)).into_iter().flatten().flatten();
+    let versions = found.map(|it| Entry(it.path())).filter_map(|entry| {
+        let (_, version) = entry.image().filter(|(own, _)| *own == key)?;
+        Some((entry.completed_at()?, version.to_owned()))
+    });
+    versions.max().map(|(_, version)| version)
+}
+
+/// Evicts the incomplete `entries`, and the first ones while all exceed `limit`. Returns the remaining complete ones.
+fn trim_to(entries: Vec<Entry>, limit: Bytes) -> Vec<Entry> {
     let mut complete = Vec::new();
-    for entry in list(&data.root().join(DATASETS)) {
+    for entry in entries {
         match entry.completed_at() {
             Some(at) => complete.push((entry.size(at), entry)),
             None => _ = entry.evict(),
@@ -144,14 +188,11 @@ pub fn trim(data: &DataDir, limits: Limits) {
     }
     let mut total: u64 = complete.iter().map(|(size, _)| size).sum();
     for (size, entry) in &complete {
-        if total > limits.all_datasets.0 && entry.evict() {
+        if total > limit.0 && entry.evict() {
             total -= size;
         }
     }
-    users.extend(complete.into_iter().map(|(_, entry)| entry).filter(|it| it.0.exists()));
-    users.sort_by_cached_key(Entry::used_at);
-    let is_low = |_: &&Entry| shortfall(data.root()).is_ok_and(|bytes| bytes > 0);
-    users.iter().take_while(is_low).for_each(|entry| _ = entry.evict());
+    complete.into_iter().map(|(_, entry)| entry).filter(|it| it.0.exists()).collect()
 }
 
 /// Returns the entries in `parent`, least recently used first, and finishes interrupted evictions.
@@ -205,7 +246,8 @@ mod tests {
         let (old, new) = (dataset("old", 5, true).0, dataset("new", 1, true).0);
         let (partial, idle) = (dataset("partial", 1, false).0, user("idle", 1).0);
         let starting = user("starting", 0).0;
-        trim(&data, Limits { each_user: Bytes(1000), all_datasets: Bytes(5 * MIB as u64 / 2) });
+        let all_datasets = Bytes(5 * MIB as u64 / 2);
+        trim(&data, Limits { each_user: Bytes(1000), all_datasets, all_images: Bytes(0) });
         let exists = |entry: &Entry| entry.path().exists();
         assert!(held.iter().map(|it| &it.0).chain([&new, &starting]).all(exists));
         assert_eq!([&old, &partial, &idle].map(exists), [false; 3]);

@@ -1,12 +1,18 @@
 //! Runs the commands of a job's setup, and words their errors.
 
 use std::{
-    io::{self, Write as _},
+    io::{self, Read as _, Write as _},
     path::Path,
     process::{Command, Stdio},
 };
 
-use crate::system::sys::error_text;
+use rustix::process::{WaitOptions, waitpid};
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::system::{
+    account::{Account, switch_user},
+    sys::{self, Fork, SingleThreaded, error_text},
+};
 
 /// Returns a command without environment variables that runs `script`, and stops at its first failure.
 pub fn shell(script: &str) -> Command {
@@ -38,4 +44,31 @@ pub fn notice(text: &str) {
 
 pub fn cannot(verb: &str, path: &Path, error: &io::Error) -> String {
     format!("cannot {verb} `{}`: {}", path.display(), error_text(error))
+}
+
+/// Runs `work` in a child process with the rights of `account`.
+pub fn as_user<T: Serialize + DeserializeOwned>(
+    proof: &SingleThreaded,
+    account: Option<&Account>,
+    work: impl FnOnce() -> Result<T, String>,
+) -> Result<T, String> {
+    if account.is_none() {
+        return work();
+    }
+    let failed = |error: io::Error| format!("cannot start a process: {}", error_text(&error));
+    let (mut reader, mut writer) = io::pipe().map_err(failed)?;
+    match proof.fork().map_err(failed)? {
+        Fork::Child => {
+            let result = switch_user(account).map_err(failed).and_then(|()| work());
+            let _ = writer.write_all(&serde_json::to_vec(&result).unwrap_or_default());
+            sys::exit_now(0)
+        }
+        Fork::Parent(child) => {
+            drop(writer);
+            let mut report = Vec::new();
+            let _ = reader.read_to_end(&mut report);
+            let _ = waitpid(Some(child), WaitOptions::empty());
+            serde_json::from_slice(&report).unwrap_or_else(|_| Err("a process was killed".into()))
+        }
+    }
 }

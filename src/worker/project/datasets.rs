@@ -5,24 +5,22 @@
 
 use std::{
     fs::{self, Permissions},
-    io::{self, Read as _, Write as _},
+    io,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
-use rustix::process::{WaitOptions, waitpid};
-
 use super::{
     Entry, cache,
-    command::{cannot, notice, run, shell},
+    command::{as_user, cannot, notice, run, shell},
     settings::LocalDataset,
 };
 use crate::{
     attempt_dir::{DataDir, allow_traversal, create_owned_dir, remove_tree},
     driver::env::{is_inherited, is_proxy},
     system::{
-        account::{Account, switch_user},
-        sys::{self, Fork, SingleThreaded, error_text},
+        account::Account,
+        sys::{self, SingleThreaded, error_text},
     },
 };
 use drigs_core::model::{Dataset, DatasetSource};
@@ -157,32 +155,5 @@ impl LocalDataset {
         let filled = filled.and_then(|()| entry.mark_complete().map_err(unwritable));
         // The periodic cleanup tries again.
         filled.inspect_err(|_| _ = remove_tree(entry.path()))
-    }
-}
-
-/// Runs `work` in a child process with the rights of `account`.
-fn as_user(
-    proof: &SingleThreaded,
-    account: Option<&Account>,
-    work: impl FnOnce() -> Result<(), String>,
-) -> Result<(), String> {
-    if account.is_none() {
-        return work();
-    }
-    let failed = |error: io::Error| format!("cannot start a process: {}", error_text(&error));
-    let (mut reader, mut writer) = io::pipe().map_err(failed)?;
-    match proof.fork().map_err(failed)? {
-        Fork::Child => {
-            let result = switch_user(account).map_err(failed).and_then(|()| work());
-            let _ = writer.write_all(&serde_json::to_vec(&result).unwrap_or_default());
-            sys::exit_now(0)
-        }
-        Fork::Parent(child) => {
-            drop(writer);
-            let mut report = Vec::new();
-            let _ = reader.read_to_end(&mut report);
-            let _ = waitpid(Some(child), WaitOptions::empty());
-            serde_json::from_slice(&report).unwrap_or_else(|_| Err("a process was killed".into()))
-        }
     }
 }

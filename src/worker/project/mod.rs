@@ -1,4 +1,4 @@
-//! Provides what a job needs besides its files: an environment, datasets, a cache and a results file.
+//! Provides what a job needs besides its files: an environment, datasets, an image, a cache and a results file.
 //!
 //! A job's *setup* runs in its main process, between `fork` and `exec`. It is thus supervised like the job: it has the job's cgroups
 //! and output, and stops or pauses with it. The shim learns that the setup has ended when `exec` closes the process's error pipe.
@@ -7,6 +7,7 @@ pub mod cache;
 mod command;
 pub mod datasets;
 mod environment;
+pub mod images;
 mod plan;
 pub mod programs;
 pub mod results;

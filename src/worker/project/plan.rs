@@ -7,11 +7,12 @@ use crate::{attempt_dir::DataDir, driver::Work, system::account::Account};
 use drigs_core::model::{Assignment, UserName};
 
 /// Returns the attempt's directories and setup, and adds their variables and mounts to `work`. `owners` has the accounts of the
-/// users whose commands fill the job's datasets.
+/// users whose commands fill the job's datasets. A job `in_apptainer` always has a setup, in which it gets its image.
 pub fn plan(
     data: &DataDir,
     assignment: &Assignment,
     owners: &BTreeMap<UserName, Option<Account>>,
+    in_apptainer: bool,
     work: &mut Work,
 ) -> (JobDirs, Option<Box<Setup>>) {
     let (spec, dir) = (&assignment.spec, data.attempt(assignment.attempt));
@@ -40,7 +41,7 @@ pub fn plan(
         work.variables.insert(used.variable(), seen);
         local.push(LocalDataset::new(data, dataset, owners.get(&dataset.id.owner).cloned()));
     }
-    let setup = project.needs_setup().then(|| Setup {
+    let setup = (project.needs_setup() || in_apptainer).then(|| Setup {
         datasets: local,
         dir: dir.path().join(ENV_DIR),
         environment: project.environment.clone(),

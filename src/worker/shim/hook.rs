@@ -166,6 +166,7 @@ fn as_launch(launch: &Launch, program: &str, extra_env: BTreeMap<String, String>
         preferred_dir: None,
         umask: DEFAULT_UMASK,
         container: None,
+        apptainer: None,
         groups: Vec::new(),
         account: None,
         setup: None,

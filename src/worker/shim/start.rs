@@ -22,13 +22,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{activate::activate, script::Script};
 use crate::{
-    attempt_dir::{Ended, Exit, Launch},
+    attempt_dir::{Ended, Exit, Launch, create_owned_dir},
     cgroup::{CgroupHandle, Group},
     driver::{
+        apptainer::{self, Image, Invocation},
         checkpoints::{self, Checkpoints},
         env::SHELL_PATH,
     },
-    project::datasets,
+    project::{datasets, images},
     system::{
         account::{Account, switch_user},
         clock::wall_clock,
@@ -117,7 +118,8 @@ pub fn start_with(
     let shim = getpid();
     let cgroups: io::Result<Vec<_>> = launch.groups.iter().map(Group::open).collect();
     let cgroups = cgroups.map_err(StartError::group)?;
-    let is_in_setup = launch.setup.as_ref().is_some_and(|setup| setup.is_pending());
+    let is_in_setup = launch.instance().is_some()
+        || launch.setup.as_ref().is_some_and(|setup| setup.is_pending());
     let (forked, is_inside) = fork(proof, &cgroups);
     match forked? {
         Fork::Child => {
@@ -127,8 +129,10 @@ pub fn start_with(
                 .try_for_each(|cgroup| cgroup.enter().map_err(|error| (Step::Cgroup, error)))
                 .and_then(|()| prepare(launch, stdio).map_err(|it| (Step::Prepare, it)))
                 .and_then(|()| begin_setup(proof, launch, shim, [report.as_fd(), notices.as_fd()]))
-                .and_then(|()| become_user(launch.account.as_ref()))
-                .and_then(|()| die_with_parent(shim).map_err(|error| (Step::Prepare, error)));
+                .and_then(|image| {
+                    become_user(launch.account.as_ref())?;
+                    die_with_parent(shim).map(|()| image).map_err(|error| (Step::Prepare, error))
+                });
             if prepared.is_ok() {
                 pre_exec();
             }
@@ -170,7 +174,7 @@ pub fn fork_helper(
     }
 }
 
-/// Creates the job's checkpoint directory, unless that is inside a container. Call it as the job's user.
+/// Creates the job's checkpoint directory, unless that is inside a Docker container. Call it as the job's user.
 pub fn make_checkpoint_dir(launch: &Launch) {
     launch
         .checkpoints
@@ -414,39 +418,44 @@ fn reap(child: Pid) {
 }
 
 /// Does the part of the job's [setup](crate::project) that needs the worker's rights. `keep` are the descriptors that the forked
-/// child still uses.
+/// child still uses. Returns the image of its Apptainer container.
 fn begin_setup(
     proof: &SingleThreaded,
     launch: &Launch,
     shim: Pid,
     keep: [BorrowedFd<'_>; 2],
-) -> Result<(), StepError> {
-    let Some((setup, dirs)) = launch.setup.as_ref().zip(launch.dirs.as_ref()) else {
-        return Ok(());
-    };
+) -> Result<Option<Image>, StepError> {
+    let has_setup = launch.setup.is_some() || launch.instance().is_some();
+    let Some(dirs) = launch.dirs.as_ref().filter(|_| has_setup) else { return Ok(None) };
     // `exec` may be hours away, so do now what it would do. Nothing in this process is dropped afterwards.
     sys::close_from_all_but(3, &keep);
     let renamed = rustix::thread::set_name(c"drigs-setup").map_err(io::Error::from);
     renamed.and_then(|()| die_with_parent(shim)).map_err(|error| (Step::Prepare, error))?;
-    let provided = datasets::provide(
-        proof,
-        &setup.datasets,
-        dirs.account.as_ref(),
-        launch.container.is_some(),
-    );
-    provided.map_err(|message| (Step::Setup, io::Error::other(message)))
+    let account = dirs.account.as_ref();
+    let datasets = launch.setup.as_ref().map_or(&[][..], |setup| &setup.datasets);
+    datasets::provide(proof, datasets, account, launch.is_contained()).map_err(setup_error)?;
+    let Some((settings, instance)) = launch.instance() else { return Ok(None) };
+    create_owned_dir(&settings.scratch, account).map_err(|error| (Step::Prepare, error))?;
+    let image =
+        images::provide(proof, launch, settings, &instance.container).map_err(setup_error)?;
+    apptainer::check_host(&instance.container).map_err(setup_error)?;
+    Ok(Some(image))
+}
+
+fn setup_error(message: String) -> StepError {
+    (Step::Setup, io::Error::other(message))
 }
 
 /// Executes the job in the forked child. On failure, writes the error to `report` and exits.
 fn become_job(
     launch: &Launch,
     stdio: &Stdio<'_>,
-    prepared: Result<(), StepError>,
+    prepared: Result<Option<Image>, StepError>,
     mut report: PipeWriter,
     mut notice_pipe: PipeWriter,
 ) -> ! {
     let mut notices = Vec::new();
-    let resolved = prepared.and_then(|()| resolve(launch, &mut notices));
+    let resolved = prepared.and_then(|image| resolve(launch, image, &mut notices));
     // The text fits into `PIPE_BUF` bytes, so the write is atomic and does not block.
     let warning = String::from_iter(notices.join("; ").chars().take(Job::MAX_WARNING_CHARS));
     let _ = notice_pipe.write_all(warning.as_bytes());
@@ -463,8 +472,13 @@ fn become_job(
 }
 
 /// Does the setup that must run as the job's user, and returns the job's final command and environment. Enters the working
-/// directory, finds the checkpoint to restore, activates or builds its environment, and writes a submitted script to a file.
-fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepError> {
+/// directory, finds the checkpoint to restore, activates or builds its environment, writes a submitted script to a file, and
+/// puts Apptainer in front of the command.
+fn resolve(
+    launch: &Launch,
+    image: Option<Image>,
+    notices: &mut Vec<String>,
+) -> Result<Launch, StepError> {
     let mut resolved = launch.clone();
     let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;
     resolved.env.entry("PWD".to_owned()).or_insert_with(|| dir.to_owned());
@@ -473,11 +487,16 @@ fn resolve(launch: &Launch, notices: &mut Vec<String>) -> Result<Launch, StepErr
     resolved.env.extend(launch.checkpoints.iter().flat_map(|it| it.restore_with_notices(notices)));
     notices.extend(activate(&mut resolved.env));
     if let Some(setup) = &launch.setup {
-        setup.build(&mut resolved).map_err(|message| (Step::Setup, io::Error::other(message)))?;
+        setup.build(&mut resolved).map_err(setup_error)?;
     }
     resolved.env.remove(SCRIPT);
     if let Some(script) = Script::of(launch) {
         notices.extend(script.install(&mut resolved).map_err(|error| (Step::Script, error))?);
+    }
+    if let Some(((settings, instance), image)) = launch.instance().zip(image) {
+        let invocation =
+            Invocation::new(launch, settings, instance, &image).map_err(setup_error)?;
+        notices.extend(apptainer::step::enter(invocation, &mut resolved).map_err(setup_error)?);
     }
     Ok(resolved)
 }

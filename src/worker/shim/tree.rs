@@ -27,7 +27,9 @@ pub fn contains(pid: i32) -> bool {
 /// Signals all of the job's processes. Errors are ignored, because the caller sees which processes survive.
 pub fn signal_all(signal: Signal) {
     for process in alive() {
-        let _ = process.signal(signal);
+        if apptainer_command(process).is_none() {
+            let _ = process.signal(signal);
+        }
         // A suspended process cannot handle the signal.
         let _ = process.signal(Signal::CONT);
     }
@@ -56,7 +58,7 @@ pub fn signal_handlers(signal: Signal) {
     let mut parents = vec![std::process::id().cast_signed()];
     while let Some(parent) = parents.pop() {
         for child in all.iter().filter(|stat| stat.parent == parent && !stat.zombie) {
-            match child.process.listens_to(signal) {
+            match child.process.listens_to(signal) && apptainer_command(child.process).is_none() {
                 // The process may have exited, or may belong to another user.
                 true => drop(child.process.signal(signal)),
                 false => parents.push(child.process.pid),
@@ -68,7 +70,30 @@ pub fn signal_handlers(signal: Signal) {
 /// Signals the process group of a job's main process. That process must not have been reaped, or its group id could have been
 /// reused.
 pub fn signal_group(main: Process, signal: Signal) {
-    let Some(group) = Pid::from_raw(main.pid) else { return };
-    let _ = kill_process_group(group, signal);
-    let _ = kill_process_group(group, Signal::CONT);
+    signal_group_exactly(main, signal);
+    signal_group_exactly(main, Signal::CONT);
+}
+
+/// Like [`signal_group`], but does not resume suspended processes.
+pub fn signal_group_exactly(main: Process, signal: Signal) {
+    let Some((command, all)) = apptainer_command(main) else {
+        return Pid::from_raw(main.pid).map_or((), |group| _ = kill_process_group(group, signal));
+    };
+    let members = all.iter().filter(|it| [main.pid, command.pid].contains(&it.group));
+    members.filter(|it| it.process != main).for_each(|it| _ = it.process.signal(signal));
+}
+
+/// If `parent` is the process in which Apptainer waits for a container's command, returns that command and all processes.
+///
+/// Such a parent passes every signal on. It must get none, or the command would get two, or one that it does not handle.
+fn apptainer_command(parent: Process) -> Option<(Process, Vec<Stat>)> {
+    let is_apptainer = |process: Process| {
+        let read = |name| std::fs::read(process.proc_dir().join(name)).unwrap_or_default();
+        // Reading a command line waits for the process's memory lock.
+        read("comm") == b"starter\n" && read("cmdline").starts_with(b"Apptainer runtime parent")
+    };
+    let all = is_apptainer(parent).then(Stat::read_all)?;
+    let children = all.iter().filter(|it| it.parent == parent.pid && !it.zombie);
+    let command = children.map(|it| it.process).find(|child| !is_apptainer(*child))?;
+    Some((command, all))
 }

@@ -62,7 +62,7 @@ impl Location {
             Some(Plan { account, working_dir: Some(path), alias, .. }) => {
                 (account, None, path, alias)
             }
-            Some(_) | None if launch.container.is_some() => {
+            Some(_) | None if launch.is_contained() => {
                 return Err(blob::Error::NotFound(String::from(
                     "the job's working directory exists only inside its container; use `drigs exec JOB -- tar c PATH` while it runs, or submit with --artifacts",
                 )));

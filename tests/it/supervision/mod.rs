@@ -58,6 +58,7 @@ fn launch(job: u64, argv: &[&str]) -> Launch {
         grace: Millis(500),
         lost_grace: Millis(2000),
         container: None,
+        apptainer: None,
         held: Held::default(),
         log_limit: 1 << 20,
         stall_after: None,

@@ -64,15 +64,13 @@ fn check_call(args: &[String], image: Option<&str>) -> Result<(), Failure> {
     if let Some(refusal) = options.refusals().next() {
         return Err(Failure::failed(refusal));
     }
-    if options.has(Opt::ContainerImage) && image.is_none() && !options.has(Opt::JobId) {
-        return Err(container::step_image_error());
-    }
     let unknown = options.iter().filter(|(_, value)| value.contains('$'));
     for option in unknown.map(|(option, _)| option).collect::<Vec<_>>() {
         options.remove(option);
     }
     let wanted = options.parse(Opt::ContainerImage, container::image)?;
-    if wanted.is_some() && wanted.as_deref() != image && !options.has(Opt::JobId) {
+    if wanted.zip(image).is_some_and(|(wanted, image)| wanted != image) && !options.has(Opt::JobId)
+    {
         return Err(container::step_image_error());
     }
     check_launch(&options, &command)?;
@@ -97,10 +95,6 @@ mod tests {
             ("A=-l; A+=' --mpi=pmix'; srun $A a", "--mpi=pmix is not supported"),
             ("srun -n$N --multi-prog conf", "--multi-prog is not supported"),
             ("srun --task-prolog=$FILE a", "--task-prolog is not supported"),
-            (
-                "srun --container-image \"$IMAGE\" a",
-                "--container-image is not supported for a single step",
-            ),
             ("srun --site-option a", "unrecognized option '--site-option'"),
             ("srun -m plane=2 a", "use block or cyclic"),
             ("srun --gres=nvme:1 a", "the resource `nvme` is not supported"),
@@ -115,7 +109,8 @@ mod tests {
                 "{found}"
             );
         }
-        assert!(warnings("srun --container-image=b x", Some("a")).contains("single step"));
+        assert!(warnings("srun --container-image=b x", Some("a")).contains("another image"));
+        assert_eq!(warnings("srun --container-image=b x", None), "");
         assert!(warnings("srun -n1 a : -n2 b", None).starts_with("1: `:` and the words after it"));
     }
 

@@ -136,21 +136,22 @@ impl Job {
         (env, self.shares_environment && (self.relation == Relation::Inside || !is_all))
     }
 
-    /// Fails if the `--container-image` of `srun` differs from the job's image, because steps run in the job's container.
-    pub async fn check_image(
+    /// Whether the step needs a container of its own. Fails if the job runs in another image than the step's `--container-image`.
+    pub async fn needs_container(
         &self,
         context: &Context,
         options: &Options,
         attempt: AttemptId,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let image = options.parse(Opt::ContainerImage, container::image)?;
         let Some(wanted) = image.filter(|_| self.relation != Relation::Owner) else {
-            return Ok(());
+            return Ok(false);
         };
         let spec = context.retrying().job(attempt.task.job, Consistency::Linearizable).await?.spec;
-        match spec.container.is_some_and(|container| container.image == wanted) {
-            true => Ok(()),
-            false => Err(container::step_image_error()),
+        match spec.container.as_ref().filter(|_| spec.uses_container()) {
+            None => Ok(true),
+            Some(own) if own.image == wanted => Ok(false),
+            Some(_) => Err(container::step_image_error()),
         }
     }
 }

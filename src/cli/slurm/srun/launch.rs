@@ -14,7 +14,7 @@ use crate::slurm::limits::Limits;
 use crate::slurm::options::{Opt, Options};
 use crate::slurm::pattern::{Field, NO_ARRAY_INDEX};
 use crate::slurm::{hostlist, variables::repeated};
-use drigs_client::api::step::{Start, Task};
+use drigs_client::api::step::{Start, StepContainer, Task};
 use drigs_core::model::submit_context::Variables;
 
 /// The `srun` options whose values are passed to the tasks as environment variables, each with the name of its variable.
@@ -25,10 +25,14 @@ const OPTION_VARIABLES: [(Opt, &str); 4] = [
     (Opt::NtasksPerGpu, "SLURM_NTASKS_PER_TRES"),
 ];
 
+/// What a worker runs if it ignores a step's container.
+const NO_CONTAINERS: &str = "echo 'srun: error: --container-image for one step needs a DRIGS upgrade on this worker' >&2; exit 1";
+
 /// A step that has its number and its resources.
 pub struct Launch<'a> {
     pub options: &'a Options,
     pub command: &'a [String],
+    pub container: Option<StepContainer>,
     pub job: &'a Job,
     pub number: u32,
     pub parts: &'a [Part],
@@ -62,7 +66,11 @@ impl Launch<'_> {
         let start = Start {
             number: Some(self.number),
             wrapper: vec!["slurm".to_owned(), task::COMMAND.to_owned()],
-            command: self.command.to_vec(),
+            command: match self.container {
+                Some(_) => ["/bin/sh", "-c", NO_CONTAINERS].map(String::from).into(),
+                None => self.command.to_vec(),
+            },
+            container: self.container.clone().map(Box::new),
             env: task::wrap_variables(env),
             tasks: Vec::new(),
         };
@@ -200,6 +208,7 @@ impl Launch<'_> {
         let options = [Opt::ContainerWorkdir, Opt::Chdir].into_iter();
         let asked = options
             .filter(|option| is_given(self.options, *option))
+            .filter(|option| *option == Opt::Chdir || self.container.is_none())
             .find_map(|option| self.options.text(option));
         match asked.filter(|_| self.job.relation != Relation::Owner) {
             Some(dir) => (Some(own.unwrap_or_default().join(dir)), true),

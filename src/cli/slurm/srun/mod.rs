@@ -25,6 +25,7 @@ use self::relay::{NodeStart, Rules};
 use self::request::Binding;
 use self::stdio::Stdio;
 use crate::slurm::allocation::{ABANDON_AFTER, Allocation, immediate, note, unexpected};
+use crate::slurm::container;
 use crate::slurm::context::{Context, print, variable, warn};
 use crate::slurm::guard::{Cleanup, Guard};
 use crate::slurm::job::Work;
@@ -117,7 +118,8 @@ async fn run_step(
     };
     guard_nodes(&step, vec![0])?;
     let job = Job::describe(context, &mut step, relation).await?;
-    job.check_image(context, &options, attempt).await?;
+    let needs_container = job.needs_container(context, &options, attempt).await?;
+    let container = needs_container.then(|| container::of_step(&options, command)).transpose()?;
     if relation == Relation::Owner {
         JOB_OPTIONS.into_iter().for_each(|option| options.remove(option));
         // The job's resources determine the number of tasks, if no option does.
@@ -146,6 +148,7 @@ async fn run_step(
     let launch = Launch {
         options: &options,
         command,
+        container,
         job: &job,
         number,
         parts: &parts,

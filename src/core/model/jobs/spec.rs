@@ -176,6 +176,7 @@ pub enum Layout {
 pub enum Backend {
     #[default]
     Native,
+    /// Containers, in Docker or Apptainer.
     Docker,
     Distributed,
 }
@@ -460,10 +461,11 @@ impl JobSpec {
         let has_placeholder = |sweep: &Sweep| {
             self.task_paths().any(|path| sweep.parameters_in(path).next().is_some())
         };
-        match self.sweep.as_deref().is_some_and(has_placeholder) {
-            true => self.required_capabilities() | Capabilities::EXACT_RESULTS,
-            false => self.required_capabilities(),
-        }
+        let has_path = self.uses_container() && self.container.iter().any(|it| it.is_path());
+        let when = |used, capability| if used { capability } else { Capabilities::NONE };
+        self.required_capabilities()
+            | when(self.sweep.as_deref().is_some_and(has_placeholder), Capabilities::EXACT_RESULTS)
+            | when(has_path, Capabilities::APPTAINER)
     }
 
     /// Returns the paths that may have a sweep's placeholders: those of the artifacts, the checkpoints and the standard streams.
@@ -628,6 +630,12 @@ fn contains_ignoring_case(text: &str, part: &str) -> bool {
 }
 
 impl Container {
+    /// Whether the image is a file or directory on the worker, which only Apptainer can run.
+    #[doc(hidden)]
+    pub fn is_path(&self) -> bool {
+        self.image.starts_with('/')
+    }
+
     /// Whether a pull policy, `/dev/shm` size or ulimit is set.
     pub fn is_tuned(&self) -> bool {
         self.pull != Pull::default() || self.shm_size.is_some() || !self.ulimits.is_empty()

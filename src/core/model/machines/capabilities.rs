@@ -38,6 +38,9 @@ impl Capabilities {
     /// Like [`Self::UV`], for `pixi`.
     #[doc(hidden)]
     pub const PIXI: Self = Self(2048);
+    /// Like [`Self::UV`], for an `apptainer` that can start containers.
+    #[doc(hidden)]
+    pub const APPTAINER: Self = Self(4096);
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0
@@ -56,7 +59,7 @@ impl Capabilities {
 
     /// Describes what a worker that lacks these capabilities needs.
     pub(crate) fn remedy(self) -> String {
-        match self.without(Self::UV | Self::PIXI) {
+        match self.without(Self::UV | Self::PIXI | Self::APPTAINER) {
             Self::NONE => format!("the program {self} (see `drigs doctor` there)"),
             features => format!("a DRIGS upgrade to support {features}"),
         }
@@ -89,6 +92,7 @@ impl fmt::Display for Capabilities {
             (Self::PROJECTS, "projects and datasets"),
             (Self::UV, "uv"),
             (Self::PIXI, "pixi"),
+            (Self::APPTAINER, "apptainer"),
         ];
         let names = names.into_iter().filter_map(|(bit, name)| self.contains(bit).then_some(name));
         f.pad(&names.collect::<Vec<_>>().join(", "))

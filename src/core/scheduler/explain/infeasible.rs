@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::obstacle::{describe_gpus, ineligibility};
 use crate::{
     model::{
-        CudaVersion, Gpu, GpuRequest, JobSpec, Layout, NodeRequirements, Request, UserName, Worker,
-        WorkerName, counted, tmp_disk,
+        Backend, CudaVersion, Gpu, GpuRequest, JobSpec, Layout, NodeRequirements, Request,
+        UserName, Worker, WorkerName, counted, tmp_disk,
     },
     scheduler::{
         capacity::{Capacity, eligible_gpus},
@@ -180,7 +180,12 @@ fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
         return format!("the matching workers need {}", missing.remedy());
     }
     if let Some(backend) = workers.iter().map(|it| class.missing_backend(it)).min().flatten() {
-        return format!("no worker supports {backend:?} jobs").to_lowercase();
+        return match backend {
+            Backend::Docker => String::from("no worker has a usable Docker or Apptainer"),
+            Backend::Native | Backend::Distributed => {
+                format!("no worker supports {backend:?} jobs").to_lowercase()
+            }
+        };
     }
     if let Some(taint) =
         workers.iter().find_map(|it| class.taint(it).filter(|_| class.missing_label(it).is_none()))

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use super::format::names;
 use crate::{
-    model::{CudaVersion, Layout, Link, Mode, Request, Worker, WorkerId, counted, tmp_disk},
+    model::{
+        Backend, CudaVersion, Layout, Link, Mode, Request, Worker, WorkerId, counted, tmp_disk,
+    },
     scheduler::{
         View,
         capacity::{Capacity, eligible_gpus},
@@ -61,7 +63,12 @@ pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String>
         return Some(reason.to_owned());
     }
     if let Some(backend) = class.missing_backend(worker) {
-        return Some(format!("{backend:?} jobs not supported").to_lowercase());
+        return Some(match backend {
+            Backend::Docker => String::from("neither Docker nor Apptainer is usable"),
+            Backend::Native | Backend::Distributed => {
+                format!("{backend:?} jobs not supported").to_lowercase()
+            }
+        });
     }
     if let Some((key, value)) = class.missing_label(worker) {
         return Some(format!("missing label {key}={value}"));

@@ -239,7 +239,7 @@ fn infeasible_requests() {
             feasible
             9: QUEUED NO_WORKERS, 8 ahead
               1 worker (b): drained (x)
-              1 worker (a): docker jobs not supported
+              1 worker (a): neither Docker nor Apptainer is usable
             worker a drains
             worker a is unreachable
             1: QUEUED NO_WORKERS
@@ -257,7 +257,7 @@ fn infeasible_requests() {
          job here
          explain 3",
         expect![[r#"
-            no worker can run this job: no worker supports docker jobs
+            no worker can run this job: no worker has a usable Docker or Apptainer
             2: QUEUED INFEASIBLE
               no worker can run this job: no eligible worker is labelled rack=1, as the job requires
             3: QUEUED NO_WORKERS, 2 ahead

@@ -11,7 +11,12 @@ use rustix::process::{getegid, geteuid};
 use tracing::{info, warn};
 
 use super::container::{COMMAND_TIMEOUT, Contained, daemon_version, run};
-use crate::driver::{Work, checkpoints::RESTORE, env::affects_client, native};
+use crate::driver::{
+    Work,
+    checkpoints::RESTORE,
+    env::{CONTAINER_CACHE as CACHE, CONTAINER_HOME as HOME, affects_client},
+    native,
+};
 use crate::{attempt_dir::Launch, system::tool::on_path};
 use drigs_core::model::{Bytes, Container, Pull};
 
@@ -43,11 +48,6 @@ enum GpuAccess {
     Cdi,
 }
 
-/// `HOME` in a container. The image has no account, and so no home directory, for the job's uid.
-const HOME: &str = "/home/drigs-job";
-/// The cache directory in a container. It is outside `HOME`, which is in memory, so that downloaded models go to the user's cache on
-/// the worker.
-const CACHE: &str = "/tmp/.cache";
 const INFINIBAND_DEVICES: &str = "/dev/infiniband";
 const CPU_SHARES_PER_CORE: u64 = 1024;
 const LABEL: &str = "drigs.attempt";

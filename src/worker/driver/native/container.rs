@@ -1,6 +1,6 @@
 //! Adapts the script and environment captured at submission to a job that runs in a container, where host paths are not valid.
 
-use crate::driver::env::{SERVICE_PORT, SERVICE_PREFIX, affects_client, is_inherited, is_proxy};
+use crate::driver::env::{SERVICE_PORT, SERVICE_PREFIX, is_portable, is_proxy};
 use crate::{driver::Work, shim::script::original_path};
 use drigs_core::model::submit_context::{
     self, SCRIPT, SUBMIT_DIR, Variables, script::ScriptCommand,
@@ -19,17 +19,9 @@ if ! [ -f "$2" ] || [ "$(cat "$2"; echo .)" != "$1." ]; then
 fi
 shift 4
 exec "$_interpreter" ${_option:+"$_option"} "$_file" "$@""#;
-/// Prefixes of environment variables that refer to software on the submitter's machine, and so are not copied into containers.
-const HOST_SOFTWARE: [&str; 7] =
-    ["BASH_", "CONDA_", "CUDA_HOME", "CUDA_PATH", "PYTHONHOME", "PYTHONPATH", "VIRTUAL_ENV"];
 
 /// Returns a copy of the job description whose command and environment variables are valid inside a container.
 pub fn adapt(work: &Work) -> Work {
-    let is_portable = |name: &str| {
-        !is_inherited(name)
-            && !affects_client(name)
-            && !HOST_SOFTWARE.iter().any(|it| name.starts_with(it))
-    };
     let captured = submit_context::captured(&work.env).filter(|(name, _)| is_portable(name));
     let mut env: Variables = captured.chain(submit_context::explicit(&work.env)).collect();
     for name in [SERVICE_PORT, SERVICE_PREFIX] {

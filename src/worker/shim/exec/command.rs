@@ -13,7 +13,7 @@ use rustix::{
     event::{PollFd, PollFlags},
     fs::{Mode, OFlags, open},
     io::ioctl_fionbio,
-    process::{Pid, Signal, kill_process_group},
+    process::Signal,
     pty::{OpenptFlags, openpt, ptsname, unlockpt},
     termios::{
         InputModes, OptionalActions, OutputModes, Winsize, tcgetattr, tcsetattr, tcsetwinsize,
@@ -153,11 +153,11 @@ impl Command {
     /// this does not resume suspended processes.
     pub fn signal_exactly(&mut self, signal: Signal, with_group: bool) {
         // An error means that the processes have exited, or belong to another user.
-        match (&mut self.in_container, Pid::from_raw(self.main.process.pid)) {
+        match &mut self.in_container {
             _ if self.status.is_some() => {}
-            (Some(processes), _) => _ = processes.signal_main(signal, with_group),
-            (None, Some(group)) if with_group => _ = kill_process_group(group, signal),
-            (None, _) => _ = self.main.process.signal(signal),
+            Some(processes) => _ = processes.signal_main(signal, with_group),
+            None if with_group => tree::signal_group_exactly(self.main.process, signal),
+            None => _ = self.main.process.signal(signal),
         }
     }
 

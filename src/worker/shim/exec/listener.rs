@@ -138,6 +138,9 @@ fn start_command(
 ) -> Result<Command, ExitStatus> {
     let mut launch = Launch { argv: request.command.clone(), ..job.clone() };
     launch.env.remove(SCRIPT);
+    if let Some(instance) = launch.apptainer.as_mut().and_then(|it| it.instance.as_mut()) {
+        instance.uses_entrypoint = false;
+    }
     let mut in_container = None;
     if let Some(container) = &job.container {
         wait_for_container(session, container)?;

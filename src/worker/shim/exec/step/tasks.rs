@@ -10,7 +10,7 @@ use rustix::{event::PollFd, process::Signal};
 
 use crate::{
     attempt_dir::Launch,
-    driver::docker::ExecProcesses,
+    driver::{apptainer, docker::ExecProcesses},
     shim::{
         exec::command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes},
         tree,
@@ -226,13 +226,18 @@ fn start_task(
     task: &Task,
 ) -> Result<Command, ExitStatus> {
     let program = job.env.get("DRIGS_PROGRAM").filter(|_| !start.wrapper.is_empty());
+    let mut launch = job.clone();
+    let command = match &start.container {
+        Some(own) => apptainer::step::prepare(&mut launch, own).map_err(ExitStatus::failed)?,
+        None => start.command.clone(),
+    };
     let request = ExecRequest {
-        command: program.into_iter().chain(&start.wrapper).chain(&start.command).cloned().collect(),
+        command: program.into_iter().chain(&start.wrapper).chain(&command).cloned().collect(),
         stdin: task.input,
         terminal: task.terminal.clone(),
         ..ExecRequest::default()
     };
-    let mut launch = Launch { argv: request.command.clone(), ..job.clone() };
+    launch.argv.clone_from(&request.command);
     let mut env = start.env.clone();
     env.extend(task.env.clone());
     let in_container = job.container.as_ref().map(|container| {
