@@ -9,6 +9,7 @@
 //!   launcher.sock .log      socket and log of the process that forks shims
 //!   cache/                  downloaded chunks
 //!   caches/ datasets/       each user's packages and models, and datasets; see `project::cache`
+//!   images/                 unpacked images for Apptainer; see `project::images`
 //!   staging/12.0.1-…/       an attempt's directory while its data is downloaded
 //!   tasks/                  synced checkpoints of running attempts, if /var/tmp is on another file system
 //!   attempts/12.0.1/        one per attempt whose result is not committed yet
@@ -27,6 +28,7 @@
 //!     uploaded, keep        by the agent: empty markers for a successful and a failed upload of results
 //!     env/, setup-done      by the job's process: its environment; by the shim: an empty marker for the end of the setup
 //!     results.json          by the job, possibly in results/
+//!     image-KEY             by the job's process: the version of an image that the attempt uses
 //!     output.head           by the shim: the beginning of an output that exceeded its limit
 //!     exit.json             by the shim: the exit status and any remaining processes
 //!   finished/12.0.1/        result committed; kept until the output expires
