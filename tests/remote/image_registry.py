@@ -1,10 +1,12 @@
 """A read-only container registry with busybox images, after the OCI Distribution Specification."""
 
+import base64
 import gzip
 import hashlib
 import http.server
 import io
 import json
+import platform
 import subprocess
 import tarfile
 import threading
@@ -38,8 +40,9 @@ def root_archive(files):
 class Registry(http.server.ThreadingHTTPServer):
     """Serves on a free port of `host`. Downloads of layers and configurations wait while `is_open` is not set."""
 
-    def __init__(self, host):
+    def __init__(self, host, login=None):
         super().__init__((host, 0), Handler)
+        self.authorization = login and f"Basic {base64.b64encode(login.encode()).decode()}"
         self.port, self.manifests, self.blobs, self.requests, self.is_open = self.server_address[1], {}, {}, [], threading.Event()
         self.is_open.set()
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -47,8 +50,9 @@ class Registry(http.server.ThreadingHTTPServer):
     def push(self, name, files=None, **config):
         """Stores the image `NAME:TAG`, and returns the path of its layer."""
         layer = root_archive(files or {})
-        architecture = {"x86_64": "amd64", "aarch64": "arm64"}[subprocess.check_output(["uname", "-m"], text=True).strip()]
-        settings = {"architecture": architecture, "os": "linux", "config": config, "rootfs": {"type": "layers", "diff_ids": [digest(layer)]}}
+        architecture = {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
+        rootfs = {"type": "layers", "diff_ids": [digest(layer)]}
+        settings = {"architecture": architecture, "os": "linux", "config": config, "rootfs": rootfs}
         manifest = {
             "schemaVersion": 2,
             "mediaType": MANIFEST,
@@ -83,6 +87,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self):
         self.server.requests.append(self.path)
+        if self.server.authorization not in (None, self.headers["Authorization"]):
+            self.send_response(401)
+            self.send_header("WWW-Authenticate", 'Basic realm="test"')
+            self.end_headers()
+            return
         if "/blobs/" in self.path:
             self.server.is_open.wait()
         body = b"{}" if self.path == "/v2/" else self.server.manifests.get(self.path) or self.server.blobs.get(self.path.split("/")[-1])

@@ -3,7 +3,7 @@
 import json
 import subprocess
 
-from apptainer_helpers import AS_NOBODY, DAEMON, NOBODY, PREFIX, PUBLIC, ApptainerTest, on, sh, unpack_root
+from apptainer_helpers import AS_NOBODY, DAEMON, NOBODY, PUBLIC, ApptainerTest, on, sh
 from drigs_testing import wait_for
 
 ENTRY = '#!/bin/sh\nexport VIA=entry\nexec "$@"\n'
@@ -44,8 +44,9 @@ class Apptainer(ApptainerTest):
         job = self.submit(*on(self.root), "--files", "note", "--artifacts", "made", *sh(script))
         self.cluster.wait_for_output(job, "ready")
         self.assertEqual(self.cluster.drigs("cp", f"{job}:made", "-").stdout, "uploaded")
-        seen = self.cluster.drigs("exec", job, *sh("test ! -e /usr/bin; cat note /tmp/t; touch ~/stop; exit 7"), check=False)
-        self.assertEqual(seen.stdout, "uploadedprivate\n")
+        seen = self.cluster.drigs("exec", job, *sh("test ! -e /usr/bin; cat note /tmp/t; exit 7"), check=False)
+        self.assertEqual((seen.stdout, seen.returncode), ("uploadedprivate\n", 7))
+        self.cluster.drigs("exec", job, *sh("touch ~/stop"), check=False)
         self.output(job)
         self.assertEqual(self.cluster.drigs("cp", "--from=store", f"{job}:made", "-").stdout, "uploaded")
         self.assertIn("loss", json.dumps(self.cluster.json("inspect", job)["task_list"]))
@@ -59,25 +60,14 @@ class Apptainer(ApptainerTest):
         self.cluster.wait_for_output(job, "saved")
         self.assertEqual(self.cluster.drigs("logs", job).stdout.count("got"), 1)
 
-    def test_image_files_and_directories(self):
-        """Unpacking must not use /tmp, which is often small (nextflow-io/nextflow#2685)."""
-        root = unpack_root(self.shared / "root", {"etc/environment": 'FROM_ENROOT="a b"\n'})
-        tools = {"PATH": f"{PREFIX}/bin:/usr/bin:/bin"}
-        self.cluster.run("mksquashfs", root, self.shared / "a.sqsh", "-processors", 1, env=tools)
-        self.cluster.run("apptainer", "build", self.shared / "a.sif", root, env=tools)
-        script = sh("test ! -e /usr/bin; echo in $FROM_ENROOT")
-        names = {"./root": "in", "a.sif": "in", "a.sqsh": "in a b"}
-        jobs = {self.submit(*on(self.own), *script, image=name, cwd=self.shared): line for name, line in names.items()}
-        for job, line in jobs.items():
-            self.assertEqual(self.output(job), [line])
-
     def test_one_pull_for_each_user(self):
         """Concurrent pulls corrupt Apptainer's own cache (apptainer/singularity#3634, nextflow-io/nextflow#1210)."""
         image, layer = self.push("popular", {"app/popular": ""})
         self.registry.is_open.clear()
         self.addCleanup(self.registry.is_open.set)
         job = self.submit(*on(self.root), "--array", "0-1", "--", "true", image=image)
-        wait_for("a task to wait", lambda: any("waiting for" in self.cluster.drigs("logs", f"{job}.{n}", check=False).stdout for n in (0, 1)))
+        tasks = f"{job}.0", f"{job}.1"
+        wait_for("a task to wait", lambda: any("waiting for" in self.cluster.drigs("logs", it, check=False).stdout for it in tasks))
         self.registry.is_open.set()
         self.cluster.wait_for_state(job, "COMPLETED")
         self.assertEqual(self.registry.requests.count(layer), 1)
@@ -88,7 +78,8 @@ class Apptainer(ApptainerTest):
 
     def test_a_step_has_its_own_image(self):
         """Each task must keep its own GPU variables (NVIDIA/NVFlare#5038), and the image's PATH."""
-        image, _ = self.push("step", {"app/tool": '#!/bin/sh\necho $SLURM_PROCID $PWD $A "[$CUDA_VISIBLE_DEVICES]"\n'}, Env=["PATH=/app:/bin"])
+        tool = '#!/bin/sh\necho $SLURM_PROCID $PWD $A "[${CUDA_VISIBLE_DEVICES-unset}]"\n'
+        image, _ = self.push("step", {"app/tool": tool}, Env=["PATH=/app:/bin"])
         flags = f"--container-image={image.replace('/', '#', 1)} --container-mounts={self.shared}:/in:ro --container-workdir=/in"
         script = f"export A='$(id)'; srun -o {self.shared}/step-%t {flags} tool; srun test -e /usr/bin; ! srun {flags} touch new"
         self.cluster.wait_for_state(self.sbatch(script, "-N2"), "COMPLETED")
@@ -102,7 +93,7 @@ class Apptainer(ApptainerTest):
             ("/missing.sif", [], "the path must exist on the worker"),
             (self.shared / "recipe.sif", [], "is not a SIF file"),
             (None, ["--volume", "/missing:/in"], "cannot mount `/missing` at `/in`: no such file"),
-            (None, ["--volume", "named:/in"], "no named volumes"),
+            (None, ["--volume", "/etc:/in:z"], "only the options ro and rw"),
             (None, ["--shm-size", "100T"], "uses the worker's /dev/shm"),
             (None, ["--ulimit", "files=1"], "unknown ulimit `files`"),
         ]:
@@ -113,8 +104,9 @@ class Apptainer(ApptainerTest):
         plain = self.cluster.add_worker()
         self.addCleanup(plain.destroy)
         self.addCleanup(self.cluster.drigs, "worker", "drain", plain.name)
+        others = f"{self.own.name},{self.root.name}"
         for image, reason in ("/a.sif", "the program apptainer"), (self.small, "Docker or Apptainer"):
-            done = self.cluster.drigs("submit", *on(plain), "--container", image, "--", "true", check=False)
+            done = self.cluster.drigs("submit", "--exclude", others, "--container", image, "--", "true", check=False)
             self.assertIn(reason, " ".join(done.stderr.split()))
 
     def test_doctor_gives_the_fix_for_forbidden_namespaces(self):
@@ -125,7 +117,7 @@ class Apptainer(ApptainerTest):
             unshare = "unshare", "--user", "--map-current-user", "--keep-caps", "--mount", "sh", "-ec", script
             command = [*self.own.prefix, *AS_NOBODY.split(), *unshare]
             done = subprocess.run(command, env={"PATH": self.own.env["PATH"]}, capture_output=True, text=True)
-            return next(it for it in json.loads(done.stdout)["checks"] if it["name"] == "apptainer")
+            return next(it for it in json.loads(done.stdout) if it["name"] == "apptainer")
 
         self.assertEqual(check(":")["status"], "ok")
         self.assertIn("user.max_user_namespaces = 15000", check("echo 0 >/proc/sys/user/max_user_namespaces")["fix"])

@@ -1,13 +1,18 @@
 """The real Apptainer on failing machines, with its image cache, and together with other features."""
 
 import os
+import re
+import signal
+import tempfile
 import time
 import urllib.request
+from pathlib import Path
 
-from apptainer_helpers import PREFIX, ApptainerTest, add_apptainer_worker, on, sh, unpack_root
+from apptainer_helpers import NOBODY, PREFIX, ApptainerTest, add_apptainer_worker, on, sh, unpack_root
 from cluster import shell
 from drigs_testing import TIMEOUT, wait_for
 from failover_helpers import FailoverTest, has_job_processes
+from image_registry import Registry
 from terminal import Terminal, is_running
 
 
@@ -70,6 +75,30 @@ class Cache(ApptainerTest):
         self.assertEqual([version(), version("--pull", "always"), version()], [["old"], ["new"], ["new"]])
         self.assertEqual(self.cluster.drigs("exec", running, "cat", "/app/version").stdout, "old")
 
+    def test_image_files_and_directories(self):
+        """Unpacking must not use /tmp, which is often small (nextflow-io/nextflow#2685)."""
+        root = unpack_root(self.shared / "root", {"etc/environment": 'FROM_ENROOT="a b"\n'})
+        tools = {"PATH": f"{PREFIX}/bin:/usr/bin:/bin"}
+        self.cluster.run("mksquashfs", root, self.shared / "a.sqsh", "-processors", 1, env=tools)
+        self.cluster.run("apptainer", "build", self.shared / "a.sif", root, env=tools)
+        script = sh("test ! -e /usr/bin; echo in $FROM_ENROOT")
+        names = {"./root": "in", "a.sif": "in", "a.sqsh": "in a b"}
+        jobs = {self.submit(*on(self.own), *script, image=name, cwd=self.shared): line for name, line in names.items()}
+        for job, line in jobs.items():
+            self.assertEqual(self.output(job), [line])
+
+    def test_a_private_registry_needs_the_secrets(self):
+        registry = Registry("10.77.0.9", login="ann:$(secret)")
+        self.addCleanup(registry.close)
+        registry.push("private:1")
+        image = f"10.77.0.9:{registry.port}/private:1"
+        self.assertIn("cannot use the image", self.start_failure(image=image))
+        flags = []
+        for name, value in ("APPTAINER_DOCKER_USERNAME", "ann"), ("APPTAINER_DOCKER_PASSWORD", "$(secret)"):
+            self.cluster.drigs("secret", "set", name, input=value)
+            flags += ["--secret", name]
+        self.assertEqual(self.output(self.submit(*on(self.own), *flags, "--", "echo", "pulled", image=image)), ["pulled"])
+
     def test_a_changed_file_is_unpacked_again(self):
         for text in "one", "two":
             root = unpack_root(self.shared / text, {"app/version": text})
@@ -81,7 +110,8 @@ class Cache(ApptainerTest):
             return list(worker.data.glob("images/*/complete"))
 
         worker = add_apptainer_worker(self.cluster, "--image-cache-size", "1K")
-        running = self.submit(*on(worker), *sh("echo ready; until [ -e ~/stop ]; do sleep 0.1; done; ls /bin/ls"))
+        script = "echo ready; until [ -e /in/stop ]; do sleep 0.1; done; ls /bin/ls"
+        running = self.submit(*on(worker), "--volume", f"{self.shared}:/in", *sh(script))
         self.cluster.wait_for_output(running, "ready")
         in_use = complete()
         self.output(self.submit(*on(worker), "--", "true", image=self.push("idle")[0]))
@@ -91,7 +121,7 @@ class Cache(ApptainerTest):
             os.utime(lock, (0, 0))
         worker.start()
         wait_for("the eviction", lambda: complete() == in_use)
-        wait_for("exec", lambda: self.cluster.drigs("exec", running, *sh("touch ~/stop"), check=False).returncode == 0 or self.cluster.state(running) == "COMPLETED")
+        (self.shared / "stop").touch()
         self.assertEqual(self.output(running), ["ready", "/bin/ls"])
 
 
@@ -112,13 +142,16 @@ class Features(ApptainerTest):
             script = "echo served >/tmp/index.html; exec httpd -f -h /tmp -p 127.0.0.1:$DRIGS_SERVICE_PORT"
             self.addCleanup(self.cluster.drigs, "cancel", self.submit(*on(worker), "--service", worker.name, *sh(script)))
             (service,) = wait_for("the service", lambda name=worker.name: [it for it in self.cluster.json("services", name) if it["ready"]])
-            request = urllib.request.Request(service["url"], headers={"Authorization": f"Bearer {self.cluster.secret}"})
+            request = urllib.request.Request(service["urls"][0], headers={"Authorization": f"Bearer {self.cluster.secret}"})
             with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
                 self.assertEqual(response.read(), b"served\n")
 
     def test_dataset_script_and_cache(self):
         self.cluster.drigs("dataset", "create", "rows", "--command", "echo 42 >rows")
-        (self.cluster.cwd / "job.sh").write_text("#!/bin/sh -e\ncat /data/rows\n! touch /data/new 2>/dev/null\necho x >>$XDG_CACHE_HOME/n\nwc -l <$XDG_CACHE_HOME/n\n")
+        script = """#!/bin/sh -e
+            cat /data/rows; if touch /data/new 2>/dev/null; then exit 1; fi
+            echo x >>$XDG_CACHE_HOME/n; wc -l <$XDG_CACHE_HOME/n"""
+        (self.cluster.cwd / "job.sh").write_text(script)
         for worker in self.own, self.root:
             for count in "1", "2":
                 self.assertEqual(self.output(self.submit(*on(worker), "--dataset", "rows=/data", "job.sh")), ["42", count])
@@ -127,15 +160,17 @@ class Features(ApptainerTest):
         train = """if [ "$DRIGS_RESTORE_CHECKPOINT" ]; then cat "$DRIGS_RESTORE_CHECKPOINT"; exit; fi
             trap 'echo restored >$DRIGS_CHECKPOINT_DIR/step-1.pt; exit 75' USR1; echo ready; while :; do sleep 0.1; done"""
         flags = "--checkpoint-sync", "--checkpoint-signal", "USR1@60s"
-        job = self.submit(*flags, "--", "sh", "-c", 'sh -c "$0"; exit $?', train)
+        leaving = add_apptainer_worker(self.cluster, "--label", "pool=spot")
+        job = self.submit("-l", "pool=spot", *flags, "--", "sh", "-c", 'sh -c "$0"; exit $?', train)
         self.cluster.wait_for_output(job, "ready")
-        self.cluster.drigs("requeue", job)
+        leaving.process.send_signal(signal.SIGUSR1)
+        add_apptainer_worker(self.cluster, "--label", "pool=spot", as_root=True)
         self.assertEqual(self.output(job)[-1], "restored")
 
     def test_torchrun_starts_in_the_container_of_each_node(self):
         image, _ = self.push("torch", {"bin/torchrun": '#!/bin/sh\necho "$APPTAINER_NAME $*"\n'})
         lines = self.output(self.submit("--backend", "distributed", "-N2", "--", "train.py", image=image))
-        self.assertEqual([("root --" in line, line.endswith("train.py")) for line in lines], [(True, True)] * 2)
+        self.assertEqual(len([line for line in lines if re.search(r"root --.* train.py$", line)]), 2, lines)
 
     def test_steps_of_a_job_in_a_container(self):
         script = f"srun sh -c 'test ! -e /usr/bin && echo task $SLURM_PROCID'; ! srun --container-image={self.small}x true"
@@ -152,7 +187,21 @@ class Features(ApptainerTest):
         self.assertIn("cannot use the image /missing.sqsh", "\n".join(self.output(job)))
 
     def test_the_memory_limit_holds(self):
-        job = self.submit(*on(self.root), "--mem", "200M", "--", "dd", "if=/dev/zero", "of=/dev/null", "bs=1G", "count=1")
+        own = re.search(r"^\d+:memory:(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
+        if not own:
+            self.skipTest("needs cgroup v1")
+        # A cgroup that belongs to the worker's user is delegated to it.
+        group = tempfile.mkdtemp(prefix="drigs-test-", dir=f"/sys/fs/cgroup/memory{own[1]}")
+        remove = "find", group, "-depth", "-type", "d", "-delete"
+        self.addCleanup(wait_for, "the cgroup to be empty", lambda: self.cluster.run(*remove, check=False).returncode == 0)
+        shell(f"chown -R {NOBODY.pw_uid} {group}")
+        worker = add_apptainer_worker(self.cluster, start=False)
+        self.addCleanup(self.cluster.drigs, "worker", "drain", worker.name)
+        self.addCleanup(worker.destroy)
+        worker.program.write_text(worker.program.read_text().replace("exec", f"echo $$ >{group}/cgroup.procs; exec"))
+        worker.start()
+        self.cluster.wait_for_worker(worker)
+        job = self.submit(*on(worker), "--mem", "200M", "--", "dd", "if=/dev/zero", "of=/dev/null", "bs=1G", "count=1")
         self.cluster.wait_for_state(job, "FAILED")
         self.assertIn("OOM killer", self.cluster.json("inspect", job)["ended"]["message"])
 

@@ -171,7 +171,7 @@ fn mount_flag(source: &str, target: &str) -> Result<String, String> {
     let failed = |cause: &str| format!("cannot mount `{source}` at `{target}`: {cause}");
     let (path, options) = split(target);
     if !source.starts_with('/') || !path.is_absolute() {
-        return Err(failed("Apptainer has no named volumes; use absolute paths"));
+        return Err(failed("both paths must be absolute"));
     }
     let access = match options {
         "rw" => "",
