@@ -46,6 +46,7 @@ class Apptainer(ApptainerTest):
         self.assertEqual(self.cluster.drigs("cp", f"{job}:made", "-").stdout, "uploaded")
         seen = self.cluster.drigs("exec", job, *sh("test ! -e /usr/bin; cat note /tmp/t; exit 7"), check=False)
         self.assertEqual((seen.stdout, seen.returncode), ("uploadedprivate\n", 7))
+        self.assertEqual(self.cluster.drigs("ssh", job, "test ! -e /usr/bin && cat note /tmp/t").stdout, "uploadedprivate\n")
         self.cluster.drigs("exec", job, *sh("touch ~/stop"), check=False)
         self.output(job)
         self.assertEqual(self.cluster.drigs("cp", "--from=store", f"{job}:made", "-").stdout, "uploaded")
