@@ -111,7 +111,7 @@ fn reword_missing_field(message: &str) -> &str {
     let explanations = [
         (
             "field `spec` is missing",
-            "the job uses a feature that needs a higher feature level: upgrade all controllers. Level 9: artifacts, inputs, checkpoint sync, secrets, ports and services. Level 10: sweeps, --exclude, notifications and `after`, `aftercorr`, `singleton` or single-task dependencies. Level 11: the Slurm commands. Level 14: --service-keep-prefix. Level 15: --project, --setup, --dataset and --min-cuda. Level 16: --sleep-after, --model and container images that are paths",
+            "the job uses a feature that needs a higher feature level: upgrade all controllers. Level 9: artifacts, inputs, checkpoint sync, secrets, ports and services. Level 10: sweeps, --exclude, notifications and `after`, `aftercorr`, `singleton` or single-task dependencies. Level 11: the Slurm commands. Level 14: --service-keep-prefix. Level 15: --project, --setup, --dataset and --min-cuda. Level 16: --sleep-after and --model",
         ),
         ("field `queue` is missing", "queue limits need feature level 10: upgrade all controllers"),
         (
