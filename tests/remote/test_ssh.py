@@ -185,7 +185,8 @@ class Native(CommonTests, SshTest):
         listing = self.cluster.run("sftp", "-F", self.config, "-b-", self.host, input="\n".join(commands)).stdout
         self.assertRegex(listing, r"(?s)\n-rw------- .* 5 .*a\n.*\nlrwxrwxrwx .*link\n")
         self.assertEqual(self.sh("readlink d/link; stat -c %h d/a; ls d").stdout.split(), ["a", "2", "a", "hard", "link"])
-        self.assertEqual(self.local("ssh $H 'mkdir many; touch many/{1..250}'; echo ls -1 many | sftp -b- $H | grep -c many/").stdout, "250\n")
+        done = self.local("ssh $H 'mkdir many; touch many/{1..250}'; echo ls -1 many | sftp -b- $H | grep -c many/")
+        self.assertEqual(done.stdout, "250\n")
         for script, error in (
             ("scp $H:missing .", "No such file"),
             ("scp $H:/etc/shadow .", "Permission denied"),
