@@ -7,9 +7,11 @@ import tempfile
 import time
 import urllib.request
 from pathlib import Path
+from unittest import mock
 
 from apptainer_helpers import NOBODY, PREFIX, ApptainerTest, add_apptainer_worker, on, sh, unpack_root
 from cluster import shell
+from docker_worker import add_docker_worker
 from drigs_testing import TIMEOUT, wait_for
 from failover_helpers import FailoverTest, has_job_processes
 from image_registry import Registry
@@ -76,7 +78,6 @@ class Cache(ApptainerTest):
         self.assertEqual(self.cluster.drigs("exec", running, "cat", "/app/version").stdout, "old")
 
     def test_image_files_and_directories(self):
-        """Unpacking must not use /tmp, which is often small (nextflow-io/nextflow#2685)."""
         root = unpack_root(self.shared / "root", {"etc/environment": 'FROM_ENROOT="a b"\n'})
         tools = {"PATH": f"{PREFIX}/bin:/usr/bin:/bin"}
         self.cluster.run("mksquashfs", root, self.shared / "a.sqsh", "-processors", 1, env=tools)
@@ -102,8 +103,8 @@ class Cache(ApptainerTest):
     def test_a_changed_file_is_unpacked_again(self):
         for text in "one", "two":
             root = unpack_root(self.shared / text, {"app/version": text})
-            self.cluster.run(PREFIX / "bin/mksquashfs", root, self.shared / "a.sqsh", "-noappend")
-            self.assertEqual(self.output(self.submit(*on(self.root), *sh("cat /app/version"), image=self.shared / "a.sqsh")), [text])
+            self.cluster.run(PREFIX / "bin/mksquashfs", root, self.shared / "b.sqsh", "-noappend")
+            self.assertEqual(self.output(self.submit(*on(self.root), *sh("cat /app/version"), image=self.shared / "b.sqsh")), [text])
 
     def test_only_idle_images_are_evicted(self):
         def complete():
@@ -185,6 +186,16 @@ class Features(ApptainerTest):
     def test_a_step_with_a_missing_image_fails(self):
         job = self.sbatch("! srun --container-image=/missing.sqsh true")
         self.assertIn("cannot use the image /missing.sqsh", "\n".join(self.output(job)))
+
+    def test_a_worker_with_both_runtimes_uses_apptainer_only_for_paths(self):
+        with mock.patch.dict(self.cluster.base_env, PATH=f"{self.cluster.base_env['PATH']}:{PREFIX}/bin"):
+            worker = add_docker_worker(self.cluster)
+        self.addCleanup(self.cluster.drigs, "worker", "drain", worker.name)
+        self.cluster.wait_for_worker(worker)
+        wait_for("Docker", lambda: "Docker is available" in worker.log.read_text())
+        script = sh("if [ -e /.dockerenv ]; then echo docker; else echo $APPTAINER_NAME; fi")
+        for image, runtime in ("small", "docker"), (unpack_root(self.shared / "apptainer"), "apptainer"):
+            self.assertEqual(self.output(self.submit(*on(worker), *script, image=image))[-1], runtime)
 
     def test_the_memory_limit_holds(self):
         own = re.search(r"^\d+:memory:(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
