@@ -42,7 +42,7 @@ def only_model(client: openai.OpenAI) -> str:
     names = [model.id for model in client.models.list()]
     if len(names) != 1:
         sys.exit(f"choose a model with --model; {client.base_url} has {', '.join(names) or 'none'}")
-    return names[0]
+    return str(names[0])
 
 
 def stream_reply(client: openai.OpenAI, messages: Messages, args: argparse.Namespace) -> str:
