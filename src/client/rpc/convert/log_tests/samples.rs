@@ -1,0 +1,726 @@
+//! At least one sample of every command.
+
+use std::collections::BTreeMap;
+
+use uuid::Uuid;
+
+use drigs_core::model::{
+    Array, AttemptId, Backend, BlobChange, BlobCommit, BlobHash, BlobKind, Bytes, Capabilities,
+    Checkpoint, ComputeCapability, Container, Dependency, DependencyKind, Distribution, EndReason,
+    Ending, Epoch, Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUuid, Grant, IdempotencyKey,
+    Input, JobId, JobSpec, Launcher, Layout, LostAfter, MilliCpus, Millis, Notice, Placement,
+    Policy, Pull, Queue, QueueName, Remote, Request, Reservation, Retry, RetryCause, Role,
+    RuleChange, SecretChange, SecretId, Service, Setting, Slice, Stop, Tail, TaskId, Timestamp,
+    TokenChange, TokenHash, TreeRef, UserName, UserRule, WorkerId, WorkerName,
+};
+use drigs_core::state::{Batch, Command, RegisterWorker, SubmitJob, Target};
+
+/// Returns every kind of command, with every field set in at least one sample.
+pub(super) fn samples() -> Vec<(&'static str, Command)> {
+    let task = TaskId { job: JobId(12), index: 3 };
+    let attempt = AttemptId { task, number: 2 };
+    let (worker, epoch) = (WorkerId(7), Epoch(4));
+    let ada = || UserName::from("ada");
+    let mut samples = vec![
+        ("submit_job", submission(full_spec())),
+        ("submit_job_minimal", submission(JobSpec::default())),
+        ("submit_job_torchrun", submission(torchrun())),
+        ("submit_job_more_vram", submission(JobSpec { retry: more_vram(), ..JobSpec::default() })),
+        ("submit_job_with_notice", submission(with_notice())),
+        ("submit_job_with_files", submission(with_files())),
+        ("submit_job_in_container", submission(container_spec())),
+        ("submit_job_preemptible", submission(JobSpec { preemptible: true, ..JobSpec::default() })),
+        ("cancel_tasks", Command::CancelTasks { target: Target::Task(task), by: ada() }),
+        (
+            "cancel_tasks_of_a_job",
+            Command::CancelTasks { target: Target::Job(JobId(1)), by: ada() },
+        ),
+        ("hold_job", Command::HoldJob { job: JobId(12), by: ada() }),
+        ("release_job", Command::ReleaseJob { job: JobId(12) }),
+        (
+            "cancel_in_states",
+            Command::CancelInStates {
+                target: Target::Task(task),
+                states: "waiting".parse().unwrap(),
+                by: UserName::from("ada"),
+            },
+        ),
+        ("requeue_tasks", Command::RequeueTasks { target: Target::Task(task) }),
+        ("set_priority", Command::SetPriority { job: JobId(12), priority: 500 }),
+        ("once", once(Command::RequeueTasks { target: Target::Task(task) })),
+        ("register_worker", Command::RegisterWorker(registration())),
+        (
+            "register_worker_with_lease",
+            Command::RegisterWorker(RegisterWorker {
+                lease: Some(Millis::from_secs(20)),
+                ..registration()
+            }),
+        ),
+        (
+            "register_worker_with_topology",
+            Command::RegisterWorker(RegisterWorker {
+                topology: "NV2".parse().ok(),
+                leaves_at: Some(Timestamp(1_700_000_000_000)),
+                ..registration()
+            }),
+        ),
+        ("start_part", Command::StartPart { attempt, worker, epoch }),
+        (
+            "end_part_with_run_time",
+            Command::EndPart {
+                attempt,
+                worker,
+                epoch,
+                ending: Ending { ran_for: Some(Millis(3_000)), ..outcome() },
+            },
+        ),
+        ("end_part", Command::EndPart { attempt, worker, epoch, ending: outcome() }),
+        (
+            "end_part_blameless",
+            Command::EndPart {
+                attempt,
+                worker,
+                epoch,
+                ending: Ending { blameless: true, ..outcome() },
+            },
+        ),
+        (
+            "end_part_with_tail",
+            Command::EndPart {
+                attempt,
+                worker,
+                epoch,
+                ending: Ending { tail: Some(Box::new(tail())), ..outcome() },
+            },
+        ),
+        ("update_gpus", Command::UpdateGpus { worker, epoch, gpus: gpus() }),
+        ("place_task", Command::PlaceTask(placement(task))),
+        ("silence_worker", Command::SilenceWorker { worker, epoch }),
+        ("reconnect_worker", Command::ReconnectWorker { worker, epoch }),
+        ("give_up_attempt", Command::GiveUpAttempt { attempt, worker }),
+        ("drop_run_lease", Command::DropRunLease { attempt, worker }),
+        ("record_warning", Command::RecordWarning { attempt, worker, text: "no venv".into() }),
+        (
+            "submit_job_with_preference",
+            Command::SubmitJob(Box::new(SubmitJob {
+                spec: JobSpec::default(),
+                user: "ada".into(),
+                key: "key".into(),
+                preferred: [1, 2, 7].into_iter().collect(),
+                fallback: None,
+            })),
+        ),
+        ("reinstate_attempt", Command::ReinstateAttempt { attempt, worker, epoch }),
+        ("recall_attempt", Command::RecallAttempt { attempt }),
+        ("vacate_worker", Command::VacateWorker { worker, epoch }),
+        ("preempt_attempt", Command::PreemptAttempt { attempt }),
+        ("retire_jobs", Command::RetireJobs { jobs: [JobId(1), JobId(300)].into() }),
+        ("drain_worker", Command::DrainWorker { worker, reason: "new disk".to_owned() }),
+        ("resume_worker", Command::ResumeWorker { worker }),
+        ("forget_worker", Command::ForgetWorker { worker }),
+        ("put_queue", Command::PutQueue { name: QueueName::from("night"), queue: queue() }),
+        (
+            "put_queue_for_some",
+            Command::PutQueue {
+                name: QueueName::from("night"),
+                queue: Queue { users: [ada(), UserName::from("bob")].into(), ..queue() },
+            },
+        ),
+        ("change_rules_policy", Command::ChangeRules(RuleChange::Policy(policy()))),
+        ("change_rules_user", Command::ChangeRules(RuleChange::User { name: ada(), rule: rule() })),
+        ("change_rules_book", Command::ChangeRules(reservation())),
+        ("change_rules_unbook", Command::ChangeRules(RuleChange::Unbook { name: "demo".into() })),
+        ("change_tokens_create", tokens_change(user_token())),
+        ("change_tokens_create_join", tokens_change(join_token())),
+        ("change_tokens_revoke", tokens_change(TokenChange::Revoke { name: "ada".into() })),
+        ("change_tokens_enrol", tokens_change(enrolled())),
+        ("begin_generation", Command::BeginGeneration { adopted: None }),
+        (
+            "begin_generation_adopting",
+            Command::BeginGeneration { adopted: Some("6f0c".to_owned()) },
+        ),
+        ("settle_worker", Command::SettleWorker { worker, epoch }),
+        ("raise_feature_level", Command::RaiseFeatureLevel { level: 2 }),
+    ];
+    samples.extend(remote_samples(attempt, worker, epoch));
+    samples.extend(update_samples(task));
+    samples.extend(notify_samples());
+    samples.extend(project_samples(attempt, worker, epoch));
+    samples.push(("submit_job_batch", submission(batch_job())));
+    samples
+}
+
+/// Returns the commands for blobs, secrets, settings and worker capabilities.
+fn remote_samples(
+    attempt: AttemptId,
+    worker: WorkerId,
+    epoch: Epoch,
+) -> Vec<(&'static str, Command)> {
+    let (job, kind, capabilities) = (attempt.task.job, BlobKind::Log, Capabilities(7));
+    let tree = TreeRef { root: BlobHash([7; 32]), size: Bytes(8) };
+    let commit =
+        BlobCommit { attempt, worker, epoch, kind, tree, sequence: 5, complete: true, gc_epoch: 6 };
+    let submission = Box::new(SubmitJob {
+        preferred: Default::default(),
+        fallback: None,
+        spec: remote_spec(tree),
+        user: "ada".into(),
+        key: "key".into(),
+    });
+    let id = SecretId { user: "ada".into(), name: "HF_TOKEN".into() };
+    let put =
+        SecretChange::Put { id: id.clone(), key_id: "new".into(), ciphertext: "c2VhbGVk".into() };
+    let key = SecretChange::SetKey { id: "new".into(), replaces: Some("old".into()) };
+    let quota = Setting::StorageQuota { user: Some("ada".into()), quota: Some(Bytes(9)) };
+    let set = |setting| Command::ChangeRules(RuleChange::Set(setting));
+    vec![
+        ("submit_stored_files", Command::SubmitJobWithFiles { submission, gc_epoch: 6 }),
+        (
+            "register_worker_with_capabilities",
+            Command::RegisterWorker(RegisterWorker { capabilities, ..registration() }),
+        ),
+        ("set_capabilities", Command::SetCapabilities { worker, epoch, capabilities }),
+        ("record_silence", {
+            let fenced = vec![(1, Millis(4)), (3, Millis(6))];
+            let silence = drigs_core::model::Silence { length: Millis(7), version: 5, fenced };
+            Command::RecordSilence { worker, connection: 2, silence }
+        }),
+        ("set_renewers", Command::SetRenewers { worker, controllers: [1, 3].into(), confirmed: 5 }),
+        (
+            "change_rules_failover",
+            Command::ChangeRules(RuleChange::Set(Setting::Failover { timeout: Some(Millis(9)) })),
+        ),
+        ("change_blobs_commit", Command::ChangeBlobs(BlobChange::Commit(commit))),
+        ("change_blobs_delete", Command::ChangeBlobs(BlobChange::Delete { job, kind: Some(kind) })),
+        ("change_blobs_expire", Command::ChangeBlobs(BlobChange::Expire { job })),
+        ("change_blobs_gc", Command::ChangeBlobs(BlobChange::AdvanceGcEpoch { from: 6 })),
+        ("change_secrets_key", Command::ChangeSecrets(key)),
+        ("change_secrets_put", Command::ChangeSecrets(put)),
+        ("change_secrets_delete", Command::ChangeSecrets(SecretChange::Delete { id })),
+        ("change_rules_storage_quota", set(quota)),
+        ("change_rules_retention", set(Setting::Retention(Millis(10)))),
+        ("change_rules_max_files_size", set(Setting::MaxFilesSize(Bytes(11)))),
+        ("change_rules_private_jobs", set(Setting::PrivateJobs(true))),
+    ]
+}
+
+/// Returns the commands for job updates, queue limits, constraints and sweeps.
+fn update_samples(task: TaskId) -> Vec<(&'static str, Command)> {
+    use drigs_core::model::{
+        Constraints, Dependencies, JobUpdate, QueueLimits, ResourceUpdate, Sweep,
+    };
+    let texts = ["after:1", "after:2.0", "afterany:3.0", "aftercorr:4", "singleton"];
+    let conditions = || texts.iter().map(|text| text.parse().unwrap()).collect();
+    let workers = || [WorkerName::from("gpu-1")].into();
+    let spec = JobSpec {
+        constraints: Some(Box::new(Constraints { conditions: conditions(), exclude: workers() })),
+        sweep: Some(Box::new(Sweep([("lr".into(), vec!["0.1".into()])].into()))),
+        ..JobSpec::default()
+    };
+    let resources = ResourceUpdate {
+        cpus: Some(MilliCpus(1)),
+        memory: Some(Bytes(2)),
+        gpus: Some(4),
+        gpus_per_node: Some(2),
+        gpu_model: Some("A100".into()),
+        gpu_memory: Some(Bytes(0)),
+        gpu_sharing: Some(false),
+        min_compute_capability: "8.0".parse().ok(),
+        layout: Some(Layout::Nodes(2)),
+    };
+    let update = Box::new(JobUpdate {
+        priority: Some(0),
+        time_limit: Some(Millis(5)),
+        max_running: Some(6),
+        exclude: Some(workers()),
+        queue: Some("night".into()),
+        begin: Some(Timestamp(7)),
+        dependencies: Some(Dependencies {
+            jobs: full_spec().dependencies,
+            conditions: conditions(),
+        }),
+        resources,
+        ..JobUpdate::default()
+    });
+    let limits = Some(QueueLimits {
+        default_time: Some(Millis(1)),
+        max_time: Some(Millis(2)),
+        max_priority: Some(3),
+        workers: workers(),
+    });
+    vec![
+        ("submit_job_with_constraints", submission(spec)),
+        ("update_job", Command::UpdateJob { job: task.job, update, by: "ada".into() }),
+        (
+            "place_task_of_updated_job",
+            Command::PlaceTask(Placement { revision: 3, ..placement(task) }),
+        ),
+        (
+            "place_task_on_pinned_worker",
+            Command::PlaceTask(Placement { pinned: [WorkerId(2)].into(), ..placement(task) }),
+        ),
+        (
+            "requeue_in_states",
+            Command::RequeueInStates {
+                target: Target::Task(task),
+                states: "failed".parse().unwrap(),
+            },
+        ),
+        (
+            "put_queue_with_limits",
+            Command::PutQueue { name: "night".into(), queue: Queue { limits, ..queue() } },
+        ),
+        ("delete_queue", Command::DeleteQueue { name: "night".into() }),
+    ]
+}
+
+/// Returns a job with every setting for batch scripts.
+fn batch_job() -> JobSpec {
+    use drigs_core::model::{Batch, Features, NodeRequirements, StdioFiles, Steps};
+    let batch = Batch {
+        steps: Some(Steps { wrapper: vec!["wrap".into()], signal_steps: true }),
+        stdio: StdioFiles {
+            stdin: Some("in".into()),
+            stdout: Some("{job}.out".into()),
+            stderr: Some("{job}.err".into()),
+            append: true,
+            optional: true,
+        },
+        nodes: NodeRequirements {
+            exclusive: true,
+            all_memory: true,
+            required: ["a".into()].into(),
+            features: vec![Features { all: ["a100".into()].into() }],
+        },
+        no_requeue: true,
+        numbered_tasks: true,
+        needs_owner_token: false,
+        annotations: [("account".into(), "lab".into())].into(),
+    };
+    JobSpec { batch: Some(Box::new(batch)), ..JobSpec::default() }
+}
+
+/// Returns a submission with notifications, and the commands for destinations and the outbox.
+fn notify_samples() -> Vec<(&'static str, Command)> {
+    use drigs_core::model::{
+        DeliveryResults, DestinationSettings, EncryptedUrl, Notify, NotifyChange, NotifyEvent,
+    };
+    let notify = Notify { on: NotifyEvent::ALL.into(), to: ["mail".into()].into(), optional: true };
+    let settings = DestinationSettings {
+        all_users: true,
+        users: ["ada".into()].into(),
+        alerts: true,
+        from: Some("drigs@example.org".into()),
+        domains: vec!["example.org".into()],
+        admins: ["root@example.org".into()].into(),
+        format: None,
+    };
+    let url = EncryptedUrl {
+        server: "smtp://mail".into(),
+        key_id: "new".into(),
+        ciphertext: "c2VhbGVk".into(),
+    };
+    let results = DeliveryResults {
+        delivered: [1, 2].into(),
+        dropped: [3].into(),
+        error: Some("refused".into()),
+    };
+    let (name, change) = (|| String::from("mail"), Command::ChangeNotifications);
+    vec![
+        (
+            "submit_job_notifying",
+            submission(JobSpec { notify: Some(Box::new(notify)), ..JobSpec::default() }),
+        ),
+        ("change_notifications_put", change(NotifyChange::Put { name: name(), settings, url })),
+        ("change_notifications_delete", change(NotifyChange::Delete { name: name() })),
+        (
+            "change_notifications_acknowledge",
+            change(NotifyChange::Acknowledge { name: name(), results }),
+        ),
+        ("change_notifications_warn", change(NotifyChange::WarnTimeLimit { job: JobId(12) })),
+    ]
+}
+
+fn remote_spec(files: TreeRef) -> JobSpec {
+    let input =
+        Input { job: JobId(1), task: Some(2), path: Some("out".into()), dest: Some("data".into()) };
+    let service = Service {
+        name: "chat".into(),
+        ready_path: Some("/health".into()),
+        shared: true,
+        ..Service::default()
+    };
+    let remote = Remote {
+        files: Some(files),
+        artifacts: vec!["out".into()],
+        inputs: vec![input],
+        checkpoint_sync: true,
+        secrets: vec!["HF_TOKEN".into()],
+        ports: vec![8000, 6006],
+        service: Some(service),
+        interactive: true,
+    };
+    JobSpec { remote: Some(Box::new(remote)), ..JobSpec::default() }
+}
+
+/// Matches without a catch-all: a new command does not compile until it has a name here.
+fn model_spec() -> JobSpec {
+    let mut spec = JobSpec::default();
+    spec.remote_mut().service = Some(Service {
+        name: "chat".into(),
+        model: Some("org/chat".into()),
+        sleep_after: Some(Millis::from_secs(600)),
+        wake_timeout: Some(Millis::from_secs(60)),
+        requests_per_task: Some(8),
+        ..Service::default()
+    });
+    spec
+}
+
+pub(super) fn name_of(command: &Command) -> &'static str {
+    match command {
+        Command::SubmitJob(_) => "submit_job",
+        Command::SubmitJobWithFiles { .. } => "submit_stored_files",
+        Command::SetRenewers { .. } => "set_renewers",
+        Command::RecordSilence { .. } => "record_silence",
+        Command::SetCapabilities { .. } => "set_capabilities",
+        Command::ChangeBlobs(_) => "change_blobs",
+        Command::ChangeSecrets(_) => "change_secrets",
+        Command::ChangeNotifications(_) => "change_notifications",
+        Command::CancelTasks { .. } => "cancel_tasks",
+        Command::CancelInStates { .. } => "cancel_in_states",
+        Command::HoldJob { .. } => "hold_job",
+        Command::ReleaseJob { .. } => "release_job",
+        Command::RequeueTasks { .. } => "requeue_tasks",
+        Command::SetPriority { .. } => "set_priority",
+        Command::UpdateJob { .. } => "update_job",
+        Command::RequeueInStates { .. } => "requeue_in_states",
+        Command::ChangeDatasets(_) => "change_datasets",
+        Command::EndDataWait { .. } => "end_data_wait",
+        Command::SetAsleep { .. } => "set_asleep",
+        Command::StopAsleep { .. } => "stop_asleep",
+        Command::DeleteQueue { .. } => "delete_queue",
+        Command::Once { .. } => "once",
+        Command::RegisterWorker(_) => "register_worker",
+        Command::StartPart { .. } => "start_part",
+        Command::EndPart { .. } => "end_part",
+        Command::UpdateGpus { .. } => "update_gpus",
+        Command::PlaceTask(_) => "place_task",
+        Command::SilenceWorker { .. } => "silence_worker",
+        Command::ReconnectWorker { .. } => "reconnect_worker",
+        Command::DropRunLease { .. } => "drop_run_lease",
+        Command::RecordWarning { .. } => "record_warning",
+        Command::GiveUpAttempt { .. } => "give_up_attempt",
+        Command::ReinstateAttempt { .. } => "reinstate_attempt",
+        Command::RecallAttempt { .. } => "recall_attempt",
+        Command::VacateWorker { .. } => "vacate_worker",
+        Command::PreemptAttempt { .. } => "preempt_attempt",
+        Command::ChangeRules(_) => "change_rules",
+        Command::ChangeTokens(_) => "change_tokens",
+        Command::RetireJobs { .. } => "retire_jobs",
+        Command::DrainWorker { .. } => "drain_worker",
+        Command::ResumeWorker { .. } => "resume_worker",
+        Command::ForgetWorker { .. } => "forget_worker",
+        Command::PutQueue { .. } => "put_queue",
+        Command::BeginGeneration { .. } => "begin_generation",
+        Command::SettleWorker { .. } => "settle_worker",
+        Command::RaiseFeatureLevel { .. } => "raise_feature_level",
+    }
+}
+
+fn project_samples(
+    attempt: AttemptId,
+    worker: WorkerId,
+    epoch: Epoch,
+) -> Vec<(&'static str, Command)> {
+    use drigs_core::model::{
+        DatasetChange, DatasetSource, DatasetUse, Environment, GitState, NewDataset, Project,
+        Results,
+    };
+    let tree = TreeRef { root: BlobHash([7; 32]), size: Bytes(9) };
+    let create = |source, gc_epoch| {
+        let dataset = NewDataset { name: "d".into(), source, shared: true, key: "key".into() };
+        Command::ChangeDatasets(DatasetChange::Create { owner: "ada".into(), dataset, gc_epoch })
+    };
+    let delete = DatasetChange::Delete { owner: "ada".into(), name: "d".into(), version: Some(2) };
+    let (reference, dir) = ("bob/d@2".parse().unwrap(), Some("data".into()));
+    let (file, resolve_at) = (Some("uv.lock".into()), Some(Timestamp(1_700_000_000_000)));
+    let mut spec = JobSpec::default();
+    spec.remote_mut().files = Some(tree);
+    *spec.project_mut() = Project {
+        environment: Some(Environment { file, resolve_at }),
+        setup: Some("make".into()),
+        datasets: vec![DatasetUse { reference, dir, resolved: None }],
+        min_cuda: "12.4".parse().ok(),
+        git: Some(GitState { commit: "a".repeat(40), dirty: true }),
+    };
+    let (preferred, fallback) = ("2".parse().unwrap(), "2-3".parse().ok());
+    let submission =
+        Box::new(SubmitJob { spec, user: "ada".into(), key: "key".into(), preferred, fallback });
+    let results =
+        Results { values: [("loss".into(), "0.1".into())].into(), error: Some("e".into()) };
+    let ending = Ending { results: Some(results.into()), ..outcome() };
+    vec![
+        (
+            "change_datasets_stored",
+            create(DatasetSource::Stored { tree, path: "out".into() }, Some(3)),
+        ),
+        ("change_datasets_command", create(DatasetSource::Command("make".into()), None)),
+        ("change_datasets_path", create(DatasetSource::Path("/data".into()), None)),
+        ("change_datasets_delete", Command::ChangeDatasets(delete)),
+        ("end_data_wait", Command::EndDataWait { job: JobId(12) }),
+        (
+            "set_asleep",
+            Command::SetAsleep { job: JobId(12), tasks: "1-3".parse().unwrap(), asleep: true },
+        ),
+        ("submit_job_model", submission(model_spec())),
+        ("stop_asleep", Command::StopAsleep { attempt: "12.1.2".parse().unwrap() }),
+        ("end_part_with_results", Command::EndPart { attempt, worker, epoch, ending }),
+        ("submit_stored_files_project", Command::SubmitJobWithFiles { submission, gc_epoch: 3 }),
+    ]
+}
+
+fn tokens_change(change: TokenChange) -> Command {
+    Command::ChangeTokens(change)
+}
+
+fn user_token() -> TokenChange {
+    let grant = Grant::Person { user: UserName::from("ada"), role: Role::Admin };
+    let lifetime = Some(Millis::from_hours(1));
+    TokenChange::Create { name: "ada".into(), hash: TokenHash::of("secret"), grant, lifetime }
+}
+
+fn join_token() -> TokenChange {
+    let (hash, grant) = (TokenHash::of("secret"), Grant::Join { uses: Some(3) });
+    TokenChange::Create { name: "rack".into(), hash, grant, lifetime: None }
+}
+
+fn enrolled() -> TokenChange {
+    let (worker, hash) = (Uuid::from_u128(7), TokenHash::of("secret"));
+    TokenChange::Enrol { by: "rack".into(), worker, hash }
+}
+
+fn policy() -> Policy {
+    let policy =
+        Policy { ageing: Some(Millis::from_hours(1)), preemptions: 5, ..Policy::default() };
+    policy.with("drf, topology-aware").unwrap()
+}
+
+fn rule() -> UserRule {
+    UserRule { max_gpus: Some(8), weight: 2 }
+}
+
+fn reservation() -> RuleChange {
+    let reservation = Reservation {
+        workers: [WorkerId(7)].into(),
+        users: [UserName::from("ada")].into(),
+        from: Timestamp(1_700_000_000_000),
+        until: Timestamp(1_700_000_360_000),
+    };
+    RuleChange::Book { name: "demo".to_owned(), booking: reservation }
+}
+
+fn submission(spec: JobSpec) -> Command {
+    let key = IdempotencyKey::from("a key of the client's");
+    Command::SubmitJob(Box::new(SubmitJob {
+        spec,
+        user: UserName::from("ada"),
+        key,
+        preferred: Default::default(),
+        fallback: None,
+    }))
+}
+
+fn once(command: Command) -> Command {
+    let key = IdempotencyKey::from("a key of the client's");
+    Command::Once { key, job: JobId(12), command: Box::new(command) }
+}
+
+fn with_files() -> JobSpec {
+    let files = Some(Box::new(Files::new(vec![1, 2, 3].into())));
+    JobSpec { files, ..JobSpec::default() }
+}
+
+fn container_spec() -> JobSpec {
+    let container = Container {
+        image: "cuda".to_owned(),
+        pull: Pull::Never,
+        shm_size: Some(Bytes::from_gib(64)),
+        ulimits: BTreeMap::from([("memlock".to_owned(), -1)]),
+        ..Container::default()
+    };
+    let container = Some(Box::new(container));
+    JobSpec { backend: Backend::Docker, container, ..JobSpec::default() }
+}
+
+fn with_notice() -> JobSpec {
+    let notice = Some(Notice { signal: 10, before: Millis(120_000) });
+    let checkpoint =
+        Checkpoint { interval: Millis(60_000), dir: None, notice, ..Checkpoint::default() };
+    JobSpec { checkpoint: Some(Box::new(checkpoint)), ..JobSpec::default() }
+}
+
+fn full_spec() -> JobSpec {
+    let map = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
+    JobSpec {
+        name: "train".to_owned(),
+        queue: QueueName::from("night"),
+        priority: 40,
+        request: Request {
+            cpus: MilliCpus(1500),
+            memory: Bytes::from_gib(8),
+            gpus: GpuRequest {
+                count: 4,
+                memory: Some(Bytes::from_gib(16)),
+                sharing: true,
+                model: Some("A100".to_owned()),
+                min_compute_capability: Some(ComputeCapability { major: 8, minor: 6 }),
+                topology_aware: true,
+                ..GpuRequest::default()
+            },
+            ..Request::default()
+        },
+        layout: Layout::Nodes(2),
+        backend: Backend::Distributed,
+        command: vec!["python".to_owned(), "train.py".to_owned()],
+        env: map("NCCL_DEBUG", "INFO"),
+        working_dir: Some("/work".to_owned()),
+        container: Some(Box::new(Container {
+            image: "pytorch".to_owned(),
+            volumes: map("/data", "/mnt"),
+            ..Container::default()
+        })),
+        distribution: Some(Box::new(Distribution {
+            mode: "torchrun".to_owned(),
+            world_size: 8,
+            master_addr: Some("10.0.0.1".to_owned()),
+            master_port: Some(29500),
+            launcher: Launcher::Drigs,
+            ..Distribution::default()
+        })),
+        checkpoint: Some(Box::new(Checkpoint {
+            interval: Millis(60_000),
+            dir: Some("/ckpt".to_owned()),
+            ..Checkpoint::default()
+        })),
+        time_limit: Some(Millis::from_hours(4)),
+        retry: Retry {
+            max: 3,
+            on: [
+                RetryCause::Failure,
+                RetryCause::ExitCode(-3),
+                RetryCause::Signal,
+                RetryCause::OutOfMemory,
+                RetryCause::Timeout,
+                RetryCause::StartFailed,
+            ]
+            .into(),
+            ..Retry::default()
+        },
+        stop: Stop { signal: 2, grace: Millis(5_000), ..Stop::default() },
+        array: Some(Box::new(Array {
+            indices: "0-99,200".parse().unwrap(),
+            max_running: Some(10),
+        })),
+        dependencies: [
+            DependencyKind::AfterOk,
+            DependencyKind::AfterAny,
+            DependencyKind::AfterNotOk,
+        ]
+        .map(|kind| Dependency { kind, job: JobId(5) })
+        .into(),
+        begin: Some(Timestamp(1_700_000_000_000)),
+        lost_after: Some(LostAfter::After(Millis(120_000))),
+        held: true,
+        labels: map("zone", "a"),
+        ..JobSpec::default()
+    }
+}
+
+fn more_vram() -> Retry {
+    let on = [RetryCause::OutOfMemoryHost, RetryCause::OutOfMemoryGpu, RetryCause::VramLimit];
+    Retry { max: 3, on: on.into(), vram_percent: Some(150), ..Retry::default() }
+}
+
+fn torchrun() -> JobSpec {
+    let distribution = full_spec().distribution.map(|mut distribution| {
+        distribution.launcher = Launcher::Torchrun;
+        distribution.stall_after = Some(Millis(600_000));
+        distribution
+    });
+    JobSpec { backend: Backend::Distributed, distribution, ..JobSpec::default() }
+}
+
+fn registration() -> RegisterWorker {
+    RegisterWorker {
+        uuid: Uuid::from_u128(0x1234_5678_9abc),
+        name: WorkerName::from("gpu-1"),
+        epoch: Epoch(4),
+        address: "10.0.0.9".to_owned(),
+        version: "0.2.0".to_owned(),
+        cpus: MilliCpus(64_000),
+        memory: Bytes::from_gib(512),
+        gpus: gpus(),
+        labels: BTreeMap::from([("zone".to_owned(), "a".to_owned())]),
+        backends: [Backend::Native, Backend::Docker].into(),
+        ephemeral: true,
+        lease: None,
+        topology: None,
+        leaves_at: None,
+        capabilities: Capabilities::NONE,
+    }
+}
+
+fn gpus() -> Vec<Gpu> {
+    let gpu = |index, health, compute_capability| Gpu {
+        uuid: GpuUuid::new(format!("GPU-{index}")),
+        index,
+        model: "NVIDIA A100".to_owned(),
+        memory: Bytes::from_gib(80),
+        compute_capability,
+        health,
+    };
+    vec![
+        gpu(0, GpuHealth::Healthy, Some(ComputeCapability { major: 8, minor: 0 })),
+        gpu(1, GpuHealth::Quarantined { reason: "XID 79".to_owned() }, None),
+    ]
+}
+
+fn placement(task: TaskId) -> Placement {
+    let whole = GpuGrant { gpu: GpuUuid::from("GPU-0"), share: None };
+    let shared = GpuGrant { gpu: GpuUuid::from("GPU-1"), share: Some(Bytes::from_gib(16)) };
+    let slice = |worker, first_rank, gpus| Slice {
+        worker: WorkerId(worker),
+        epoch: Epoch(4),
+        cpus: MilliCpus(1500),
+        memory: Bytes::from_gib(8),
+        gpus,
+        first_rank,
+        ranks: 1,
+    };
+    let slices = vec![slice(7, 0, vec![whole]), slice(8, 1, vec![shared])];
+    Placement { task, slices, prefetch: true, revision: 0, pinned: [].into() }
+}
+
+fn outcome() -> Ending {
+    Ending {
+        reason: EndReason::OutOfMemoryGpu,
+        exit_code: Some(-1),
+        signal: Some(9),
+        message: Some("CUDA out of memory".to_owned()),
+        at: Timestamp(1_700_000_000_123),
+        blameless: false,
+        tail: None,
+        ran_for: None,
+        metrics: None,
+        results: None,
+    }
+}
+
+fn tail() -> Tail {
+    Tail { text: "epoch 9\n".to_owned(), of: Bytes(72), rank: Some(3) }
+}
+
+fn queue() -> Queue {
+    Queue { priority: 5, weight: 3, max_gpus: Some(16), ..Queue::default() }
+}
