@@ -13,7 +13,7 @@ use drigs_core::model::{
     RuleChange, SecretChange, SecretId, Service, Setting, Slice, Stop, Tail, TaskId, Timestamp,
     TokenChange, TokenHash, TreeRef, UserName, UserRule, WorkerId, WorkerName,
 };
-use drigs_core::state::{Batch, Command, RegisterWorker, SubmitJob, Target};
+use drigs_core::state::{Command, RegisterWorker, SubmitJob, Target};
 
 /// Returns every kind of command, with every field set in at least one sample.
 pub(super) fn samples() -> Vec<(&'static str, Command)> {
@@ -473,7 +473,7 @@ fn project_samples(
             "set_asleep",
             Command::SetAsleep { job: JobId(12), tasks: "1-3".parse().unwrap(), asleep: true },
         ),
-        ("submit_job_model", submission(model_spec())),
+        ("submit_job_model", self::submission(model_spec())),
         ("stop_asleep", Command::StopAsleep { attempt: "12.1.2".parse().unwrap() }),
         ("end_part_with_results", Command::EndPart { attempt, worker, epoch, ending }),
         ("submit_stored_files_project", Command::SubmitJobWithFiles { submission, gc_epoch: 3 }),
