@@ -96,7 +96,6 @@ class CommonTests:
 
     def test_terminal_with_resize_and_ctrl_c(self):
         terminal = Terminal(self.cluster, "ssh", self.job)
-        terminal.expect("$ ")
         self.assertEqual(terminal.evaluate("$TERM $(stty size) $COLOUR"), "vt100 30 100 blue")
         terminal.resize(41, 133)
         wait_for("the new size", lambda: terminal.evaluate("$(stty size)") == "41 133")

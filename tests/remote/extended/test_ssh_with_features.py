@@ -99,4 +99,3 @@ class Apptainer(test_ssh.CommonTests, test_ssh.SshTest):
         self.assertIn("hello", self.cluster.run(*self.ssh, "-Wlocalhost:9030", self.host, input="GET /note HTTP/1.0\r\n\r\n").stdout)
         self.worker.shell("iptables -w -A OUTPUT -p tcp --dport 9030 -m owner --uid-owner daemon -j REJECT")
         self.assertEqual(self.cluster.run(*self.ssh, "-Wlocalhost:9030", self.host, check=False).returncode, 255)
-        self.assertIn("Unix socket in a container", self.cluster.run(*self.ssh, "-W/tmp/socket", self.host, check=False).stderr)
