@@ -5,6 +5,7 @@ import shutil
 from subprocess import DEVNULL, PIPE
 
 import test_ssh
+from apptainer_helpers import add_apptainer_worker, unpack_root
 from cluster import ClusterTest, shell
 from docker_worker import add_docker_worker
 from drigs_testing import DRIGS, TIMEOUT, wait_for
@@ -81,3 +82,20 @@ class Failover(FailoverTest):
         self.wait_for_attempt(2)
         wait_for("the job to execute", self.is_executing)
         self.finish(job, [1, 2])
+
+
+class Apptainer(test_ssh.CommonTests, test_ssh.SshTest):
+    options = {**test_ssh.SshTest.options, "workers": 0}
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.worker = add_apptainer_worker(cls.cluster, as_root=True)
+        cls.prepare("--container", unpack_root(cls.worker.dir / "image"))
+
+    def test_files_are_the_containers_and_connections_are_the_users(self):
+        self.assertIn("cannot serve scp or sftp", self.local("scp $H:/etc/passwd .", check=False).stderr)
+        self.sh("test ! -e /usr/bin/ssh && echo hello >~/note && httpd -p 127.0.0.1:9030 -h ~")
+        self.assertIn("hello", self.cluster.run(*self.ssh, "-Wlocalhost:9030", self.host, input="GET /note HTTP/1.0\r\n\r\n").stdout)
+        self.worker.shell("iptables -w -A OUTPUT -p tcp --dport 9030 -m owner --uid-owner daemon -j REJECT")
+        self.assertEqual(self.cluster.run(*self.ssh, "-Wlocalhost:9030", self.host, check=False).returncode, 255)
