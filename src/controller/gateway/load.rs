@@ -67,7 +67,11 @@ impl Load {
             }
             let mut job = match before {
                 Some(before) => JobLoad { state, ..before },
-                None => JobLoad { state, waiting: 0, used: None, attempts: BTreeMap::new() },
+                None => {
+                    // Before its restart, this gateway may have served the job until just now.
+                    let used = (!state.live.is_empty()).then(Instant::now);
+                    JobLoad { state, waiting: 0, used, attempts: BTreeMap::new() }
+                }
             };
             job.attempts.retain(|id, _| job.state.live.contains(id));
             jobs.insert(id, job);
