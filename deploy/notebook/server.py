@@ -1,6 +1,7 @@
 """A small OpenAI-compatible chat server for a Hugging Face model. Needs torch and transformers.
 
-    drigs submit --model smol --sleep-after 10m --files server.py -- python3 server.py HuggingFaceTB/SmolLM2-135M-Instruct
+    drigs submit --model smol --sleep-after 10m --ready-path /health --files server.py -- \\
+        python3 server.py HuggingFaceTB/SmolLM2-135M-Instruct
 
 It generates one reply at a time. It listens on loopback only, and leaves authentication to the DRIGS gateway.
 """
@@ -98,6 +99,8 @@ class Handler(BaseHTTPRequestHandler):
     model: Model
 
     def do_GET(self) -> None:
+        if self.path == "/health":
+            return self.send_json(200, {})
         if self.path != "/v1/models":
             return self.refuse(404, "use GET /v1/models or POST /v1/chat/completions")
         model = {"id": self.model.name, "object": "model", "created": 0, "owned_by": "drigs"}
@@ -162,7 +165,7 @@ def main() -> None:
     parser.add_argument("model", help="a name on the Hugging Face Hub, or a directory")
     parser.add_argument("--port", type=int, default=os.environ.get("DRIGS_SERVICE_PORT", "8000"))
     args = parser.parse_args()
-    # The port opens only after the model has loaded, so the service needs no --ready-path.
+    # The port opens only after the model has loaded.
     Handler.model = Model(args.model)
     with ThreadingHTTPServer(("127.0.0.1", args.port), Handler) as server:
         print(f"serving {args.model} on port {args.port}", flush=True)

@@ -2,6 +2,7 @@
 
 import json
 import select
+import subprocess
 
 from drigs_testing import TIMEOUT, wait_for
 from test_services import APP, UPGRADE, GatewayTest, serve
@@ -57,8 +58,20 @@ class Sleeping(SleepTest):
         self.assertRegex(self.cluster.drigs("services").stdout, r"app +ann +\d+ +asleep")
         self.assertIn("asleep until the service gets requests", self.cluster.drigs("explain", job).stdout)
         self.assertEqual(self.get(f"{self.cluster.controllers[0].url}/v1/jobs/{job}")["reason"], "ASLEEP")
+        self.cluster.drigs("hold", job)
+        self.assertRegex(self.cluster.drigs("jobs").stdout, r"PENDING.*HELD")
+        self.assertIn("cannot start until `drigs release", self.cluster.drigs("explain", job).stdout)
         self.cluster.drigs("cancel", job)
         self.cluster.wait_for_state(job, "CANCELLED")
+
+    def test_a_port_that_is_in_use_costs_no_retry(self):
+        job = self.submit("--hold", "--service", "moved", "--sleep-after", "1h", *APP)
+        port = 29600 + (job * 101 + 1009) % 3000
+        listen = f"import socket, time; it = socket.create_server(('127.0.0.1', {port})); print(flush=True); time.sleep(600)"
+        self.cluster.spawn(*self.cluster.workers[0].prefix, "python3", "-c", listen, stdout=subprocess.PIPE).stdout.readline()
+        self.cluster.drigs("release", job)
+        self.get(f"{self.gateways[0]}/ann/moved/")
+        self.assertIn(f"port {port} is already in use", self.cluster.drigs("events", "--job", job).stdout)
 
     def test_probes_and_refused_requests_neither_wake_it_nor_keep_it_awake(self):
         job = self.submit("--service", "probed", "--sleep-after", "2s", "--ready-path", "/health", *APP)

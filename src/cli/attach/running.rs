@@ -35,6 +35,12 @@ pub(crate) async fn wait_until_running(
         }
         if interval == MAX_POLL_INTERVAL && !std::mem::replace(&mut has_noted, true) {
             session.screen.note(format!("job {target} is {state}; waiting for it to run"));
+            let job = session.api.job(target.job(), Consistency::Stale).await;
+            if job.is_ok_and(|it| it.job.asleep) {
+                session
+                    .screen
+                    .note("it is a service that is asleep; only a request to its URL wakes it");
+            }
         }
         tokio::time::sleep(interval).await;
         interval = MAX_POLL_INTERVAL.min(interval * 2);

@@ -16,7 +16,7 @@ use drigs_client::api::TargetRef;
 use drigs_client::telemetry::print_stderr;
 
 #[derive(Args, Clone, Debug)]
-#[command(override_usage = "drigs ssh [OPTIONS] ID [--] [SSH OPTION]… [COMMAND]…", after_help = EXAMPLES)]
+#[command(override_usage = "drigs ssh [OPTIONS] ID [-- SSH OPTION…] [COMMAND]…", after_help = EXAMPLES)]
 pub struct SshArgs {
     /// Job or task ID, such as 12 or 12.3
     #[arg(value_name = "ID")]

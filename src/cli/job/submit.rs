@@ -259,8 +259,12 @@ pub async fn send(
         let dry_run = dry_run.with_files(upload.as_ref().map(|it| &*it.selection));
         return session.screen.show(&dry_run, |_| dry_run.text()).map(|()| None);
     };
-    if request.spec.remote().service.is_some() {
+    if let Some(service) = &request.spec.remote().service {
         services::print_urls(session, id).await;
+        if service.model.is_some() && service.sleep_after.is_some() && service.ready_path.is_none()
+        {
+            session.screen.note("without --ready-path, requests reach the model as soon as its port opens, and fail if it is still loading");
+        }
     }
     Ok(Some(submitted))
 }

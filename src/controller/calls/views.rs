@@ -105,7 +105,7 @@ fn job_row(id: JobId, job: &Job, counts: TaskCounts) -> JobView {
         ended: job.first_failure.as_ref().map(|failure| ending(&failure.ending)),
         time_limit_ms: spec.time_limit.map(|limit| limit.0),
         warnings: job.warning.iter().map(ToString::to_string).collect(),
-        asleep: job.is_fully_asleep(),
+        asleep: job.is_fully_asleep() && job.hold.is_none(),
     }
 }
 

@@ -39,6 +39,7 @@ impl Reasons<'_> {
                 // A queued job without a reason had all its tasks placed in the dry run.
                 Some(reason.unwrap_or(WaitReason::Starting))
             }
+            None if job.hold.is_some() && job.is_fully_asleep() => Some(WaitReason::Held),
             None => active_reason(self.state.counts(id, job, self.view.now).summary()),
         }
     }

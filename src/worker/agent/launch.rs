@@ -110,6 +110,14 @@ impl LaunchBuilder {
         if let Some(outcome) = gang::obstacle(assignment, work.gang.as_ref()) {
             return Err(outcome);
         }
+        // The next attempt gets another port, and this outcome uses no retry.
+        let is_chosen = spec.remote().ports.is_empty() && assignment.node == 0;
+        if let Some(port) = spec.remote().service_port(*attempt).filter(|_| is_chosen)
+            && gang::is_in_use(port)
+        {
+            let message = format!("the service's port {port} is already in use");
+            return Err(outcome_now(EndReason::Rendezvous, &message));
+        }
         let owners = self.dataset_owners(assignment).await?;
         let container = spec.container.as_deref().filter(|_| spec.uses_container());
         let docker = container.filter(|it| !it.is_path()).and_then(|_| self.docker.current());

@@ -169,15 +169,16 @@ impl Gang {
 
     /// Whether rank 0 is assigned to this worker and its rendezvous port is in use.
     pub fn is_port_taken(&self) -> bool {
-        let wildcards = [
-            SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.master.port)),
-            SocketAddr::from((Ipv6Addr::UNSPECIFIED, self.master.port)),
-        ];
-        let is_taken = |address: &SocketAddr| {
-            probe(*address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-        };
-        self.first_rank == 0 && wildcards.iter().any(is_taken)
+        self.first_rank == 0 && is_in_use(self.master.port)
     }
+}
+
+/// Whether a process listens on this TCP port, at any address.
+pub(crate) fn is_in_use(port: u16) -> bool {
+    let wildcards = [IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)];
+    wildcards.into_iter().any(|address| {
+        probe(SocketAddr::new(address, port)).is_err_and(|it| it.kind() == ErrorKind::AddrInUse)
+    })
 }
 
 /// Binds `address` as a server would, but does not listen. Ranks on other workers may already be connecting: they retry after a

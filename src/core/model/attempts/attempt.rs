@@ -157,7 +157,7 @@ named_enum! {
         StartFailed = "START_FAILED",
         /// The attempt's supervisor process died.
         SupervisorLost = "SUPERVISOR_LOST",
-        /// The rendezvous port of a distributed job was in use.
+        /// The rendezvous port of a distributed job, or the port that DRIGS chose for a service, was in use.
         Rendezvous = "RENDEZVOUS",
         /// The processes on this node were stopped because the same multi-node job failed on another node.
         GangFailed = "GANG_FAILED",

@@ -98,6 +98,13 @@ pub fn explain_with(
     let asleep = job.asleep_tasks();
     if index.map_or(job.is_fully_asleep(), |index| asleep.contains(index)) {
         result.lines.push(String::from("asleep until the service gets requests"));
+        if let Some(hold) = &job.hold {
+            result.reason = Some(WaitReason::Held);
+            let by = &hold.by;
+            result
+                .lines
+                .push(format!("held by {by}, so it cannot start until `drigs release {id}`"));
+        }
         result.lines.extend(active.describe(index));
         return Ok(result);
     }

@@ -35,7 +35,7 @@ impl State {
         attempt.sleeps = true;
         // The service has worked, so its earlier faults say nothing about its next attempt.
         task.avoid.clear();
-        task.cluster_failures = 0;
+        (task.failures, task.cluster_failures) = (0, 0);
         self.put_task(id.task, task);
         Ok(events)
     }

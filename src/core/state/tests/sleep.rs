@@ -50,3 +50,18 @@ fn a_model_name_belongs_to_one_user() {
     reject(&mut world, "job j service c serves m user bob", "belongs to job 2");
     accept(&mut world, "cancel 2; cancel 3; job j service c serves m user bob");
 }
+
+#[test]
+fn going_to_sleep_restores_the_retries() {
+    let mut world = World::default();
+    accept(&mut world, "level 16; worker a capable; job j service s sleeps 1m retry 1");
+    for first in [1, 3] {
+        accept(&mut world, &format!("place 1.0 on a; end 1.0.{first} exit 1; +1m; place 1.0 on a"));
+        let second = first + 1;
+        accept(
+            &mut world,
+            &format!("sleep 1 0; stop-asleep 1.0.{second}; end 1.0.{second} exit 1"),
+        );
+        accept(&mut world, "wake 1 0");
+    }
+}
