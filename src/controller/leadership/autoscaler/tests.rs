@@ -160,7 +160,7 @@ impl Cluster {
 
 /// Returns a cluster with one GPU, on which model 2 is idle and model 1 is asleep.
 fn two_models(policy: &[&str]) -> Cluster {
-    let mut cluster = Cluster::new(&["worker w gpus 1 capable", MODEL_A, MODEL_B]);
+    let mut cluster = Cluster::new(&["worker w gpus 1xT4:16G capable", MODEL_A, MODEL_B]);
     cluster.script(policy);
     assert_eq!(cluster.after(10), "2.0");
     cluster
@@ -170,7 +170,7 @@ fn two_models(policy: &[&str]) -> Cluster {
 #[test]
 fn an_unused_service_sleeps_and_wakes_without_using_a_retry() {
     let mut cluster =
-        Cluster::new(&["worker w gpus 1 capable", "job a gpus 1 service a sleeps 10s"]);
+        Cluster::new(&["worker w gpus 1xT4:16G capable", "job a gpus 1 service a sleeps 10s"]);
     for _ in 0..20 {
         assert_eq!(cluster.after(9), "1.0");
         assert_eq!(cluster.after(10), "");
@@ -196,8 +196,10 @@ fn idle_time_counts_from_the_end_of_a_request() {
 /// A slow start was interrupted (mostlygeek/llama-swap#289).
 #[test]
 fn a_start_is_never_interrupted() {
-    let mut cluster =
-        Cluster::new(&["worker w gpus 1 capable", "job a gpus 1 service a serves a sleeps 5s"]);
+    let mut cluster = Cluster::new(&[
+        "worker w gpus 1xT4:16G capable",
+        "job a gpus 1 service a serves a sleeps 5s",
+    ]);
     cluster.becomes_ready = false;
     cluster.with_requests(1, 1, 2);
     cluster.script(&["job train gpus 1"]);
@@ -290,9 +292,10 @@ fn models_take_turns_under_every_policy() {
 
 #[test]
 fn only_the_least_recently_used_model_sleeps() {
-    for workers in
-        [&["worker w gpus 2 capable"][..], &["worker v gpus 1 capable", "worker w gpus 1 capable"]]
-    {
+    for workers in [
+        &["worker w gpus 2xT4:16G capable"][..],
+        &["worker v gpus 1xT4:16G capable", "worker w gpus 1xT4:16G capable"],
+    ] {
         for (last, left) in [(1, "1.0 3.0"), (2, "2.0 3.0")] {
             let mut cluster = Cluster::new(&[workers, &[MODEL_A, MODEL_B]].concat());
             cluster.after(5);
@@ -306,7 +309,7 @@ fn only_the_least_recently_used_model_sleeps() {
 
 #[test]
 fn a_model_sleeps_early_only_if_that_lets_a_job_start() {
-    let mut cluster = Cluster::new(&["worker w gpus 3 capable", MODEL_A, "job long gpus 1"]);
+    let mut cluster = Cluster::new(&["worker w gpus 3xT4:16G capable", MODEL_A, "job long gpus 1"]);
     cluster.script(&["job notebook gpus 1 service lab sleeps 10m"]);
     cluster.after(5);
     cluster.script(&["job large gpus 2"]);
@@ -317,7 +320,8 @@ fn a_model_sleeps_early_only_if_that_lets_a_job_start() {
 
 #[test]
 fn a_model_does_not_sleep_for_a_lower_priority() {
-    let mut cluster = Cluster::new(&["worker w gpus 1 capable", &format!("{MODEL_A} prio 5")]);
+    let mut cluster =
+        Cluster::new(&["worker w gpus 1xT4:16G capable", &format!("{MODEL_A} prio 5")]);
     cluster.script(&["job low gpus 1 prio 4"]);
     assert_eq!(cluster.after(10), "1.0");
     cluster.script(&["job equal gpus 1 prio 5"]);
@@ -326,17 +330,21 @@ fn a_model_does_not_sleep_for_a_lower_priority() {
 
 #[test]
 fn models_take_turns_within_a_quota() {
-    let mut cluster =
-        Cluster::new(&["worker w gpus 4 capable", "queue default max-gpus 1", MODEL_A, MODEL_B]);
+    let mut cluster = Cluster::new(&[
+        "worker w gpus 4xT4:16G capable",
+        "queue default max-gpus 1",
+        MODEL_A,
+        MODEL_B,
+    ]);
     assert_eq!(cluster.after(10), "2.0");
     assert_eq!(cluster.with_requests(1, 1, 5), "1.0");
 }
 
 #[test]
 fn a_model_whose_worker_was_lost_takes_the_place_of_an_idle_one() {
-    let mut cluster = Cluster::new(&["worker v gpus 1 capable", MODEL_A]);
+    let mut cluster = Cluster::new(&["worker v gpus 1xT4:16G capable", MODEL_A]);
     cluster.with_requests(1, 1, 5);
-    cluster.script(&["worker w gpus 1 capable", MODEL_B]);
+    cluster.script(&["worker w gpus 1xT4:16G capable", MODEL_B]);
     assert_eq!(cluster.after(5), "1.0 2.0");
     cluster.script(&["silence v", "forget v"]);
     assert_eq!(cluster.after(5), "1.0");
