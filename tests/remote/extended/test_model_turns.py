@@ -25,7 +25,7 @@ for line in sys.stdin:
     messages = [{"role": "user", "content": "The capital of France is"}]
     try:
         chunks = connect(url).chat.completions.create(model=model, messages=messages, temperature=0, max_tokens=8, stream=True)
-        print(json.dumps([it.choices[0].delta.content or "" for it in chunks if it.choices]), flush=True)
+        print(json.dumps([(it.model, it.choices[0].delta.content) for it in chunks if it.choices]), flush=True)
     except Exception as error:
         print(json.dumps(repr(error)), flush=True)
 """
@@ -61,7 +61,7 @@ class Turns(unittest.TestCase):
         for index, model in enumerate(MODELS):
             file = directory / f"{index}.gguf"
             subprocess.run([PYTHON, Path(__file__).with_name("gpt2_gguf.py"), model, file], check=True, timeout=1200)
-            commands[model] = [shutil.which("llama-server"), "-m", file, "-t", 1, "-np", 1, "--chat-template", "chatml"]
+            commands[model] = [shutil.which("llama-server"), "-m", file, "-t", 1, "-np", 1, "--chat-template", "chatml", "-a", model]
             commands[model] += ["--no-warmup", "--fit", "off"]
         cluster = self.enterContext(Cluster(tls=True, worker_args=["--gpus", "simulated:1xT4"]))
         token = cluster.token("ann")
