@@ -112,7 +112,7 @@ class Proxying(GatewayTest):
         self.refused(403, "viewer", self.url, token=self.cluster.token("ann", "viewer"))
         self.refused(403, "worker", self.url, token=(self.cluster.workers[0].data / "token").read_text().strip())
         self.get(self.url, token=self.cluster.secret)
-        self.refused(404, "drigs services", self.url.replace("ann/app/", "v1/jobs"))
+        self.refused(400, "has no `model`", self.url.replace("ann/app/", "v1/jobs"))
 
     def test_a_shared_service_takes_other_users_tokens_but_not_their_browsers(self):
         url = serve(self.cluster, "shared", "--service-shared", token=self.bob)["urls"][0]

@@ -111,11 +111,11 @@ fn table(rows: &[Row<'_>], all_urls: bool, screen: &Screen<'_>) -> String {
             true => String::from("asleep"),
             false => format!("{}/{}", row.service.ready, row.service.running),
         })
-        .when(rows.iter().any(|row| !row.service.models.is_empty()))
-        .column("MODEL", |row| row.service.models.join(","))
         .column("URL", |row| {
             if all_urls { row.urls.join(" ").into() } else { Cell::optional(row.urls.first()) }
         })
+        .when(rows.iter().any(|row| !row.service.models.is_empty()))
+        .column("MODEL", |row| row.service.models.join(","))
         .when(rows.iter().any(|row| row.service.problem.is_some()))
         .column("PROBLEM", |row| Cell::optional(row.service.problem.as_ref()))
         .draw(screen)

@@ -77,7 +77,7 @@ class Turns(unittest.TestCase):
         addresses = ",".join(it.address for it in sorted(cluster.controllers, key=lambda it: it is not leader))
         options = {"token": token, "env": {"DRIGS_CONTROLLERS": addresses}, "stdout": subprocess.PIPE}
         local = cluster.spawn(DRIGS, "services", "--local-port=0", "--no-header", **options)
-        url = local.stdout.readline().split()[-1].partition("/ann/")[0] + "/v1"
+        url = local.stdout.readline().split()[4].partition("/ann/")[0] + "/v1"
 
         failures, began = {}, time.monotonic()
         for number in range(REQUESTS):
