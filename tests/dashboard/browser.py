@@ -39,7 +39,7 @@ class Browser:
         for end in (theirs_in, theirs_out, *ends):
             os.close(end)
         self.buffer, self.number, self.session = b"", 0, None
-        self.complaints = []
+        self.complaints, self.navigations = [], 0
         target = next(it for it in self.call("Target.getTargets")["targetInfos"] if it["type"] == "page")
         self.session = self.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)["sessionId"]
         for domain in ("Page", "Runtime", "Log"):
@@ -74,7 +74,9 @@ class Browser:
     def note(self, message):
         """Keeps what the page did wrong: exceptions, and what its own rules forbade."""
         params = message.get("params", {})
-        if message.get("method") == "Runtime.exceptionThrown":
+        if message.get("method") == "Page.frameNavigated":
+            self.navigations += 1
+        elif message.get("method") == "Runtime.exceptionThrown":
             details = params["exceptionDetails"]
             self.complaints.append(details.get("exception", {}).get("description", details["text"]))
         elif message.get("method") == "Log.entryAdded" and params["entry"]["source"] in ("security", "violation", "javascript"):
@@ -99,6 +101,14 @@ class Browser:
         self.call("Page.navigate", url="about:blank")
         self.call("Page.navigate", url=url)
         self.wait("document.readyState === 'complete' && !!document.querySelector('main h1')")
+
+    def back(self):
+        """Goes back one page. A script that is sent during the navigation can fail, so this waits for its end."""
+        history = self.call("Page.getNavigationHistory")
+        before = self.navigations
+        self.call("Page.navigateToHistoryEntry", entryId=history["entries"][history["currentIndex"] - 1]["id"])
+        while self.navigations == before:
+            self.read()
 
     def size(self, width, height):
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)

@@ -48,7 +48,7 @@ class Page(unittest.TestCase):
         self.page.run("globalThis.isSamePage = true")
         self.page.call("Page.navigate", url="about:blank")
         wait_for("the streams to close", lambda: not self.server.open_streams())
-        self.page.run("history.back()")
+        self.page.back()
         self.page.sees("still at it")
         self.assertTrue(self.page.run("globalThis.isSamePage"), "the streams closed only because the browser discarded the page")
 
