@@ -40,6 +40,9 @@ pub(super) type Utility = f64;
 /// All jobs advance at the same rate, so jobs that are already waiting keep their order.
 const AGE_CREDIT_RATE: u64 = 1000 / 16;
 
+/// What one priority point is worth without ageing: 278 years in milliseconds. The highest priority still fits into a [`Rank`].
+const PRIORITY_STEP: i64 = 1 << 43;
+
 pub(super) fn rank(
     state: &State,
     estimator: Option<&RuntimeEstimator>,
@@ -48,14 +51,18 @@ pub(super) fn rank(
 ) -> Rank {
     let policy = state.policy();
     let priority = i64::from(job.spec.priority);
+    // A service joins the end of the line when it wakes. Otherwise two older models could hand a GPU to each other forever.
+    let since = job.sleep.as_ref().map_or(job.submitted_at, |sleep| sleep.woken_at).0 as i64;
     match (policy.order, policy.ageing) {
-        (QueueOrder::Fifo, _) => Rank(0),
+        (QueueOrder::Fifo, _) => Rank(since),
         // One priority point equals `point` of waiting time, so the order of waiting jobs never changes.
         (QueueOrder::Priority, Some(point)) => {
             let head_start = priority.saturating_mul(point.0.try_into().unwrap_or(i64::MAX));
-            Rank((job.submitted_at.0 as i64).saturating_sub(head_start))
+            Rank(since.saturating_sub(head_start))
         }
-        (QueueOrder::Priority | QueueOrder::Drf | QueueOrder::FairShare, _) => Rank(-priority),
+        (QueueOrder::Priority | QueueOrder::Drf | QueueOrder::FairShare, _) => {
+            Rank(since.saturating_sub(priority.saturating_mul(PRIORITY_STEP)))
+        }
         (QueueOrder::Srsf | QueueOrder::Las, _) => {
             // The tasks of a waiting array share one rank, so their attained service is ignored.
             let task = state.tasks.get(&TaskId { job: id, index: 0 });

@@ -291,6 +291,20 @@ fn models_take_turns_under_every_policy() {
 }
 
 #[test]
+fn a_job_gets_its_turn_between_models_that_are_always_wanted() {
+    for policy in ["priority", "fifo"] {
+        let mut cluster = two_models(&[&format!("policy {policy}")]);
+        cluster.with_requests(2, 1, 1);
+        cluster.script(&["job train gpus 1"]);
+        cluster.after(1);
+        cluster.with_requests(1, 1, 1);
+        assert_eq!(cluster.with_requests(2, 0, 5), "3.0", "{policy}");
+        cluster.script(&["end 3.0.1 exit 0"]);
+        assert_eq!(cluster.after(5), "1.0", "{policy}");
+    }
+}
+
+#[test]
 fn only_the_least_recently_used_model_sleeps() {
     for workers in [
         &["worker w gpus 2xT4:16G capable"][..],
