@@ -49,6 +49,7 @@ class AsyncClient:
         self.client = Client(url, token, ca=ca, timeout=timeout, patience=patience)
 
     submit = _later(Client.submit)
+    submit_many = _later(Client.submit_many)
     rerun = _later(Client.rerun)
     map = _later(Client.map)
     job = _later(Client.job)

@@ -14,6 +14,7 @@ from typing import Any, cast
 from urllib.parse import quote
 
 from drigs import git, laptop
+from drigs.batch import Submission, submit_all
 from drigs.context import with_context
 from drigs.download import Artifact, extract, reporting_interruption
 from drigs.errors import Invalid, JobFailed, NotFound, Unavailable, Unreachable
@@ -155,12 +156,7 @@ class Client:
         said = {**_as_job_keys(said), **(more or {}), **(extra or {})}
         job = job_file(work, {name: it for name, it in said.items() if it is not None}, self._is_laptop)
         job["execution"]["env"] = with_context(job["execution"]["env"], export, self._access_token, self._is_laptop)
-        files = job.pop("files", None)
-        if self._is_laptop:
-            laptop.check_settings(job)
-            for message in laptop.check_files(job, bool(files or is_project(job) or job.get("files_handle"))):
-                warnings.warn(message, stacklevel=2)
-        return self._send("/v1/jobs", job, with_project(files, job) if is_project(job) else files, strict, idempotency_key or key)
+        return self._send("/v1/jobs", job, self._take_files(job), strict, idempotency_key or key)
 
     def rerun(
         self,
@@ -191,25 +187,88 @@ class Client:
         files = with_project(files, changed) if changed.get("project") else files
         return self._send(_path(job, "rerun"), changed, files, strict, idempotency_key)
 
-    def _send(self, path: str, job: dict[str, Any], files: Files | Paths | None, strict: bool, key: str | None) -> str:
-        origin: dict[str, str | bool] = {}
+    def submit_many(
+        self,
+        works: Iterable[Work],
+        /,
+        *,
+        extra: Mapping[str, Any] | None = None,
+        strict: bool = False,
+        idempotency_key: str | None = None,
+        export: str | None = None,
+        **settings: Any,
+    ) -> list[str]:
+        """Submits one job for each of `works`, in order and in few requests, and returns their ids.
+
+        The other arguments are those of `submit`, and apply to all jobs. For jobs with different settings, pass job files as mappings.
+        The same `files` are uploaded once.
+
+        Each job is accepted or rejected by itself. The first rejection is raised at the end, and its `job_ids` has the other jobs'
+        ids. After any error, a call with the same `idempotency_key` submits only the jobs that are missing.
+        """
+        key = idempotency_key or settings.pop("key", None) or str(uuid.uuid4())
+        more = settings.pop("more", None) or {}
+        said = {**_as_job_keys({**settings, "project": settings.get("project") or None}), **more, **(extra or {})}
+        said = {name: it for name, it in said.items() if it is not None}
+        if said.get("files") and not isinstance(said["files"], Files):
+            said["files"] = path_list(said["files"])
+        contexts: dict[frozenset[str], dict[str, str]] = {}
+        uploads: dict[str, tuple[Files | None, dict[str, str | bool]]] = {}
+        submissions = []
+        for index, work in enumerate(works):
+            job = job_file(work, said, self._is_laptop)
+            env = job["execution"]["env"]
+            # The context depends only on which variables are set.
+            if (names := frozenset(env)) not in contexts:
+                contexts[names] = with_context(env, export, self._access_token, self._is_laptop)
+            job["execution"]["env"] = {**contexts[names], **env}
+            files = self._take_files(job)
+            files = files if isinstance(files, Files) or not files else path_list(files)
+            if repr(files) not in uploads:
+                uploads[repr(files)] = self._uploaded(files, job, depth=1)
+            submissions.append(_submission(job, *uploads[repr(files)], f"{key}/{index}"))
+        query, headers = _submit_query(strict), {"Content-Type": "application/json"}
+        return submit_all(
+            submissions,
+            lambda body: self._json("POST", "/v1/batches", content=body, headers=headers, query=query),
+            lambda submission: self._post_job("/v1/jobs", submission, strict),
+        )
+
+    def _take_files(self, job: dict[str, Any]) -> Files | Paths | None:
+        """Removes `files` from a job file, and returns what must be uploaded for it."""
+        files: Files | Paths | None = job.pop("files", None)
+        if self._is_laptop:
+            laptop.check_settings(job)
+            for message in laptop.check_files(job, bool(files or is_project(job) or job.get("files_handle"))):
+                warnings.warn(message, stacklevel=3)
+        return with_project(files, job, depth=1) if is_project(job) else files
+
+    def _uploaded(self, files: Files | Paths | None, job: Mapping[str, Any], depth: int) -> tuple[Files | None, dict[str, str | bool]]:
+        """Uploads `files` unless that is done, and also returns the keys that record their Git commit. `depth` is as for `_upload`."""
         if isinstance(files, Files):
-            job["files_handle"] = files.handle
-        elif files:
-            paths = path_list(files)
-            job["files_handle"] = self._upload(paths, job, depth=1).handle
-            origin = {} if "git_commit" in job else git.state(paths)
-        headers, query = {"Idempotency-Key": key or str(uuid.uuid4())}, {"strict": strict or None, "default_user": present_user()}
+            return files, {}
+        if not files:
+            return None, {}
+        paths = path_list(files)
+        return self._upload(paths, job, depth=depth), git.state(paths)
+
+    def _send(self, path: str, job: dict[str, Any], files: Files | Paths | None, strict: bool, key: str | None) -> str:
+        uploaded, origin = self._uploaded(files, job, depth=2)
+        answer = self._post_job(path, _submission(job, uploaded, origin, key or str(uuid.uuid4())), strict)
+        for warning in answer.get("warnings", ()):
+            warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=3)
+        return str(answer["job_id"])
+
+    def _post_job(self, path: str, submission: Submission, strict: bool) -> Any:
+        job, origin, key = submission
+        headers, query = {"Idempotency-Key": key}, _submit_query(strict)
         try:
-            answer = self._json("POST", path, body={**job, **origin}, headers=headers, query=query)
+            return self._json("POST", path, body={**job, **origin}, headers=headers, query=query)
         except Invalid as error:
             # An older controller cannot record the commit, which the job does not need.
             if not any(f"unknown key `{name}`" in error.detail for name in origin):
                 raise
-            answer = self._json("POST", path, body=job, headers=headers, query=query)
-        for warning in answer.get("warnings", ()):
-            warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=3)
-        return str(answer["job_id"])
+            return self._json("POST", path, body=job, headers=headers, query=query)
 
     def map(
         self,
@@ -577,6 +636,14 @@ class Client:
 def _path(job: str | Job, *more: str) -> str:
     """Of a job or a task. Whatever the caller takes for an id stays one."""
     return "/".join(("/v1/jobs", quote(str(job), safe=""), *more))
+
+
+def _submission(job: dict[str, Any], files: Files | None, origin: dict[str, str | bool], key: str) -> Submission:
+    return Submission({**job, "files_handle": files.handle} if files else job, {} if "git_commit" in job else origin, key)
+
+
+def _submit_query(strict: bool) -> dict[str, str | bool | None]:
+    return {"strict": strict or None, "default_user": present_user()}
 
 
 def _as_job_keys(settings: Mapping[str, Any]) -> dict[str, Any]:

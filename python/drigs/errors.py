@@ -11,6 +11,9 @@ if TYPE_CHECKING:
 class DrigsError(Exception):
     """Everything below."""
 
+    job_ids: list[str | None] | None = None
+    """From `submit_many`: the id of each job that the cluster has answered for, or None for a rejected one."""
+
 
 class Unreachable(DrigsError, ConnectionError):
     """No controller answered."""

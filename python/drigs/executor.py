@@ -13,13 +13,13 @@ import textwrap
 import threading
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from drigs import call, laptop
 from drigs.client import POLL, Client
-from drigs.errors import Conflict, JobFailed, Unavailable, Unreachable
+from drigs.errors import Conflict, DrigsError, JobFailed, Unavailable, Unreachable
 from drigs.models import Job, JobStatus
 
 P = ParamSpec("P")
@@ -84,6 +84,14 @@ class JobFuture(concurrent.futures.Future[T]):
                 self.set_exception(error)
 
 
+class _Submitted(concurrent.futures.Executor):
+    """Gives futures that already exist to the standard library's `map`, which handles their order, timeout and cancellation."""
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> concurrent.futures.Future[T]:
+        future: concurrent.futures.Future[T] = args[0]
+        return future
+
+
 class Executor(concurrent.futures.Executor):
     """Runs each call as a job of the cluster: `Executor(gpus=1).submit(train, 0.1).result()`.
 
@@ -109,13 +117,34 @@ class Executor(concurrent.futures.Executor):
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> JobFuture[T]:
         """Returns once the cluster has the job. What can not be pickled is told at once."""
+        settings = self._settings_for(fn)
+        env = {**settings.get("env", {}), **_packed(self._mark, fn, args, kwargs, self._client._is_laptop)}
+        return self._follow(self._client.submit([self._python, "-c", inspect.getsource(call)], **{**settings, "env": env}))
+
+    def map(self, fn: Callable[..., T], *iterables: Iterable[Any], timeout: float | None = None, **options: Any) -> Iterator[T]:
+        """As in the standard library, but submits the calls in few requests."""
+        if options.keys() - {"chunksize"} or type(self).submit is not Executor.submit:
+            return super().map(fn, *iterables, timeout=timeout, **options)
+        began, settings = time.monotonic(), self._settings_for(fn)
+        command = [self._python, "-c", inspect.getsource(call)]
+        calls = (_packed(self._mark, fn, args, {}, self._client._is_laptop) for args in zip(*iterables, strict=False))
+        try:
+            jobs = self._client.submit_many([{"execution": {"entrypoint": command, "env": env}} for env in calls], **settings)
+        except DrigsError as error:
+            for job in filter(None, error.job_ids or ()):
+                self._follow(job)
+            raise
+        left = None if timeout is None else timeout - (time.monotonic() - began)
+        return _Submitted().map(fn, [self._follow(job) for job in jobs], timeout=left)
+
+    def _settings_for(self, fn: Callable[..., Any]) -> dict[str, Any]:
         if self._is_shut:
             raise RuntimeError("cannot schedule new futures after shutdown")
         name = self._settings.get("name") or getattr(fn, "__name__", type(fn).__name__)
-        env = {**self._settings.get("env", {}), **_packed(self._mark, fn, args, kwargs, self._client._is_laptop)}
-        settings = {**self._settings, "name": f"{name}.{self._mark}", "env": env}
-        job = self._client.submit([self._python, "-c", inspect.getsource(call)], **settings)
-        future: JobFuture[T] = JobFuture(self._client, job)
+        return {**self._settings, "name": f"{name}.{self._mark}"}
+
+    def _follow(self, job: str) -> JobFuture[Any]:
+        future: JobFuture[Any] = JobFuture(self._client, job)
         with self._lock:
             self._open[job] = future
             if self._watcher is None:

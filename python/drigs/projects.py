@@ -46,15 +46,15 @@ def is_project(job: Mapping[str, Any]) -> bool:
     return bool(job.get("project", job.get("project_file")))
 
 
-def with_project(files: Files | Paths | None, job: Mapping[str, Any]) -> Files | Paths | None:
-    """Returns what to upload for the project with the job file `job`: `files` and the current directory."""
+def with_project(files: Files | Paths | None, job: Mapping[str, Any], depth: int = 0) -> Files | Paths | None:
+    """Returns what to upload for the project `job`: `files` and the current directory. `depth` raises the stack level of warnings."""
     if isinstance(files, Files) or "files_handle" in job:
         return files
     named = str(job.get("project_file") or "")
     entrypoint = job["execution"].get("entrypoint") or ()
     words = entrypoint.split() if isinstance(entrypoint, str) else map(str, entrypoint)
     for message in _outside_files(named):
-        warnings.warn(message, stacklevel=3)
+        warnings.warn(message, stacklevel=3 + depth)
     needed = {named, *(f"{it}.lock" for it in (named, *words) if it.endswith(".py"))}
     needed.update(os.path.join(directory, name) for directory in ("", os.path.dirname(named)) for name in DEPENDENCY_FILES)
     inside = (it for it in needed if not os.path.isabs(it) and ".." not in it.split("/"))

@@ -67,6 +67,11 @@ class Executor(unittest.TestCase):
         with self.pool(cpus=0.1) as pool:
             self.assertEqual(list(pool.map(double, map(Point, range(4)))), [Point(0), Point(2), Point(4), Point(6)])
 
+    def test_map_cancels_the_remaining_calls_at_its_timeout(self) -> None:
+        with self.pool(name="timed", more={"hold": True}) as pool, self.assertRaises(concurrent.futures.TimeoutError):
+            list(pool.map(double, map(Point, range(3)), timeout=0.1, chunksize=2))
+        self.assertEqual([job.status for job in self.client.jobs(name="timed.")], [drigs.JobStatus.CANCELLED] * 3)
+
     def test_exceptions_come_back_with_their_traceback(self) -> None:
         with self.pool() as pool, self.assertRaisesRegex(KeyError, "lost") as raised:
             pool.submit(fail, "lost").result()

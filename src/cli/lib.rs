@@ -350,7 +350,7 @@ fn run(arguments: Arguments, offline: &dyn Offline, doctor: &dyn Doctor) -> Resu
 async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Failure> {
     let session = &mut session;
     match command {
-        Command::Submit(args) => submit::run(*args, session).await,
+        Command::Submit(args) => submit::batch::run(*args, session).await,
         Command::Run(args) => run::run(*args, session).await,
         Command::Rerun(args) => rerun::run(*args, session).await,
         Command::Results(args) => results::run(args, session).await,

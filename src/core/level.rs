@@ -27,7 +27,7 @@
 /// - 14: a command that succeeded is not repeated when its results cannot be stored. Jobs have preferred workers and a warning, and
 ///   their name and comment can change. Unified memory is counted once. Services can keep their prefix, and webhooks have formats.
 /// - 15: datasets, environments, setup commands, a minimum CUDA version, a job's Git commit, and the results of tasks.
-/// - 16: services that sleep, and model names.
+/// - 16: services that sleep, model names, and pack files in the blob store.
 pub const FEATURE_LEVEL: u32 = 16;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
@@ -110,3 +110,5 @@ pub const WEBHOOK_FORMATS: u32 = 14;
 pub const PROJECTS_LEVEL: u32 = 15;
 /// First feature level with the rules for services that [`FEATURE_LEVEL`] lists.
 pub const SERVING_LEVEL: u32 = 16;
+/// First feature level at which every controller can read the blob store's pack files.
+pub const PACK_FILES: u32 = 16;

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from drigs_testing import TIMEOUT, wait_for
+from drigs_testing.chunks import copies
 
 MIB = 1 << 20
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -33,8 +34,8 @@ def assert_stored(cluster, job, data, via=None):
 
 
 def chunks(controller):
-    """Returns the paths of a controller's chunks, relative to its data directory."""
-    return {path.relative_to(controller.data) for path in controller.data.glob("blobs/*/*/*") if "#" not in path.name}
+    """Returns the names of a controller's chunks."""
+    return set(copies(controller.data))
 
 
 def collect(cluster, *flags):

@@ -1,6 +1,8 @@
 """`--files`, `drigs cp` and `drigs artifacts`."""
 
 import io
+import itertools
+import json
 import os
 import random
 import re
@@ -8,10 +10,13 @@ import signal
 import subprocess
 import tarfile
 import tempfile
+import time
 from pathlib import Path
 
 from cluster import ClusterTest
 from drigs_testing import DRIGS, TIMEOUT, wait_for
+from drigs_testing.chunks import copies
+from storage_helpers import collect
 
 RESULTS = r"mkdir -p out/empty; echo model >out/model; ln -s model out/latest; echo x >out/$(printf '\377'); chmod 4755 out/model"
 
@@ -51,7 +56,7 @@ class Files(ClusterTest):
         (self.dir / "data").write_bytes(data)
 
         def chunks():
-            return sum(len(names) for it in self.cluster.controllers for _, _, names in os.walk(it.data / "blobs"))
+            return sum(len(copies(it.data)) for it in self.cluster.controllers)
 
         before = chunks()
         client = self.cluster.spawn(DRIGS, "submit", "--hold", "--files", ".", "--", "true", stdout=subprocess.DEVNULL)
@@ -63,6 +68,58 @@ class Files(ClusterTest):
         self.assertLess(self.sent(), 700_000)
         job = self.finish("true", "--files", ".", "--artifacts", "data")
         self.assertTrue(self.drigs("cp", f"{job}:data", "-", text=False).stdout == edited)
+
+    def test_unchanged_files_are_not_read_and_no_change_is_missed(self):
+        """https://github.com/restic/restic/issues/2179: an edit that keeps the size and restores the modification time."""
+        cache, path = Path(tempfile.mkdtemp(dir=self.cluster.dir)), self.dir / "train.py"
+        (self.dir / "weights").write_bytes(os.urandom(20 << 20))
+        path.write_text("old")
+        wait_for("the files to age", lambda: time.time() > path.stat().st_ctime + 2.1)
+
+        def run(home=cache):
+            """Returns the job's output, and whether the client read the large file."""
+            script = 'drigs submit --parsable --wait --files . -- sh -c "cat train.py; wc -c <weights"; grep rchar /proc/$$/io'
+            env = {**self.cluster.env, "XDG_CACHE_HOME": str(home)}
+            job, _, read = subprocess.check_output(["sh", "-ec", script], cwd=self.dir, env=env, text=True, timeout=TIMEOUT).split()
+            jobs.append(job)
+            return self.drigs("logs", job).stdout.strip(), int(read) > 20 << 20
+
+        jobs = []
+        self.assertEqual([run(), run()], [("old20971520", True), ("old20971520", False)])
+        before = path.stat()
+        path.write_text("new")
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+        self.assertEqual(run(), ("new20971520", False))
+        self.drigs("storage", "delete", *jobs)
+        collect(self.cluster, "--discard-uploads")
+        self.assertEqual(run(), ("new20971520", True))
+        (saved,) = cache.glob("drigs/uploads/*")
+        saved.write_bytes(saved.read_bytes()[:-1])
+        self.assertEqual([run(), run(home=saved)], [("new20971520", True)] * 2)
+
+    def test_each_document_of_a_job_file_is_a_job(self):
+        (self.dir / "data").write_text("text")
+        documents = [
+            "# first\nname: plain\nexecution: {entrypoint: echo $SHARED}",
+            "",
+            "files: [data]\nexecution: {entrypoint: cat data}",
+            "execution:\n  entrypoint: [echo, 3.10]",
+        ]
+        (self.dir / "jobs.yaml").write_text("\n---\n".join(documents))
+        submit = ["submit", "jobs.yaml", "-e", "SHARED=flag", "--key", self.id()]
+        self.assertEqual([it["job_id"] for it in self.cluster.json(*submit, "--dry-run")], [None] * 3)
+        jobs = self.drigs(*submit, "--wait", "--parsable").stdout.split()
+        self.assertEqual([self.drigs("logs", job).stdout.strip() for job in jobs], ["flag", "text", "3.10"])
+        self.assertEqual(self.drigs(*submit).stdout, "".join(f"submitted job {job}\n" for job in jobs))
+        self.assertIn("takes one job", self.error("run", "jobs.yaml"))
+
+        (self.dir / "jobs.yaml").write_text(f"{documents[0]}\n---\nnmae: b")
+        self.assertIn("jobs.yaml:5:1: unknown key `nmae`", self.error("submit", "jobs.yaml"))
+        (self.dir / "jobs.yaml").write_text(f"queue: none\n{documents[0]}\n---\n{documents[0]}")
+        partial = self.drigs("submit", "jobs.yaml", "-o", "json", check=False)
+        self.assertRegex(partial.stderr, "jobs.yaml:1:1: .*none.*\n.*1 of the 2 jobs were rejected")
+        self.assertEqual([int(it["job_id"]) for it in json.loads(partial.stdout)], [int(jobs[-1]) + 1])
+        self.assertNotEqual(partial.returncode, 0)
 
     def test_a_refusal_names_the_cause(self):
         submit = ["submit", "--files", ".", "--", "true"]
@@ -165,12 +222,12 @@ class Files(ClusterTest):
         data = self.drigs("cp", f"{job}:out", "-", text=False).stdout
 
         def replicas():
-            chunks = self.cluster.dir.glob("controller-*/data/blobs/*/??/" + "?" * 64)
-            return [path for path in chunks if path.stat().st_size < 10_000 and data in path.read_bytes()]
+            chunks = [chunk for it in self.cluster.controllers for chunk in copies(it.data).values()]
+            return [chunk for chunk in chunks if chunk[0].size < 10_000 and data in chunk[0].read()]
 
         wait_for("three replicas", lambda: len(replicas()) == 3)
-        for path in replicas():
-            path.write_bytes(path.read_bytes()[::-1])
+        for copy in itertools.chain(*replicas()):
+            copy.corrupt()
         (self.dir / "out").write_text("old")
         self.assertIn("chunk", self.error("cp", f"{job}:out", "."))
         self.assertEqual([path.read_text() for path in self.dir.iterdir()], ["old"])

@@ -11,6 +11,7 @@ import urllib.request
 
 from cluster import Cluster, ClusterTest
 from drigs_testing import TIMEOUT, wait_for
+from drigs_testing.chunks import copies
 from storage_helpers import HTTP, MIB, assert_stored, chunks, collect, metric, project, restore, store, upload_during_collections
 
 
@@ -18,6 +19,15 @@ def corrupt(path):
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)
+
+
+def corrupt_until_repaired(controller, chunk, trigger=lambda: None):
+    found = copies(controller.data)[chunk]
+    intact = found[0].read()
+    for copy in found:
+        copy.corrupt()
+    trigger()
+    wait_for("the repair", lambda: any(it.read() == intact for it in copies(controller.data)[chunk]))
 
 
 def refusal(cluster, size, **options):
@@ -32,7 +42,8 @@ class ThreeControllers(ClusterTest):
         before = chunks(first)
         job, data = store(cluster)
         collect(cluster)
-        return job, data, sorted(chunks(first) - before, key=lambda path: -(first.data / path).stat().st_size)
+        stored = copies(first.data)
+        return job, data, sorted(stored.keys() - before, key=lambda chunk: -stored[chunk][0].size)
 
     def upload(self, token, size):
         """Uploads files without submitting a job, and returns their handle."""
@@ -72,18 +83,15 @@ class ThreeControllers(ClusterTest):
     def test_a_corrupt_chunk_is_read_from_a_peer_and_rewritten(self):
         job, data, stored = self.store_chunks()
         first = self.cluster.controllers[0]
-        path = first.data / stored[0]
-        intact = path.read_bytes()
-        corrupt(path)
-        assert_stored(self.cluster, job, data, via=first)
-        wait_for("the repair", lambda: path.read_bytes() == intact)
+        corrupt_until_repaired(first, stored[0], lambda: assert_stored(self.cluster, job, data, via=first))
         self.assertGreater(metric(first, "damaged_chunks_total"), 0)
 
     def test_a_chunk_that_is_corrupt_everywhere_is_reported_until_it_is_uploaded_again(self):
         cluster = self.cluster
         job, data, stored = self.store_chunks()
         for controller in cluster.controllers:
-            corrupt(controller.data / stored[0])
+            for copy in copies(controller.data)[stored[0]]:
+                copy.corrupt()
         self.assertIn("every copy is lost or corrupt", cluster.error("cp", f"{job}:data", "damaged"))
         self.assertEqual([status["damaged_jobs"] for status in collect(cluster)], [[job]] * 3)
         self.assertIn("the backup lacks data", cluster.error("cluster", "backup", "partial.drigs"))
@@ -132,6 +140,16 @@ class ThreeControllers(ClusterTest):
 
     def test_collection_during_uploads_deletes_nothing_that_is_referenced(self):
         upload_during_collections(self.cluster)
+
+    def test_deleting_a_job_removes_its_bytes_from_packs_that_another_job_needs(self):
+        cluster, shared, private = self.cluster, os.urandom(MIB), os.urandom(100)
+        deleted, _ = store(cluster, shared + private)
+        kept = store(cluster, shared)
+        cluster.drigs("storage", "delete", deleted)
+        collect(cluster, "--discard-uploads")
+        for controller in cluster.controllers:
+            self.assertFalse(any(private in path.read_bytes() for path in controller.data.glob("blobs/*/*/*")))
+            assert_stored(cluster, *kept, via=controller)
 
     def test_retention_deletes_the_chunks_of_finished_jobs(self):
         _, _, stored = self.store_chunks()
@@ -214,9 +232,7 @@ class OwnCluster(unittest.TestCase):
             job, _ = store(cluster)
             collect(cluster)
             first = cluster.controllers[0]
-            path = max((first.data / it for it in chunks(first)), key=os.path.getsize)
-            intact = path.read_bytes()
-            corrupt(path)
-            wait_for("the repair", lambda: path.read_bytes() == intact)
+            stored = copies(first.data)
+            corrupt_until_repaired(first, max(stored, key=lambda chunk: stored[chunk][0].size))
             cluster.drigs("storage", "delete", job)
             wait_for("the collection", lambda: not any(map(chunks, cluster.controllers)))

@@ -181,10 +181,12 @@ impl BlobClient {
         let mut files = Vec::new();
         for host in cluster.controllers() {
             let id = cluster.id(host);
-            // The layout is blobs/OWNER/PREFIX/HASH. Temporary files have longer names.
+            // The layout is blobs/OWNER/PREFIX/HASH and blobs/OWNER/packs/NAME. Temporary files have a `#`.
             let owners = children(&cluster.data_dir(host).join("blobs"));
             let found = owners.flat_map(|dir| children(&dir)).flat_map(|dir| children(&dir));
-            let is_chunk = |file: &PathBuf| file.file_name().is_some_and(|name| name.len() == 64);
+            let is_chunk = |file: &PathBuf| {
+                file.file_name().is_some_and(|name| !name.as_encoded_bytes().contains(&b'#'))
+            };
             files.extend(found.filter(is_chunk).map(|file| (id, file)));
         }
         files

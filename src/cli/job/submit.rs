@@ -1,5 +1,6 @@
 //! `drigs submit`: submits a command, script or job file.
 
+pub(crate) mod batch;
 pub(crate) mod context;
 mod dry_run;
 mod files;
@@ -22,7 +23,9 @@ use drigs_client::api::{
     ApiError, ErrorKind, ErrorReason, SubmitRequest, Submitted, blob::is_incomplete,
 };
 use drigs_client::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext, sbatch::Mode};
-use drigs_core::model::{IdempotencyKey, JobSpec, UserName, check_user, submit_context, text};
+use drigs_core::model::{
+    IdempotencyKey, JobId, JobSpec, UserName, check_user, submit_context, text,
+};
 
 pub use self::script_args::separate_script_args;
 use self::script_args::{has_extension, is_spec_file};
@@ -175,22 +178,41 @@ impl Prepared {
         request: &mut SubmitRequest,
         session: &mut Session<'_>,
     ) -> Result<Result<Submitted, ApiError>, Failure> {
+        self.attach(request, session).await?;
+        let answer = session.api.submit(request.clone()).await;
+        self.repeat_if_needed(answer, request, session).await
+    }
+
+    /// Uploads the job's files, and makes the request refer to them.
+    async fn attach(
+        &mut self,
+        request: &mut SubmitRequest,
+        session: &mut Session<'_>,
+    ) -> Result<(), Failure> {
         if let Some(laptop) = &self.laptop
             && let Some(warning) = laptop.check(&request.spec)?
         {
             session.screen.note(format!("drigs: warning: {warning}"));
         }
-        let api = session.api;
-        let Some(upload) = &mut self.upload else { return Ok(api.submit(request.clone()).await) };
+        let Some(upload) = &mut self.upload else { return Ok(()) };
         match Box::pin(upload.attach(request, session)).await {
             // A local refusal is about the size of the files or their links, and a virtual environment often causes both.
             Err(refusal) if refusal.kind.is_none() => {
                 *upload = upload.without_venvs().ok_or(refusal)?;
-                Box::pin(upload.attach(request, session)).await?;
+                Box::pin(upload.attach(request, session)).await
             }
-            attached => attached?,
+            attached => attached,
         }
-        let answer = api.submit(request.clone()).await;
+    }
+
+    /// Submits the job again if another upload can cure the error in `answer`.
+    async fn repeat_if_needed(
+        &self,
+        answer: Result<Submitted, ApiError>,
+        request: &mut SubmitRequest,
+        session: &mut Session<'_>,
+    ) -> Result<Result<Submitted, ApiError>, Failure> {
+        let (Some(upload), api) = (&self.upload, session.api) else { return Ok(answer) };
         let should_repeat = match &answer {
             // The store lost or collected a chunk since it was uploaded.
             Err(error) if is_incomplete(error) => {
@@ -214,14 +236,55 @@ pub async fn submit(
     args: &SubmitArgs,
     session: &mut Session<'_>,
 ) -> Result<Option<Submitted>, Failure> {
+    let (mut jobs, warnings) = prepare(args, session).await?;
+    if let Some((_, second)) = jobs.get(1) {
+        let message = "this command takes one job, but the file has several YAML documents; use `drigs submit`";
+        return Err(second.error(message).into());
+    }
+    send(&args.send, jobs.remove(0).0, args.owner(), warnings, session).await
+}
+
+/// Returns at least one job, each with the place where it is defined, and warnings for the user.
+async fn prepare(
+    args: &SubmitArgs,
+    session: &Session<'_>,
+) -> Result<(Vec<(Prepared, Span)>, Vec<String>), Failure> {
     let env = submit_env(&session.screen);
-    let user = args.user.as_deref().map_or_else(|| session.user.clone(), UserName::from);
+    let user = args.owner().unwrap_or_else(|| session.user.clone());
     let token = session.remote.and_then(|(_, it)| it.client_config().token.as_deref());
     let directory = env.directory.as_deref().unwrap_or("/");
     let submitter = Submitter { api: session.api, user: &user, token, directory };
-    let (prepared, warnings) = Box::pin(read(args, &env, submitter)).await?;
-    let warnings = [args.spec.warnings(), warnings].concat();
-    send(&args.send, prepared, args.user.as_ref().map(|_| user), warnings, session).await
+    let (jobs, warnings) = Box::pin(read(args, &env, submitter)).await?;
+    Ok((jobs, [args.spec.warnings(), warnings].concat()))
+}
+
+impl SubmitArgs {
+    fn owner(&self) -> Option<UserName> {
+        self.user.as_deref().map(UserName::from)
+    }
+}
+
+impl SendArgs {
+    fn key(&self) -> String {
+        self.key.clone().unwrap_or_else(|| Uuid::new_v4().to_string())
+    }
+
+    fn request(
+        &self,
+        spec: &JobSpec,
+        owner: Option<UserName>,
+        key: &str,
+        session: &Session<'_>,
+    ) -> SubmitRequest {
+        SubmitRequest {
+            spec: spec.clone(),
+            user_is_meant: owner.is_some(),
+            user: owner.unwrap_or_else(|| session.user.clone()),
+            key: IdempotencyKey::new(key),
+            strict: self.strict,
+            dry_run: self.dry_run,
+        }
+    }
 }
 
 /// Like [`submit`], for a job that is already prepared. `owner` is the job's user, if that is given explicitly.
@@ -238,15 +301,8 @@ pub async fn send(
     for warning in warnings {
         session.screen.note(format!("drigs: warning: {warning}"));
     }
-    let key = args.key.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
-    let mut request = SubmitRequest {
-        spec: prepared.spec.clone(),
-        user_is_meant: owner.is_some(),
-        user: owner.unwrap_or_else(|| session.user.clone()),
-        key: IdempotencyKey::new(key.as_str()),
-        strict: args.strict,
-        dry_run: args.dry_run,
-    };
+    let key = args.key();
+    let mut request = args.request(&prepared.spec, owner, &key, session);
     let answer = prepared.send(&mut request, session).await?;
     let submitted = answer.map_err(|error| with_retry_hint(error, &key))?;
     for warning in &submitted.warnings {
@@ -269,11 +325,6 @@ pub async fn send(
     Ok(Some(submitted))
 }
 
-pub async fn run(args: SubmitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let submitted = submit(&args, session).await?;
-    report(&args.send, submitted, session).await
-}
-
 /// Prints the ID of a submitted job, and waits for the job if `args` says so.
 ///
 /// # Errors
@@ -286,16 +337,22 @@ pub async fn report(
     let Some(submitted @ Submitted { job_id: Some(id), .. }) = submitted else {
         return Ok(());
     };
-    let suffix =
-        if submitted.tasks > 1 { format!(", {} tasks", submitted.tasks) } else { String::new() };
     match args.parsable {
         true => session.screen.print(&format!("{id}\n"))?,
-        false => session.screen.show(&submitted, |_| format!("submitted job {id}{suffix}\n"))?,
+        false => session.screen.show(&submitted, |_| describe(id, &submitted))?,
     }
-    if !args.wait {
-        return Ok(());
+    if args.wait { wait_for(&[id], session).await } else { Ok(()) }
+}
+
+fn describe(id: JobId, submitted: &Submitted) -> String {
+    match submitted.tasks {
+        0 | 1 => format!("submitted job {id}\n"),
+        tasks => format!("submitted job {id}, {tasks} tasks\n"),
     }
-    let finished = wait::until_finished(&[id], None, session).await?;
+}
+
+async fn wait_for(jobs: &[JobId], session: &mut Session<'_>) -> Result<(), Failure> {
+    let finished = wait::until_finished(jobs, None, session).await?;
     wait::print_warnings(&finished, session);
     for job in &finished {
         session.screen.note(wait::summary(job));
@@ -340,12 +397,13 @@ fn submit_env(screen: &Screen<'_>) -> SubmitContext {
     }
 }
 
-/// Builds the job spec from the arguments. Also returns warnings for the user.
+/// Builds the job specs from the arguments. Also returns warnings for the user.
 async fn read(
     args: &SubmitArgs,
     env: &SubmitContext,
     submitter: Submitter<'_>,
-) -> Result<(Prepared, Vec<String>), Failure> {
+) -> Result<(Vec<(Prepared, Span)>, Vec<String>), Failure> {
+    let one = |prepared| vec![(prepared, Span::new("submit"))];
     let environment = |name: &str| std::env::var(name).ok();
     let mut flags = args.spec.clone().into_draft(&environment, Span::new)?;
     let refuse_mode = || match args.script_mode {
@@ -360,7 +418,7 @@ async fn read(
             flags.command = Some(args.words.clone());
         }
         flags.places.insert("command", Span::new("submit"));
-        return Ok((Prepared::new(flags, env)?, Vec::new()));
+        return Ok((one(Prepared::new(flags, env)?), Vec::new()));
     };
     let source = read_source(file, &args.words).map_err(|mut error| {
         if !flags.files.is_empty() && !args.words.is_empty() {
@@ -371,9 +429,12 @@ async fn read(
         error
     })?;
     let (name, text) = match source {
-        Source::JobFile(draft) => {
+        Source::JobFile(drafts) => {
             refuse_mode()?;
-            return Ok((Prepared::new(flags.over(*draft), env)?, Vec::new()));
+            let prepare =
+                |(draft, span)| Ok((Prepared::new(flags.clone().over(draft), env)?, span));
+            let jobs: Result<_, InputError> = drafts.into_iter().map(prepare).collect();
+            return Ok((jobs?, Vec::new()));
         }
         Source::Script { name, text } => (name, text),
     };
@@ -391,17 +452,17 @@ async fn read(
     if !slurm.is_for_slurm() {
         let mut plain = spec::read_script(name, &text, &args.words, &environment)?;
         plain.warnings.extend(slurm.mode_warning());
-        return Ok((Prepared::new(flags.over(plain.draft), env)?, plain.warnings));
+        return Ok((one(Prepared::new(flags.over(plain.draft), env)?), plain.warnings));
     }
     let mut translation = slurm.translate(submitter).await?;
     let mut prepared = Prepared::new(std::mem::take(&mut translation.draft), env)?;
     let warnings = script::complete(translation, &mut prepared.spec, submitter).await?;
-    Ok((prepared, warnings))
+    Ok((one(prepared), warnings))
 }
 
 /// The contents of the file that `drigs submit` was given.
 enum Source<'a> {
-    JobFile(Box<Draft>),
+    JobFile(Vec<(Draft, Span)>),
     Script { name: &'a str, text: String },
 }
 
@@ -425,7 +486,7 @@ fn read_source<'a>(file: &'a str, args: &[String]) -> Result<Source<'a>, InputEr
             "a job file takes no arguments, but got `{extra}`; add that argument to the command in the job file"
         )));
     }
-    Ok(Source::JobFile(Box::new(spec::read_file(name, &text)?)))
+    Ok(Source::JobFile(spec::read_documents(name, &text)?))
 }
 
 fn read_named(file: &str) -> Result<String, InputError> {

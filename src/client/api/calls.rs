@@ -34,6 +34,12 @@ declare_calls! {
         CallInfo::write(SubmitRequest::ACTION, &request.spec.name)
     }
 
+    /// Submits up to [`SubmitRequest::MAX_BATCH`] jobs in order, and returns the outcome of each. If the call itself fails, some
+    /// jobs may exist; repeat it with the same idempotency keys.
+    Unary SubmitBatch for User: fn submit_batch(requests: Vec<SubmitRequest>) -> Vec<Result<Submitted, ApiError>> {
+        CallInfo::write(SubmitRequest::ACTION, format!("{} jobs", requests.len()))
+    }
+
     Unary ListJobs for Viewer: fn jobs(filter: JobFilter, consistency: Consistency) -> JobPage {
         CallInfo::read("list jobs", consistency)
     }
@@ -371,6 +377,19 @@ pub struct SubmitRequest {
 impl SubmitRequest {
     /// The name of the submit call in audit records and permission errors.
     pub const ACTION: &str = "submit jobs";
+    /// Maximum number of jobs in one call.
+    pub const MAX_BATCH: usize = 500;
+
+    /// Checks the number of jobs in one call.
+    ///
+    /// # Errors
+    /// There are more than [`MAX_BATCH`](Self::MAX_BATCH).
+    #[doc(hidden)]
+    pub fn check_batch(jobs: usize) -> Result<(), ApiError> {
+        let limit = Self::MAX_BATCH;
+        let message = || format!("the batch has {jobs} jobs; the limit is {limit}, so split it");
+        if jobs > limit { Err(ApiError::new(ErrorKind::Invalid, message())) } else { Ok(()) }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

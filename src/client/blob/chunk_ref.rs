@@ -2,7 +2,7 @@
 
 use drigs_core::model::BlobHash;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkRef {
     pub hash: BlobHash,
     /// The uncompressed size of a data chunk in bytes. For an index chunk (a list of data chunks), the total size of the listed
@@ -10,12 +10,4 @@ pub struct ChunkRef {
     pub size: u64,
     /// The chunk's size as stored, in bytes.
     pub stored: u32,
-}
-
-/// The index chunks that hold exactly one file's contents.
-#[derive(Clone, Debug)]
-pub struct Packed {
-    pub(super) indexes: Vec<ChunkRef>,
-    /// The file's share of [`Summary::stored`](super::format::Summary::stored).
-    pub(super) stored: u64,
 }

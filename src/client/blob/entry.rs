@@ -8,7 +8,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use super::chunk_ref::Packed;
+use super::chunk_ref::ChunkRef;
 use super::error::{Error, Result};
 use drigs_core::model::Bytes;
 
@@ -38,15 +38,15 @@ pub trait Sink {
     /// Adds an entry. `contents` yields the bytes of a file, and nothing for other entries.
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()>;
 
-    /// Adds a large file. An upload sets `packed` to the file's chunks. If `packed` is already set, it refers to those chunks, which
-    /// the store must still have, and does not read `contents`.
-    fn add_packed(
-        &mut self,
-        entry: &Entry,
-        contents: &mut dyn Read,
-        _packed: &mut Option<Packed>,
-    ) -> Result<()> {
-        self.add(entry, contents)
+    /// Ends an upload's current chunk, and returns the chunks since the previous call. Other sinks return `None`.
+    fn end_chunk(&mut self) -> Result<Option<Vec<ChunkRef>>> {
+        Ok(None)
+    }
+
+    /// Adds entries whose contents are the stored `chunks`, directly after [`end_chunk`](Self::end_chunk). A sink that is not an
+    /// upload adds nothing and returns false.
+    fn add_stored(&mut self, _entries: &[&Entry], _chunks: &[ChunkRef]) -> Result<bool> {
+        Ok(false)
     }
 }
 

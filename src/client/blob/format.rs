@@ -27,8 +27,12 @@ pub const MAX_INDEX_REFS: usize = 1024;
 const MAGIC: &[u8] = b"DRIGSTREE";
 const VERSION: u8 = 1;
 const ROOT_FIELDS_LEN: usize = 8 + 8 + 4;
-const REF_LEN: usize = 32 + 8 + 4;
+pub const REF_LEN: usize = 32 + 8 + 4;
 const ENTRY_HEADER_LEN: usize = 1 + 2 + 8;
+
+/// The number and length of the parts of a chunk that show whether it is compressible.
+const SAMPLES: usize = 8;
+const SAMPLE_LEN: usize = 1024;
 
 const RAW: u8 = 0;
 const ZSTD: u8 = 1;
@@ -134,13 +138,18 @@ pub fn decode_index(bytes: &[u8], size: u64) -> Result<Vec<ChunkRef>> {
     Ok(refs)
 }
 
-/// Encodes a data chunk, compressed if that saves at least 3%.
+/// Encodes a data chunk, compressed if that saves at least 3%. A large chunk is tried only if a sample of it shrinks.
 pub fn encode_data(data: &[u8], compressor: &mut zstd::bulk::Compressor<'_>) -> Vec<u8> {
-    match compressor.compress(data) {
-        Ok(packed) if packed.len() < data.len() - data.len() / 32 => {
+    let is_promising = data.len() < 4 * SAMPLES * SAMPLE_LEN || {
+        let parts = data.chunks_exact(data.len() / SAMPLES).map(|part| &part[..SAMPLE_LEN]);
+        let sample = parts.collect::<Vec<_>>().concat();
+        compressor.compress(&sample).is_ok_and(|packed| packed.len() < sample.len())
+    };
+    match is_promising.then(|| compressor.compress(data)) {
+        Some(Ok(packed)) if packed.len() < data.len() - data.len() / 32 => {
             [&[ZSTD], &packed[..]].concat()
         }
-        Ok(_) | Err(_) => [&[RAW], data].concat(),
+        Some(_) | None => [&[RAW], data].concat(),
     }
 }
 
@@ -207,7 +216,7 @@ pub fn ensure(condition: bool, problem: &str) -> Result<()> {
     if condition { Ok(()) } else { Err(Error::Corrupt(problem.to_owned())) }
 }
 
-fn decode_refs(mut bytes: &[u8], max_size: usize) -> Result<Vec<ChunkRef>> {
+pub fn decode_refs(mut bytes: &[u8], max_size: usize) -> Result<Vec<ChunkRef>> {
     ensure(
         bytes.len().is_multiple_of(REF_LEN),
         "the list of a stored file's data chunks is truncated",

@@ -21,6 +21,7 @@ mod links;
 mod live;
 pub mod log;
 mod pack;
+mod stat_cache;
 mod stored;
 mod thread;
 mod tree;
@@ -37,12 +38,13 @@ pub use self::error::{Error, Result};
 pub use self::extract::Extractor;
 pub use self::links::{Root, link_target};
 pub use self::live::serve_files;
+pub use self::stat_cache::{Stamp, Stamped, StatCache};
 pub use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub use self::thread::{blocking_reader, on_thread, run_with, written_stream};
 pub use self::tree::Tree;
 pub use self::upload::{Progress, append, upload};
 pub use self::walk::{WalkOptions, Walked, Walker, open_dir, walk};
-pub use self::{chunk_ref::Packed, format::Summary};
+pub use self::{chunk_ref::ChunkRef, format::Summary};
 
 #[cfg(test)]
 mod tests;

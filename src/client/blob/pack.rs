@@ -2,12 +2,16 @@
 //!
 //! Readers do not depend on the chunk sizes or the compression level. Changing them only makes the next upload send everything.
 
-use std::io::Read;
+use std::{
+    io::{self, Read},
+    sync::LazyLock,
+    thread,
+};
 
 use bytes::Bytes;
 use fastcdc::v2020::FastCDC;
+use zstd::bulk::Compressor;
 
-use super::chunk_ref::Packed;
 use super::entry::{Entry, Sink, Validator, copy_contents};
 use super::error::{Error, Result};
 use super::format::{self, ChunkRef, MAX_INDEX_REFS, Root, Summary};
@@ -20,6 +24,14 @@ const CONTENTS_CHUNK_SIZE: usize = 128 << 10;
 const LISTING_CHUNK_SIZE: usize = 32 << 10;
 const MIN_INDEX_REFS: usize = 64;
 const ZSTD_LEVEL: i32 = 3;
+/// How many bytes are collected before they are split, compressed and hashed.
+const BUFFER_SIZE: usize = 4 << 20;
+const MAX_THREADS: usize = 4;
+const MIN_CHUNKS_PER_THREAD: usize = 4;
+
+/// The number of threads that compress and hash chunks.
+static THREADS: LazyLock<usize> =
+    LazyLock::new(|| thread::available_parallelism().map_or(1, |it| it.get().min(MAX_THREADS)));
 
 /// A chunk that is ready to upload.
 pub struct Chunk {
@@ -47,10 +59,13 @@ pub struct Sequence {
     pub buffer: Vec<u8>,
     /// The total stored (compressed) size of the data chunks, in bytes.
     pub stored: u64,
+    /// The data chunks since the last [`Sink::end_chunk`], if there was one.
+    pub recent: Option<Vec<ChunkRef>>,
 }
 
 struct Encoder<'a> {
-    compressor: zstd::bulk::Compressor<'static>,
+    /// One for each thread.
+    compressors: Vec<Compressor<'static>>,
     output: &'a mut dyn FnMut(Chunk) -> Result<()>,
 }
 
@@ -61,10 +76,10 @@ impl<'a> Packer<'a> {
         contents: Sequence,
         output: &'a mut dyn FnMut(Chunk) -> Result<()>,
     ) -> Result<Packer<'a>> {
-        let compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)
-            .map_err(|error| Error::io("cannot start compression", error))?;
+        let compressors = (0..*THREADS).map(|_| Compressor::new(ZSTD_LEVEL));
+        let compressors = compressors.collect::<io::Result<_>>().map_err(cannot_compress)?;
         Ok(Packer {
-            encoder: Encoder { compressor, output },
+            encoder: Encoder { compressors, output },
             validator: Validator::default(),
             listing: Sequence::default(),
             contents,
@@ -94,7 +109,7 @@ impl<'a> Packer<'a> {
             let message = "the files are too large for one upload (their list of chunks exceeds the size limit); leave out large files";
             return Err(Error::Refused(message.into()));
         }
-        Ok(root.summary(self.encoder.emit(bytes, 0)?.hash))
+        Ok(root.summary(self.encoder.emit(Chunk::new(bytes, 0))?.hash))
     }
 }
 
@@ -104,32 +119,22 @@ impl Sink for Packer<'_> {
         copy_contents(entry, contents, &mut |data| self.write_contents(data))
     }
 
-    fn add_packed(
-        &mut self,
-        entry: &Entry,
-        contents: &mut dyn Read,
-        packed: &mut Option<Packed>,
-    ) -> Result<()> {
-        self.contents.finish(CONTENTS_CHUNK_SIZE, &mut self.encoder)?;
-        if let Some(Packed { indexes, stored }) = packed {
-            self.contents.indexes.extend_from_slice(indexes);
-            self.contents.stored += *stored;
-            return self.write_entry(entry);
-        }
-        let (first, before) = (self.contents.indexes.len(), self.contents.stored);
-        self.add(entry, contents)?;
-        self.contents.finish(CONTENTS_CHUNK_SIZE, &mut self.encoder)?;
-        let indexes = self.contents.indexes[first..].to_vec();
-        *packed = Some(Packed { indexes, stored: self.contents.stored - before });
-        Ok(())
+    fn end_chunk(&mut self) -> Result<Option<Vec<ChunkRef>>> {
+        self.contents.cut(CONTENTS_CHUNK_SIZE, true, &mut self.encoder)?;
+        Ok(self.contents.recent.replace(Vec::new()))
+    }
+
+    fn add_stored(&mut self, entries: &[&Entry], chunks: &[ChunkRef]) -> Result<bool> {
+        entries.iter().try_for_each(|entry| self.write_entry(entry))?;
+        chunks.iter().try_for_each(|chunk| self.contents.push(*chunk, &mut self.encoder))?;
+        Ok(true)
     }
 }
 
 impl Sequence {
     fn write(&mut self, data: &[u8], average: usize, encoder: &mut Encoder<'_>) -> Result<()> {
         self.buffer.extend_from_slice(data);
-        // Cutting several chunks at a time avoids moving the rest of the buffer for each.
-        if self.buffer.len() < MAX_CHUNK_SIZE { Ok(()) } else { self.cut(average, false, encoder) }
+        if self.buffer.len() < BUFFER_SIZE { Ok(()) } else { self.cut(average, false, encoder) }
     }
 
     fn finish(&mut self, average: usize, encoder: &mut Encoder<'_>) -> Result<()> {
@@ -141,38 +146,80 @@ impl Sequence {
     /// bytes, whose chunk boundary may depend on later input.
     fn cut(&mut self, average: usize, is_end: bool, encoder: &mut Encoder<'_>) -> Result<()> {
         let (min, max) = (average / 8, average * 3);
-        let mut start = 0;
-        while self.buffer.len() - start > if is_end { 0 } else { max } {
-            let rest = &self.buffer[start..];
+        let (mut rest, mut pieces) = (&self.buffer[..], Vec::new());
+        while rest.len() > if is_end { 0 } else { max } {
             let (_, len) = FastCDC::new(rest, min, average, max).cut(0, rest.len());
-            let bytes = format::encode_data(&rest[..len], &mut encoder.compressor);
-            let chunk = encoder.emit(bytes, len as u64)?;
-            start += len;
-            self.stored = self.stored.saturating_add(chunk.stored.into());
-            self.chunks.push(chunk);
-            // Index boundaries also depend on the content, so that an inserted chunk changes only its own index.
-            let is_boundary = self.chunks.len() >= MIN_INDEX_REFS && chunk.hash.0[0] == 0;
-            if is_boundary || self.chunks.len() >= MAX_INDEX_REFS {
-                self.close_index(encoder)?;
-            }
+            pieces.push(&rest[..len]);
+            rest = &rest[len..];
         }
-        self.buffer.drain(..start);
+        let (chunks, used) = (encoder.encode(&pieces)?, self.buffer.len() - rest.len());
+        self.buffer.drain(..used);
+        for chunk in chunks {
+            let chunk = encoder.emit(chunk)?;
+            self.push(chunk, encoder)?;
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, chunk: ChunkRef, encoder: &mut Encoder<'_>) -> Result<()> {
+        self.stored = self.stored.saturating_add(chunk.stored.into());
+        self.chunks.push(chunk);
+        if let Some(recent) = &mut self.recent {
+            recent.push(chunk);
+        }
+        // Index boundaries also depend on the content, so that an inserted chunk changes only its own index.
+        let is_boundary = self.chunks.len() >= MIN_INDEX_REFS && chunk.hash.0[0] == 0;
+        if is_boundary || self.chunks.len() >= MAX_INDEX_REFS {
+            self.close_index(encoder)?;
+        }
         Ok(())
     }
 
     fn close_index(&mut self, encoder: &mut Encoder<'_>) -> Result<()> {
         for chunks in std::mem::take(&mut self.chunks).chunks(MAX_INDEX_REFS) {
-            let index = encoder.emit(format::encode_refs(chunks), 0)?;
+            let index = encoder.emit(Chunk::new(format::encode_refs(chunks), 0))?;
             self.indexes.push(ChunkRef { size: format::total_size(chunks), ..index });
         }
         Ok(())
     }
 }
 
-impl Encoder<'_> {
-    fn emit(&mut self, bytes: Vec<u8>, input_len: u64) -> Result<ChunkRef> {
-        let (hash, stored) = (BlobHash::of(&bytes), bytes.len() as u32);
-        (self.output)(Chunk { hash, bytes: bytes.into(), input_len })?;
-        Ok(ChunkRef { hash, size: input_len, stored })
+impl Chunk {
+    fn new(bytes: Vec<u8>, input_len: usize) -> Chunk {
+        Chunk { hash: BlobHash::of(&bytes), bytes: bytes.into(), input_len: input_len as u64 }
     }
+}
+
+impl Encoder<'_> {
+    /// Compresses and hashes data chunks, in parallel if there are many.
+    fn encode(&mut self, pieces: &[&[u8]]) -> Result<Vec<Chunk>> {
+        fn encode_all(pieces: &[&[u8]], compressor: &mut Compressor<'_>) -> Vec<Chunk> {
+            let encode = |it: &&[u8]| Chunk::new(format::encode_data(it, compressor), it.len());
+            pieces.iter().map(encode).collect()
+        }
+        let share = pieces.len().div_ceil(self.compressors.len()).max(MIN_CHUNKS_PER_THREAD);
+        let mut shares = pieces.chunks(share).zip(&mut self.compressors);
+        let Some((own, compressor)) = shares.next() else { return Ok(Vec::new()) };
+        thread::scope(|scope| {
+            let others = shares.map(|(pieces, compressor)| {
+                thread::Builder::new().spawn_scoped(scope, move || encode_all(pieces, compressor))
+            });
+            let others: Vec<_> = others.collect::<io::Result<_>>().map_err(cannot_compress)?;
+            let mut chunks = encode_all(own, compressor);
+            for other in others {
+                chunks.extend(other.join().map_err(|_| Error::Cancelled)?);
+            }
+            Ok(chunks)
+        })
+    }
+
+    fn emit(&mut self, chunk: Chunk) -> Result<ChunkRef> {
+        let Chunk { hash, input_len: size, .. } = chunk;
+        let stored = chunk.bytes.len() as u32;
+        (self.output)(chunk).map(|()| ChunkRef { hash, size, stored })
+    }
+}
+
+fn cannot_compress(error: io::Error) -> Error {
+    Error::io("cannot start compression", error)
 }

@@ -1,15 +1,21 @@
 //! Uploads a [tree](drigs_core::model::TreeRef), sending only the chunks that the blob store lacks.
+//!
+//! Three stages overlap: making chunks, asking the store which of them it lacks, and sending those.
 
 use std::{
     collections::BTreeMap,
     mem,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture};
-use tokio::sync::mpsc;
+use futures::{
+    FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream::FuturesUnordered,
+};
+use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::entry::{Entry, Kind, Sink};
 use super::error::{Error, Result};
@@ -17,14 +23,18 @@ use super::format::Summary;
 use super::pack::{Chunk, Packer, Sequence};
 use super::thread::on_thread;
 use super::tree::{Store, Tree};
+use crate::api::blob::MAX_BATCH_CHUNKS;
 use drigs_core::model::BlobHash;
 
-/// A batch of chunks is uploaded once it has this many compressed bytes.
+/// The compressed size of a batch of chunks, unless the store prefers larger writes and the link is fast.
 const BATCH_BYTES: usize = 2 << 20;
-/// A batch of chunks is also uploaded once it holds this many uncompressed bytes, so that uploads of highly compressible files show
-/// progress and can be cancelled.
-const BATCH_INPUT_BYTES: u64 = 16 << 20;
-const CONCURRENT_BATCHES: usize = 3;
+/// A batch also ends once it holds this multiple of its size in uncompressed bytes, so that uploads of highly compressible files
+/// show progress and can be cancelled.
+const INPUT_FACTOR: u64 = 8;
+const CONCURRENT_QUERIES: usize = 3;
+const CONCURRENT_WRITES: usize = 3;
+/// After a write that took longer than this, later ones are smaller.
+const SLOW_WRITE: Duration = Duration::from_secs(15);
 
 /// Byte counts of a running upload.
 #[derive(Debug, Default)]
@@ -35,7 +45,7 @@ pub struct Progress {
 
 #[derive(Default)]
 struct Batch {
-    chunks: BTreeMap<BlobHash, Bytes>,
+    chunks: BTreeMap<BlobHash, Chunk>,
     len: usize,
     input_len: u64,
 }
@@ -49,6 +59,11 @@ impl Progress {
     /// Returns how many compressed bytes were sent.
     pub fn sent(&self) -> u64 {
         self.sent.load(Relaxed)
+    }
+
+    /// Counts bytes that need not be sent.
+    pub fn skip(&self, bytes: u64) {
+        self.done.fetch_add(bytes, Relaxed);
     }
 }
 
@@ -66,7 +81,7 @@ pub async fn upload<T: Send + 'static>(
     let packing = on_thread(move || {
         let send = |batch: Batch| sender.blocking_send(batch).map_err(|_| Error::Cancelled);
         let mut batch = Batch::default();
-        let mut output = |chunk| batch.push(chunk).map_or(Ok(()), send);
+        let mut output = |chunk| batch.push(chunk, BATCH_BYTES).map_or(Ok(()), send);
         let mut packer = Packer::new(Sequence::default(), &mut output)?;
         let value = fill(&mut packer)?;
         let summary = packer.finish()?;
@@ -99,7 +114,7 @@ pub async fn append(
     let (mut batches, mut batch) = (Vec::new(), Batch::default());
     let summary = {
         let mut output = |chunk| {
-            batches.extend(batch.push(chunk));
+            batches.extend(batch.push(chunk, BATCH_BYTES));
             Ok(())
         };
         let mut packer = Packer::new(contents, &mut output)?;
@@ -111,9 +126,7 @@ pub async fn append(
     batches.push(batch);
     // Appended chunks are almost always new, so asking for the missing ones would only add a round trip.
     for batch in batches {
-        if !batch.chunks.is_empty() {
-            store.put(batch.chunks.into_values().collect()).await?;
-        }
+        batch.write(store, &Progress::default()).await?;
     }
     Ok(summary)
 }
@@ -123,29 +136,59 @@ fn send_all<'a>(
     progress: &'a Progress,
     batches: mpsc::Receiver<Batch>,
 ) -> BoxFuture<'a, Result<()>> {
-    let send = move |batch: Batch| batch.send_missing(store, progress);
-    ReceiverStream::new(batches).map(Ok).try_for_each_concurrent(CONCURRENT_BATCHES, send).boxed()
+    // A query runs as a task, so that it does not time out while the writes are busy.
+    let ask = |batch: Batch| {
+        let query = store.missing(batch.chunks.keys().copied().collect());
+        AbortOnDropHandle::new(tokio::spawn(query)).map(|missing| (batch, missing))
+    };
+    let mut answers = ReceiverStream::new(batches).map(ask).buffered(CONCURRENT_QUERIES).boxed();
+    Box::pin(async move {
+        let (mut writes, mut next, mut size) =
+            (FuturesUnordered::new(), Batch::default(), BATCH_BYTES);
+        loop {
+            let answer = tokio::select! {
+                Some(took) = writes.next() => {
+                    let wanted = if took? < SLOW_WRITE { store.put_bytes() } else { size / 2 };
+                    size = wanted.max(BATCH_BYTES);
+                    continue;
+                }
+                answer = answers.next(), if writes.len() < CONCURRENT_WRITES => answer,
+            };
+            let Some((mut batch, missing)) = answer else { break };
+            for hash in missing.map_err(|_| Error::Cancelled)?? {
+                let Some(chunk) = batch.chunks.remove(&hash) else { continue };
+                batch.input_len -= chunk.input_len;
+                writes.extend(next.push(chunk, size).map(|full| full.write(store, progress)));
+            }
+            progress.skip(batch.input_len);
+        }
+        writes.push(next.write(store, progress));
+        writes.map_ok(drop).try_collect().await
+    })
 }
 
 impl Batch {
-    /// Adds a chunk. If that fills the batch, returns it and starts a new one.
-    fn push(&mut self, chunk: Chunk) -> Option<Batch> {
-        self.len += chunk.bytes.len();
+    /// Adds a chunk. If the batch then has `size` bytes, returns it and starts a new one.
+    fn push(&mut self, chunk: Chunk, size: usize) -> Option<Batch> {
         self.input_len += chunk.input_len;
-        self.chunks.insert(chunk.hash, chunk.bytes);
-        (self.len >= BATCH_BYTES || self.input_len >= BATCH_INPUT_BYTES).then(|| mem::take(self))
+        self.len += chunk.bytes.len();
+        if let Some(duplicate) = self.chunks.insert(chunk.hash, chunk) {
+            self.len -= duplicate.bytes.len();
+        }
+        let is_full = self.len >= size
+            || self.input_len >= INPUT_FACTOR * size as u64
+            || self.chunks.len() >= MAX_BATCH_CHUNKS;
+        is_full.then(|| mem::take(self))
     }
 
-    async fn send_missing(mut self, store: &Store, progress: &Progress) -> Result<()> {
-        let hashes: Vec<BlobHash> = self.chunks.keys().copied().collect();
-        let missing = store.missing(hashes).await?;
-        let chunks: Vec<Bytes> = missing.iter().filter_map(|it| self.chunks.remove(it)).collect();
-        let len: usize = chunks.iter().map(Bytes::len).sum();
-        if !chunks.is_empty() {
-            store.put(chunks).await?;
+    /// Stores the chunks, and returns how long that took.
+    async fn write(self, store: &Store, progress: &Progress) -> Result<Duration> {
+        let began = Instant::now();
+        if !self.chunks.is_empty() {
+            store.put(self.chunks.into_values().map(|chunk| chunk.bytes).collect()).await?;
         }
-        progress.sent.fetch_add(len as u64, Relaxed);
+        progress.sent.fetch_add(self.len as u64, Relaxed);
         progress.done.fetch_add(self.input_len, Relaxed);
-        Ok(())
+        Ok(began.elapsed())
     }
 }

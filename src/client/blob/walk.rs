@@ -110,6 +110,15 @@ pub fn walk<'a>(
 }
 
 impl Walked {
+    /// Adds the report of another walk.
+    pub fn merge(&mut self, other: Walked) {
+        self.missing.extend(other.missing);
+        other.refused.into_iter().for_each(|it| note(&mut self.refused, it));
+        other.skipped.into_iter().for_each(|it| note(&mut self.skipped, it));
+        other.changed.into_iter().for_each(|it| note(&mut self.changed, it));
+        self.entries += other.entries;
+    }
+
     /// Checks that the directory walk left out nothing except what it [skips](Walked::skipped).
     ///
     /// # Errors

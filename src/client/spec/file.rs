@@ -27,6 +27,24 @@ pub fn read_file(file: &str, text: &str) -> Result<Draft, InputError> {
     draft.map_err(|error| node::copy_paste_error(file, text).unwrap_or(error))
 }
 
+/// Parses a job file with one job in each YAML document. Returns at least one job, and where each begins.
+///
+/// # Errors
+/// The same as for [`read_file`].
+pub fn read_documents(file: &str, text: &str) -> Result<Vec<(Draft, Span)>, InputError> {
+    let read = |root: &Node| Ok((read_job(root, &root.span)?, root.span.clone()));
+    let several = match node::parse(file, text) {
+        Err(error) if error.message == node::SEVERAL_DOCUMENTS => {
+            node::parse_all(file, text).and_then(|roots| roots.iter().map(read).collect())
+        }
+        Ok(_) | Err(_) => Ok(Vec::new()),
+    };
+    match several.map_err(|error| node::copy_paste_error(file, text).unwrap_or(error))? {
+        jobs if jobs.is_empty() => Ok(vec![(read_file(file, text)?, Span::new(file))]),
+        jobs => Ok(jobs),
+    }
+}
+
 /// Parses an HTTP submission: a job file, or the `{name, spec: {…}, priority}` request of DRIGS 0.1.
 ///
 /// # Errors

@@ -35,7 +35,7 @@ pub use self::draft::{absolute, image};
 pub use self::entrypoint::shell_entrypoint;
 pub use self::error::{InputError, Span};
 pub use self::fields::Draft;
-pub use self::file::{changed_keys, keys};
+pub use self::file::{changed_keys, keys, read_documents};
 pub use self::file::{known_keys, read_file, read_request, to_job_file};
 pub use self::files::pack_texts;
 pub use self::flags::{SpecFlags, one_line_error};

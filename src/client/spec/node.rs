@@ -40,8 +40,25 @@ const MAX_VALUES: usize = 50_000;
 /// Maximum combined size of a job file's keys and values in bytes, counting every use of an alias.
 const MAX_EXPANDED: usize = 2 * MAX_TEXT;
 
+type Parser = fn(&str, serde_saphyr::Options) -> Result<Vec<Spanned<Raw>>, serde_saphyr::Error>;
+
+/// The error message of [`parse`] for a text that needs [`parse_all`].
+pub const SEVERAL_DOCUMENTS: &str =
+    "the file contains several YAML documents, separated by `---`; put each in a file of its own";
+
 /// Parses one YAML document. `file` is the name used in errors.
 pub fn parse(file: &str, text: &str) -> Result<Node, InputError> {
+    let one =
+        |text: &str, options| serde_saphyr::from_str_with_options(text, options).map(|it| vec![it]);
+    Ok(parse_with(file, text, one)?.remove(0))
+}
+
+/// Parses all YAML documents that are not empty. The limits apply to the whole text.
+pub fn parse_all(file: &str, text: &str) -> Result<Vec<Node>, InputError> {
+    parse_with(file, text, |text, options| serde_saphyr::from_multiple_with_options(text, options))
+}
+
+fn parse_with(file: &str, text: &str, documents: Parser) -> Result<Vec<Node>, InputError> {
     if text.len() > MAX_TEXT {
         let size = Bytes(text.len() as u64);
         return Err(Span::new(file).error(format!("the file is {size}; the limit is 1M")));
@@ -55,15 +72,15 @@ pub fn parse(file: &str, text: &str) -> Result<Node, InputError> {
             max_depth: MAX_DEPTH,
             flow_nesting_limit: MAX_DEPTH,
             max_nodes: MAX_VALUES,
+            max_documents: MAX_VALUES,
             max_total_scalar_bytes: MAX_EXPANDED,
             max_recorded_anchor_events: MAX_VALUES,
             max_recorded_anchor_bytes: MAX_EXPANDED,
         },
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: MAX_ALIAS_EVENTS },
     };
-    let spanned: Spanned<Raw> = serde_saphyr::from_str_with_options(text, options)
-        .map_err(|error| parse_error(file, &error))?;
-    Ok(Source { file, text }.node(spanned))
+    let documents = documents(text, options).map_err(|error| parse_error(file, &error))?;
+    Ok(documents.into_iter().map(|it| Source { file, text }.node(it)).collect())
 }
 
 /// Looks for copy-and-paste mistakes, such as typographic quotes or no-break spaces, in an invalid job file. The YAML parser's
@@ -102,9 +119,7 @@ fn message_of(error: &serde_saphyr::Error) -> String {
         );
     }
     if line.contains("multiple YAML documents") {
-        return String::from(
-            "the file contains several YAML documents, separated by `---`; put each in a file of its own",
-        );
+        return String::from(SEVERAL_DOCUMENTS);
     }
     // Cut off the location and hints about parser options.
     let end = [" at line ", ", set DuplicateKeyPolicy"].iter().filter_map(|it| line.find(it)).min();

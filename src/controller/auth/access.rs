@@ -10,7 +10,8 @@ use crate::{
     secrets::job_tokens::JobIdentity,
 };
 use drigs_client::api::{
-    Answer, Api, ApiError, Call, CallInfo, Consistency, ErrorKind, Handler, Reply,
+    Answer, Api, ApiError, Call, CallInfo, Consistency, ErrorKind, Handler, Reply, SubmitRequest,
+    Submitted,
 };
 use drigs_core::model::{Role, Timestamp, TokenName, UserName, submit_context, text::shorten};
 
@@ -103,7 +104,13 @@ impl Access {
             }
             Err(error) => Err(error),
         };
-        if let Some(target) = info.audit_target {
+        if let Ok(Reply::SubmitBatch(outcomes)) = &result {
+            let is_dry_run =
+                |it: &&Result<Submitted, ApiError>| matches!(it, Ok(it) if it.job_id.is_none());
+            for outcome in outcomes.iter().filter(|it| !is_dry_run(it)) {
+                self.record(info.action, String::new(), &outcome.clone().map(Reply::Submit));
+            }
+        } else if let Some(target) = info.audit_target {
             self.record(info.action, target, &result);
         }
         let mut reply = result?;
@@ -125,11 +132,9 @@ impl Access {
             }
         }
         match (call, self.caller.user()) {
-            (Call::Submit { request }, _) => {
-                request.user = self.owner(&request.user, request.user_is_meant, info.action)?;
-                if let Some(batch) = request.spec.batch.as_mut().filter(|it| it.steps.is_some()) {
-                    batch.needs_owner_token = self.caller.depends_on_token_of(&request.user);
-                }
+            (Call::Submit { request }, _) => self.authorize_submission(request)?,
+            (Call::SubmitBatch { requests }, _) => {
+                requests.iter_mut().try_for_each(|it| self.authorize_submission(it))?;
             }
             (
                 Call::ListSecrets { owner, .. }
@@ -149,6 +154,14 @@ impl Access {
             (Call::ActOnJob { request }, Some(user)) => request.by = user.clone(),
             (Call::UpdateJob { request }, Some(user)) => request.by = user.clone(),
             _ => {}
+        }
+        Ok(())
+    }
+
+    fn authorize_submission(&self, request: &mut SubmitRequest) -> Result<(), ApiError> {
+        request.user = self.owner(&request.user, request.user_is_meant, SubmitRequest::ACTION)?;
+        if let Some(batch) = request.spec.batch.as_mut().filter(|it| it.steps.is_some()) {
+            batch.needs_owner_token = self.caller.depends_on_token_of(&request.user);
         }
         Ok(())
     }

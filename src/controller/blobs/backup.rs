@@ -4,7 +4,11 @@ use std::{collections::BTreeSet, fs::File, io, io::Write, path::Path, sync::Arc}
 
 use futures::{StreamExt as _, stream};
 
-use super::walk::{self, CONCURRENT_READS};
+use super::{
+    backend::Backend,
+    search::PackSearch,
+    walk::{self, CONCURRENT_READS},
+};
 use crate::store::{
     backup,
     backup_blobs::{DIRECTORY, Namespace, Writer},
@@ -27,8 +31,9 @@ pub async fn write(state: &Path, source: ChunkSource, out: &mut dyn Write) -> an
     }
     let mut writer = Writer::new(&mut state, out)?;
     let (mut written, mut incomplete_trees) = (BTreeSet::new(), 0);
+    let packs = Arc::new(PackSearch::default());
     for (owner, root) in roots {
-        let (namespace, store) = (Namespace::of(&owner), open(&source, owner));
+        let (namespace, store) = (Namespace::of(&owner), open(&source, owner, &packs));
         let (mut batches, mut is_complete) = (walk::chunks_at(store.clone(), root), true);
         while let Some(batch) = batches.next().await {
             let batch = if_stored(batch)?;
@@ -63,21 +68,29 @@ fn if_stored<T>(result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
     }
 }
 
-fn open(source: &ChunkSource, owner: UserName) -> Arc<dyn ChunkStore> {
+fn open(source: &ChunkSource, owner: UserName, packs: &Arc<PackSearch>) -> Arc<dyn ChunkStore> {
     let dir = match source {
         ChunkSource::Cluster(blobs) => return blobs.chunks(Scope::User(Some(owner))),
         ChunkSource::DataDir(dir) => dir.join(DIRECTORY),
     };
+    let (namespace, packs) = (Namespace::of(&owner), packs.clone());
     walk::reader(move |hash| {
-        let path = dir.join(Namespace::of(&owner).path(hash));
+        let (dir, packs) = (dir.clone(), packs.clone());
         Box::pin(async move {
+            let path = dir.join(namespace.path(hash));
             match tokio::fs::read(&path).await {
-                Ok(chunk) if BlobHash::of(&chunk) == hash => Ok(chunk.into()),
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ApiError::new(
-                    ErrorKind::Internal,
-                    format!("cannot read {}: {error}", path.display()),
-                )),
-                Ok(_) | Err(_) => Err(no_such_chunk(hash)),
+                Ok(chunk) if BlobHash::of(&chunk) == hash => return Ok(chunk.into()),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    let message = format!("cannot read {}: {error}", path.display());
+                    return Err(ApiError::new(ErrorKind::Internal, message));
+                }
+                Ok(_) | Err(_) if !dir.is_dir() => return Err(no_such_chunk(hash)),
+                Ok(_) | Err(_) => {}
+            }
+            let (backend, key) = (Backend::read_only(&dir)?, (namespace, hash));
+            match packs.read(&backend, key).await? {
+                Some(chunk) => Ok(chunk),
+                None => packs.search(&backend, key).await?.ok_or_else(|| no_such_chunk(hash)),
             }
         })
     })

@@ -7,9 +7,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::backend::{Key, Object};
+use super::{
+    backend::{Key, Object, Pack, Place},
+    pack::Slot,
+};
 use crate::store::backup_blobs::Namespace;
 use drigs_client::api::blob::ChunkHold;
+use drigs_core::model::BlobHash;
 
 /// The result of garbage collection's mark phase: the chunks that the cluster state refers to.
 #[derive(Debug, Default)]
@@ -22,6 +26,10 @@ pub struct Marks {
 #[derive(Debug, Default)]
 pub struct Index {
     entries: BTreeMap<Key, Entry>,
+    /// The chunks that each pack was written with.
+    packs: BTreeMap<Pack, Vec<BlobHash>>,
+    /// The packs that contain removed chunks.
+    stale: BTreeSet<Pack>,
     /// Bytes stored or being written, by user.
     usage: BTreeMap<Namespace, u64>,
     /// For each user whose upload was recently refused for lack of space, the time of the first refusal.
@@ -33,7 +41,7 @@ pub struct Index {
 #[derive(Debug)]
 struct Entry {
     size: u32,
-    versions: Vec<u64>,
+    places: Vec<Place>,
     condition: Condition,
     /// The number of the latest garbage collection that had started when this chunk was last written or protected. That collection
     /// must not delete the chunk, because it may not have seen the upload that needs it.
@@ -101,8 +109,8 @@ impl Index {
 
     /// Returns the stored copies of a chunk, newest first.
     pub fn objects(&self, key: Key) -> Vec<Object> {
-        let versions = self.entries.get(&key).into_iter().flat_map(|entry| &entry.versions);
-        versions.rev().map(|&version| Object { key, version }).collect()
+        let places = self.entries.get(&key).into_iter().flat_map(|entry| &entry.places);
+        places.rev().map(|&place| Object { key, place }).collect()
     }
 
     /// Adds a stored copy of a chunk to the index. If `uploaded_at` is given, garbage collection keeps the chunk for a grace period
@@ -114,19 +122,20 @@ impl Index {
         condition: Condition,
         mut uploaded_at: Option<Instant>,
     ) {
-        let mut versions = Vec::with_capacity(1);
+        let mut places = Vec::with_capacity(1);
         if let Some(old) = self.entries.remove(&object.key) {
             self.remove_usage(object.key.0, footprint(old.size));
-            (versions, uploaded_at) = (old.versions, uploaded_at.or(old.uploaded_at));
+            (places, uploaded_at) = (old.places, uploaded_at.or(old.uploaded_at));
         }
-        if !versions.contains(&object.version) {
-            versions.push(object.version);
+        if !places.contains(&object.place) {
+            places.push(object.place);
+            self.add_to_pack(object);
         }
         self.add_usage(object.key.0, footprint(size));
         let held_in = self.collection;
         self.entries.insert(
             object.key,
-            Entry { size, versions, condition, held_in, uploaded_at, is_reused: false },
+            Entry { size, places, condition, held_in, uploaded_at, is_reused: false },
         );
     }
 
@@ -200,9 +209,65 @@ impl Index {
             && self.entries.get(&key).is_some_and(is_unused)
     }
 
+    /// Removes a chunk. The packs that hold it become [stale](Self::stale_packs).
     pub fn remove(&mut self, key: Key) {
-        if let Some(entry) = self.entries.remove(&key) {
-            self.remove_usage(key.0, footprint(entry.size));
+        let Some(entry) = self.entries.remove(&key) else { return };
+        self.remove_usage(key.0, footprint(entry.size));
+        for place in entry.places {
+            if let Place::Packed(slot) = place {
+                self.stale.insert((key.0, slot.pack));
+            }
+        }
+    }
+
+    /// Returns the packs that contain removed chunks.
+    pub fn stale_packs(&self) -> Vec<Pack> {
+        self.stale.iter().copied().collect()
+    }
+
+    /// Returns the chunks that still have a copy in `pack`.
+    pub fn remaining(&self, pack: Pack) -> Vec<(BlobHash, Slot)> {
+        let find = |hash: &BlobHash| {
+            let places = &self.entries.get(&(pack.0, *hash))?.places;
+            places.iter().find_map(|place| match place {
+                Place::Packed(slot) if slot.pack == pack.1 => Some((*hash, *slot)),
+                Place::Packed(_) | Place::Alone { .. } => None,
+            })
+        };
+        self.packs.get(&pack).into_iter().flatten().filter_map(find).collect()
+    }
+
+    /// Replaces the copies in `pack` with `moved`, which changes nothing else about their chunks. Removes the chunks that then have
+    /// no copy, and returns their number.
+    pub fn vacate(&mut self, pack: Pack, moved: &[Object]) -> usize {
+        for object in moved {
+            let Some(entry) = self.entries.get_mut(&object.key) else { continue };
+            if !entry.places.contains(&object.place) {
+                entry.places.push(object.place);
+                self.add_to_pack(*object);
+            }
+        }
+        let mut lost = 0;
+        for hash in self.packs.remove(&pack).unwrap_or_default() {
+            let Some(entry) = self.entries.get_mut(&(pack.0, hash)) else { continue };
+            entry.places.retain(|it| !matches!(it, Place::Packed(slot) if slot.pack == pack.1));
+            if entry.places.is_empty() {
+                self.remove((pack.0, hash));
+                lost += 1;
+            }
+        }
+        lost
+    }
+
+    /// Records that a pack without [remaining](Self::remaining) chunks was deleted.
+    pub fn forget_pack(&mut self, pack: Pack) {
+        self.packs.remove(&pack);
+        self.stale.remove(&pack);
+    }
+
+    fn add_to_pack(&mut self, Object { key, place }: Object) {
+        if let Place::Packed(slot) = place {
+            self.packs.entry((key.0, slot.pack)).or_default().push(key.1);
         }
     }
 }

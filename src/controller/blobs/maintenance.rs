@@ -196,6 +196,7 @@ impl Collector {
         let primary = if has_bucket && term.is_none() { None } else { Some(node.primary().await?) };
         let mut collected = Ok(());
         if let Some(grace) = grace {
+            node.search.release_if_idle();
             collected = self.collect(&disk, None, Expiry { now, grace }).await;
             if let (Some(bucket), Some(_)) = (&primary, term) {
                 collected = collected.and(self.collect(bucket, term, Expiry { now, grace }).await);
@@ -224,7 +225,7 @@ impl Collector {
         expiry: Expiry,
     ) -> Result<(), ApiError> {
         if repository.index().count() == 0 {
-            return Ok(());
+            return repository.compact().await;
         }
         // The order matters: begin the collection, start a new epoch, read the references, delete.
         repository.index().begin_collection();
@@ -252,7 +253,7 @@ impl Collector {
             repository.sweep(keys, &marks, expiry).await?;
         }
         repository.index().forget_refusals(expiry.now);
-        Ok(())
+        repository.compact().await
     }
 
     async fn mark(&mut self, roots: &BTreeSet<Root>, marks: &mut Marks) {

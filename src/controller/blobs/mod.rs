@@ -2,7 +2,7 @@
 //! S3 bucket. `docs/internals/decisions/0041-blobs.md` explains why it is safe.
 //!
 //! The main modules, lowest layer first:
-//! - `backend` reads and writes chunks as files or S3 objects.
+//! - `backend` reads and writes chunks as files or S3 objects, several in a `pack`.
 //! - `repository` adds an in-memory `index` of the chunks, space limits and deletion.
 //! - `node` owns this controller's repositories.
 //! - `quorum` reads and writes chunks across the controllers.
@@ -21,9 +21,11 @@ mod maintenance;
 mod membership;
 mod metrics;
 mod node;
+mod pack;
 mod peers;
 mod quorum;
 mod repository;
+mod search;
 mod service;
 mod verify;
 mod walk;

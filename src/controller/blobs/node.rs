@@ -2,7 +2,7 @@
 
 use std::{
     future::ready,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -11,11 +11,12 @@ use futures::{FutureExt as _, StreamExt as _, future::Shared, stream::FuturesUno
 use tokio::sync::{Notify, watch};
 
 use super::{
-    backend::{self, Backend, Key, blocking},
+    backend::{Backend, Key, blocking},
     config::{Bucket, StorageConfig},
     metrics::StorageMetrics,
     peers::Peers,
     repository::{Options, Purpose, Repository},
+    search::PackSearch,
 };
 use crate::calls::replica::unavailable;
 use crate::store::backup_blobs::{self, Namespace};
@@ -33,6 +34,7 @@ pub struct Node {
     pub space_needed: Notify,
     /// When the latest successful garbage collection began and ended.
     pub collected: watch::Sender<Option<(Instant, Instant)>>,
+    pub search: PackSearch,
     disk: LazyRepository,
     bucket: LazyRepository,
 }
@@ -44,6 +46,8 @@ struct LazyRepository(Mutex<Option<(u64, Opening)>>);
 
 type Opening = Shared<Answer<Arc<Repository>>>;
 
+/// S3 charges for each request, and a write becomes one object. This size gives fewer than 100 objects per GiB.
+const BUCKET_PUT_BYTES: u32 = 12 << 20;
 /// How long an upload for which there is no space waits for garbage collection to free some.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How recent a garbage collection must be for the storage to count as really full. If none has succeeded within this time, an
@@ -56,9 +60,10 @@ impl Node {
         Node {
             peers: Arc::new(peers),
             config,
-            options: Options { max_size, reserve, metrics, repair_needed: Arc::default() },
+            options: Options { max_size, reserve, metrics, ..Options::default() },
             space_needed: Notify::new(),
             collected: watch::Sender::new(None),
+            search: PackSearch::default(),
             disk: LazyRepository::default(),
             bucket: LazyRepository::default(),
         }
@@ -98,7 +103,13 @@ impl Node {
         if hold == ChunkHold::Release && !hashes.is_empty() {
             self.options.repair_needed.notify_one();
         }
-        Ok(Response::Missing { hashes })
+        Ok(Response::Missing { hashes, put_bytes: 0 })
+    }
+
+    /// Returns the [preferred size of a write](drigs_client::api::blob::ChunkStore::put_bytes).
+    pub fn put_bytes(&self) -> u32 {
+        let is_wanted = self.config.bucket.is_some() && self.peers.supports_packs();
+        if is_wanted { BUCKET_PUT_BYTES } else { 0 }
     }
 
     pub async fn put(
@@ -108,6 +119,7 @@ impl Node {
         is_repair: bool,
     ) -> Result<Response, ApiError> {
         let repository = self.primary().await?;
+        self.options.writes_packs.fetch_or(self.peers.supports_packs(), Ordering::Relaxed);
         let purpose = || match is_repair {
             true => Purpose::Repair,
             false => Purpose::Upload {
@@ -154,12 +166,7 @@ impl Node {
         let dir = raft.dir().to_owned();
         let mut clusters = blocking(move || backup_blobs::former_ids(&dir)).await?;
         clusters.insert(0, raft.cluster_id());
-        for cluster_id in clusters {
-            if let Some(chunk) = backend::search(bucket, &cluster_id, key).await? {
-                return Ok(Some(chunk));
-            }
-        }
-        Ok(None)
+        self.search.in_bucket(bucket, &clusters, key).await
     }
 
     async fn wait_for_collection(&self) {

@@ -11,7 +11,7 @@ use drigs_client::api::{
     blob::{Operation, PeerRequest, Response, unexpected_response, unsupported},
 };
 use drigs_client::rpc::blob::PeerClient;
-use drigs_core::level::REMOTE_LEVEL;
+use drigs_core::level::{PACK_FILES, REMOTE_LEVEL};
 use drigs_core::model::BlobChange;
 use drigs_core::state::Command;
 
@@ -69,6 +69,10 @@ impl Peers {
 
     pub fn supports_blobs(&self) -> bool {
         self.replica.raft.read(|state| state.counters.feature_level) >= REMOTE_LEVEL
+    }
+
+    pub fn supports_packs(&self) -> bool {
+        self.replica.raft.read(|state| state.counters.feature_level) >= PACK_FILES
     }
 
     /// Fails if the cluster's feature level is too low for blob storage.

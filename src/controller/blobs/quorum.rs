@@ -74,7 +74,9 @@ impl Quorum {
         let spare = responses.len() - self.majority();
         let mut lacking = BTreeMap::<BlobHash, usize>::new();
         for response in responses {
-            let Response::Missing { hashes } = response else { return Err(unexpected_response()) };
+            let Response::Missing { hashes, .. } = response else {
+                return Err(unexpected_response());
+            };
             for hash in BTreeSet::from_iter(hashes) {
                 *lacking.entry(hash).or_default() += 1;
             }

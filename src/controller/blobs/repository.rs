@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Instant,
 };
@@ -15,7 +15,7 @@ use tokio::sync::{Notify, RwLock, Semaphore};
 use tracing::warn;
 
 use super::{
-    backend::{Backend, Key, blocking},
+    backend::{Backend, Key, Object, Pack, Place, blocking},
     directory::Space,
     index::{Condition, Expiry, Index, Marks, footprint},
     metrics::StorageMetrics,
@@ -48,6 +48,8 @@ pub struct Options {
     pub metrics: StorageMetrics,
     /// Notified when a chunk turns out to be damaged.
     pub repair_needed: Arc<Notify>,
+    /// Set once every controller can read [packs](super::pack).
+    pub writes_packs: Arc<AtomicBool>,
 }
 
 /// The reason for writing chunks: a user's upload, which is subject to a quota, or a repair.
@@ -58,8 +60,10 @@ pub enum Purpose {
 }
 
 const CONCURRENT_BATCHES: usize = 4;
-/// Number of chunks of one batch that are written concurrently, which lets the file system combine their syncs.
+/// Without packs, the number of chunks of one batch that are written concurrently, which lets the file system combine their syncs.
 const CONCURRENT_WRITES: usize = 8;
+/// Number of packs that are deleted at a time.
+const DELETED_PACKS: usize = 512;
 
 impl Repository {
     /// Opens the chunk store on a disk or in a bucket, and lists its chunks to build the in-memory index. Any of them could belong
@@ -69,8 +73,10 @@ impl Repository {
         let condition =
             if backend.directory.is_some() { Condition::Intact } else { Condition::Inherited };
         let (mut index, mut listing, now) = (Index::default(), backend.list(), Instant::now());
-        while let Some((object, size)) = listing.try_next().await? {
-            index.insert(object, size, condition, Some(now));
+        while let Some(objects) = listing.try_next().await? {
+            for (object, size) in objects {
+                index.insert(object, size, condition, Some(now));
+            }
         }
         Ok(Arc::new(Repository {
             backend,
@@ -96,23 +102,31 @@ impl Repository {
 
     /// Returns a chunk, or `None` if this repository has no intact copy.
     pub async fn get(&self, key: Key) -> Result<Option<bytes::Bytes>, ApiError> {
-        let objects = self.index().objects(key);
-        if objects.is_empty() {
-            return Ok(None);
-        }
-        for object in objects {
-            let read = self.backend.read(object).await;
+        loop {
+            let (objects, mut failure) = (self.index().objects(key), None);
+            if objects.is_empty() {
+                return Ok(None);
+            }
+            for object in &objects {
+                match self.backend.read(*object).await {
+                    Ok(Some(chunk)) => {
+                        self.options.metrics.read_bytes.inc_by(chunk.len() as u64);
+                        return Ok(Some(chunk));
+                    }
+                    Ok(None) => {}
+                    Err(error) => failure = Some(error),
+                }
+            }
+            // The chunk's pack may have been rewritten meanwhile.
+            if self.index().objects(key) != objects {
+                continue;
+            }
             // A disk error may be a bad sector, which a rewrite cures.
-            if read.is_err() && self.backend.directory.is_some() {
+            if failure.is_none() || self.backend.directory.is_some() {
                 self.report_damage(key);
             }
-            if let Some(chunk) = read? {
-                self.options.metrics.read_bytes.inc_by(chunk.len() as u64);
-                return Ok(Some(chunk));
-            }
+            return failure.map_or(Ok(None), Err);
         }
-        self.report_damage(key);
-        Ok(None)
     }
 
     /// Protects chunks from garbage collection, and returns those that are missing.
@@ -137,25 +151,35 @@ impl Repository {
         hashes: &[BlobHash],
     ) -> Result<(), ApiError> {
         let Some(directory) = self.backend.directory.clone() else { return Ok(()) };
-        let mut files: Vec<(BlobHash, u32)> = {
-            let index = self.index();
-            hashes
-                .iter()
-                .filter_map(|&hash| Some((hash, index.size_of((namespace, hash))?)))
-                .collect()
+        let mut chunks: Vec<(Key, u32, Vec<Object>)> = {
+            let (index, keys) = (self.index(), hashes.iter().map(|hash| (namespace, *hash)));
+            keys.filter_map(|key| Some((key, index.size_of(key)?, index.objects(key)))).collect()
         };
-        if files.is_empty() {
+        if chunks.is_empty() {
             return Ok(());
         }
+        let backend = self.backend.clone();
         let damaged = blocking(move || {
-            files.retain(|(hash, size)| {
-                let metadata = directory.path.join(namespace.path(*hash)).metadata();
-                !metadata.is_ok_and(|it| it.len() == u64::from(*size))
+            let len = |object: &Object| {
+                let metadata = directory.path.join(backend.path(*object).as_ref()).metadata();
+                metadata.map_or(0, |it| it.len())
+            };
+            let mut packs = BTreeMap::new();
+            chunks.retain(|(_, size, objects)| {
+                !objects.iter().any(|object| match object.place {
+                    Place::Alone { .. } => len(object) == u64::from(*size),
+                    Place::Packed(slot) => {
+                        *packs.entry(slot.pack).or_insert_with(|| len(object)) >= slot.range().end
+                    }
+                })
             });
-            Ok(files)
+            Ok(chunks)
         });
-        for (hash, _) in damaged.await? {
-            self.report_damage((namespace, hash));
+        for (key, _, objects) in damaged.await? {
+            let has_moved = self.index().objects(key) != objects;
+            if !has_moved {
+                self.report_damage(key);
+            }
         }
         Ok(())
     }
@@ -177,7 +201,8 @@ impl Repository {
         writing.await.map_err(unavailable)?
     }
 
-    /// Deletes the chunks in `keys`, after checking again under the deletion lock that each is garbage.
+    /// Removes the chunks in `keys`, after checking again under the deletion lock that each is garbage. Their copies in packs stay
+    /// until [`compact`](Self::compact).
     pub async fn sweep(
         &self,
         mut keys: Vec<Key>,
@@ -195,10 +220,54 @@ impl Repository {
                 objects.extend(index.objects(*key));
             }
         }
-        self.backend.delete(&objects).await?;
+        objects.retain(|it| matches!(it.place, Place::Alone { .. }));
+        self.backend.delete(objects.into_iter().map(|it| self.backend.path(it)).collect()).await?;
         self.options.metrics.collected_chunks.inc_by(keys.len() as u64);
         let mut index = self.index();
         keys.into_iter().for_each(|key| index.remove(key));
+        Ok(())
+    }
+
+    /// Deletes the packs that contain removed chunks, after moving their other chunks. Never call it during a sweep. A pack that
+    /// fails is tried again by the next call.
+    pub async fn compact(&self) -> Result<(), ApiError> {
+        let stale = self.index().stale_packs();
+        let mut partial = Vec::new();
+        // The unused packs go first, because moving chunks needs space.
+        for packs in stale.chunks(DELETED_PACKS) {
+            let (unused, used): (Vec<Pack>, Vec<Pack>) =
+                packs.iter().partition(|pack| self.index().remaining(**pack).is_empty());
+            self.delete_packs(&unused).await?;
+            partial.extend(used);
+        }
+        let mut result = Ok(());
+        for pack in partial {
+            result = result.and(self.rewrite(pack).await);
+        }
+        result
+    }
+
+    async fn rewrite(&self, pack: Pack) -> Result<(), ApiError> {
+        let remaining = self.index().remaining(pack);
+        let bytes = self.backend.read_pack(pack).await?.unwrap_or_default();
+        let intact = blocking(move || {
+            let chunks = remaining.into_iter().filter_map(|(hash, slot)| {
+                let chunk = bytes.get(slot.range().start as usize..slot.range().end as usize)?;
+                (BlobHash::of(chunk) == hash).then(|| (hash, bytes.slice_ref(chunk)))
+            });
+            Ok(chunks.collect::<Vec<_>>())
+        });
+        let moved = self.backend.write(pack.0, &intact.await?).await?;
+        if self.index().vacate(pack, &moved) > 0 {
+            self.options.repair_needed.notify_one();
+        }
+        self.delete_packs(&[pack]).await
+    }
+
+    async fn delete_packs(&self, packs: &[Pack]) -> Result<(), ApiError> {
+        self.backend.delete(packs.iter().map(|it| self.backend.pack_path(*it)).collect()).await?;
+        let mut index = self.index();
+        packs.iter().for_each(|pack| index.forget_pack(*pack));
         Ok(())
     }
 
@@ -222,26 +291,31 @@ impl Repository {
             return Ok(());
         }
         self.admit(owner, &chunks, purpose).await?;
-        let writes = stream::iter(chunks)
-            .map(|(hash, chunk)| self.write((namespace, hash), chunk, uploaded_at));
+        let per_file =
+            if self.options.writes_packs.load(Ordering::Relaxed) { chunks.len() } else { 1 };
+        let files = Vec::from_iter(Vec::from_iter(chunks).chunks(per_file).map(<[_]>::to_vec));
+        let writes = stream::iter(files).map(|chunks| self.write(namespace, chunks, uploaded_at));
         let results: Vec<_> = writes.buffer_unordered(CONCURRENT_WRITES).collect().await;
         results.into_iter().collect()
     }
 
-    /// Writes a chunk for which [`Self::admit`] has reserved space.
+    /// Writes one file of chunks for which [`Self::admit`] has reserved space.
     async fn write(
         &self,
-        key: Key,
-        chunk: bytes::Bytes,
+        namespace: Namespace,
+        chunks: Vec<(BlobHash, bytes::Bytes)>,
         uploaded_at: Option<Instant>,
     ) -> Result<(), ApiError> {
-        let size = chunk.len() as u32;
-        let written = self.backend.write(key, chunk).await;
-        self.ended.fetch_add(footprint(size), Ordering::SeqCst);
+        let written = self.backend.write(namespace, &chunks).await;
+        let sizes = chunks.iter().map(|(_, chunk)| chunk.len() as u32);
+        let reserved = sizes.clone().map(footprint).sum();
+        self.ended.fetch_add(reserved, Ordering::SeqCst);
         let mut index = self.index();
-        index.remove_usage(key.0, footprint(size));
-        index.insert(written?, size, Condition::Intact, uploaded_at);
-        self.options.metrics.written_bytes.inc_by(size.into());
+        index.remove_usage(namespace, reserved);
+        for (object, size) in written?.into_iter().zip(sizes) {
+            index.insert(object, size, Condition::Intact, uploaded_at);
+            self.options.metrics.written_bytes.inc_by(size.into());
+        }
         Ok(())
     }
 

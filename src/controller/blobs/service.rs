@@ -26,7 +26,7 @@ use crate::{
 use drigs_client::api::{
     Answer, ApiError, ErrorKind, MemberAction,
     blob::{
-        Blobs, ChunkHold, ChunkStore, Commit, MAX_BATCH_BYTES, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE,
+        Blobs, ChunkHold, ChunkStore, Commit, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE, MAX_PUT_BYTES,
         Operation, PeerRequest, Request, Response, Scope, StorageStatus, unsupported,
     },
 };
@@ -166,7 +166,8 @@ impl Service {
         match request {
             Request::Missing { scope, hashes } => {
                 let quorum = self.writable(principal, scope).await?;
-                Ok(Response::Missing { hashes: quorum.hold(hashes, ChunkHold::Upload).await? })
+                let hashes = quorum.hold(hashes, ChunkHold::Upload).await?;
+                Ok(Response::Missing { hashes, put_bytes: self.node.put_bytes() })
             }
             Request::Put { scope, chunks } => self
                 .writable(principal, scope)
@@ -376,13 +377,13 @@ fn check_limits(request: &Request) -> Result<(), ApiError> {
         Request::Put { chunks, .. } => {
             chunks.len() <= MAX_BATCH_CHUNKS
                 && chunks.iter().all(|chunk| (1..=MAX_CHUNK_SIZE).contains(&chunk.len()))
-                && chunks.iter().map(bytes::Bytes::len).sum::<usize>() <= MAX_BATCH_BYTES
+                && chunks.iter().map(bytes::Bytes::len).sum::<usize>() <= MAX_PUT_BYTES
         }
         _ => true,
     };
     fits.then_some(()).ok_or_else(|| {
         invalid(format!(
-            "the storage request is outside the limits: a request may have {MAX_BATCH_CHUNKS} chunks of 1 to {MAX_CHUNK_SIZE} bytes each, and {MAX_BATCH_BYTES} bytes in all"
+            "the storage request is outside the limits: a request may have {MAX_BATCH_CHUNKS} chunks of 1 to {MAX_CHUNK_SIZE} bytes each, and {MAX_PUT_BYTES} bytes in all"
         ))
     })
 }

@@ -11,9 +11,10 @@ use object_store::{ObjectStore as _, memory::InMemory};
 use tempfile::TempDir;
 
 use super::{
-    backend::{Backend, Key},
+    backend::{Backend, Key, Place},
     index::{Expiry, Marks, REFUSED_GRACE},
     repository::{Options, Purpose, Repository},
+    search::PackSearch,
 };
 use crate::store::backup_blobs::Namespace;
 use drigs_client::api::{
@@ -28,14 +29,18 @@ fn key(text: &str) -> Key {
     (Namespace::of(&"ann".into()), BlobHash::of(text.as_bytes()))
 }
 
+fn options() -> Options {
+    Options { reserve: Some(Bytes(0)), writes_packs: Arc::new(true.into()), ..Options::default() }
+}
+
 async fn disk(dir: &TempDir) -> Arc<Repository> {
-    let options = Options { reserve: Some(Bytes(0)), ..Options::default() };
-    Repository::open(Backend::disk(dir.path().join("blobs")).await.unwrap(), options).await.unwrap()
+    let backend = Backend::disk(dir.path().join("blobs")).await.unwrap();
+    Repository::open(backend, options()).await.unwrap()
 }
 
 async fn bucket(store: &Arc<InMemory>, cluster_id: &str) -> Arc<Repository> {
     let backend = Backend::bucket(store.clone(), &"prefix".into(), cluster_id);
-    Repository::open(backend, Options::default()).await.unwrap()
+    Repository::open(backend, options()).await.unwrap()
 }
 
 async fn upload(
@@ -61,6 +66,25 @@ async fn sweep(repository: &Repository, marks: &Marks, after: Duration) {
         .sweep(keys, marks, Expiry { now: Instant::now() + after, grace: GRACE })
         .await
         .unwrap();
+    repository.compact().await.unwrap();
+}
+
+/// Writes the chunks in one request, and so in one pack.
+async fn upload_all(to: &Arc<Repository>, texts: &[&'static str]) {
+    let chunks = texts.iter().map(|it| (*it).into()).collect();
+    to.put(&"ann".into(), chunks, Purpose::Upload { quota: None }).await.unwrap();
+}
+
+/// Deletes everything but `texts`.
+async fn keep(repository: &Repository, texts: &[&str]) {
+    repository.index().begin_collection();
+    let marks = Marks { chunks: texts.iter().map(|it| key(it)).collect(), ..Marks::default() };
+    sweep(repository, &marks, GRACE).await;
+}
+
+fn pack_files(dir: &TempDir) -> Vec<std::path::PathBuf> {
+    let packs = fs::read_dir(dir.path().join(format!("blobs/{}/packs", key("").0)));
+    packs.into_iter().flatten().map(|it| it.unwrap().path()).collect()
 }
 
 async fn collect(repository: &Repository, after: Duration) {
@@ -176,9 +200,130 @@ async fn clusters_in_one_bucket_have_separate_keys() {
     collect(&*bucket(&store, "one").await, GRACE).await;
 
     let object = store.list(None).try_next().await.unwrap().unwrap();
-    let ((namespace, hash), version) = (key("a"), recovered.index().objects(key("a"))[0].version);
+    let ((namespace, hash), place) = (key("a"), recovered.index().objects(key("a"))[0].place);
+    let Place::Alone { version } = place else { panic!("one chunk is not packed") };
     assert_eq!(
         object.location.to_string(),
         format!("prefix/one-g2/{namespace}/17/{hash}.{version:016x}")
     );
+}
+
+/// Stored packs must always open, so never change these bytes.
+#[tokio::test]
+async fn the_pack_format_is_stable() {
+    let [a, b] = ["a", "bc"].map(|it| key(it).1.0);
+    let golden = [b"DRIGSPACK\x01", &a[..], &[1, 0, 0, 0], &b[..], &[2, 0, 0, 0], b"abc"].concat();
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join(format!("blobs/{}/packs/{:032x}.2", key("").0, 7));
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, golden).unwrap();
+    let repository = disk(&dir).await;
+    assert!(has(&repository, "a").await && has(&repository, "bc").await);
+}
+
+#[tokio::test]
+async fn nothing_is_packed_until_every_controller_can_read_packs() {
+    let dir = TempDir::new().unwrap();
+    let backend = Backend::disk(dir.path().join("blobs")).await.unwrap();
+    let options = Options { writes_packs: Arc::default(), ..options() };
+    upload_all(&Repository::open(backend, options).await.unwrap(), &["a", "b"]).await;
+    assert!(pack_files(&dir).is_empty());
+    assert_eq!(disk(&dir).await.index().count(), 2);
+}
+
+/// A needed chunk occurs twice: https://github.com/rustic-rs/rustic/issues/392
+#[tokio::test]
+async fn collection_removes_garbage_from_a_pack_and_keeps_the_rest() {
+    let dir = TempDir::new().unwrap();
+    let repository = disk(&dir).await;
+    upload_all(&repository, &["first", "garbage", "second", "first"]).await;
+    upload_all(&repository, &["all", "unused"]).await;
+    keep(&repository, &["first", "second"]).await;
+    let [pack] = &pack_files(&dir)[..] else { panic!("one pack remains") };
+    assert!(!String::from_utf8_lossy(&fs::read(pack).unwrap()).contains("garbage"));
+    for repository in [repository, disk(&dir).await] {
+        assert!(has(&repository, "first").await && has(&repository, "second").await);
+        assert_eq!(repository.index().used(), 2 * 4096);
+    }
+    let repository = disk(&dir).await;
+    keep(&repository, &["second"]).await;
+    assert!(pack_files(&dir).is_empty() && has(&repository, "second").await);
+}
+
+/// An interrupted rewrite leaves two packs with the same chunks: https://github.com/restic/restic/pull/2513
+#[tokio::test]
+async fn a_crash_during_a_rewrite_loses_nothing() {
+    let dir = TempDir::new().unwrap();
+    let repository = disk(&dir).await;
+    upload_all(&repository, &["a", "b", "garbage"]).await;
+    let old = pack_files(&dir).remove(0);
+    let bytes = fs::read(&old).unwrap();
+    keep(&repository, &["a", "b"]).await;
+    fs::write(&old, bytes).unwrap();
+    let repository = disk(&dir).await;
+    keep(&repository, &["a", "b"]).await;
+    assert!(!old.exists() && has(&repository, "a").await && has(&repository, "b").await);
+    keep(&repository, &[]).await;
+    assert!(pack_files(&dir).is_empty());
+}
+
+/// https://github.com/restic/restic/issues/3064 and https://github.com/restic/restic/issues/1999
+#[tokio::test]
+async fn damage_to_a_pack_costs_only_the_chunks_that_it_hits() {
+    let texts = ["one", "two", "three"];
+    let original = TempDir::new().unwrap();
+    upload_all(&disk(&original).await, &texts).await;
+    let path = pack_files(&original).remove(0);
+    let bytes = fs::read(&path).unwrap();
+    let header_len = bytes.len() - texts.concat().len();
+    let mut flipped = bytes.clone();
+    *flipped.last_mut().unwrap() ^= 1;
+    let cut = |len: usize| bytes[..len].to_vec();
+    for (damaged, intact) in
+        [(flipped, 2), (cut(bytes.len() - 1), 2), (cut(header_len), 0), (cut(0), 0)]
+    {
+        for is_restarted in [false, true] {
+            let dir = TempDir::new().unwrap();
+            let mut repository = disk(&dir).await;
+            upload_all(&repository, &texts).await;
+            fs::write(&pack_files(&dir)[0], &damaged).unwrap();
+            if is_restarted {
+                repository = disk(&dir).await;
+            }
+            let reads = join_all(texts.map(|it| repository.get(key(it)))).await;
+            assert_eq!(reads.iter().filter(|it| matches!(it, Ok(Some(_)))).count(), intact);
+            upload_all(&repository, &texts).await;
+            keep(&repository, &texts[..2]).await;
+            let repository = disk(&dir).await;
+            assert!(has(&repository, "one").await && has(&repository, "two").await);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_commit_notices_a_deleted_pack() {
+    let dir = TempDir::new().unwrap();
+    let repository = disk(&dir).await;
+    upload_all(&repository, &["a", "b"]).await;
+    assert!(holds(&repository, "a", ChunkHold::Commit).await);
+    fs::remove_file(&pack_files(&dir)[0]).unwrap();
+    assert!(!holds(&repository, "a", ChunkHold::Commit).await);
+}
+
+#[tokio::test]
+async fn chunks_that_a_deposed_leader_moves_are_found_by_a_search() {
+    let store: Arc<InMemory> = Arc::default();
+    let backend = Backend::bucket(store.clone(), &"prefix".into(), "one");
+    let (deposed, search) = (bucket(&store, "one").await, PackSearch::default());
+    upload_all(&deposed, &["a", "b", "garbage"]).await;
+    assert!(search.search(&backend, key("a")).await.unwrap().is_some());
+    let leader = bucket(&store, "one").await;
+    keep(&deposed, &["a", "b"]).await;
+
+    assert!(!has(&leader, "a").await);
+    keep(&leader, &["a", "b"]).await;
+    assert!(!holds(&leader, "b", ChunkHold::Commit).await, "the leader must copy it");
+    assert_eq!(search.read(&backend, key("a")).await.unwrap(), None);
+    assert_eq!(search.search(&backend, key("a")).await.unwrap().unwrap(), "a");
+    assert!(has(&*bucket(&store, "one").await, "b").await);
 }

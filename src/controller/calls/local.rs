@@ -108,6 +108,9 @@ impl LocalApi {
         }
         Ok(match call {
             Call::Submit { request } => Reply::Submit(changes.submit(request).await?),
+            Call::SubmitBatch { requests } => {
+                Reply::SubmitBatch(Box::pin(changes.submit_batch(requests)).await?)
+            }
             Call::ListJobs { filter, .. } => Reply::ListJobs(jobs.list(filter).await?),
             Call::GetJob { id, .. } => Reply::GetJob(jobs.describe(id).await?),
             Call::ListTasks { filter, .. } => Reply::ListTasks(jobs.list_tasks(filter).await?),

@@ -19,6 +19,9 @@ pub struct Replica {
     pub clock: Clock,
 }
 
+/// A committed command's events and log position, or its rejection.
+pub type Applied = Result<(Vec<Event>, Position), ApiError>;
+
 /// Interval at which a request that waits for other controllers checks that a quorum is still reachable.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -84,16 +87,20 @@ impl Replica {
     }
 
     /// Commits `command`, and returns its events and log position.
-    pub async fn propose(&self, command: Command) -> Result<(Vec<Event>, Position), ApiError> {
-        self.require_level(command.level()).await?;
-        let written = self.with_quorum(self.raft.propose(vec![command])).await??;
-        let node = self.raft.id();
-        let at = Position { index: written.index, term: written.term, node };
-        let outcome = written.outcomes.into_iter().next().expect("one outcome per command");
-        match outcome {
+    pub async fn propose(&self, command: Command) -> Applied {
+        self.propose_all(vec![command]).await?.pop().expect("one outcome per command")
+    }
+
+    /// Commits `commands` in one log entry. Each is applied or rejected by itself.
+    pub async fn propose_all(&self, commands: Vec<Command>) -> Result<Vec<Applied>, ApiError> {
+        self.require_level(commands.iter().map(Command::level).max().unwrap_or(0)).await?;
+        let written = self.with_quorum(self.raft.propose(commands)).await??;
+        let at = Position { index: written.index, term: written.term, node: self.raft.id() };
+        let outcomes = written.outcomes.into_iter().map(|outcome| match outcome {
             Ok(events) => Ok((events, at)),
             Err(rejection) => Err(ApiError::from(rejection).at(at)),
-        }
+        });
+        Ok(outcomes.collect())
     }
 }
 

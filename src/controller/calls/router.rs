@@ -64,7 +64,7 @@ impl Handler for Router {
     fn handle(&self, call: Call) -> Answer<Reply> {
         let this = self.clone();
         match call {
-            Call::Submit { .. } => self.submit_traced(call),
+            Call::Submit { .. } | Call::SubmitBatch { .. } => self.submit_traced(call),
             Call::ActOnJob { request } => self.act_with_key(request),
             Call::Wait { jobs, timeout } => {
                 self.0.handle(Call::Wait { jobs, timeout: timeout.min(MAX_FORWARDED_POLL) })
@@ -102,9 +102,14 @@ impl Router {
         let (raft, began) = (self.0.raft.clone(), SystemTime::now());
         Box::pin(async move {
             let reply = reply.await?;
-            if let Reply::Submit(submitted) = &reply
-                && let Some(job) = submitted.job_id
-            {
+            let jobs = match &reply {
+                Reply::Submit(submitted) => Vec::from_iter(submitted.job_id),
+                Reply::SubmitBatch(all) => {
+                    all.iter().flatten().filter_map(|it| it.job_id).collect()
+                }
+                _ => Vec::new(),
+            };
+            for job in jobs {
                 spans::submitted(traces, &raft, job, began);
             }
             Ok(reply)

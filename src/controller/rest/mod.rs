@@ -126,6 +126,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(jobs::release))
         .routes(routes!(jobs::requeue))
         .routes(routes!(submission::rerun))
+        .routes(routes!(submission::submit_batch))
         .routes(routes!(logs::read))
         .routes(routes!(files::upload))
         .routes(routes!(artifacts::list))

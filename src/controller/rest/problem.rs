@@ -63,6 +63,13 @@ impl Problem {
         }
     }
 
+    /// Whether a retry can succeed.
+    pub(super) fn is_transient(&self) -> bool {
+        [StatusCode::SERVICE_UNAVAILABLE, StatusCode::TOO_MANY_REQUESTS]
+            .iter()
+            .any(|it| *it == self.status)
+    }
+
     pub(crate) fn detail(&self) -> &str {
         &self.detail
     }

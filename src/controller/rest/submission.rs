@@ -1,4 +1,4 @@
-//! The routes that submit a job: a new one, or an earlier one again.
+//! The routes that submit jobs: a new one, several, or an earlier one again.
 
 use axum::{
     Json,
@@ -8,6 +8,7 @@ use axum::{
 };
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use utoipa::{IntoParams, ToSchema};
 
 use super::{
@@ -17,7 +18,7 @@ use super::{
     project,
     responses::now,
 };
-use drigs_client::api::{Api, Consistency, Method, SubmitRequest, new_key};
+use drigs_client::api::{Api, Consistency, Method, SubmitRequest, Submitted, new_key};
 use drigs_client::spec::{self, Draft, InputError, SubmitContext};
 use drigs_core::model::{IdempotencyKey, JobSpec, TaskState, UserName, check_user, text};
 
@@ -60,6 +61,36 @@ pub(super) struct Accepted {
     warnings: Vec<String>,
 }
 
+/// The request body for submitting several jobs.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Batch {
+    #[schema(max_items = 500)]
+    jobs: Vec<BatchJob>,
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct BatchJob {
+    #[schema(value_type = JobFile)]
+    spec: Box<RawValue>,
+    /// As the header `Idempotency-Key` of a single submission. Without it, repeating the request submits the job again.
+    idempotency_key: Option<String>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct BatchOutcomes {
+    /// One for each job, in the order of the request.
+    jobs: Vec<BatchOutcome>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum BatchOutcome {
+    Accepted(Accepted),
+    Rejected(Problem),
+}
+
 /// Header with the idempotency key. Repeating a key within a day returns the same job.
 const KEY: &str = "idempotency-key";
 const MAX_KEY_LEN: usize = 128;
@@ -80,6 +111,60 @@ pub(super) async fn submit(
     let draft = project::complete(&app, &*api, &query.owner(&app)?, read(&body)?).await?;
     let spec = draft.finish(&context()).map_err(invalid)?;
     send(&app, &*api, query, &headers, spec).await
+}
+
+/// Submit up to 500 jobs in order.
+///
+/// Each job is accepted or rejected by itself. If the request fails, some jobs may exist; repeat it with the same idempotency keys.
+#[utoipa::path(post, path = "/v1/batches", tag = "jobs", params(SubmitQuery), request_body = Batch,
+    responses((status = 200, body = BatchOutcomes), Problem))]
+pub(super) async fn submit_batch(
+    State(app): State<AppState>,
+    Caller(api): Caller,
+    Params(query): Params<SubmitQuery>,
+    headers: HeaderMap,
+    body: Payload,
+) -> Result<Json<BatchOutcomes>, Problem> {
+    let body: Bytes = body.read(&*api, Method::SubmitBatch, SubmitRequest::ACTION, "").await??;
+    if body.len() > JobSpec::MAX_SIZE {
+        return Err(Problem::invalid("the batch is larger than the limit of 1 MiB; split it"));
+    }
+    if headers.contains_key(KEY) {
+        let detail = "a batch takes no Idempotency-Key header; give each job an `idempotency_key`";
+        return Err(Problem::invalid(detail));
+    }
+    let Batch { jobs } = serde_json::from_slice(&body)
+        .map_err(|error| Problem::invalid(format!("the body is not a batch of jobs: {error}")))?;
+    SubmitRequest::check_batch(jobs.len())?;
+    let owner = query.owner(&app)?;
+    let (mut requests, mut parsed) = (Vec::new(), Vec::new());
+    for BatchJob { spec, idempotency_key } in jobs {
+        let parse = async {
+            let key = idempotency_key.as_deref().map_or_else(|| Ok(new_key()), parse_key)?;
+            let draft = spec::read_file("spec", spec.get()).map_err(invalid)?;
+            let draft = project::complete(&app, &*api, &owner, draft).await?;
+            Ok::<_, Problem>((draft.finish(&context()).map_err(invalid)?, key))
+        };
+        parsed.push(match parse.await {
+            Err(problem) if problem.is_transient() => return Err(problem),
+            Err(problem) => Err(problem),
+            Ok((spec, key)) => {
+                let status = first_status(&spec);
+                requests.push(query.request(owner.clone(), spec, key));
+                Ok(status)
+            }
+        });
+        tokio::task::yield_now().await;
+    }
+    let mut answers = api.submit_batch(requests).await?.into_iter();
+    let outcomes = parsed.into_iter().filter_map(|parsed| match parsed {
+        Err(problem) => Some(BatchOutcome::Rejected(problem)),
+        Ok(status) => answers.next().map(|answer| match answer {
+            Ok(submitted) => BatchOutcome::Accepted(Accepted::new(submitted, status)),
+            Err(error) => BatchOutcome::Rejected(error.into()),
+        }),
+    });
+    Ok(Json(BatchOutcomes { jobs: outcomes.collect() }))
 }
 
 /// Submit one of your jobs again, or one of its tasks, with the same files, versions and settings.
@@ -120,34 +205,34 @@ async fn send(
     headers: &HeaderMap,
     spec: JobSpec,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
+    let status = first_status(&spec);
+    let submitted = api.submit(query.request(query.owner(app)?, spec, key(headers)?)).await?;
+    let code = if submitted.job_id.is_some() { StatusCode::CREATED } else { StatusCode::OK };
+    Ok((code, Json(Accepted::new(submitted, status))))
+}
+
+fn first_status(spec: &JobSpec) -> TaskState {
     let held = spec.held || spec.begin.is_some() || spec.dependency_texts().next().is_some();
-    let request = SubmitRequest {
-        spec,
-        user_is_meant: query.user.is_some(),
-        user: query.owner(app)?,
-        key: key(headers)?,
-        strict: query.strict,
-        dry_run: query.dry_run,
-    };
-    let submitted = api.submit(request).await?;
-    let status = if held { TaskState::Pending } else { TaskState::Queued };
-    let (code, message) = match submitted.job_id {
-        Some(job) => (StatusCode::CREATED, format!("Job {job} submitted successfully.")),
-        None => (StatusCode::OK, String::from("The job would be accepted.")),
-    };
-    Ok((
-        code,
-        Json(Accepted {
-            job_id: submitted.job_id.map(|job| job.to_string()),
-            status: status.to_string(),
-            message,
-            tasks: submitted.tasks,
-            warnings: submitted.warnings,
-        }),
-    ))
+    if held { TaskState::Pending } else { TaskState::Queued }
+}
+
+impl Accepted {
+    fn new(Submitted { job_id, tasks, warnings, .. }: Submitted, status: TaskState) -> Accepted {
+        let message = match job_id {
+            Some(job) => format!("Job {job} submitted successfully."),
+            None => String::from("The job would be accepted."),
+        };
+        let job_id = job_id.map(|job| job.to_string());
+        Accepted { job_id, status: status.to_string(), message, tasks, warnings }
+    }
 }
 
 impl SubmitQuery {
+    fn request(&self, user: UserName, spec: JobSpec, key: IdempotencyKey) -> SubmitRequest {
+        let SubmitQuery { strict, dry_run, .. } = *self;
+        SubmitRequest { spec, user_is_meant: self.user.is_some(), user, key, strict, dry_run }
+    }
+
     fn owner(&self, app: &AppState) -> Result<UserName, Problem> {
         let explicit = self.user.as_deref().map(parse_user).transpose()?;
         let default = self.default_user.as_deref().map(parse_user).transpose()?;
@@ -177,9 +262,14 @@ pub(super) fn parse_user(user: &str) -> Result<UserName, Problem> {
 
 pub(super) fn key(headers: &HeaderMap) -> Result<IdempotencyKey, Problem> {
     let Some(key) = headers.get(KEY) else { return Ok(new_key()) };
-    let fits = |key: &&str| (1..=MAX_KEY_LEN).contains(&key.len());
-    key.to_str().ok().filter(fits).map(IdempotencyKey::new).ok_or_else(|| {
+    parse_key(key.to_str().unwrap_or_default())
+}
+
+fn parse_key(key: &str) -> Result<IdempotencyKey, Problem> {
+    let is_visible = key.bytes().all(|it| it == b'\t' || (b' '..=b'~').contains(&it));
+    if !(1..=MAX_KEY_LEN).contains(&key.len()) || !is_visible {
         let detail = format!("Idempotency-Key must be 1 to {MAX_KEY_LEN} ASCII characters");
-        Problem::invalid(detail)
-    })
+        return Err(Problem::invalid(detail));
+    }
+    Ok(IdempotencyKey::new(key))
 }

@@ -150,6 +150,10 @@ impl ChunkStore for Client {
         let dataset = self.dataset;
         self.retry(move |it, attempt| it.chunks(attempt, dataset).get(hash))
     }
+
+    fn put_bytes(&self) -> usize {
+        self.connection.borrow().as_ref().map_or(0, |it| it.chunks(self.attempt, None).put_bytes())
+    }
 }
 
 /// Whether `error` means that the cluster's file store is unreachable or has lost data, as opposed to refusing the request.

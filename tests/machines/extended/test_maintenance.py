@@ -5,6 +5,7 @@ import subprocess
 from datetime import UTC, datetime
 
 from drigs_testing import DRIGS, ROOT, wait_for
+from drigs_testing.chunks import copies
 from drigs_testing.machines import DIR, MachinesTest
 
 OLD = """
@@ -100,7 +101,7 @@ class Maintenance(MachinesTest):
         job = a.store_data()
 
         def files(machine):
-            return {it.name for name in ("blobs", "secret-keys") for it in (machine.dir / "controller" / name).rglob("*")}
+            return {it.name for it in (machine.dir / "controller/secret-keys").rglob("*")} | set(copies(machine.dir / "controller"))
 
         wait_for(lambda: f"the copy of {files(a) - files(b)}", lambda: files(a) <= files(b))
         a.cut_power()

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import secrets
 import shutil
 import signal
@@ -70,6 +71,21 @@ class S3(unittest.TestCase):
         for job, data in stored:
             assert_stored(cluster, job, data)
         self.assertFalse(any(map(chunks, cluster.controllers)))
+
+    def test_a_large_upload_takes_few_objects_and_a_rewritten_pack_stays_readable(self):
+        cluster = self.cluster
+        self.use_bucket(cluster.controllers)
+        data = os.urandom(256 * MIB)
+        first = cluster.submit("--hold", "--files", ".", "--", "true", cwd=project(cluster, data))
+        # The first writes of an upload are small.
+        self.assertLessEqual(self.s3("jobs?prefix=team/drigs/").stdout.count("<Key>"), 256 // 12 + 8)
+        kept = store(cluster, data[20 * MIB : 25 * MIB])
+        cluster.drigs("cancel", first)
+        cluster.drigs("storage", "delete", first)
+        collect(cluster, "--discard-uploads")
+        self.assertLess(sum(map(int, re.findall(r"<Size>(\d+)", self.s3("jobs?prefix=team/drigs/").stdout))), 6 * MIB)
+        cluster.leader().kill()
+        assert_stored(cluster, *kept)
 
     def test_collection_is_safe_during_uploads_and_a_leader_change_and_an_outage_is_reported(self):
         cluster = self.cluster

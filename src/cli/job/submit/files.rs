@@ -5,11 +5,11 @@
 
 mod editable;
 mod links;
+mod send;
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -19,10 +19,10 @@ use drigs_client::api::{
     SubmitRequest,
     blob::{Scope, is_full},
 };
-use drigs_client::blob::{self, Limits, Progress, Sink, Validator, WalkOptions, Walked, Walker};
+use drigs_client::blob::{self, Progress, Validator};
 use drigs_client::spec::{
     self, Draft, InputError, Span,
-    files::{LeftOut, Reason, Selected, Selection},
+    files::{LeftOut, Reason, Selection},
 };
 use drigs_core::level::REMOTE_LEVEL;
 use drigs_core::model::{BlobHash, Bytes, Capabilities, Files, GitState, JobSpec, Remote, TreeRef};
@@ -218,8 +218,7 @@ impl Upload {
     ) -> blob::Result<TreeRef> {
         let store = session.api.blobs().chunks(Scope::User(Some(request.user.clone())));
         let (selection, counts) = (self.selection.clone(), Progress::default());
-        let uploading =
-            blob::upload(&store, &counts, move |sink| read(&selection.files, limit, sink));
+        let uploading = send::upload(selection, &self.directory, limit, &store, &counts);
         let screen = &mut session.screen;
         let (summary, walked) =
             progress::show(screen, "uploading", Some(self.size.0), &|| counts.done(), uploading)
@@ -339,24 +338,4 @@ pub fn possible_paths(argument: &str) -> impl Iterator<Item = &str> {
     let words = argument.split(|c: char| c.is_whitespace() || "'\"`=,:;&|<>()[]".contains(c));
     let value = argument.split_once('=').map(|(_, value)| value);
     [argument].into_iter().chain(value).chain(argument.split(['\'', '"'])).chain(words)
-}
-
-fn read(
-    files: &BTreeMap<PathBuf, Selected>,
-    limit: Bytes,
-    sink: &mut dyn Sink,
-) -> blob::Result<Walked> {
-    let options = WalkOptions { limits: Limits::with_size(limit.0), require_unchanged: false };
-    let mut walker = Walker::new(options, sink);
-    for (name, file @ Selected { path, link, .. }) in files {
-        if link.is_some() {
-            walker.add(&links::to_entry(name, file), &mut io::empty())?;
-            continue;
-        }
-        let parent = blob::open_dir(path.parent().unwrap_or(path))?;
-        walker.visit(&parent, Path::new(path.file_name().unwrap_or_default()), name)?;
-    }
-    let walked = walker.finish();
-    walked.check()?;
-    Ok(walked)
 }

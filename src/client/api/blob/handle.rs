@@ -1,7 +1,14 @@
 //! The client of blob storage, the store for job files, artifacts, checkpoints and logs. Calls go over gRPC, or directly within a
 //! controller.
 
-use std::{fmt, future::ready, sync::Arc};
+use std::{
+    fmt,
+    future::ready,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -27,11 +34,21 @@ pub trait ChunkStore: Send + Sync + 'static {
 
     /// Fetches the chunk with the given hash, and verifies that its bytes match the hash.
     fn get(&self, hash: BlobHash) -> Pending<Bytes>;
+
+    /// Returns how many bytes the store prefers in one [`put`](Self::put), or 0 if it has no preference. It accepts two chunks
+    /// more than that. The value is known once [`missing`](Self::missing) has returned.
+    fn put_bytes(&self) -> usize {
+        0
+    }
 }
 
 /// A client of blob storage. The default value fails every call as unsupported.
 #[derive(Clone)]
-pub struct Blobs(Arc<dyn Fn(Request) -> Pending<Response> + Send + Sync>);
+pub struct Blobs {
+    send: Arc<dyn Fn(Request) -> Pending<Response> + Send + Sync>,
+    /// The cluster's latest [`ChunkStore::put_bytes`].
+    put_bytes: Arc<AtomicU32>,
+}
 
 struct ScopedStore {
     blobs: Blobs,
@@ -41,11 +58,11 @@ struct ScopedStore {
 impl Blobs {
     #[doc(hidden)]
     pub fn new(call: impl Fn(Request) -> Pending<Response> + Send + Sync + 'static) -> Self {
-        Blobs(Arc::new(call))
+        Blobs { send: Arc::new(call), put_bytes: Arc::default() }
     }
 
     pub(crate) fn call(&self, request: Request) -> Pending<Response> {
-        (self.0)(request)
+        (self.send)(request)
     }
 
     pub fn chunks(&self, scope: Scope) -> Arc<dyn ChunkStore> {
@@ -102,10 +119,18 @@ fn into_status(response: Response) -> Option<Vec<StorageStatus>> {
 impl ChunkStore for ScopedStore {
     fn missing(&self, hashes: Vec<BlobHash>) -> Pending<Vec<BlobHash>> {
         let request = Request::Missing { scope: self.scope.clone(), hashes };
-        self.blobs.query(request, |response| match response {
-            Response::Missing { hashes } => Some(hashes),
-            _ => None,
+        let (response, preferred) = (self.blobs.call(request), self.blobs.put_bytes.clone());
+        Box::pin(async move {
+            let Response::Missing { hashes, put_bytes } = response.await? else {
+                return Err(unexpected_response());
+            };
+            preferred.store(put_bytes, Relaxed);
+            Ok(hashes)
         })
+    }
+
+    fn put_bytes(&self) -> usize {
+        self.blobs.put_bytes.load(Relaxed) as usize
     }
 
     fn put(&self, chunks: Vec<Bytes>) -> Pending<()> {

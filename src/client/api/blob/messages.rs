@@ -10,8 +10,10 @@ use drigs_core::model::{AttemptId, BlobHash, BlobKind, Bytes, Downloads, JobId, 
 
 /// Maximum size of a chunk, in bytes.
 pub const MAX_CHUNK_SIZE: usize = 1 << 20;
-/// Maximum total size of the chunks in one request, in bytes.
+/// Total size of the chunks in one request that every cluster accepts, in bytes.
 pub const MAX_BATCH_BYTES: usize = 4 << 20;
+/// Maximum total size of the chunks in one request to a controller of this version, in bytes.
+pub const MAX_PUT_BYTES: usize = 16 << 20;
 /// Maximum number of chunks or hashes in one request.
 pub const MAX_BATCH_CHUNKS: usize = 4096;
 /// Time after which a pause of garbage collection ends unless it is renewed.
@@ -144,10 +146,16 @@ pub enum ChunkHold {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
     Done,
-    Missing { hashes: Vec<BlobHash> },
+    /// For `put_bytes`, see [`ChunkStore::put_bytes`](super::ChunkStore::put_bytes).
+    Missing {
+        hashes: Vec<BlobHash>,
+        put_bytes: u32,
+    },
     Chunk(bytes::Bytes),
     Downloads(Downloads),
-    Status { controllers: Vec<StorageStatus> },
+    Status {
+        controllers: Vec<StorageStatus>,
+    },
     LogIndex(u64),
 }
 

@@ -10,8 +10,8 @@ pub use self::handle::{Blobs, ChunkStore};
 pub use self::memory::MemoryStore;
 pub(crate) use self::messages::{COPYING, FULL, INCOMPLETE};
 pub use self::messages::{
-    ChunkHold, MAX_PAUSE, Operation, PeerRequest, Request, Response, full, incomplete, is_copying,
-    no_such_chunk, still_copying, unexpected_response, unsupported,
+    ChunkHold, MAX_PAUSE, MAX_PUT_BYTES, Operation, PeerRequest, Request, Response, full,
+    incomplete, is_copying, no_such_chunk, still_copying, unexpected_response, unsupported,
 };
 pub use self::messages::{
     Commit, MAX_BATCH_BYTES, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE, Scope, StorageStatus, is_full,

@@ -1,5 +1,6 @@
 //! Tests of trees, archives and directories.
 
 mod directories;
+mod stat_cache;
 mod support;
 mod trees;

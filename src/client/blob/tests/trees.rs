@@ -171,3 +171,16 @@ async fn forged_trees_are_refused() {
         assert_fails(get(&forge(&store, &entry, data, 1).await, "").await, expected);
     }
 }
+
+#[test]
+fn compression_is_skipped_only_where_it_gains_nothing() {
+    let mut compressor = zstd::bulk::Compressor::new(3).unwrap();
+    let random = noise(128 << 10);
+    // As in model weights, only the exponent of each 32-bit number is predictable.
+    let weights: Vec<u8> =
+        random.chunks(4).flat_map(|it| [it[0], it[1], it[2], 0x3c | (it[3] & 0x81)]).collect();
+    let padded = [&random[..100_000], &[0; 31_072]].concat();
+    for (data, is_compressed) in [(random, false), (weights, true), (padded, true)] {
+        assert_eq!(format::encode_data(&data, &mut compressor).len() < data.len(), is_compressed);
+    }
+}

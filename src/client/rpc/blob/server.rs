@@ -14,7 +14,7 @@ use tower::service_fn;
 use super::link::{CALL_TIMEOUT, CLIENT_PATH, LENGTH_HEADER, PEER_PATH};
 use crate::api::{
     Answer, ApiError, ErrorKind,
-    blob::{Blobs, MAX_BATCH_BYTES, PeerRequest, Response},
+    blob::{Blobs, MAX_PUT_BYTES, PeerRequest, Response},
 };
 use crate::rpc::{
     admit::Credentials,
@@ -85,7 +85,7 @@ async fn serve(
     allow_slow_link(&head);
     let length =
         parts.headers.get(LENGTH_HEADER).and_then(|it| it.to_str().ok()?.parse::<usize>().ok());
-    let length = length.unwrap_or(0).clamp(MIN_RESERVATION, MAX_BATCH_BYTES + MIN_RESERVATION);
+    let length = length.unwrap_or(0).clamp(MIN_RESERVATION, MAX_PUT_BYTES + MIN_RESERVATION);
     // Waiting for memory could deadlock: unread bodies would use up the connection's flow-control window.
     let permit = Arc::new(memory.try_acquire_many_owned(length as u32).map_err(|_| {
         ApiError::new(

@@ -37,7 +37,7 @@ wrapper!(Request => BlobRequest.kind);
 
 oneof!(Response <=> blob_response::Kind {
     Done(),
-    Missing { hashes },
+    Missing { hashes, put_bytes },
     Chunk(chunk),
     Downloads(downloads),
     Status { controllers },

@@ -12,11 +12,12 @@ use crate::api::records::{JobRecord, RecordFilter, RecordPage, TaskRecord, TaskS
 use crate::api::services::{AttemptTraffic, JobTraffic, ServiceList, ServiceView, TrafficReport};
 use crate::api::{
     ActRequest, Acted, ApiError, BlobFilter, BlobPage, BlobView, Call, ClusterView, Consistency,
-    EndingView, ErrorKind, EventCursor, EventFilter, EventPage, EventView, GpuView, JobAction,
-    JobDetail, JobFilter, JobPage, JobView, LogChunk, LogRequest, MAX_LONG_POLL, MAX_PAGE_SIZE,
-    MemberAction, MemberView, Method, Position, Printed, QueueView, Reply, StatusView,
-    StorageUsage, SubmitRequest, Submitted, TargetRef, TaskCountsView, TaskFilter, TaskPage,
-    TaskView, TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerAction, WorkerView,
+    EndingView, ErrorKind, ErrorReason, EventCursor, EventFilter, EventPage, EventView, GpuView,
+    JobAction, JobDetail, JobFilter, JobPage, JobView, LogChunk, LogRequest, MAX_LONG_POLL,
+    MAX_PAGE_SIZE, MemberAction, MemberView, Method, Position, Printed, QueueView, Reply,
+    StatusView, StorageUsage, SubmitRequest, Submitted, TargetRef, TaskCountsView, TaskFilter,
+    TaskPage, TaskView, TokenView, UsageFilter, UsageReport, UsageRow, WaitAnswer, WorkerAction,
+    WorkerView,
 };
 use crate::rpc::proto;
 use drigs_core::level::SERVING_LEVEL;
@@ -89,6 +90,7 @@ pub fn decode<P: Message + Default, M: Wire<P>>(bytes: Bytes) -> Checked<M> {
 
 bind! {
     Submit(request): SubmitRequest -> one Submitted;
+    SubmitBatch(requests): SubmitBatchRequest -> one SubmitOutcomes;
     ListJobs(filter, consistency): ListJobsRequest -> one JobPage;
     GetJob(id, consistency): GetJobRequest -> one JobDetail;
     ListTasks(filter, consistency): ListTasksRequest -> one TaskPage;
@@ -189,6 +191,28 @@ convert!(
     })
 );
 message!(Submitted <=> Submitted { job_id, tasks, warnings, at });
+wrapper!(Vec<SubmitRequest> => SubmitBatchRequest.requests);
+wrapper!(Vec<Result<Submitted, ApiError>> => SubmitOutcomes.outcomes);
+convert!(
+    Result<Submitted, ApiError>,
+    proto::SubmitOutcome,
+    |outcome| match outcome {
+        Ok(submitted) => proto::SubmitOutcome { submitted: submitted.to_proto(), ..Default::default() },
+        Err(error) => proto::SubmitOutcome {
+            submitted: None,
+            error_kind: error.kind.to_proto(),
+            error_message: error.message.clone(),
+            error_reason: error.reason.map_or("", ErrorReason::as_str).to_owned(),
+        },
+    },
+    |outcome, _| Ok(match outcome.submitted {
+        Some(submitted) => Ok(Submitted::from_proto(submitted, "submitted")?),
+        None => Err(ApiError {
+            reason: ErrorReason::ALL.into_iter().find(|it| it.as_str() == outcome.error_reason),
+            ..ApiError::new(Wire::from_proto(outcome.error_kind, "error_kind")?, outcome.error_message)
+        }),
+    })
+);
 message!(JobFilter + Consistency <=> ListJobsRequest {
     ids where job_ids,
     states, user, queue, name, finished, before,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{failure::too_large, wire::Malformed};
-use crate::api::{ApiError, ErrorKind, Method};
+use crate::api::{ApiError, ErrorKind, Method, SubmitRequest};
 use drigs_core::model::JobSpec;
 
 /// Maximum size of a request in bytes, without the archive of a job's files. Any valid job fits.
@@ -37,6 +37,13 @@ struct Files {
     packed: Bytes,
 }
 
+/// A `SubmitBatchRequest` whose jobs are not decoded. An empty one takes two bytes, and kilobytes of memory.
+#[derive(Message)]
+struct Batch {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    requests: Vec<Bytes>,
+}
+
 pub(crate) fn check_request_size(method: Method, request: &Bytes) -> Result<(), ApiError> {
     let mut size = request.len();
     if size > MAX_REQUEST && method == Method::Submit {
@@ -46,22 +53,33 @@ pub(crate) fn check_request_size(method: Method, request: &Bytes) -> Result<(), 
         let files = spec.and_then(|spec| spec.files);
         size -= files.map_or(0, |files| files.packed.len());
     }
-    match size > MAX_REQUEST {
-        true => Err(ApiError::new(ErrorKind::Invalid, too_large(size, MAX_REQUEST))),
-        false => Ok(()),
+    if size > MAX_REQUEST {
+        return Err(ApiError::new(ErrorKind::Invalid, too_large(size, MAX_REQUEST)));
     }
+    if method == Method::SubmitBatch {
+        let Batch { requests } = Message::decode(request.clone()).map_err(Malformed::from)?;
+        SubmitRequest::check_batch(requests.len())?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{Call, SubmitRequest};
+    use crate::api::Call;
     use crate::rpc::{convert::encode_call, samples};
     use drigs_core::model::Files;
 
     fn check(spec: JobSpec) -> Result<(), ApiError> {
         let request = SubmitRequest { spec, ..samples::submit() };
         check_request_size(Method::Submit, &encode_call(Call::Submit { request }))
+    }
+
+    #[test]
+    fn the_jobs_of_a_batch_are_counted_before_they_are_decoded() {
+        let check = |jobs| check_request_size(Method::SubmitBatch, &[10, 0].repeat(jobs).into());
+        assert_eq!(check(500), Ok(()));
+        assert!(check(500_000).unwrap_err().message.contains("the limit is 500"));
     }
 
     #[test]

@@ -1,23 +1,24 @@
 //! Validates requests that change the cluster, and proposes them as commands.
 
-use std::{sync::Arc, time::SystemTime};
+use std::{collections::VecDeque, sync::Arc, time::SystemTime};
 
 use super::updates;
 use crate::{
     blobs::Storage,
-    calls::replica::{Replica, invalid},
+    calls::replica::{Applied, Replica, invalid},
     monitoring::spans,
     notify,
     workers::hub::Sessions,
 };
 use drigs_client::api::{
-    ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MemberAction, Position,
-    SubmitRequest, Submitted, TargetRef, WorkerAction,
+    ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MemberAction, SubmitRequest,
+    Submitted, TargetRef, WorkerAction,
 };
 use drigs_core::level::{BATCH_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL};
 use drigs_core::model::{
-    JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange, TreeRef,
-    UserName, Worker, WorkerId, check_queue, check_token, check_user, submit_context, typos,
+    JobId, JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange,
+    TreeRef, UserName, Worker, WorkerId, check_queue, check_token, check_user, submit_context,
+    typos,
 };
 use drigs_core::scheduler;
 use drigs_core::state::{Command, Event, State, SubmitJob};
@@ -29,8 +30,54 @@ pub struct Changes {
     pub storage: Storage,
 }
 
+/// A checked job: the answer without its ID, and what to commit unless it is a dry run.
+type Checked = (Submitted, Option<SubmitJob>);
+
 impl Changes {
     pub async fn submit(&self, request: SubmitRequest) -> Result<Submitted, ApiError> {
+        self.submit_batch(vec![request]).await?.pop().expect("one outcome per request")
+    }
+
+    /// Checks the jobs, and commits them in order. An error that a retry can cure fails the whole call.
+    pub async fn submit_batch(
+        &self,
+        requests: Vec<SubmitRequest>,
+    ) -> Result<Vec<Result<Submitted, ApiError>>, ApiError> {
+        SubmitRequest::check_batch(requests.len())?;
+        let began = SystemTime::now();
+        let (mut outcomes, mut accepted) = (Vec::new(), VecDeque::new());
+        for request in requests {
+            let checked = unless_transient(Box::pin(self.check(request)).await)?;
+            let index = outcomes.len();
+            outcomes.push(checked.map(|(answer, job)| {
+                accepted.extend(job.map(|job| (index, job)));
+                answer
+            }));
+            tokio::task::consume_budget().await;
+        }
+        let upload = |job: &SubmitJob| job.spec.remote().files.map(|it| (job.user.clone(), it));
+        while let Some(files) = accepted.front().map(|(_, job)| upload(job)) {
+            let count = accepted.iter().take_while(|(_, job)| upload(job) == files).count();
+            let (indices, jobs): (Vec<_>, Vec<_>) = accepted.drain(..count).unzip();
+            let applied = unless_transient(Box::pin(self.commit_jobs(jobs, files)).await)?;
+            let applied = applied.unwrap_or_else(|error| vec![Err(error); count]);
+            for (index, applied) in indices.into_iter().zip(applied) {
+                match (unless_transient(applied)?, &mut outcomes[index]) {
+                    (Ok((events, at)), Ok(answer)) => {
+                        (answer.job_id, answer.at) = (submitted_job(&events), Some(at));
+                        if let Some(job) = answer.job_id {
+                            spans::committed(&self.replica.raft, job, at.index, began);
+                        }
+                    }
+                    (Err(error), outcome) => *outcome = Err(error),
+                    (Ok(_), Err(_)) => {}
+                }
+            }
+        }
+        Ok(outcomes)
+    }
+
+    async fn check(&self, request: SubmitRequest) -> Result<Checked, ApiError> {
         let SubmitRequest { mut spec, user, key, strict, dry_run, user_is_meant: _ } = request;
         check_user(user.as_str()).map_err(invalid)?;
         spec.depend_on_inputs();
@@ -75,38 +122,38 @@ impl Changes {
             .chain(dataset_warning(&spec))
             .chain(notify_warning)
             .collect();
+        let answer = Submitted { job_id: None, tasks, warnings, at: None };
         if dry_run {
             self.replica.raft.read(|state| state.check_job(&spec, &user))?;
-            return Ok(Submitted { job_id: None, tasks, warnings, at: None });
+            return Ok((answer, None));
         }
-        let began = SystemTime::now();
         let send = |worker: WorkerId, message| self.sessions.send(worker, message);
         let preferred = self.sessions.paths.preferred(&self.replica.raft, &user, &spec, &send);
         let (preferred, fallback) = Box::pin(preferred).await;
-        let submission = Box::new(SubmitJob { preferred, fallback, spec, user, key });
-        let (events, at) = match submission.spec.remote().files {
-            Some(files) => Box::pin(self.submit_with_files(submission, files)).await?,
-            None => self.replica.propose(Command::SubmitJob(submission)).await?,
-        };
-        let job_id = events.iter().find_map(|event| match event {
-            Event::JobSubmitted(job) => Some(*job),
-            _ => None,
-        });
-        if let Some(job) = job_id {
-            spans::committed(&self.replica.raft, job, at.index, began);
-        }
-        Ok(Submitted { job_id, tasks, warnings, at: Some(at) })
+        Ok((answer, Some(SubmitJob { preferred, fallback, spec, user, key })))
     }
 
-    /// Commits a job submission that has uploaded files, after verifying that they are stored durably under the submitting user.
-    async fn submit_with_files(
+    /// Commits jobs that share the uploaded `files`, after verifying that those are stored durably under their user.
+    async fn commit_jobs(
         &self,
-        submission: Box<SubmitJob>,
-        files: TreeRef,
-    ) -> Result<(Vec<Event>, Position), ApiError> {
-        let verified = self.storage.verify(&submission.user, files).await?;
-        let command = Command::SubmitJobWithFiles { submission, gc_epoch: verified.epoch };
-        self.replica.propose(command).await.inspect(|_| verified.finish_upload())
+        jobs: Vec<SubmitJob>,
+        files: Option<(UserName, TreeRef)>,
+    ) -> Result<Vec<Applied>, ApiError> {
+        let Some((user, files)) = files else {
+            return self
+                .replica
+                .propose_all(jobs.into_iter().map(Box::new).map(Command::SubmitJob).collect())
+                .await;
+        };
+        let verified = Box::pin(self.storage.verify(&user, files)).await?;
+        let gc_epoch = verified.epoch;
+        let command = |submission| Command::SubmitJobWithFiles { submission, gc_epoch };
+        let applied =
+            self.replica.propose_all(jobs.into_iter().map(Box::new).map(command).collect()).await?;
+        if applied.iter().any(Result::is_ok) {
+            verified.finish_upload();
+        }
+        Ok(applied)
     }
 
     pub async fn act_on_job(&self, request: ActRequest) -> Result<Acted, ApiError> {
@@ -194,6 +241,23 @@ impl Changes {
         };
         done.map_err(ApiError::from)
     }
+}
+
+/// Moves an error that a retry can cure to the outer result.
+fn unless_transient<T>(result: Result<T, ApiError>) -> Result<Result<T, ApiError>, ApiError> {
+    match result {
+        Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overloaded) => {
+            Err(error)
+        }
+        result => Ok(result),
+    }
+}
+
+fn submitted_job(events: &[Event]) -> Option<JobId> {
+    events.iter().find_map(|event| match event {
+        Event::JobSubmitted(job) => Some(*job),
+        _ => None,
+    })
 }
 
 /// Warns if the tasks of an array may collect their artifacts from one shared working directory.

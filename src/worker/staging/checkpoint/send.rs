@@ -8,14 +8,7 @@ use std::{
 
 use super::{manifest::Manifest, select::is_status};
 use crate::checkpoint_dir::{Entry, LATEST, Listing, Role, Version, open, read_pointer};
-use drigs_client::blob::{self, Dir, Kind, Packed, Sink};
-
-/// Size from which an unchanged file is not read again for the next snapshot. Each such file adds two references to the upload's
-/// root chunk, whose size is limited.
-const MIN_REUSED_BYTES: u64 = 64 << 20;
-
-/// The chunks of the large files of a snapshot.
-pub type Chunks = BTreeMap<Version, Packed>;
+use drigs_client::blob::{self, Dir, Kind, Sink, Stamp, Stamped, StatCache};
 
 /// Adds `snapshot` and its manifest to `sink`. `known` is what this function returned for the last committed snapshot.
 ///
@@ -24,9 +17,9 @@ pub fn send(
     dir: &Dir,
     snapshot: &Listing,
     mut manifest: Manifest,
-    known: &Chunks,
+    known: &StatCache,
     sink: &mut dyn Sink,
-) -> blob::Result<Chunks> {
+) -> blob::Result<StatCache> {
     describe(dir, snapshot, &mut manifest);
     for (path, version) in &snapshot.directories {
         sink.add(&blob::Entry { path: path.clone(), kind: Kind::Directory }, &mut io::empty())?;
@@ -35,20 +28,20 @@ pub fn send(
     // Read first what the job changes first: status files, files that it rewrites, and then the checkpoints that it deletes next.
     let mut entries: Vec<&Entry> = snapshot.entries.iter().collect();
     entries.sort_by_key(|it| (!is_status(it), it.step().is_some()));
-    let mut chunks = Chunks::new();
+    let mut listed = Vec::new();
     for entry in entries {
         let may_change = is_status(entry) && !snapshot.pointers.contains_key(&entry.name);
-        let files = entry.files.iter().map(|it| (it, may_change));
-        for ((path, listed), may_change) in files.chain(entry.logs.iter().map(|it| (it, true))) {
-            let mut packed = known.get(listed).cloned();
-            let expected = Some(*listed).filter(|_| !may_change || packed.is_some());
-            let Some(version) = send_file(dir, path, expected, &mut packed, sink)? else {
-                continue;
-            };
-            manifest.attributes.push((version.modified, version.mode));
-            chunks.extend(packed.map(|it| (version, it)));
-        }
+        listed.extend(entry.files.iter().map(|it| (it, may_change)));
+        listed.extend(entry.logs.iter().map(|it| (it, true)));
     }
+    let files: Vec<Stamped> = listed.iter().map(|((path, it), _)| stamped(path, it)).collect();
+    let mut sent: Vec<Option<Version>> = listed.iter().map(|((_, it), _)| Some(**it)).collect();
+    let cache = known.add_files(&files, sink, &mut |index, sink| {
+        let ((path, version), may_change) = listed[index];
+        sent[index] = send_file(dir, path, (!may_change).then_some(*version), sink)?;
+        Ok(())
+    })?;
+    manifest.attributes.extend(sent.iter().flatten().map(|it| (it.modified, it.mode)));
     // These copies are for `drigs cp`. A restore takes all links from the manifest.
     for (path, target) in &snapshot.links {
         let link =
@@ -65,7 +58,7 @@ pub fn send(
     if let Some(entry) = now.entries.iter().find(has_grown) {
         return Err(blob::Error::Changed(entry.name.clone()));
     }
-    manifest.write(sink).map(|()| chunks)
+    manifest.write(sink).map(|()| cache)
 }
 
 fn describe(dir: &Dir, snapshot: &Listing, manifest: &mut Manifest) {
@@ -95,16 +88,8 @@ fn send_file(
     dir: &Dir,
     path: &Path,
     expected: Option<Version>,
-    packed: &mut Option<Packed>,
     sink: &mut dyn Sink,
 ) -> blob::Result<Option<Version>> {
-    let entry = |Version { size, mode, .. }| blob::Entry {
-        path: path.to_owned(),
-        kind: Kind::File { size, executable: mode & 0o100 != 0 },
-    };
-    if let Some(version) = expected.filter(|_| packed.is_some()) {
-        return sink.add_packed(&entry(version), &mut io::empty(), packed).map(|()| Some(version));
-    }
     let changed = || blob::Error::Changed(path.display().to_string());
     let mut file = match open(dir, path) {
         Ok(file) => cap_std::fs::File::from_std(file),
@@ -123,9 +108,13 @@ fn send_file(
         }
     };
     let version = check(&file)?;
-    match version.size >= MIN_REUSED_BYTES {
-        true => sink.add_packed(&entry(version), &mut file, packed)?,
-        false => sink.add(&entry(version), &mut file)?,
-    }
+    sink.add(&stamped(path, &version).entry, &mut file)?;
     check(&file).map(|_| Some(version))
+}
+
+fn stamped(path: &Path, version: &Version) -> Stamped {
+    let Version { inode, size, mode, modified, created } = *version;
+    let kind = Kind::File { size, executable: mode & 0o100 != 0 };
+    let stamp = Stamp { device: 0, inode, modified, changed: created };
+    Stamped { entry: blob::Entry { path: path.to_owned(), kind }, stamp: Some(stamp) }
 }

@@ -18,7 +18,7 @@ use super::{
     location::{Setup, TaskDir},
     manifest::Manifest,
     select::{Decision, POLL_INTERVAL, Watch, Writer},
-    send::{Chunks, send},
+    send::send,
 };
 use crate::staging::{
     client::Client,
@@ -30,7 +30,7 @@ use crate::{
     checkpoint_dir::{Listing, Role},
 };
 use drigs_client::api::{ApiError, ErrorKind, blob::is_incomplete};
-use drigs_client::blob::{self, Progress, Sink};
+use drigs_client::blob::{self, Progress, Sink, StatCache};
 use drigs_core::model::{BlobKind, Bytes, EndReason, Ending};
 
 /// Maximum pause after an upload. The pause grows with the job's run time, which limits the Raft writes of a job that saves often.
@@ -48,7 +48,7 @@ pub struct Uploader {
     setup: Setup,
     task_dir: Option<TaskDir>,
     watch: Watch,
-    chunks: Arc<Chunks>,
+    chunks: Arc<StatCache>,
     /// Whether the cluster has refused a snapshot for lack of space or quota. Later ones then have no old checkpoints.
     was_refused: bool,
     /// The entries that the job's output has named as left out.

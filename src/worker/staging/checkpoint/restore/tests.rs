@@ -5,7 +5,7 @@ use super::{
     *,
 };
 use drigs_client::api::blob::MemoryStore;
-use drigs_client::blob::Progress;
+use drigs_client::blob::{Progress, StatCache};
 use drigs_core::model::Bytes;
 
 type Store = Arc<dyn ChunkStore>;
@@ -30,7 +30,7 @@ async fn snapshot(store: &Store, job: &Job) -> TreeRef {
     let (dir, manifest) =
         (job.dir(), Manifest { location: location("/old"), ..Manifest::default() });
     let listing = Listing::read(&dir).unwrap();
-    upload(store, move |sink| send(&dir, &listing, manifest, &BTreeMap::new(), sink).map(drop))
+    upload(store, move |sink| send(&dir, &listing, manifest, &StatCache::default(), sink).map(drop))
         .await
 }
 
@@ -128,9 +128,9 @@ async fn a_gang_resumes_from_the_newest_common_step() {
 }
 
 #[tokio::test]
-async fn an_unchanged_large_file_is_not_read_again() {
+async fn an_unchanged_file_is_not_read_again() {
     let (store, mut job) = (memory_store(), Job::new());
-    job.write("step-1.bin", "one").set_len(64 << 20).unwrap();
+    job.write("step-1.bin", "one");
     job.write("step-2.bin", "two");
     let (dir, progress) = (job.dir(), Progress::default());
     let listing = Listing::read(&dir).unwrap();
@@ -138,10 +138,11 @@ async fn an_unchanged_large_file_is_not_read_again() {
         let (dir, listing) = (dir.try_clone().unwrap(), listing.clone());
         move |sink: &mut dyn Sink| send(&dir, &listing, Manifest::default(), &known, sink)
     };
-    let (first, chunks) = blob::upload(&store, &progress, fill(BTreeMap::new())).await.unwrap();
+    let (first, chunks) =
+        blob::upload(&store, &progress, fill(StatCache::default())).await.unwrap();
     job.write("step-1.bin", "unread");
     let (second, _) = blob::upload(&store, &progress, fill(chunks)).await.unwrap();
     assert_eq!(second, first);
-    let changed = blob::upload(&store, &progress, fill(BTreeMap::new())).await;
+    let changed = blob::upload(&store, &progress, fill(StatCache::default())).await;
     assert!(matches!(changed, Err(blob::Error::Changed(_))));
 }

@@ -1,0 +1,148 @@
+#!/usr/bin/env python3
+"""Measures how long a user waits for uploads, checkpoints and many submissions, each beside a reference in the same run.
+
+Needs root, `ip`, `iptables` and `rsync`, and for `checkpoint` four times its size in $TMPDIR. DRIGS_BIN names the program. Each figure is
+the median of alternating runs. Exits with 1 if a ratio misses its target.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+sys.path[:0] = [str(ROOT / "tests/support"), str(ROOT / "tests/remote")]
+from cluster import Cluster
+from drigs_testing import wait_for
+
+MIB = 1 << 20
+TIMEOUT = 3600
+#: Submits jobs with whichever call the client has, and prints the seconds that this took.
+SUBMIT = """
+import sys, time, drigs
+client, commands = drigs.Client(), [["python3", "train.py", f"--seed={number}"] for number in range(int(sys.argv[1]))]
+began = time.monotonic()
+if hasattr(client, "submit_many"):
+    jobs = client.submit_many(commands, extra={"hold": True})
+else:
+    jobs = [client.submit(command, extra={"hold": True}) for command in commands]
+print(time.monotonic() - began)
+assert len(set(jobs)) == len(commands)
+"""
+
+
+def timed(work: Callable[[], object]) -> float:
+    os.sync()
+    began = time.monotonic()
+    work()
+    return time.monotonic() - began
+
+
+def report(what: str, pairs: list[tuple[float, float]], target: float) -> bool:
+    """Prints the medians of DRIGS's time, the reference's time and their ratio."""
+    own, reference = (statistics.median(times) for times in zip(*pairs, strict=True))
+    ratio = statistics.median(first / second for first, second in pairs)
+    print(f"| {what} | {own:.2f} s | {reference:.2f} s | {ratio:.2f} | {target} |", flush=True)
+    return ratio <= target
+
+
+def project_run(mib: int, files: int) -> list[tuple[float, float]]:
+    """Returns the times of the first `drigs run` and of an unchanged submission, each with that of `rsync`."""
+    with Cluster(controllers=1) as cluster:
+        source = cluster.cwd / "project"
+        for number in range(files):
+            (source / f"{number // 100}").mkdir(parents=True, exist_ok=True)
+            (source / f"{number // 100}/{number}").write_bytes(os.urandom(mib * MIB // files))
+        # Files that have just changed are always read.
+        time.sleep(2)
+
+        def pair(*command: str) -> tuple[float, float]:
+            own = timed(lambda: cluster.drigs(*command, "--files", ".", "--", "true", cwd=source, timeout=TIMEOUT))
+            return own, timed(lambda: subprocess.run(["rsync", "-a", "--fsync", f"{source}/", cluster.dir / "copy"], check=True))
+
+        return [pair("run"), pair("submit", "--hold")]
+
+
+def uploads(args: argparse.Namespace) -> bool:
+    first, again = zip(*(project_run(args.project_mib, args.files) for _ in range(args.runs)), strict=True)
+    return all([report("the first `drigs run`; rsync", list(first), 1.3), report("submitting again; rsync", list(again), 3)])
+
+
+def snapshot_times(cluster: Cluster, parts: int, mib: int) -> Callable[[], float]:
+    """Starts a job with a checkpoint of `parts` files. Returns a function that replaces one and times the next snapshot."""
+    job = cluster.submit("--checkpoint-sync", "--cpus", "0.1", "--", "sh", "-c", 'echo "$DRIGS_CHECKPOINT_DIR" ready; exec sleep 86400')
+    cluster.wait_for_output(job, "ready")
+    (worker,) = cluster.workers
+    directory = Path(f"/proc/{worker.holder.pid}/root" + cluster.drigs("logs", job).stdout.split()[0])
+
+    def uploaded() -> int:
+        return str(worker.log.read_text()).count("checkpoint uploaded")
+
+    def save(count: int) -> float:
+        before = uploaded()
+        for part in range(count):
+            with (directory / f"part-{chr(97 + part)}.bin.tmp").open("wb") as file:
+                file.writelines(os.urandom(MIB) for _ in range(mib))
+        os.sync()
+        for part in directory.glob("*.tmp"):
+            part.rename(part.with_suffix(""))
+        start = bytes_read(worker.process.pid)
+        wait_for("the snapshot to begin", lambda: bytes_read(worker.process.pid) > start + 4 * MIB, TIMEOUT, interval=0.02)
+        began = time.monotonic()
+        wait_for("the snapshot", lambda: uploaded() > before, TIMEOUT, interval=0.02)
+        return time.monotonic() - began
+
+    save(parts)
+    return lambda: save(1)
+
+
+def bytes_read(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/io").read_text().split()[1])
+
+
+def checkpoint(args: argparse.Namespace) -> bool:
+    with Cluster(controllers=1) as cluster:
+        large, alone = (snapshot_times(cluster, parts, args.part_mib) for parts in (10, 1))
+        return report("a snapshot with 1 of 10 files changed; that file alone", [(large(), alone()) for _ in range(args.runs)], 1.5)
+
+
+def submissions(args: argparse.Namespace) -> bool:
+    def seconds(package: Path, **options: Path) -> float:
+        with Cluster(**options) as cluster:
+            env = {**cluster.env, "PYTHONPATH": str(package), "DRIGS_URL": cluster.controllers[0].url}
+            return float(subprocess.check_output([sys.executable, "-c", SUBMIT, str(args.jobs)], env=env, cwd=cluster.cwd))
+
+    pairs = [(seconds(ROOT / "python"), seconds(args.old_python, controller_program=args.old_program)) for _ in range(args.runs)]
+    return report(f"{args.jobs:,} different jobs from Python; the older release", pairs, 0.1)
+
+
+def main() -> int:
+    parts = {"uploads": uploads, "checkpoint": checkpoint, "submissions": submissions}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("parts", nargs="+", choices=parts)
+    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--project-mib", type=int, default=1024, help="size of the uploaded project")
+    parser.add_argument("--files", type=int, default=5000, help="number of its files")
+    parser.add_argument("--part-mib", type=int, default=1024, help="size of each of the checkpoint's ten files")
+    parser.add_argument("--jobs", type=int, default=10_000, help="number of submissions")
+    parser.add_argument("--old-program", type=Path, help="for `submissions`: `drigs` of the older release")
+    parser.add_argument("--old-python", type=Path, help="for `submissions`: its directory `python`")
+    args = parser.parse_args()
+    if "submissions" in args.parts and not (args.old_program and args.old_python):
+        parser.error("`submissions` needs --old-program and --old-python")
+    if "uploads" in args.parts and not shutil.which("rsync"):
+        parser.error("`uploads` needs rsync")
+    print("| work; reference | DRIGS | reference | ratio | target |\n|---|---|---|---|---|")
+    results = [parts[name](args) for name in args.parts]
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
