@@ -1,15 +1,15 @@
 #!/usr/bin/env python3
 """Measures how long a user waits for uploads, checkpoints and many submissions, each beside a reference in the same run.
 
-Needs root, `ip`, `iptables` and `rsync`, and for `checkpoint` four times its size in $TMPDIR. DRIGS_BIN names the program. Each figure is
-the median of alternating runs. Exits with 1 if a ratio misses its target.
+Needs root, `ip`, `iptables`, `rsync` and OpenSSH, and for `checkpoint` three times its size in $TMPDIR. DRIGS_BIN names the program.
+Each figure is the median of alternating runs. Exits with 1 if a ratio misses its target.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import shutil
+import shlex
 import statistics
 import subprocess
 import sys
@@ -17,10 +17,11 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT / "tests/support"), str(ROOT / "tests/remote")]
-from cluster import Cluster
-from drigs_testing import wait_for
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/remote"))
+from cluster import Cluster, shell
+from drigs_testing import ROOT, wait_for
+from tunnels import prepare_ssh
 
 MIB = 1 << 20
 TIMEOUT = 3600
@@ -35,6 +36,24 @@ else:
     jobs = [client.submit(command, extra={"hold": True}) for command in commands]
 print(time.monotonic() - began)
 assert len(set(jobs)) == len(commands)
+"""
+#: Relays connections from port PORT + 1 to HOST:PORT, and delays each direction by 50 ms.
+DELAY = """
+import asyncio, sys
+async def relay(reader, writer):
+    def deliver(data):
+        writer.write(data) if data else writer.close()
+    while data := await reader.read(1 << 20):
+        asyncio.get_running_loop().call_later(0.05, deliver, data)
+    asyncio.get_running_loop().call_later(0.05, deliver, b"")
+async def serve(reader, writer):
+    answers, requests = await asyncio.open_connection(sys.argv[1], int(sys.argv[2]), limit=1 << 20)
+    await asyncio.gather(relay(reader, requests), relay(answers, writer), return_exceptions=True)
+async def main():
+    server = await asyncio.start_server(serve, "0.0.0.0", int(sys.argv[2]) + 1, limit=1 << 20)
+    print("ready", flush=True)
+    await server.serve_forever()
+asyncio.run(main())
 """
 
 
@@ -91,8 +110,8 @@ def snapshot_times(cluster: Cluster, parts: int, mib: int) -> Callable[[], float
             with (directory / f"part-{chr(97 + part)}.bin.tmp").open("wb") as file:
                 file.writelines(os.urandom(MIB) for _ in range(mib))
         os.sync()
-        for part in directory.glob("*.tmp"):
-            part.rename(part.with_suffix(""))
+        for path in directory.glob("*.tmp"):
+            path.rename(path.with_suffix(""))
         start = bytes_read(worker.process.pid)
         wait_for("the snapshot to begin", lambda: bytes_read(worker.process.pid) > start + 4 * MIB, TIMEOUT, interval=0.02)
         began = time.monotonic()
@@ -113,6 +132,24 @@ def checkpoint(args: argparse.Namespace) -> bool:
         return report("a snapshot with 1 of 10 files changed; that file alone", [(large(), alone()) for _ in range(args.runs)], 1.5)
 
 
+def distant(args: argparse.Namespace) -> bool:
+    """The delay is in a TCP relay, so it limits the programs' own windows, but not that of TCP."""
+    with Cluster(controllers=1, workers=0, tls=True) as cluster:
+        host, worker = cluster.controllers[0].host, cluster.add_worker(start=False)
+        for port in 2222, 7070:
+            cluster.spawn(sys.executable, "-c", DELAY, host, port, stdout=subprocess.PIPE).stdout.readline()
+            shell(f"iptables -w -t nat -A PREROUTING -i {worker.link} -p tcp --dport {port} -j REDIRECT --to-ports {port + 1}")
+        sshd, ssh = prepare_ssh(worker.dir)
+        cluster.spawn(*sshd, f"-oListenAddress={host}:2222", stderr=subprocess.DEVNULL)
+        worker.start()
+        cluster.wait_for_worker(worker)
+        (worker.dir / "file").write_bytes(os.urandom(args.distant_mib * MIB))
+        rsync = [*worker.prefix, "rsync", "-W", "-I", "--fsync", "-e", shlex.join([*map(str, ssh), "-p", "2222"]), worker.dir / "file"]
+        snapshot = snapshot_times(cluster, 1, args.distant_mib)
+        pairs = [(snapshot(), timed(lambda: subprocess.run([*rsync, f"{host}:{cluster.cwd}"], check=True))) for _ in range(args.runs)]
+        return report("a snapshot over a round trip of 100 ms; rsync over ssh", pairs, 1.25)
+
+
 def submissions(args: argparse.Namespace) -> bool:
     def seconds(package: Path, **options: Path) -> float:
         with Cluster(**options) as cluster:
@@ -124,21 +161,20 @@ def submissions(args: argparse.Namespace) -> bool:
 
 
 def main() -> int:
-    parts = {"uploads": uploads, "checkpoint": checkpoint, "submissions": submissions}
+    parts = {"uploads": uploads, "checkpoint": checkpoint, "distant": distant, "submissions": submissions}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("parts", nargs="+", choices=parts)
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--project-mib", type=int, default=1024, help="size of the uploaded project")
     parser.add_argument("--files", type=int, default=5000, help="number of its files")
     parser.add_argument("--part-mib", type=int, default=1024, help="size of each of the checkpoint's ten files")
+    parser.add_argument("--distant-mib", type=int, default=256, help="size of the checkpoint for `distant`")
     parser.add_argument("--jobs", type=int, default=10_000, help="number of submissions")
     parser.add_argument("--old-program", type=Path, help="for `submissions`: `drigs` of the older release")
     parser.add_argument("--old-python", type=Path, help="for `submissions`: its directory `python`")
     args = parser.parse_args()
     if "submissions" in args.parts and not (args.old_program and args.old_python):
         parser.error("`submissions` needs --old-program and --old-python")
-    if "uploads" in args.parts and not shutil.which("rsync"):
-        parser.error("`uploads` needs rsync")
     print("| work; reference | DRIGS | reference | ratio | target |\n|---|---|---|---|---|")
     results = [parts[name](args) for name in args.parts]
     return 0 if all(results) else 1

@@ -6,10 +6,9 @@ import unittest
 import uuid
 from pathlib import Path
 
+import drigs
 from fake import Fake
 from local import controller
-
-import drigs
 
 HOLD = {"hold": True}
 
