@@ -28,6 +28,7 @@ summarize() {
   local status=$?
   [ "$status" = 0 ] || step_name+=" (FAILED)"
   step summary
+  [ -z "${background:-}" ] || kill -- "-$background" 2>/dev/null || true
   printf '%s%6d s  total\n\n' "$step_times" "$SECONDS"
   .ci/skips || status=1
   rm -f "$DRIGS_SKIP_LOG"
