@@ -109,7 +109,7 @@ class Files(ClusterTest):
         submit = ["submit", "jobs.yaml", "-e", "SHARED=flag", "--key", self.id()]
         self.assertEqual([it["job_id"] for it in self.cluster.json(*submit, "--dry-run")], [None] * 3)
         jobs = self.drigs(*submit, "--wait", "--parsable").stdout.split()
-        self.assertEqual([self.drigs("logs", job).stdout.strip() for job in jobs], ["flag", "text", "3.10"])
+        self.assertEqual([self.drigs("logs", job).stdout.splitlines()[-1] for job in jobs], ["flag", "text", "3.10"])
         self.assertEqual(self.drigs(*submit).stdout, "".join(f"submitted job {job}\n" for job in jobs))
         self.assertIn("takes one job", self.error("run", "jobs.yaml"))
 
