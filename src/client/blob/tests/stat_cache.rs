@@ -73,7 +73,7 @@ async fn only_the_runs_with_changes_are_read_and_the_tree_is_the_same() {
         |it| it.device += 1,
     ];
     for change in changes {
-        project.items[599].1[0] += 1;
+        project.items[599].1[0] = project.items[599].1[0].wrapping_add(1);
         change(&mut project.stamps[599]);
         let (summary, read) = project.upload(&store).await;
         assert!(read.contains(&599) && !read.contains(&0) && !read.contains(&601), "{read:?}");
