@@ -44,7 +44,7 @@ def submit_all(
         rejected = [(index, it) for index, it in enumerate(outcomes) if isinstance(it, ApiError)]
         if rejected:
             index, first = rejected[0]
-            first.args = (f"{len(rejected)} of the {len(outcomes)} jobs were rejected, first the one at index {index}: {first.detail}",)
+            first.args = (f"the cluster rejected {len(rejected)} of the {len(outcomes)} jobs, first at index {index}: {first.detail}",)
             raise first
     except DrigsError as error:
         error.job_ids = [str(it["job_id"]) if isinstance(it, dict) else None for it in outcomes]

@@ -206,6 +206,8 @@ class Client:
         Each job is accepted or rejected by itself. The first rejection is raised at the end, and its `job_ids` has the other jobs'
         ids. After any error, a call with the same `idempotency_key` submits only the jobs that are missing.
         """
+        if isinstance(works, (str, Mapping)):
+            raise TypeError("submit_many takes a list of jobs; use `submit` for one")
         key = idempotency_key or settings.pop("key", None) or str(uuid.uuid4())
         more = settings.pop("more", None) or {}
         said = {**_as_job_keys({**settings, "project": settings.get("project") or None}), **more, **(extra or {})}

@@ -35,10 +35,15 @@ class Batches(unittest.TestCase):
         self.assertEqual(self.names(jobs[i] for i in (0, 201, 504)), ["0", "201", "504"])
         self.assertEqual(self.client.submit_many([]), [])
 
+    def test_a_single_job_is_not_taken_for_a_list(self):
+        for work in "echo a", named(self.name):
+            with self.assertRaisesRegex(TypeError, "use `submit` for one"):
+                self.client.submit_many(work)
+
     def test_a_rejection_spares_the_others_and_a_repetition_adds_only_what_is_missing(self):
         """https://github.com/mrc-ide/didehpc/issues/33"""
         works = [named(f"{self.name}a"), named("typo", gpsu=1), named("no-queue", queue="none"), named(f"{self.name}d")]
-        with self.assertRaisesRegex(drigs.Invalid, "2 of the 4 jobs were rejected, first the one at index 1: .*`gpsu`") as raised:
+        with self.assertRaisesRegex(drigs.Invalid, "rejected 2 of the 4 jobs, first at index 1: .*`gpsu`") as raised:
             self.client.submit_many(works, extra=HOLD, idempotency_key=self.name)
         first = raised.exception.job_ids
         self.assertEqual(self.names(first), ["a", None, None, "d"])

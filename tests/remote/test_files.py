@@ -112,12 +112,14 @@ class Files(ClusterTest):
         self.assertEqual([self.drigs("logs", job).stdout.splitlines()[-1] for job in jobs], ["flag", "text", "3.10"])
         self.assertEqual(self.drigs(*submit).stdout, "".join(f"submitted job {job}\n" for job in jobs))
         self.assertIn("takes one job", self.error("run", "jobs.yaml"))
+        (self.dir / "jobs.yaml").write_text(documents[0])
+        self.assertEqual(self.drigs(*submit, "--parsable").stdout.split(), jobs[:1])
 
         (self.dir / "jobs.yaml").write_text(f"{documents[0]}\n---\nnmae: b")
         self.assertIn("jobs.yaml:5:1: unknown key `nmae`", self.error("submit", "jobs.yaml"))
         (self.dir / "jobs.yaml").write_text(f"queue: none\n{documents[0]}\n---\n{documents[0]}")
         partial = self.drigs("submit", "jobs.yaml", "-o", "json", check=False)
-        self.assertRegex(partial.stderr, "jobs.yaml:1:1: .*none.*\n.*1 of the 2 jobs were rejected")
+        self.assertRegex(partial.stderr, "jobs.yaml:1:1: .*none.*\n.*rejected 1 of the 2 jobs")
         self.assertEqual([int(it["job_id"]) for it in json.loads(partial.stdout)], [int(jobs[-1]) + 1])
         self.assertNotEqual(partial.returncode, 0)
 

@@ -431,8 +431,15 @@ async fn read(
     let (name, text) = match source {
         Source::JobFile(drafts) => {
             refuse_mode()?;
-            let prepare =
-                |(draft, span)| Ok((Prepared::new(flags.clone().over(draft), env)?, span));
+            let is_single = drafts.len() == 1;
+            let prepare = |(draft, span): (Draft, Span)| match Prepared::new(
+                flags.clone().over(draft),
+                env,
+            ) {
+                Ok(prepared) => Ok((prepared, span)),
+                Err(error) if is_single || error.place.to_string().contains(':') => Err(error),
+                Err(error) => Err(span.error(error.to_string())),
+            };
             let jobs: Result<_, InputError> = drafts.into_iter().map(prepare).collect();
             return Ok((jobs?, Vec::new()));
         }

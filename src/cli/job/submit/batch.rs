@@ -37,7 +37,8 @@ async fn run_several(
 ) -> Result<(), Failure> {
     let (key, mut jobs) = (args.send.key(), Vec::new());
     for (index, (mut prepared, place)) in documents.into_iter().enumerate() {
-        let own_key = format!("{key}/{index}");
+        // The first job keeps its key when a file with one document gains more.
+        let own_key = if index == 0 { key.clone() } else { format!("{key}/{index}") };
         let mut request = args.send.request(&prepared.spec, args.owner(), &own_key, session);
         prepared.attach(&mut request, session).await?;
         jobs.push(Job { prepared, place, request, accepted: None });
@@ -46,7 +47,8 @@ async fn run_several(
     print(args, &jobs, session).await?;
     if let Some(first) = sent? {
         let (rejected, all) = (jobs.iter().filter(|it| it.accepted.is_none()).count(), jobs.len());
-        let message = format!("{rejected} of the {all} jobs were rejected");
+        let wait = if args.send.wait { "; not waiting for the others" } else { "" };
+        let message = format!("the cluster rejected {rejected} of the {all} jobs{wait}");
         return Err(Failure { message, ..first });
     }
     let ids = Vec::from_iter(jobs.iter().filter_map(|it| it.accepted.as_ref()?.job_id));
