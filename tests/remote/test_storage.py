@@ -1,10 +1,12 @@
 """Blob storage on the controllers' disks: durability, repair, limits, garbage collection and backups."""
 
+import http.server
 import json
 import os
 import shutil
 import signal
 import subprocess
+import threading
 import unittest
 import urllib.error
 import urllib.request
@@ -32,6 +34,27 @@ def corrupt_until_repaired(controller, chunk, trigger=lambda: None):
 
 def refusal(cluster, size, **options):
     return cluster.error("submit", "--files", ".", "--", "true", cwd=project(cluster, os.urandom(size)), **options)
+
+
+class BucketWithoutRanges(http.server.BaseHTTPRequestHandler):
+    """An S3 server that ignores the Range header, and lists nothing."""
+
+    def reply(self, body):
+        self.send_response(200)
+        for name, value in {"ETag": '"1"', "Last-Modified": self.date_time_string(), "Content-Length": len(body)}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+    def do_PUT(self):
+        self.server.objects[self.path] = self.rfile.read(int(self.headers["Content-Length"]))
+        self.reply(b"")
+
+    def do_GET(self):
+        self.reply(b"<ListBucketResult/>" if "list-type" in self.path else self.server.objects[self.path])
+
+    def log_message(self, *_):
+        pass
 
 
 class ThreeControllers(ClusterTest):
@@ -167,6 +190,17 @@ class OwnCluster(unittest.TestCase):
             collect(cluster, "--discard-uploads")
             cluster.drigs("storage", "delete", job)
             assert_stored(cluster, *store(cluster, os.urandom(5 * MIB)))
+
+    def test_packs_are_read_from_a_bucket_that_ignores_ranges(self):
+        env = {"AWS_ENDPOINT": "http://127.0.0.1:9000", "AWS_ALLOW_HTTP": "true", "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key"}
+        with Cluster(controllers=1, controller_args=["--storage", "s3://jobs/drigs"], controller_env=env) as cluster:
+            server = cluster.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 9000), BucketWithoutRanges))
+            server.objects = {}
+            server.socket.listen(128)
+            threading.Thread(target=server.serve_forever).start()
+            cluster.callback(server.shutdown)
+            assert_stored(cluster, *store(cluster))
+            self.assertIn("ignores the Range header", cluster.controllers[0].log.read_text())
 
     def test_uploads_leave_space_for_the_log_on_a_small_disk(self):
         with Cluster(controllers=1, workers=0, controller_args=["--storage-max-size", "1T"]) as cluster:

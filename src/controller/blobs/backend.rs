@@ -5,7 +5,7 @@ use std::{
     io,
     ops::Range,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, Once, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -238,8 +238,20 @@ impl Backend {
     }
 
     async fn read_range(&self, path: &Path, range: Range<u64>) -> Result<Option<Bytes>, ApiError> {
-        match self.store.get_range(path, range).await {
+        match self.store.get_range(path, range.clone()).await {
             Err(object_store::Error::NotFound { .. }) => Ok(None),
+            // HTTP lets a server or proxy ignore the range. The error's type is private.
+            Err(error) if error.to_string().contains("non-partial response") => {
+                static WARNING: Once = Once::new();
+                WARNING.call_once(|| {
+                    tracing::warn!(
+                        "the S3 server ignores the Range header, so each read fetches a whole pack"
+                    );
+                });
+                let whole = self.read_all(path, u32::MAX.into()).await?;
+                let range = range.start as usize..range.end as usize;
+                Ok(whole.and_then(|it| it.get(range).map(Bytes::copy_from_slice)))
+            }
             result => result.map(Some).map_err(failed),
         }
     }
