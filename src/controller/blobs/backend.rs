@@ -45,7 +45,7 @@ pub enum Place {
     Packed(Slot),
 }
 
-/// Identifies a [pack](super::pack).
+/// Identifies a [pack].
 pub type Pack = (Namespace, PackName);
 
 #[derive(Clone)]
