@@ -40,6 +40,9 @@ class S3(unittest.TestCase):
         command = ["curl", "-sf", "--noproxy", "*", *signature, *flags, f"{ENDPOINT}/{path}"]
         return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
 
+    def object_sizes(self):
+        return [int(size) for size in re.findall(r"<Size>(\d+)", self.s3("jobs").stdout)]
+
     def use_bucket(self, controllers):
         self.env["DRIGS_STORAGE"] = LOCATION
         for controller in controllers:
@@ -78,12 +81,13 @@ class S3(unittest.TestCase):
         data = os.urandom(256 * MIB)
         first = cluster.submit("--hold", "--files", ".", "--", "true", cwd=project(cluster, data))
         # The first writes of an upload are small.
-        self.assertLessEqual(self.s3("jobs?prefix=team/drigs/").stdout.count("<Key>"), 256 // 12 + 8)
+        self.assertGreater(sum(self.object_sizes()), len(data))
+        self.assertLessEqual(len(self.object_sizes()), 256 // 12 + 8)
         kept = store(cluster, data[20 * MIB : 25 * MIB])
         cluster.drigs("cancel", first)
         cluster.drigs("storage", "delete", first)
         collect(cluster, "--discard-uploads")
-        self.assertLess(sum(map(int, re.findall(r"<Size>(\d+)", self.s3("jobs?prefix=team/drigs/").stdout))), 6 * MIB)
+        self.assertEqual(sum(self.object_sizes()) // MIB, 5)
         cluster.leader().kill()
         assert_stored(cluster, *kept)
 
