@@ -61,7 +61,7 @@ impl Progress {
         self.sent.load(Relaxed)
     }
 
-    /// Counts bytes that need not be sent.
+    /// Counts uncompressed bytes as done because the store already has them.
     pub fn skip(&self, bytes: u64) {
         self.done.fetch_add(bytes, Relaxed);
     }

@@ -110,7 +110,7 @@ pub fn walk<'a>(
 }
 
 impl Walked {
-    /// Adds the report of another walk.
+    /// Adds the problems and the entry count of another directory walk to this report.
     pub fn merge(&mut self, other: Walked) {
         self.missing.extend(other.missing);
         other.refused.into_iter().for_each(|it| note(&mut self.refused, it));

@@ -237,8 +237,8 @@ impl Index {
         self.packs.get(&pack).into_iter().flatten().filter_map(find).collect()
     }
 
-    /// Replaces the copies in `pack` with `moved`, which changes nothing else about their chunks. Removes the chunks that then have
-    /// no copy, and returns their number.
+    /// Records that `pack` was rewritten: drops its copies, and adds the new copies `moved`. Holds and grace periods stay as they
+    /// are. Removes the chunks that then have no copy, and returns their number.
     pub fn vacate(&mut self, pack: Pack, moved: &[Object]) -> usize {
         for object in moved {
             let Some(entry) = self.entries.get_mut(&object.key) else { continue };
