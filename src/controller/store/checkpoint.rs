@@ -3,7 +3,10 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
@@ -21,6 +24,8 @@ use crate::store::{
 pub(super) struct Checkpointer {
     path: PathBuf,
     failure: Arc<Mutex<Option<Error>>>,
+    /// Number of commits since the last background checkpoint.
+    commits: Arc<AtomicU32>,
     wal_limit: WalLimit,
     task: Option<PeriodicTask>,
 }
@@ -31,13 +36,14 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const TRUNCATE_TIMEOUT: Duration = Duration::from_millis(5);
 
 impl Checkpointer {
-    /// Starts background WAL checkpoints for the database at `path`. Also turns off SQLite's checkpoint-on-close for the `writer`
-    /// connection.
+    /// Starts background WAL checkpoints for the database at `path`, each after at least `min_commits` commits. Also turns off
+    /// SQLite's checkpoint-on-close for the `writer` connection.
     pub(super) fn start(
         writer: &Connection,
         path: &Path,
         schema: &Schema,
         pragmas: &str,
+        min_commits: u32,
         executor: &BlockingExecutor,
     ) -> Result<Self, Error> {
         let connection = sqlite::open(path, schema, pragmas)?;
@@ -47,11 +53,13 @@ impl Checkpointer {
         }
         let failure = Arc::new(Mutex::new(None));
         let (owned, failure_slot) = (path.to_owned(), failure.clone());
-        let mut failed = false;
+        let commits = Arc::new(AtomicU32::new(0));
+        let (mut failed, count) = (false, commits.clone());
         let checkpoint = move || {
-            if failed {
+            if failed || count.load(Ordering::Relaxed) < min_commits {
                 return;
             }
+            count.store(0, Ordering::Relaxed);
             if let Err(error) = checkpoint(&connection, "PASSIVE") {
                 failed = true;
                 let error = Error::sqlite("checkpoint", &owned)(error);
@@ -62,13 +70,14 @@ impl Checkpointer {
             .repeat("checkpoint", INTERVAL, checkpoint)
             .map_err(Error::io("start a thread for", path))?;
         let wal_limit = WalLimit::new(path);
-        Ok(Checkpointer { path: path.to_owned(), failure, wal_limit, task: Some(task) })
+        Ok(Checkpointer { path: path.to_owned(), failure, commits, wal_limit, task: Some(task) })
     }
 
     /// Limits the WAL size; the writer calls this after each commit. Fails if any checkpoint failed, and the writer must then
     /// stop.
     pub(super) fn after_commit(&mut self, writer: &Connection) -> Result<(), Error> {
         self.check()?;
+        self.commits.fetch_add(1, Ordering::Relaxed);
         self.wal_limit.after_commit(writer).map_err(Error::sqlite("checkpoint", &self.path))
     }
 

@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::blocking::BlockingExecutor;
 use crate::store::{
     AttemptQuery, Error, Flusher, StateDb, UsageQuery, UsageRows, UsageSums, attempt_usage,
-    body::Body, rows::rfc3339, sqlite, state_db::StateFiles, usage,
+    body::Body, name_index, rows::rfc3339, sqlite, state_db::StateFiles, usage,
 };
 use drigs_core::model::{AttemptUsage, Job, JobId, JobUsage, Task, TaskId, TaskState, Timestamp};
 
@@ -66,9 +66,9 @@ pub struct TaskQuery {
 
 /// Maximum number of concurrent history queries. Further queries wait.
 const MAX_CONCURRENT_QUERIES: usize = 4;
-/// If at most this many jobs finished in a query's period, they are looked up by their end time. More are quickly found by reading
-/// from the newest job backwards.
-const MAX_RECENT_JOBS: u32 = 2_000;
+/// If an index finds at most this many jobs for a query's period or name, only those are read. More are quickly found by reading from
+/// the newest of them backwards.
+const MAX_CANDIDATES: u32 = 2_000;
 
 impl History {
     pub fn new(db: &StateDb, progress: Progress) -> Self {
@@ -246,14 +246,21 @@ impl Reader {
     }
 
     fn jobs(&self, query: &JobQuery) -> Result<Vec<(JobId, Job)>, Error> {
-        let ids = match query.since {
+        let mut ids = match query.since {
             _ if !query.ids.is_empty() => Some(query.ids.iter().map(|id| id.0 as i64).collect()),
             Some(since) => self.few_finished_since(since)?,
             None => None,
         };
+        let mut before = query.before.map_or(i64::MAX, |id| id.0 as i64);
+        if let (None, Some(name)) = (&ids, &query.name) {
+            let found = name_index::candidates(&self.connection, name, before, MAX_CANDIDATES + 1);
+            match found.map_err(Error::sqlite("read", &self.path))? {
+                Some(found) if found.len() > MAX_CANDIDATES as usize => before = found[0] + 1,
+                found => ids = found,
+            }
+        }
         let states: Vec<&str> = query.states.iter().map(|state| state.as_str()).collect();
         let select = select_jobs(query, ids.is_some());
-        let before = query.before.map_or(i64::MAX, |id| id.0 as i64);
         let rows = self.list(
             &select,
             params![
@@ -270,15 +277,15 @@ impl Reader {
         Ok(rows.into_iter().map(|(id, job)| (JobId(id as u64), job)).collect())
     }
 
-    /// Returns the IDs of the archived jobs that finished at or after `since`, or `None` if they exceed [`MAX_RECENT_JOBS`].
+    /// Returns the IDs of the archived jobs that finished at or after `since`, or `None` if they exceed [`MAX_CANDIDATES`].
     fn few_finished_since(&self, since: Timestamp) -> Result<Option<Vec<i64>>, Error> {
         let fault = Error::sqlite("read", &self.path);
         let select = "SELECT id FROM jobs INDEXED BY archived_by_end \
              WHERE archived = 1 AND julianday(finished_at) >= julianday(?1) LIMIT ?2";
         let mut select = self.connection.prepare_cached(select).map_err(&fault)?;
-        let rows = select.query_map(params![rfc3339(since), MAX_RECENT_JOBS + 1], |row| row.get(0));
+        let rows = select.query_map(params![rfc3339(since), MAX_CANDIDATES + 1], |row| row.get(0));
         let ids: Vec<i64> = rows.and_then(Iterator::collect).map_err(&fault)?;
-        Ok((ids.len() <= MAX_RECENT_JOBS as usize).then_some(ids))
+        Ok((ids.len() <= MAX_CANDIDATES as usize).then_some(ids))
     }
 
     fn tasks(&self, query: &TaskQuery) -> Result<Vec<(TaskId, Task)>, Error> {

@@ -109,6 +109,9 @@ const PRAGMAS: &str =
 const BACKLOG: usize = 16_384;
 /// Maximum number of write requests per transaction.
 const MAX_BATCH: usize = 1024;
+/// Minimum number of commits between two WAL checkpoints. The first commit after a checkpoint needs a second sync, for the WAL's
+/// header, and on a quiet cluster that would be most commits.
+const CHECKPOINT_COMMITS: u32 = 32;
 
 impl LogDb {
     /// Opens the Raft log and verifies every entry's checksum. The `failed` callback receives the first write error, after which
@@ -121,7 +124,8 @@ impl LogDb {
     ) -> Result<(LogDb, LogContents), Error> {
         let connection = sqlite::open(path, &LOG, PRAGMAS)?;
         let contents = read_contents(&connection, path, tail_bytes)?;
-        let checkpointer = Checkpointer::start(&connection, path, &LOG, PRAGMAS, executor)?;
+        let checkpointer =
+            Checkpointer::start(&connection, path, &LOG, PRAGMAS, CHECKPOINT_COMMITS, executor)?;
         let reader = Mutex::new(sqlite::open_reader(path)?);
         let writer = Writer {
             path: path.to_owned(),

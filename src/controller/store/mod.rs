@@ -17,6 +17,7 @@ mod history_db;
 mod load;
 mod log_db;
 mod log_size;
+mod name_index;
 mod rows;
 mod snapshot;
 mod sqlite;

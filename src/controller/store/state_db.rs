@@ -18,6 +18,7 @@ use crate::store::{
     archived_keys::KeySweeper,
     checkpoint::Checkpointer,
     load::{self, Applied, Loaded},
+    name_index,
     snapshot::Snapshot,
     sqlite::{self, STATE},
 };
@@ -96,13 +97,13 @@ impl StateDb {
         // A crashed process may have left writes only in the page cache, so sync before relying on them.
         sqlite::sync_with_wal(path)?;
         let connection = sqlite::open(path, &STATE, PRAGMAS)?;
-        // One write uses 16 statements, which is all that the default cache holds.
+        // One write uses more statements than the default cache holds.
         connection.set_prepared_statement_cache_capacity(64);
         if check {
             sqlite::quick_check(&connection, path)?;
         }
         let loaded = load::load(&connection, path, executor)?;
-        let checkpointer = Checkpointer::start(&connection, path, &STATE, PRAGMAS, executor)?;
+        let checkpointer = Checkpointer::start(&connection, path, &STATE, PRAGMAS, 0, executor)?;
         sqlite::sync_wal(path)?;
         let (sweeper, executor) = (KeySweeper::default(), executor.clone());
         let db = StateDb { connection, files, checkpointer, sweeper, executor };
@@ -122,6 +123,7 @@ impl StateDb {
         rows.write(&transaction).map_err(&fault)?;
         self.sweeper.sweep(&transaction, counters, rows.keys()).map_err(&fault)?;
         write_meta(&transaction, counters, applied).map_err(&fault)?;
+        name_index::update(&transaction).map_err(&fault)?;
         transaction.commit().map_err(&fault)?;
         self.checkpointer.after_commit(&self.connection)
     }

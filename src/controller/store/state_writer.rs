@@ -1,14 +1,14 @@
 //! Batches the writes to `state.db`.
 //!
-//! The Raft log makes an entry durable, so nothing has to wait for the entry's rows. A quiet controller still writes them at once. A
-//! busy one collects the rows of many entries into one transaction, which rewrites far fewer pages.
+//! The Raft log makes an entry durable, so nothing has to wait for the entry's rows. A background thread writes the rows of many
+//! entries in one transaction, which also rewrites far fewer pages.
 
 use std::{
     fmt, io,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -51,8 +51,7 @@ struct Shared {
     /// The database, or `None` once it is closed or a write has failed. Lock it before `pending`.
     db: Mutex<Option<StateDb>>,
     pending: Mutex<Option<Pending>>,
-    /// Number of further changes that may be written at once instead of being collected.
-    immediate_writes: AtomicU32,
+    has_failed: AtomicBool,
     /// Index of the last log entry in the database.
     written_index: AtomicU64,
     /// The state's clock at the last log entry in the database, in milliseconds.
@@ -63,8 +62,6 @@ struct Shared {
 
 /// Longest time for which changes are collected.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Number of changes in quick succession that are written at once. Each idle [`INTERVAL`] allows one more, up to this number.
-const MAX_IMMEDIATE_WRITES: u32 = 32;
 /// Size of the collected changes above which applying log entries waits for the database.
 const MAX_PENDING_BYTES: usize = 8 << 20;
 
@@ -75,7 +72,7 @@ impl StateWriter {
         let shared = Arc::new(Shared {
             db: Mutex::new(Some(db)),
             pending: Mutex::default(),
-            immediate_writes: AtomicU32::new(MAX_IMMEDIATE_WRITES),
+            has_failed: AtomicBool::new(false),
             written_index: AtomicU64::default(),
             written_time: AtomicU64::default(),
             path: files.current(),
@@ -83,7 +80,8 @@ impl StateWriter {
         });
         shared.record_written(&loaded.applied, &loaded.state.counters);
         let weak = Arc::downgrade(&shared);
-        let tick = move || weak.upgrade().iter().for_each(|shared| shared.tick());
+        // The failure callback reports an error.
+        let tick = move || drop(weak.upgrade().map(|shared| shared.flush()));
         let task = executor.repeat("state", INTERVAL, tick)?;
         Ok(StateWriter { _task: task, shared, files, keys: KeyReader::default() })
     }
@@ -104,14 +102,11 @@ impl StateWriter {
         });
     }
 
-    /// Writes the pending changes now if the controller is quiet, or if they are large.
+    /// Writes the pending changes now if they are large. Fails if an earlier write has failed.
     pub fn flush_if_due(&self) -> Result<(), Error> {
         let bytes = lock(&self.shared.pending).as_ref().map_or(0, |pending| pending.rows.bytes());
-        let (immediate, take_one) =
-            (&self.shared.immediate_writes, |left: u32| left.checked_sub(1));
-        let is_quiet =
-            immediate.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_one).is_ok();
-        if is_quiet || bytes > MAX_PENDING_BYTES { self.flush() } else { Ok(()) }
+        let has_failed = self.shared.has_failed.load(Ordering::Relaxed);
+        if has_failed || bytes > MAX_PENDING_BYTES { self.flush() } else { Ok(()) }
     }
 
     /// Writes all pending changes.
@@ -164,17 +159,6 @@ impl Flusher {
 }
 
 impl Shared {
-    fn tick(&self) {
-        if lock(&self.pending).is_some() {
-            // The failure callback reports an error.
-            let _ = self.flush();
-        } else {
-            let add_one = |left: u32| left.checked_add(1).filter(|it| *it <= MAX_IMMEDIATE_WRITES);
-            let _ =
-                self.immediate_writes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one);
-        }
-    }
-
     fn flush(&self) -> Result<(), Error> {
         let mut guard = lock(&self.db);
         let Some(Pending { rows, counters, applied }) = lock(&self.pending).take() else {
@@ -187,8 +171,7 @@ impl Shared {
             Err(error) => {
                 // A later transaction would record a log position without these rows.
                 *guard = None;
-                // Fail the next write at once.
-                self.immediate_writes.store(u32::MAX, Ordering::Relaxed);
+                self.has_failed.store(true, Ordering::Relaxed);
                 (self.failed)(error);
             }
         }

@@ -86,13 +86,13 @@ fn submit(key: &str) -> Vec<Command> {
 }
 
 #[tokio::test]
-async fn only_a_busy_controller_defers_its_writes() {
+async fn applying_an_entry_does_not_wait_for_its_rows() {
     let dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(dir.path());
     for number in 1..=40 {
         replica.apply(START, submit(&number.to_string()));
         replica.writer.flush_if_due().unwrap();
-        assert_eq!(replica.written(), number.min(32));
+        assert_eq!(replica.written(), 0);
     }
     assert!(replica.history.job(JobId(40)).await.unwrap().is_some(), "a query flushes");
     replica.apply(START, submit("41"));
