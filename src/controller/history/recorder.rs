@@ -32,11 +32,10 @@ pub struct Recorder {
 
 /// Maximum number of events, and of audit records, in one transaction.
 const MAX_BATCH: usize = 1000;
-/// Average interval between writes to `history.db` in a busy cluster, so that events are written in batches.
+/// Minimum interval between writes to `history.db`, so that events are written in batches.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of writes to `history.db` that may happen in quick succession before the rate is limited to one per `BATCH_INTERVAL`. A
-/// quiet cluster therefore stores each event immediately, so that a crash does not lose it.
-const BURST_WRITES: u32 = 20;
+/// Time from a new event to its write, so that the write does not compete with the request that caused the event.
+const WRITE_DELAY: Duration = Duration::from_millis(30);
 /// After each write to `history.db`, the writer pauses at least this many times as long as the write took. This leaves the CPU and
 /// the disk to the Raft log.
 const PAUSE_FACTOR: u32 = 3;
@@ -78,8 +77,6 @@ impl Recorder {
 async fn record_events(feed: EventFeed, metrics: Arc<Metrics>, stopping: CancellationToken) {
     let (mut applied, mut audited) = (feed.raft.applied(), feed.audit.watch());
     let (mut last_record, mut is_failing) = (0, false);
-    // The time at which the writes so far would end if each had waited for the batch interval.
-    let mut paced = Instant::now();
     loop {
         applied.mark_unchanged();
         audited.mark_unchanged();
@@ -95,11 +92,8 @@ async fn record_events(feed: EventFeed, metrics: Arc<Metrics>, stopping: Cancell
                     info!("storing history again");
                 }
                 last_record = written.last_record;
-                if written.is_complete {
-                    paced = paced.max(began) + BATCH_INTERVAL;
-                }
-                let ahead = paced.saturating_duration_since(began + BATCH_INTERVAL * BURST_WRITES);
-                (rest.max(ahead), written.is_complete)
+                let interval = if written.is_complete { BATCH_INTERVAL } else { Duration::ZERO };
+                (rest.max(interval.saturating_sub(WRITE_DELAY)), written.is_complete)
             }
             Err(error) => {
                 metrics.history_write_errors.inc();
@@ -119,6 +113,7 @@ async fn record_events(feed: EventFeed, metrics: Arc<Metrics>, stopping: Cancell
                     _ = applied.changed() => {}
                     _ = audited.changed() => {}
                 }
+                sleep(WRITE_DELAY).await;
             }
         };
         stopping.run_until_cancelled(next_batch).await;

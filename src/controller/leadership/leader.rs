@@ -32,6 +32,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// After a scheduling round that changed nothing, the leader sleeps for the round's duration multiplied by this factor, but at most
 /// [`TICK`]. This limits an idle leader's CPU use.
 const IDLE_BACKOFF_FACTOR: u32 = 5;
+/// A shorter sleep between two rounds is left out.
+const MIN_BACKOFF: Duration = Duration::from_micros(500);
 /// Largest forward jump of the cluster's clock that the leader tolerates. After a larger jump, the leader restarts its reconcile
 /// loop and gives every worker a fresh lease.
 const MAX_CLOCK_JUMP: Millis = Millis::from_secs(1);
@@ -206,7 +208,10 @@ impl Leader {
 /// Waits for the next scheduling round. Sleeps until `not_before`, and then until the cluster state changes, a gateway
 /// reports, or [`TICK`] has passed.
 async fn wait_for_work(term: &Term, applied: &mut watch::Receiver<u64>, not_before: Instant) {
-    tokio::time::sleep_until(not_before).await;
+    // Even a timer that is already due would wait for the runtime's next millisecond.
+    if not_before > Instant::now() + MIN_BACKOFF {
+        tokio::time::sleep_until(not_before).await;
+    }
     // An error means that Raft has shut down, which the caller detects separately.
     tokio::select! {
         biased;

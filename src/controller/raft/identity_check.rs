@@ -83,7 +83,7 @@ impl IdentityCheck {
         answers: &BTreeMap<NodeId, ProbeResponse>,
     ) -> Option<Eviction> {
         // During an upgrade, different versions may encode the same row differently.
-        if self.shared.state().counters.feature_level != FEATURE_LEVEL {
+        if self.shared.feature_level() != FEATURE_LEVEL {
             return None;
         }
         let own = hex_hash(&self.shared.hash_after(entry)?);

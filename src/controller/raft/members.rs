@@ -300,7 +300,7 @@ impl Members {
             found.empty || is_member,
             "the controller to add already has data: start it with an empty data directory"
         );
-        let level = self.shared.state().counters.feature_level;
+        let level = self.shared.feature_level();
         // Versions that do not report a feature level support level 1.
         anyhow::ensure!(
             found.feature_level.max(1) >= level,

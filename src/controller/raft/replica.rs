@@ -83,7 +83,8 @@ struct Opened {
     deferred_check: Option<store::Check>,
 }
 
-const THREADS: usize = 2;
+/// An entry passes through several tasks of the Raft runtime. With one thread, those steps wake no other thread, so no task may block.
+const THREADS: usize = 1;
 /// Time without contact after which a controller counts as unreachable, as a multiple of the maximum election timeout.
 const UNREACHABLE_AFTER: u32 = 3;
 /// Time allowed for closing the replica. State that is not flushed by then is rebuilt from the log at the next start.

@@ -9,7 +9,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -65,6 +65,8 @@ pub struct Shared {
     hashes: Mutex<VecDeque<(u64, [u8; 32])>>,
     /// The newest entries with commands that the planner has not seen, for the log of a panic.
     unplanned: Mutex<VecDeque<Logged>>,
+    /// The feature level, for tasks on the Raft runtime, which must not wait for the lock of the state.
+    feature_level: AtomicU32,
     pub progress: Progress,
     pub flusher: Flusher,
     pub events: EventBuffer,
@@ -129,6 +131,7 @@ impl StateMachine {
         let shared = Arc::new(Shared {
             events,
             hashes: Mutex::new(VecDeque::from([(index, stored.hash)])),
+            feature_level: AtomicU32::new(loaded.state.counters.feature_level),
             state: RwLock::new(loaded.state),
             in_memory: Mutex::new(stored.applied),
             stored: Mutex::new(stored),
@@ -197,6 +200,10 @@ impl Shared {
 
     pub fn stored(&self) -> MutexGuard<'_, Stored> {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level.load(Ordering::Relaxed)
     }
 
     pub fn is_member(&self, id: NodeId) -> bool {
@@ -485,8 +492,10 @@ impl Applier {
         self.publish()
     }
 
-    /// Tells readers the applied log position and the cluster membership.
+    /// Tells readers the applied log position, the cluster membership and the feature level.
     fn publish(&self) -> Result<(), store::Error> {
+        let level = self.shared.state().counters.feature_level;
+        self.shared.feature_level.store(level, Ordering::Relaxed);
         *self.shared.stored() = Stored::decode(&self.applied)?;
         self.publish_position();
         Ok(())

@@ -312,7 +312,7 @@ impl Peer {
         let executor = self.network.executor.clone();
         let sending = tokio::spawn(async move {
             let result = send_chunks(&executor, snapshot.snapshot, &file, &sender).await;
-            let _ = std::fs::remove_file(&file);
+            let _ = executor.blocking(move || std::fs::remove_file(file)).await;
             result
         });
         let header = stream::iter([SnapshotPiece { piece: Some(header) }]);
