@@ -1,7 +1,9 @@
 //! The worker's in-memory table of attempts: those that the leader has assigned to this worker, and those that the worker has begun
 //! to run.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
+
+use tokio::time::Instant;
 
 use super::tails::TailLimiter;
 use crate::{
@@ -14,10 +16,15 @@ use drigs_core::model::{
     Assignment, AttemptId, AttemptReport, EndReason, Ending, Epoch, Millis, Phase,
 };
 
+/// How long the report of a start waits, in case the attempt ends. The leader then commits once instead of twice.
+const START_REPORT_DELAY: Duration = Duration::from_millis(10);
+
 #[derive(Default)]
 pub struct Attempts {
     /// Whether to send the leader a status report, because the worker's state has changed or a heartbeat is due.
     pub needs_report: bool,
+    /// When a report is due for the attempts that have started since the last one.
+    pub start_report_at: Option<Instant>,
     entries: BTreeMap<AttemptId, Entry>,
     assignments: Vec<Assignment>,
     /// Whether the list of attempts assigned to this worker was received since the worker last connected to the leader.
@@ -124,7 +131,7 @@ impl Attempts {
     }
 
     pub fn mark_reported(&mut self) {
-        (self.needs_report, self.unreported) = (false, 0);
+        (self.needs_report, self.start_report_at, self.unreported) = (false, None, 0);
     }
 
     /// Returns the unfinished attempts and their resources.
@@ -245,6 +252,10 @@ impl Attempts {
 
     pub fn set_running(&mut self, attempt: AttemptId, shim: Process) {
         self.entries.entry(attempt).and_modify(|it| (it.running, it.shim) = (true, Some(shim)));
+        self.start_report_at.get_or_insert_with(|| Instant::now() + START_REPORT_DELAY);
+        // `srun` may be waiting to start a step.
+        self.needs_report |=
+            self.assignment(attempt).is_none_or(|it| it.spec.batch().steps.is_some());
     }
 
     pub fn set_unpausable(&mut self, attempt: AttemptId) {
@@ -341,6 +352,26 @@ mod tests {
         assert_eq!([finish(0), finish(1)], [true, false]);
         attempts.mark_reported();
         assert!(attempts.can_batch_results());
+    }
+
+    #[test]
+    fn only_the_start_of_a_job_with_steps_is_reported_at_once() {
+        for has_steps in [false, true] {
+            let mut spec = drigs_core::model::JobSpec::default();
+            spec.batch_mut().steps = has_steps.then(Default::default);
+            let assignment = samples::order(0, Arc::new(spec));
+            let mut attempts = Attempts::default();
+            attempts.assign(vec![assignment.clone()]);
+            attempts.insert_downloading(&assignment);
+            attempts.mark_reported();
+            attempts.set_running(assignment.attempt, Process::current().unwrap());
+            assert_eq!(
+                (attempts.needs_report, attempts.start_report_at.is_some()),
+                (has_steps, true)
+            );
+            attempts.mark_reported();
+            assert_eq!(attempts.start_report_at, None);
+        }
     }
 
     #[test]

@@ -278,6 +278,8 @@ impl Agent {
             // Every report counts as a heartbeat, so an extra one is sent only after a period without reports.
             let is_idle = !runner.attempts.needs_report;
             let heartbeat_at = reported_at + lease / REPORTS_PER_LEASE;
+            let due_at =
+                runner.attempts.start_report_at.map_or(heartbeat_at, |at| at.min(heartbeat_at));
             tokio::select! {
                 () = self.shutdown.cancelled() => return Ok(SessionEnd::Shutdown),
                 message = inbound.next() => {
@@ -322,7 +324,7 @@ impl Agent {
                     runner.on_heartbeat().await;
                 }
                 () = tokio::time::sleep_until(next_report), if may_report => {}
-                () = tokio::time::sleep_until(heartbeat_at), if is_idle => runner.attempts.needs_report = true,
+                () = tokio::time::sleep_until(due_at), if is_idle => runner.attempts.needs_report = true,
                 () = runner.disk.changed() => runner.attempts.needs_report = true,
                 _ = prune.tick() => runner.prune(),
             }

@@ -284,7 +284,9 @@ impl Runner {
             Event::Started { attempt, shim, .. } => {
                 self.attempts.set_running(attempt, shim);
                 self.metrics.on_start(attempt, shim);
+                self.attempts.needs_report |= self.health.problem().is_some();
                 self.health = Health::default();
+                return;
             }
             Event::Ended { attempt, exit } => {
                 self.metrics.on_exit(attempt, &exit);
