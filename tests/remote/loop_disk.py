@@ -1,4 +1,4 @@
-"""An ext4 file system on a loop device, which a test can hang or make read-only."""
+"""A file system on a loop device, which a test can hang or make read-only."""
 
 import contextlib
 import subprocess
@@ -8,14 +8,18 @@ from pathlib import Path
 
 
 @contextlib.contextmanager
-def loop_disk() -> Iterator[Path]:
-    """Yields the mount point. Only workers that are added afterwards see the file system."""
+def loop_disk(reflinks: bool = False) -> Iterator[Path]:
+    """Yields the mount point of an ext4 file system, or of XFS for `reflinks`. Only workers that are added afterwards see the file system."""
     with tempfile.TemporaryDirectory(prefix="drigs-disk-") as top:
         Path(top).chmod(0o755)
         image, disk = Path(top, "image"), Path(top, "disk")
         disk.mkdir()
-        subprocess.run(["mkfs.ext4", "-q", "-J", "size=4", image, "4G"], check=True, stdout=subprocess.DEVNULL)
-        subprocess.run(["mount", "-o", "loop,noinit_itable,errors=remount-ro", image, disk], check=True)
+        if reflinks:
+            mkfs, options = ["mkfs.xfs", "-q", "-m", "reflink=1", "-d", f"file,name={image},size=1g"], "loop"
+        else:
+            mkfs, options = ["mkfs.ext4", "-q", "-J", "size=4", str(image), "4G"], "loop,noinit_itable,errors=remount-ro"
+        subprocess.run(mkfs, check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(["mount", "-o", options, image, disk], check=True)
         try:
             yield disk
         finally:

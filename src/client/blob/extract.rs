@@ -1,6 +1,7 @@
 //! Extracts transferred files into a directory, and never writes outside it.
 
 use std::{
+    fs::File,
     io::{self, Read, Write as _},
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
@@ -68,6 +69,40 @@ impl Extractor {
         merge(&self.temporary, &self.destination, Path::new(""), Pass::Move)
     }
 
+    /// Creates the empty file for `entry`, open for reading and writing. The caller writes its contents.
+    ///
+    /// # Errors
+    /// The entry is unsafe or exceeds the limits, or the file cannot be created.
+    pub fn create_file(&mut self, entry: &Entry) -> Result<File> {
+        let (dir, name) = self.prepare(entry)?;
+        let is_executable = matches!(entry.kind, Kind::File { executable: true, .. });
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create_new(true).mode(if is_executable {
+            0o777
+        } else {
+            0o666
+        });
+        let file = dir.open_with(name, &options);
+        Ok(file.map_err(|error| Error::writing(&entry.path, error))?.into_std())
+    }
+
+    /// Checks `entry`, and returns the directory in which to create it and its name there.
+    fn prepare<'a>(&mut self, entry: &'a Entry) -> Result<(&Dir, &'a Path)> {
+        self.validator.check(entry)?;
+        let failed = |error| Error::writing(&entry.path, error);
+        let name = Path::new(entry.path.file_name().expect("a validated path has a file name"));
+        let dir = self.enter(entry.path.parent().unwrap_or(Path::new(""))).map_err(failed)?;
+        if cfg!(target_os = "macos") && has_other_spelling(dir, name).map_err(failed)? {
+            return Err(Error::Refused(format!(
+                "`{}` and another file have the same name on this disk, which ignores case; copy them one at a time, to different directories",
+                entry.path.display()
+            )));
+        }
+        // As in tar, the last entry with a name wins. If the earlier one cannot be removed, creating the new one reports the error.
+        let _ = dir.remove_file(name);
+        Ok((dir, name))
+    }
+
     /// Opens the subdirectory `path` of the temporary extraction directory, and creates it if needed.
     fn enter(&mut self, path: &Path) -> io::Result<&Dir> {
         if let Some(current) = self.current.take().filter(|(current, _)| current == path) {
@@ -86,25 +121,18 @@ impl Extractor {
 
 impl Sink for Extractor {
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
-        self.validator.check(entry)?;
         let failed = |error| Error::writing(&entry.path, error);
-        let name = Path::new(entry.path.file_name().expect("a validated path has a file name"));
-        let dir = self.enter(entry.path.parent().unwrap_or(Path::new(""))).map_err(failed)?;
-        if cfg!(target_os = "macos") && has_other_spelling(dir, name).map_err(failed)? {
-            return Err(Error::Refused(format!(
-                "`{}` and another file have the same name on this disk, which ignores case; copy them one at a time, to different directories",
-                entry.path.display()
-            )));
-        }
-        // As in tar, the last entry with a name wins. If the earlier one cannot be removed, creating the new one reports the error.
-        let _ = dir.remove_file(name);
         match &entry.kind {
-            Kind::Directory => create_dir(dir, name).map(drop).map_err(failed),
-            Kind::Symlink { target } => dir.symlink_contents(target, name).map_err(failed),
-            Kind::File { executable, .. } => {
-                let mut options = OpenOptions::new();
-                options.write(true).create_new(true).mode(if *executable { 0o777 } else { 0o666 });
-                let mut file = dir.open_with(name, &options).map_err(failed)?;
+            Kind::Directory => {
+                let (dir, name) = self.prepare(entry)?;
+                create_dir(dir, name).map(drop).map_err(failed)
+            }
+            Kind::Symlink { target } => {
+                let (dir, name) = self.prepare(entry)?;
+                dir.symlink_contents(target, name).map_err(failed)
+            }
+            Kind::File { .. } => {
+                let mut file = self.create_file(entry)?;
                 copy_contents(entry, contents, &mut |data| file.write_all(data).map_err(failed))
             }
         }

@@ -1,6 +1,7 @@
 //! Reads a [tree](drigs_core::model::TreeRef), and verifies every chunk against its hash.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     ops::Range,
     path::{Path, PathBuf},
@@ -45,6 +46,15 @@ pub struct Selection {
     pub is_file: bool,
     /// The byte range of the selected files within the concatenation of all files in the snapshot.
     pub range: Range<u64>,
+}
+
+/// A file of a tree.
+#[derive(Clone, Debug)]
+pub struct StoredFile {
+    /// Its place within the concatenation of all files in the tree.
+    pub range: Range<u64>,
+    /// A hash of its chunks' hashes. Files with the same ID have the same contents, in any tree.
+    pub id: BlobHash,
 }
 
 impl Tree {
@@ -119,6 +129,54 @@ impl Tree {
         run_with(feed, on_thread(move || receive(download))).await
     }
 
+    /// Downloads the whole tree like [`download`](Self::download), except for the contents of the files at the ascending ranges
+    /// `omitted`. The sink gets those entries without contents.
+    ///
+    /// # Errors
+    /// A chunk is unavailable or corrupt, or `receive` fails.
+    pub async fn download_except<T: Send + 'static>(
+        &self,
+        omitted: Vec<Range<u64>>,
+        receive: impl FnOnce(Download) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let starts = [0].into_iter().chain(omitted.iter().map(|it| it.end));
+        let ends = omitted.iter().map(|it| it.start).chain([self.summary.size]);
+        let gaps: Vec<_> = starts.zip(ends).map(|(start, end)| self.read(start..end)).collect();
+        let contents = stream::iter(gaps).flatten().boxed();
+        let (mut download, feed) = Download::new(PathBuf::new(), self.entries(), 0, contents);
+        download.omitted = omitted;
+        run_with(feed, on_thread(move || receive(download))).await
+    }
+
+    /// Returns the `count` largest files that have at least `min_size` bytes.
+    ///
+    /// # Errors
+    /// The listing or an index cannot be read.
+    pub async fn largest_files(&self, min_size: u64, count: usize) -> Result<Vec<StoredFile>> {
+        let (mut entries, mut largest) = (self.entries(), BTreeSet::new());
+        while let Some(Listed { entry, offset }) = entries.try_next().await? {
+            if entry.size() >= min_size
+                && largest.insert((entry.size(), offset))
+                && largest.len() > count
+            {
+                largest.pop_first();
+            }
+        }
+        let mut files = Vec::new();
+        for (size, offset) in largest.into_iter().rev() {
+            let (range, mut pieces) = (offset..offset + size, Vec::new());
+            let mut chunks = self.chunks_in(&self.root.contents, &range);
+            while let Some((chunk, part)) = chunks.try_next().await? {
+                pieces.extend(
+                    [&chunk.hash.0[..], &part.start.to_le_bytes(), &part.end.to_le_bytes()]
+                        .concat(),
+                );
+            }
+            files.push(StoredFile { range, id: BlobHash::of(&pieces) });
+        }
+        Ok(files)
+    }
+
     /// Reads part of the concatenated contents of the files. The range may extend past their end.
     pub fn read(&self, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
         self.read_sequence(&self.root.contents, range)
@@ -166,21 +224,30 @@ impl Tree {
         Ok(sequence)
     }
 
-    fn read_sequence(
+    /// Lists the data chunks that hold `range` of a sequence, each with the part of it that does.
+    fn chunks_in(
         &self,
         indexes: &[ChunkRef],
-        range: Range<u64>,
-    ) -> BoxStream<'static, Result<Bytes>> {
+        range: &Range<u64>,
+    ) -> BoxStream<'static, Result<(ChunkRef, Range<u64>)>> {
         let store = self.store.clone();
-        let chunks = stream::iter(overlapping(indexes, &range)).then(move |(index, range)| {
+        let chunks = stream::iter(overlapping(indexes, range)).then(move |(index, range)| {
             let chunks = fetch_index(store.clone(), index);
             async move {
                 let chunks = chunks.await?;
                 Ok::<_, Error>(stream::iter(overlapping(&chunks, &range)).map(Ok::<_, Error>))
             }
         });
+        chunks.try_flatten().boxed()
+    }
+
+    fn read_sequence(
+        &self,
+        indexes: &[ChunkRef],
+        range: Range<u64>,
+    ) -> BoxStream<'static, Result<Bytes>> {
         let store = self.store.clone();
-        let pieces = chunks.try_flatten().map_ok(move |(chunk, range)| {
+        let pieces = self.chunks_in(indexes, &range).map_ok(move |(chunk, range)| {
             let fetching = fetch(store.clone(), chunk.hash);
             async move {
                 let data = format::decode_data(&fetching.await?, chunk.size)?;

@@ -1,21 +1,22 @@
 //! A size-bounded disk cache of downloaded chunks (content-addressed pieces of job files). They are stored as `cache/OWNER/CHUNK`;
 //! both names are hashes. Each user has a separate directory, so that a job cannot read another user's chunk by knowing its hash.
-//! After a cache error, the chunk is simply downloaded.
+//! After a cache error, the chunk is simply downloaded. The same directories hold whole [large files](super::large_files).
 
 use std::{
     fs::{self, DirBuilder, File},
     io::{self, Read as _, Write as _},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::SystemTime,
 };
 
 use bytes::Bytes;
-use rustix::fs::statvfs;
+use rustix::fs::{ioctl_ficlone, statvfs};
+use tempfile::{NamedTempFile, tempfile_in};
 use tokio::task::spawn_blocking;
 
-use crate::attempt_dir::create_private;
+use crate::{attempt_dir::create_private, system::clock::boot_id};
 use drigs_client::api::{
     Answer,
     blob::{ChunkStore, MAX_CHUNK_SIZE},
@@ -32,6 +33,7 @@ pub struct Cache {
     limit: u64,
     /// Disk usage in bytes; `None` until it has been measured.
     used: Mutex<Option<u64>>,
+    pub(super) has_reflinks: OnceLock<bool>,
 }
 
 struct CachedStore {
@@ -42,13 +44,48 @@ struct CachedStore {
 
 impl Cache {
     pub fn new(data_dir: &Path, limit: u64) -> Arc<Cache> {
-        Arc::new(Cache { root: data_dir.join("cache"), limit, used: Mutex::new(None) })
+        let (root, used) = (data_dir.join("cache"), Mutex::new(None));
+        Arc::new(Cache { root, limit, used, has_reflinks: OnceLock::new() })
     }
 
     /// Returns a chunk store that reads from the given user's disk cache first, and from `source` if a chunk is not cached.
     pub fn wrap(self: &Arc<Self>, owner: &str, source: Arc<dyn ChunkStore>) -> Arc<dyn ChunkStore> {
-        let dir = self.root.join(BlobHash::of(owner.as_bytes()).to_string());
-        Arc::new(CachedStore { cache: self.clone(), dir, source })
+        Arc::new(CachedStore { cache: self.clone(), dir: self.dir_of(owner), source })
+    }
+
+    /// Whether the cache's file system has reflinks. Blocks.
+    pub fn has_reflinks(&self) -> bool {
+        let probe = || -> io::Result<bool> {
+            create_dir(&self.root)?;
+            Ok(ioctl_ficlone(tempfile_in(&self.root)?, tempfile_in(&self.root)?).is_ok())
+        };
+        // A probe that fails, as on a full disk, is repeated at the next call.
+        let probed = || probe().is_ok_and(|found| *self.has_reflinks.get_or_init(|| found));
+        self.has_reflinks.get().copied().unwrap_or_else(probed)
+    }
+
+    /// Returns the path of a whole file. Such a file is neither synced nor verified, so the path is valid only until a reboot.
+    pub fn file_path(&self, owner: &str, id: BlobHash) -> io::Result<PathBuf> {
+        Ok(self.dir_of(owner).join(format!("{id}.{}", boot_id()?)))
+    }
+
+    /// Reserves `size` bytes, and creates a temporary file for them. Blocks.
+    pub fn draft(&self, owner: &str, size: u64) -> io::Result<NamedTempFile> {
+        let dir = self.dir_of(owner);
+        create_dir(&dir)?;
+        match self.reserve(size.next_multiple_of(BLOCK_SIZE))? {
+            true => NamedTempFile::new_in(dir),
+            false => Err(io::ErrorKind::StorageFull.into()),
+        }
+    }
+
+    /// Opens a chunk or a whole file, and marks it as recently used.
+    pub fn open_entry(path: &Path) -> io::Result<File> {
+        File::open(path).inspect(|file| _ = file.set_modified(SystemTime::now()))
+    }
+
+    fn dir_of(&self, owner: &str) -> PathBuf {
+        self.root.join(BlobHash::of(owner.as_bytes()).to_string())
     }
 
     /// Shrinks the cache if it exceeds its limit or jobs have filled the disk. Blocks.
@@ -63,7 +100,7 @@ impl Cache {
     }
 
     fn insert(&self, dir: &Path, hash: BlobHash, chunk: &[u8]) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        create_dir(dir)?;
         if self.reserve((chunk.len() as u64).next_multiple_of(BLOCK_SIZE))? {
             // Readers verify the hash, so a partial file is harmless.
             create_private(&dir.join(hash.to_string()))?.write_all(chunk)?;
@@ -77,6 +114,9 @@ impl Cache {
         let disk = statvfs(&self.root)?;
         let used = used.get_or_insert_with(|| self.evict(u64::MAX));
         let limit = self.limit.min((disk.f_bavail * disk.f_frsize + *used) / DISK_DIVISOR);
+        if size > limit / 4 * 3 {
+            return Ok(false);
+        }
         if *used + size > limit {
             // Each eviction lists the whole cache, so free more than is needed.
             *used = self.evict((limit / 4 * 3).saturating_sub(size));
@@ -134,12 +174,14 @@ impl ChunkStore for CachedStore {
     }
 }
 
-/// Reads a cached chunk, and marks it as recently used.
+fn create_dir(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
 fn read_verified(path: &Path, hash: BlobHash) -> Option<Bytes> {
-    let file = File::open(path).ok()?;
+    let file = Cache::open_entry(path).ok()?;
     let mut chunk = Vec::new();
-    (&file).take(MAX_CHUNK_SIZE as u64).read_to_end(&mut chunk).ok()?;
-    let _ = file.set_modified(SystemTime::now());
+    file.take(MAX_CHUNK_SIZE as u64).read_to_end(&mut chunk).ok()?;
     (BlobHash::of(&chunk) == hash).then(|| chunk.into())
 }
 

@@ -23,6 +23,7 @@ use super::{
     checkpoint::{self, Setup, TaskDir},
     client::{Client, is_store_failure},
     datasets::{self, DatasetDownload},
+    large_files,
     merge::{Merge, MergeRules},
     plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
     space::Shortfall,
@@ -38,7 +39,8 @@ use drigs_client::api::{ErrorKind, blob::ChunkStore};
 use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
 use drigs_client::rpc::{dialer::Dialer, secret_service::JOB_TOKEN};
 use drigs_core::model::{
-    Assignment, Bytes, DatasetSource, Downloads, InputTree, TreeRef, submit_context::SUBMIT_DIR,
+    Assignment, Bytes, DatasetSource, Downloads, InputTree, TreeRef, UserName,
+    submit_context::SUBMIT_DIR,
 };
 
 /// Maximum wait for a directory that may be on a hung network file system.
@@ -94,11 +96,8 @@ pub struct Download {
 
 impl Download {
     pub async fn run(self) -> Result<Staged, Failure> {
-        let cached = match &self.assignment.user {
-            Some(owner) => self.cache.wrap(owner.as_str(), self.client.store()),
-            None => self.client.store(),
-        };
-        let (mut result, _) = self.stage_and_measure(&cached).await;
+        let owner = self.assignment.user.as_ref().map(UserName::as_str);
+        let (mut result, _) = self.stage_and_measure(owner).await;
         if !lacks_space(&result) {
             return result.map_err(|error| classify(&error));
         }
@@ -108,7 +107,7 @@ impl Download {
         let mut margin = FIRST_MARGIN.0;
         loop {
             let needed;
-            (result, needed) = self.stage_and_measure(&self.client.store()).await;
+            (result, needed) = self.stage_and_measure(None).await;
             let dir = self.dir.clone();
             let free = move || needed.is_some_and(|it| attempt_dir::free_space(&dir, it.0, margin));
             if !spawn_blocking(free).await.unwrap_or(false) {
@@ -122,10 +121,10 @@ impl Download {
     /// the partial download is removed.
     async fn stage_and_measure(
         &self,
-        store: &Arc<dyn ChunkStore>,
+        owner: Option<&str>,
     ) -> (anyhow::Result<Staged>, Option<Bytes>) {
         let (shortfall, mut removal) = (Arc::new(Shortfall::default()), None);
-        let result = self.stage(store, &shortfall, &mut removal).await;
+        let result = self.stage(owner, &shortfall, &mut removal).await;
         if !lacks_space(&result) {
             return (result, None);
         }
@@ -135,10 +134,15 @@ impl Download {
         (result, shortfall.bytes())
     }
 
-    /// Sets `removal` to the task that removes the [`Draft`].
+    /// Returns the store that reads through the cache of `owner`, if there is one.
+    fn store(&self, owner: Option<&str>) -> Arc<dyn ChunkStore> {
+        owner.map_or_else(|| self.client.store(), |it| self.cache.wrap(it, self.client.store()))
+    }
+
+    /// Uses the cache of `owner`, or none. Sets `removal` to the task that removes the [`Draft`].
     async fn stage(
         &self,
-        cached: &Arc<dyn ChunkStore>,
+        owner: Option<&str>,
         shortfall: &Arc<Shortfall>,
         removal: &mut Option<JoinHandle<()>>,
     ) -> anyhow::Result<Staged> {
@@ -198,19 +202,12 @@ impl Download {
             unpacked.await.context("cannot unpack the job's files")?;
         }
         if let Some(files) = remote.files {
-            let extracted = extract(
-                cached,
-                files,
-                "",
-                &draft,
-                (draft.target.files(), "."),
-                MergeRules::default(),
-            );
+            let extracted = Box::pin(self.fetch_files(files, &draft, owner));
             extracted.await.context("cannot download the job's files")?;
         }
         let mut checkpoint_notices = Vec::new();
         if !remote.inputs.is_empty() || remote.checkpoint_sync {
-            let snapshots = self.fetch_inputs(&plan, &draft, cached).await?;
+            let snapshots = self.fetch_inputs(&plan, &draft, &self.store(owner)).await?;
             if let Some(path) = plan.checkpoint_dir.clone() {
                 let (store, enter) = (self.client.store(), draft.clone().checkpoint_opener(path));
                 let restored = checkpoint::restore(&store, &snapshots, enter, is_new, &mut setup);
@@ -234,6 +231,22 @@ impl Download {
             _task_dir: task_dir,
             _dataset_locks: dataset_locks,
         })
+    }
+
+    /// Downloads the files that were submitted with the job.
+    async fn fetch_files(
+        &self,
+        files: TreeRef,
+        draft: &Arc<Draft>,
+        owner: Option<&str>,
+    ) -> blob::Result<()> {
+        let (tree, draft) = (Tree::open(&self.store(owner), files.root).await?, draft.clone());
+        let open = move || {
+            let dir = draft.enter(&draft.target.files())?;
+            draft.shortfall.ensure_space(&dir, files.size)?;
+            Extractor::new(&dir, Limits::with_size(files.size.0))
+        };
+        large_files::extract(&tree, owner.map(|it| (&self.cache, it)), open).await
     }
 
     /// Fetches the job's secrets from the controllers, as environment variables. If the job reaches the controllers through a

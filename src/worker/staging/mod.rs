@@ -9,6 +9,7 @@ mod datasets;
 mod download;
 pub mod files_stream;
 mod glob;
+mod large_files;
 mod log;
 mod merge;
 pub mod path_check;
