@@ -35,6 +35,20 @@ class Listing(QueryTest):
         self.assertEqual(self.lines("squeue", "-h", "-t", "PD", "-o", "%i %r"), [f"{queued} Resources", f"{held} JobHeldUser"])
         self.assertEqual(self.lines("squeue", "-h", "-t", "R", "-o", "%i %C %N %B"), [f"{blocker} 8 worker-[1-2] worker-1"])
 
+    def test_a_field_does_not_depend_on_the_other_fields_in_the_format(self):
+        """A format with only common fields makes the controller send less of each job."""
+        flags = ("-J", "n", "-c2", "--mem=1G", "--gres=gpu:1", "-t", "90", "-A", "lab", "--comment=c", "-x", "worker-2")
+        running = self.running(*flags)
+        self.held(*flags, "--array=3-9:2%2", "--begin=now+1hour", f"--dependency=afterok:{running}")
+        self.held("-N2", "--exclusive", "--constraint=fast")
+        # `%L` and `%M` of a running job change between the two calls.
+        for letter in "AaBbCcDdEeFfhijKkLlMmNnPpQqRrSTtuVwxYZ":
+            for args in ["-t", "PD" if letter in "LM" else "PD,R"], ["-r", "-t", "PD"]:
+                alone = self.lines("squeue", "-h", *args, "-o", f"%{letter}|")
+                with_command = self.lines("squeue", "-h", *args, "-o", f"%{letter}|%o")
+                self.assertEqual(alone, [line.partition("|")[0] + "|" for line in with_command], letter)
+        self.assertEqual(self.lines("squeue", "-h", "-A", "lab", "-t", "R", "-o", "%i"), [str(running)])
+
     def test_estimated_starts_count_the_jobs_ahead(self):
         whole = ("-N2", "--exclusive", "--time=5:00:00")
         first = self.running(*whole)

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use crate::attach::running::{Progress, progress};
+use crate::attach::running::{Progress, progress, read};
 use crate::slurm::context::Context;
 use crate::slurm::guard::{Cleanup, Guard};
 use crate::slurm::options::{Opt, Options};
@@ -22,7 +22,10 @@ use drigs_core::model::{AllocatedNode, AttemptId, JobId, JobSpec, Millis, TaskSt
 /// How long `srun` may stay disconnected before the worker kills its step. Applies only if `srun` runs outside the job, and only
 /// while the cluster is available.
 pub const ABANDON_AFTER: Millis = Millis::from_secs(600);
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
+/// A job on an idle cluster starts within this time. Until then its state is polled often, and without a read barrier.
+const QUICK_START: Duration = Duration::from_millis(150);
+const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(30);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A job that has not started after this time is reported as queued.
 const QUEUED_AFTER: Duration = Duration::from_secs(1);
@@ -169,6 +172,14 @@ async fn wait_for_start(
     limit: Option<Duration>,
 ) -> Result<AttemptId, Failure> {
     let (api, target, began) = (context.retrying(), TargetRef::Job(job), Instant::now());
+    while began.elapsed() < QUICK_START {
+        sleep(QUICK_POLL_INTERVAL).await;
+        if let Ok(Progress { state: TaskState::Running, attempt }) =
+            read(&api, target, Consistency::Stale).await
+        {
+            return Ok(attempt);
+        }
+    }
     let (mut interval, mut is_queued) = (MIN_POLL_INTERVAL, false);
     loop {
         let Progress { state, attempt } = progress(&api, target).await?;

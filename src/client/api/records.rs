@@ -26,6 +26,9 @@ pub struct RecordFilter {
     pub limit: u32,
     /// Whether to fill in [`JobRecord::starts`]. This can delay the response by two seconds.
     pub estimates: bool,
+    /// Whether each [`JobRecord::spec`] needs only the job's name, queue, priority, resources, time limit, begin time and task
+    /// numbers. The rest is most of a response.
+    pub brief: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

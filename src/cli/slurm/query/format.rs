@@ -1,6 +1,6 @@
 //! Parses Slurm's three format syntaxes, and sorts and prints rows by a table of fields.
 
-use std::{cmp::Ordering, iter};
+use std::{cmp::Reverse, iter};
 
 use crate::Failure;
 use drigs_client::telemetry::sanitize::sanitize;
@@ -246,6 +246,10 @@ impl<R> Order<R> {
         self.0.iter().any(|(field, _)| field.letter == letter)
     }
 
+    pub fn fields(&self) -> impl Iterator<Item = &'static Field<R>> + '_ {
+        self.0.iter().map(|(field, _)| *field)
+    }
+
     /// Parses a sort order such as `P,-t`. An item can also be a field's name.
     pub fn parse(text: &str, fields: &'static [Field<R>]) -> Result<Order<R>, Failure> {
         let mut keys = Vec::new();
@@ -265,16 +269,15 @@ impl<R> Order<R> {
     }
 
     /// Sorts the rows. Equal rows keep their order.
-    pub fn sort(&self, rows: Vec<R>) -> Vec<R> {
-        let keys = |row: &R| self.0.iter().map(|(field, _)| field.sort_key(row)).collect();
-        let mut rows: Vec<(Vec<_>, R)> = rows.into_iter().map(|row| (keys(&row), row)).collect();
-        rows.sort_by(|(left, _), (right, _)| {
-            let pairs = left.iter().zip(right).zip(&self.0);
-            let mut orders =
-                pairs.map(|((a, b), (_, down))| if *down { b.cmp(a) } else { a.cmp(b) });
-            orders.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
+    pub fn sort(&self, mut rows: Vec<R>) -> Vec<R> {
+        rows.sort_by_cached_key(|row| {
+            let key = |(field, is_descending): &(&Field<R>, bool)| match is_descending {
+                true => Err(Reverse(field.sort_key(row))),
+                false => Ok(field.sort_key(row)),
+            };
+            Vec::from_iter(self.0.iter().map(key))
         });
-        rows.into_iter().map(|(_, row)| row).collect()
+        rows
     }
 }
 

@@ -45,6 +45,8 @@ pub struct Query {
     pub archived: bool,
     /// Whether to estimate when the waiting tasks start.
     pub estimates: bool,
+    /// Whether the report needs only [brief](RecordFilter::brief) specs.
+    pub brief: bool,
     pub unit: Unit,
 }
 
@@ -93,6 +95,7 @@ impl Query {
             finished_since: self.finished_since,
             archived: self.archived,
             estimates: self.estimates,
+            brief: self.brief && self.annotations.iter().all(|(_, values)| values.is_empty()),
             limit: MAX_PAGE_SIZE,
             ..RecordFilter::default()
         };
@@ -104,7 +107,7 @@ impl Query {
                 && self.matches(job)
         });
         let shared = Rc::new(Shared::new(context, &jobs, now, self.unit).await?);
-        let mut rows = Vec::new();
+        let mut rows = Vec::with_capacity(jobs.len());
         for mut job in jobs {
             let (tasks, indices) = (std::mem::take(&mut job.tasks), selected_indices(&ids, &job));
             let job = Rc::new(job);
@@ -176,27 +179,36 @@ async fn fetch(
     filter: RecordFilter,
     ids: Vec<JobId>,
 ) -> Result<(Vec<JobRecord>, Timestamp), ApiError> {
-    let (mut jobs, mut now) = (BTreeMap::<JobId, JobRecord>::new(), Timestamp(0));
+    let (mut jobs, mut now) = (Vec::<JobRecord>::new(), Timestamp(0));
     let batches = ids.chunks(MAX_PAGE_SIZE as usize).chain(ids.is_empty().then_some(&[][..]));
-    for ids in batches {
+    // With the highest ids first, all jobs arrive in descending order.
+    for ids in batches.rev() {
         let mut filter = RecordFilter { ids: ids.to_vec(), ..filter.clone() };
-        let mut batch = BTreeMap::<JobId, JobRecord>::new();
         loop {
-            let page = context.client.records(filter.clone(), Consistency::Linearizable).await?;
-            for mut job in page.jobs {
-                match batch.get_mut(&job.job_id) {
-                    Some(earlier) => earlier.tasks.append(&mut job.tasks),
-                    None => batch.extend([(job.job_id, job)]),
+            let mut page =
+                context.client.records(filter.clone(), Consistency::Linearizable).await?;
+            // An array can continue on the next page, and two batches can select the same array.
+            if let Some(earlier) = jobs.last_mut()
+                && page.jobs.first().is_some_and(|job| job.job_id == earlier.job_id)
+            {
+                let mut rest = page.jobs.remove(0);
+                if filter.from.is_none() {
+                    earlier.tasks.clear();
                 }
+                earlier.tasks.append(&mut rest.tasks);
+            }
+            match jobs.is_empty() {
+                true => jobs = page.jobs,
+                false => jobs.append(&mut page.jobs),
             }
             (now, filter.from) = (page.now, page.next);
             if page.next.is_none() {
                 break;
             }
         }
-        jobs.append(&mut batch);
     }
-    Ok((jobs.into_values().collect(), now))
+    jobs.reverse();
+    Ok((jobs, now))
 }
 
 /// Returns the array indices of `job` that `ids` select, or `None` for all.

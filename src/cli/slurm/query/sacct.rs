@@ -206,6 +206,7 @@ impl SacctArgs {
             finished_since: Some(start),
             archived: true,
             estimates: false,
+            brief: false,
             unit: self.units.or(self.noconvert.then_some(Unit::Unconverted)).unwrap_or_default(),
         })
     }

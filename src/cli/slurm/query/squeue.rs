@@ -3,7 +3,7 @@
 use clap::Parser;
 
 use super::args::{self, CommonArgs, INVALID_JOB, load_error, plain_error};
-use super::format::{Format, Order};
+use super::format::{Field, Format, Order};
 use super::job_fields::QUEUE;
 use super::jobs::{self, MIN_JOB_AGE, Query, Row};
 use super::state::JobState;
@@ -15,6 +15,8 @@ use drigs_core::model::{StartBasis, Timestamp};
 const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
 const START_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
+/// The letters of the fields that a [brief](Query::brief) query provides.
+const BRIEF_FIELDS: &str = "AbCDeFijKlLmMNpPQrRStTuVY";
 
 /// List jobs
 #[derive(Debug, Parser)]
@@ -102,9 +104,13 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let context = Context::connect()?;
     let estimates =
         args.json || ['S', 'e'].into_iter().any(|time| format.uses(time) || order.uses(time));
+    let is_brief = |field: &Field<Row>| BRIEF_FIELDS.contains(field.letter);
+    let brief = !args.json && format.fields().chain(order.fields()).all(is_brief);
     let report = async || {
         let with_finished = states.iter().any(|state| state.is_final());
-        let mut rows = args.rows(&context, with_finished, estimates).await?;
+        let mut rows = args
+            .rows(&context, with_finished, Query { estimates, brief, ..Query::default() })
+            .await?;
         rows.retain(|row| states.contains(&row.state()));
         if args.array {
             rows = rows.iter().flat_map(Row::split).collect();
@@ -150,18 +156,18 @@ impl SqueueArgs {
         }
     }
 
+    /// `detail` says what the report needs to know about each job.
     async fn rows(
         &self,
         context: &Context,
         with_finished: bool,
-        estimates: bool,
+        detail: Query,
     ) -> Result<Vec<Row>, Failure> {
         let nodes = jobs::named_nodes(context, self.nodelist.as_deref()).await?;
         let recently = Some(Timestamp(now().0.saturating_sub(MIN_JOB_AGE.0)));
         let ids = jobs::parse_ids(&self.jobs)?;
         let query = Query {
             archived: !ids.is_empty(),
-            estimates,
             ids,
             users: if self.me { vec![context.user.to_string()] } else { self.users.clone() },
             names: self.name.clone(),
@@ -174,6 +180,7 @@ impl SqueueArgs {
             workers: nodes.iter().map(|node| node.worker).collect(),
             finished_since: recently.filter(|_| with_finished),
             unit: if self.noconvert { Unit::Unconverted } else { Unit::Exact },
+            ..detail
         };
         let load = async |query: &Query| {
             query.rows(context).await.map_err(|error| load_error("slurm_load_jobs", &error))

@@ -70,7 +70,8 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
     let code = match options.text(Opt::JobId) {
         Some(id) => {
             let (attempt, relation) = job::find(&context, id).await?;
-            run_step(&context, options, &command, stdio, attempt, relation).await?
+            let mut step = new_step(&context, attempt, relation);
+            run_step(&context, options, &command, stdio, &mut step, relation).await?
         }
         None => {
             // Invalid options must fail before the job waits in the queue.
@@ -80,33 +81,34 @@ pub async fn run(args: Vec<String>) -> Result<(), Failure> {
             let Some(allocation) = Allocation::acquire(&context, &options, work).await? else {
                 return Ok(());
             };
+            let mut step = new_step(&context, allocation.attempt, Relation::Owner);
             let result =
-                run_step(&context, options, &command, stdio, allocation.attempt, Relation::Owner)
-                    .await;
+                run_step(&context, options, &command, stdio, &mut step, Relation::Owner).await;
             let code = *result.as_ref().unwrap_or_else(|failure| &failure.code);
-            unless_interrupted(allocation.release(code)).await?;
+            let ending = async { _ = tokio::join!(step.close(&[]), allocation.release(code)) };
+            unless_interrupted(ending).await?;
             result?
         }
     };
     if code == 0 { Ok(()) } else { Err(Failure::quiet(code)) }
 }
 
-/// Runs the step, and returns the highest exit code of its tasks.
+fn new_step(context: &Context, attempt: AttemptId, relation: Relation) -> Step {
+    // A client inside the job cannot be cut off for good without the job ending.
+    let abandon_after = (relation != Relation::Inside).then_some(ABANDON_AFTER);
+    Step::new(context.client.clone(), attempt, StepRequest { id: Uuid::new_v4(), abandon_after })
+}
+
+/// Runs the step, and returns the highest exit code of its tasks. The job's owner must then close the step; for others this does.
 async fn run_step(
     context: &Context,
     mut options: Options,
     command: &[String],
     mut stdio: Stdio,
-    attempt: AttemptId,
+    step: &mut Step,
     relation: Relation,
 ) -> Result<u8, Failure> {
-    // A client inside the job cannot be cut off for good without the job ending.
-    let abandon_after = (relation != Relation::Inside).then_some(ABANDON_AFTER);
-    let mut step = Step::new(
-        context.client.clone(),
-        attempt,
-        StepRequest { id: Uuid::new_v4(), abandon_after },
-    );
+    let attempt = step.attempt;
     let mut guard = Guard::default();
     // A job that `srun` owns is cancelled as a whole.
     let mut guard_nodes = |step: &Step, mut nodes: Vec<u32>| {
@@ -116,8 +118,8 @@ async fn run_step(
             false => guard.set(&Cleanup::CloseStep { attempt, request: step.request, nodes }),
         }
     };
-    guard_nodes(&step, vec![0])?;
-    let job = Job::describe(context, &mut step, relation).await?;
+    guard_nodes(step, vec![0])?;
+    let job = Job::describe(context, step, relation).await?;
     let needs_container = job.needs_container(context, &options, attempt).await?;
     let container = needs_container.then(|| container::of_step(&options, command)).transpose()?;
     if relation == Relation::Owner {
@@ -141,9 +143,9 @@ async fn run_step(
     if options.has(Opt::TestOnly) {
         return place_in_idle_job(&request, &job).map(|_| 0);
     }
-    let (number, parts) = reserve(&mut step, &options, &request, &job).await?;
+    let (number, parts) = reserve(step, &options, &request, &job).await?;
     let nodes = || parts.iter().map(|part| part.share.node);
-    guard_nodes(&step, nodes().filter(|node| *node != 0).chain([0]).collect())?;
+    guard_nodes(step, nodes().filter(|node| *node != 0).chain([0]).collect())?;
     let tasks_per_node = request.tasks_per_node;
     let launch = Launch {
         options: &options,
@@ -161,9 +163,8 @@ async fn run_step(
         name: job.names[node as usize].clone(),
         start,
     });
-    let code =
-        relay::run(&mut step, starts.collect(), rules, stdio.printer, stdio.has_terminal).await?;
-    if unless_interrupted(step.close(&[])).await? {
+    let code = relay::run(step, starts.collect(), rules, stdio.printer, stdio.has_terminal).await?;
+    if relation != Relation::Owner && unless_interrupted(step.close(&[])).await? {
         guard.dismiss();
     }
     Ok(code)

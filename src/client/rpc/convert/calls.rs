@@ -265,7 +265,7 @@ message!(TaskView <=> TaskView {
 });
 message!(RecordFilter + Consistency <=> ListRecordsRequest {
     ids where job_ids,
-    user, own, name, archived, from, estimates,
+    user, own, name, archived, from, estimates, brief,
     finished_since: finished_since_ms,
     limit where page_size,
 } + stale);

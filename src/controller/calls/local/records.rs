@@ -1,6 +1,6 @@
 //! Lists many jobs with their tasks. Unfinished tasks come from memory, and the details of finished tasks from the database.
 
-use std::{collections::BTreeMap, path::Path, sync::PoisonError};
+use std::{cmp::Reverse, collections::BTreeMap, path::Path, sync::PoisonError};
 
 use super::jobs::JobQueries;
 use crate::store::{self, JobQuery, TaskQuery};
@@ -41,30 +41,31 @@ pub(super) async fn list(jobs: &JobQueries, filter: RecordFilter) -> Result<Reco
         in_memory(state, &planner.reasons(state, &view), estimates.as_deref(), &filter)
     });
     if filter.archived && filter.finished_since.is_some() {
-        for (id, job) in archived(store, &filter, unknown_ids).await.map_err(store_error)? {
-            entries.entry(id).or_insert_with(|| Entry::new(id, &job, &filter));
-        }
+        let archived = archived(store, &filter, unknown_ids).await.map_err(store_error)?;
+        entries.extend(archived.iter().map(|(id, job)| Entry::new(*id, job, &filter)));
+        // Of a job that was archived meanwhile, this keeps the entry from memory.
+        entries.sort_by_key(|entry| Reverse(entry.record.job_id));
+        entries.dedup_by_key(|entry| entry.record.job_id);
     }
-    let mut entries: Vec<Entry> = entries.into_values().rev().collect();
     let mut next = None;
     let limit = filter.limit as usize;
     if let Some(first_omitted) = entries.get(limit) {
         next = Some(TaskId { job: first_omitted.record.job_id, index: 0 });
         entries.truncate(limit);
     }
-    let mut page = RecordPage { jobs: Vec::new(), next, now };
+    let mut page = RecordPage { jobs: Vec::with_capacity(entries.len()), next, now };
     add_entries(&mut page, entries, store, &filter).await.map_err(store_error)?;
     Ok(page)
 }
 
-/// Returns the jobs in memory that match the filter, up to one more than the page size, so that the caller can tell whether another
-/// page follows. Also returns the requested job ids that were not found in memory.
+/// Returns the jobs in memory that match the filter, newest first and up to one more than the page size, so that the caller can tell
+/// whether another page follows. Also returns the requested job ids that were not found in memory.
 fn in_memory(
     state: &State,
     reasons: &Reasons,
     estimates: Option<&StartEstimates>,
     filter: &RecordFilter,
-) -> (BTreeMap<JobId, Entry>, Vec<JobId>) {
+) -> (Vec<Entry>, Vec<JobId>) {
     let entry = |(id, job): (&JobId, &Job)| {
         let mut entry = Entry::new(*id, job, filter);
         entry.record.reason = reasons.of(*id);
@@ -72,7 +73,7 @@ fn in_memory(
         let starts = estimates.into_iter().flat_map(|it| it.of_job(state, *id));
         let start = |(index, at, basis)| TaskStart { index, at: reasons.now().max(at), basis };
         entry.record.starts = starts.map(start).collect();
-        (*id, entry)
+        entry
     };
     let is_selected = |(id, job): &(&JobId, &Job)| matches(filter, **id, job);
     if filter.ids.is_empty() {
@@ -88,7 +89,7 @@ fn in_memory(
             None => unknown_ids.push(*number),
         }
     }
-    (jobs.into_iter().filter(is_selected).map(entry).collect(), unknown_ids)
+    (jobs.into_iter().rev().filter(is_selected).map(entry).collect(), unknown_ids)
 }
 
 /// Reads the finished jobs that match the filter from the database. If the filter lists job ids, reads only `unknown_ids`: those
@@ -185,7 +186,7 @@ impl Entry {
         let record = JobRecord {
             job_id,
             user: job.user.clone(),
-            spec: abridged(&job.spec),
+            spec: if filter.brief { brief(&job.spec) } else { abridged(&job.spec) },
             submitted_at: job.submitted_at,
             reason: None,
             waits_for: job.blocking_jobs().into_iter().collect(),
@@ -306,21 +307,32 @@ fn abridged(spec: &JobSpec) -> JobSpec {
         Some(word[..end].to_owned())
     });
     JobSpec {
+        command: command.collect(),
+        working_dir: spec.working_dir.as_ref().or(directory).cloned(),
+        dependencies: spec.dependencies.clone(),
+        constraints: spec.constraints.clone(),
+        batch: spec.batch.clone(),
+        ..brief(spec)
+    }
+}
+
+/// Returns the part of a job spec that [`RecordFilter::brief`] asks for.
+fn brief(spec: &JobSpec) -> JobSpec {
+    let mut brief = JobSpec {
         name: spec.name.clone(),
         queue: spec.queue.clone(),
         priority: spec.priority,
         request: spec.request.clone(),
         layout: spec.layout,
-        command: command.collect(),
-        working_dir: spec.working_dir.as_ref().or(directory).cloned(),
         time_limit: spec.time_limit,
         array: spec.array.clone(),
-        dependencies: spec.dependencies.clone(),
         begin: spec.begin,
-        constraints: spec.constraints.clone(),
-        batch: spec.batch.clone(),
         ..JobSpec::default()
+    };
+    if spec.array.is_some() && spec.batch().numbered_tasks {
+        brief.batch_mut().numbered_tasks = true;
     }
+    brief
 }
 
 /// Returns an upper estimate of a job record's encoded size in bytes, used to keep a response page under the message size limit.
