@@ -7,7 +7,7 @@ starts a new cluster in a private network namespace that has only a loopback int
     python3 -m venv /tmp/hq && /tmp/hq/bin/pip install hyperqueue==0.27.0
     DRIGS_BIN=target/release/drigs /tmp/hq/bin/python benches/hyperqueue_tasks.py
 
-Exits with 1 if a task does not complete, or if DRIGS runs fewer tasks per second than HyperQueue with its defaults.
+Exits with 1 if a task does not complete, or if DRIGS runs fewer than 1.2 times as many tasks per second as HyperQueue with its defaults.
 """
 
 import argparse
@@ -32,7 +32,7 @@ import drigs
 from drigs_testing import Lab, drigs_program, wait_for
 
 DRIGS = drigs_program("release")
-TARGET_RATIO = 1.0
+TARGET_RATIO = 1.2
 TIMEOUT = 600
 CLONE_NEWNET = 0x40000000
 #: Tasks that run one at a time before the measurements. The first of them waits for the worker to join.

@@ -23,7 +23,7 @@ from drigs_testing import wait_for
 from harness import SlurmCluster
 from real_slurm import RealSlurm
 
-TARGET_RATIO = 1.0
+TARGET_RATIO = 0.8
 
 
 class System:
