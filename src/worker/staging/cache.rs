@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use rustix::fs::{ioctl_ficlone, statvfs};
-use tempfile::{NamedTempFile, tempfile_in};
+use tempfile::{NamedTempFile, TempPath, tempfile_in};
 use tokio::task::spawn_blocking;
 
 use crate::{attempt_dir::create_private, system::clock::boot_id};
@@ -77,6 +77,14 @@ impl Cache {
             true => NamedTempFile::new_in(dir),
             false => Err(io::ErrorKind::StorageFull.into()),
         }
+    }
+
+    /// Moves [drafts](Self::draft) to their final paths. Blocks.
+    pub fn keep(&self, drafts: Vec<(TempPath, PathBuf)>) {
+        drafts.into_iter().for_each(|(draft, path)| _ = draft.persist(path));
+        // An eviction counts only what is on disk, so it may have dropped the drafts' reservations.
+        *self.used.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.trim();
     }
 
     /// Opens a chunk or a whole file, and marks it as recently used.

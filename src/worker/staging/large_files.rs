@@ -69,10 +69,9 @@ pub async fn extract(
         extractor.finish()
     };
     let result = tree.download_except(cached, write).await;
-    if !drafts.is_empty() {
+    if let Some(cache) = cache.filter(|_| !drafts.is_empty()).map(|(cache, _)| cache.clone()) {
         // A file that is shorter than its entry counts as missing, so an incomplete draft is harmless.
-        let keep = move || drafts.into_iter().for_each(|(draft, path)| _ = draft.persist(path));
-        let _ = spawn_blocking(keep).await;
+        let _ = spawn_blocking(move || cache.keep(drafts)).await;
     }
     result
 }
@@ -214,6 +213,16 @@ mod tests {
         }
         assert_eq!(run(root, &cache, "ann", &files).await, 0);
         assert_eq!(run(root, &cache, "ann", &files).await, 3);
+    }
+
+    #[tokio::test]
+    async fn an_upload_that_exceeds_the_cache_leaves_it_within_its_limit() {
+        let root = tempfile::tempdir().unwrap();
+        let cache = Cache::new(root.path(), 5 * MIN_SIZE);
+        cache.has_reflinks.set(true).unwrap();
+        let files = ["a", "b", "c", "d", "e"].map(|name| (name, contents(name, LARGE)));
+        run(root.path(), &cache, "ann", &files).await;
+        assert!(run(root.path(), &cache, "ann", &files).await <= 2);
     }
 
     #[tokio::test]
