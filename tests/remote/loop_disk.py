@@ -9,7 +9,7 @@ from pathlib import Path
 
 @contextlib.contextmanager
 def loop_disk(reflinks: bool = False) -> Iterator[Path]:
-    """Yields the mount point of an ext4 file system, or of XFS for `reflinks`. Only workers that are added afterwards see the file system."""
+    """Yields the mount point of ext4, or of XFS for `reflinks`. Only workers that are added afterwards see the file system."""
     with tempfile.TemporaryDirectory(prefix="drigs-disk-") as top:
         Path(top).chmod(0o755)
         image, disk = Path(top, "image"), Path(top, "disk")
