@@ -272,8 +272,7 @@ struct Log {
 }
 
 impl Log {
-    /// Applies the entries before `end` that the state database lacks. A busy controller that crashed had not written its newest
-    /// changes.
+    /// Applies the entries before `end` that the state database lacks. A controller that crashed had not written its newest changes.
     fn apply_before(&self, dir: &Arc<DataDir>, end: u64) -> anyhow::Result<()> {
         let (executor, fatal) = (BlockingExecutor::Threads, Arc::new(drop));
         let (machine, ..) =
