@@ -22,7 +22,7 @@ use drigs_core::model::{AllocatedNode, AttemptId, JobId, JobSpec, Millis, TaskSt
 /// How long `srun` may stay disconnected before the worker kills its step. Applies only if `srun` runs outside the job, and only
 /// while the cluster is available.
 pub const ABANDON_AFTER: Millis = Millis::from_secs(600);
-/// A job on an idle cluster starts within this time. Until then its state is polled often, and without a read barrier.
+/// For this long after the submission, the job's state is polled often, with stale reads. On an idle cluster it starts sooner.
 const QUICK_START: Duration = Duration::from_millis(150);
 const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(30);

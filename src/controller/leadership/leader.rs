@@ -32,7 +32,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// After a scheduling round that changed nothing, the leader sleeps for the round's duration multiplied by this factor, but at most
 /// [`TICK`]. This limits an idle leader's CPU use.
 const IDLE_BACKOFF_FACTOR: u32 = 5;
-/// A shorter sleep between two rounds is left out.
+/// The leader skips a sleep between two scheduling rounds that would be shorter than this.
 const MIN_BACKOFF: Duration = Duration::from_micros(500);
 /// Largest forward jump of the cluster's clock that the leader tolerates. After a larger jump, the leader restarts its reconcile
 /// loop and gives every worker a fresh lease.

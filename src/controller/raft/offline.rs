@@ -272,7 +272,7 @@ struct Log {
 }
 
 impl Log {
-    /// Applies the entries before `end` that the state database lacks. A controller that crashed had not written its newest changes.
+    /// Applies the entries before `end` that the state database lacks. After a crash, the database can be behind the log.
     fn apply_before(&self, dir: &Arc<DataDir>, end: u64) -> anyhow::Result<()> {
         let (executor, fatal) = (BlockingExecutor::Threads, Arc::new(drop));
         let (machine, ..) =

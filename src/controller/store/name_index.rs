@@ -4,7 +4,7 @@
 
 use rusqlite::{Connection, OptionalExtension as _, params};
 
-/// Number of waiting jobs from which they are indexed.
+/// Indexing starts once this many jobs are in `unindexed_names`.
 const MIN_BATCH: u32 = 256;
 /// Maximum number of jobs that one transaction indexes. The first start with the index queues the whole history.
 const MAX_BATCH: u32 = 10_000;

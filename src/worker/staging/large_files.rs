@@ -45,7 +45,7 @@ struct Sharing<'a> {
     offset: u64,
 }
 
-/// Extracts `tree`. `cache` is the cache to use, and the user whose part of it. `open` runs on the thread that writes the files.
+/// Extracts `tree`. `cache` is the cache and the name of the job's owner. `open` runs on the thread that writes the files.
 pub async fn extract(
     tree: &Tree,
     cache: Option<(&Arc<Cache>, &str)>,

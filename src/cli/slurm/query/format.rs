@@ -270,6 +270,7 @@ impl<R> Order<R> {
 
     /// Sorts the rows. Equal rows keep their order.
     pub fn sort(&self, mut rows: Vec<R>) -> Vec<R> {
+        // `Ok` and `Err` only give ascending and descending keys one type.
         rows.sort_by_cached_key(|row| {
             let key = |(field, is_descending): &(&Field<R>, bool)| match is_descending {
                 true => Err(Reverse(field.sort_key(row))),

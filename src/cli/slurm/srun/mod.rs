@@ -99,7 +99,7 @@ fn new_step(context: &Context, attempt: AttemptId, relation: Relation) -> Step {
     Step::new(context.client.clone(), attempt, StepRequest { id: Uuid::new_v4(), abandon_after })
 }
 
-/// Runs the step, and returns the highest exit code of its tasks. The job's owner must then close the step; for others this does.
+/// Runs the step, and returns the highest exit code of its tasks. Closes the step, unless `relation` is `Owner`.
 async fn run_step(
     context: &Context,
     mut options: Options,
