@@ -47,8 +47,9 @@ pub async fn follow(
         if written.as_ref() != Some(latest.membership_config.log_id()) {
             written = Some(*latest.membership_config.log_id());
             let members = latest.membership_config.membership();
-            network.book.update(addresses(members));
+            // The metrics have no members until the Raft core has started.
             if members.voter_ids().next().is_some() {
+                network.book.update(addresses(members));
                 network.clock.set_voters(id, members.voter_ids().collect());
             }
         }

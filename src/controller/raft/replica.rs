@@ -38,7 +38,7 @@ use crate::raft::{
     proposer::Proposer,
     quorum_age::{QuorumAge, Reading},
     removal_notifier,
-    state_machine::{Core, Shared, StateMachine},
+    state_machine::{Core, Shared, StateMachine, addresses},
     status::{hex_hash, matched, voters},
     watchdog::{self, Watched},
 };
@@ -303,6 +303,7 @@ async fn start(
             return Err(OpenError::Start(error.to_string()));
         }
     };
+    network.book.update(addresses(shared.stored().membership.membership()));
     let (publish, leadership) = watch::channel(Leadership::default());
     tokio::spawn(leadership::follow(core.clone(), publish, network.clone(), shared.clone()));
     let (waits_for, bootstrap_blocker) = watch::channel(None);

@@ -62,6 +62,7 @@ async fn the_log_is_purged_and_replicas_start_again() {
     cluster.stop_all().await;
     for id in 1..=3 {
         cluster.start(id).await;
+        assert_eq!(cluster.raft(id).members().borrow().len(), 3);
         cluster.raft(id).read(|state| assert!(*state == before));
         wait_until_async("the purge position is loaded", async || {
             cluster.raft(id).status().purged.is_some()
