@@ -2,7 +2,9 @@
 
 use std::{fs, path::PathBuf, process::Command};
 
-use drigs::api::{Api, Consistency, EventCursor, EventFilter, EventPage, UtilizationFilter};
+use drigs::api::{
+    Api, Consistency, EventCursor, EventFilter, EventPage, UtilizationFilter, UtilizationReport,
+};
 use drigs::model::{JobId, JobSpec, Millis, TaskState, Timestamp};
 use serde_json::Value;
 
@@ -60,11 +62,19 @@ fn stop(lab: &mut Lab, controller: &str) {
     wait_until("the controller has exited", || !alive(pid));
 }
 
-fn count_samples(lab: &Lab) -> u64 {
+fn utilization(lab: &Lab) -> UtilizationReport {
     let step = Millis::from_hours(1);
     let filter = UtilizationFilter { since: Timestamp(0), until: None, step };
-    let report = lab.wait(lab.client.utilization(filter, Consistency::Linearizable)).unwrap();
-    report.points.iter().map(|point| point.samples).sum()
+    lab.wait(lab.client.utilization(filter, Consistency::Linearizable)).unwrap()
+}
+
+fn count_samples(lab: &Lab) -> u64 {
+    utilization(lab).points.iter().map(|point| point.samples).sum()
+}
+
+/// Waits until all but `stopped` controllers read their history file. On a busy disk, the first read after a start can time out.
+fn wait_for_history(lab: &Lab, stopped: usize) {
+    wait_until("the history can be read", || utilization(lab).unreachable.len() == stopped);
 }
 
 #[test]
@@ -85,6 +95,7 @@ fn events_audit_records_and_cursors_survive_killing_all_controllers() {
 
     CONTROLLERS.iter().for_each(|name| lab.kill(name));
     CONTROLLERS.iter().for_each(|name| lab.restart(name));
+    wait_for_history(&lab, 0);
     let explanation = lab.run_ok(&["explain", &job.to_string()]);
     assert!(explanation.contains("cancelled by "), "{explanation}");
     // An audit record is listed only while the controller that stored it answers.
@@ -115,10 +126,12 @@ fn log_entries_that_are_applied_again_add_no_events() {
     }
     fs::write(&state, earlier).unwrap();
     lab.restart("controller-1");
+    wait_for_history(&lab, 0);
     assert_eq!(lab.job(job).job.status, TaskState::Pending);
     assert_eq!(follow(&lab, start.clone()).0, ["SUBMITTED job 1 (once) by test"]);
     stop(&mut lab, "controller-1");
     lab.restart("controller-1");
+    wait_for_history(&lab, 0);
     lab.job(job);
     assert_eq!(follow(&lab, start).0, ["SUBMITTED job 1 (once) by test"]);
     assert_eq!(read(&lab, None, 100).known_since_at, Timestamp(0));
@@ -141,6 +154,7 @@ fn a_leader_without_history_gets_it_from_the_other_controllers() {
         lab.drigs(&["cluster", "transfer-leader", &id.to_string()]);
         lab.leader() == id
     });
+    wait_for_history(&lab, 0);
     for events in [lines(&read(&lab, None, 100)), follow(&lab, start).0] {
         let found: Vec<_> = events
             .iter()
@@ -191,6 +205,7 @@ fn utilization_survives_the_leader_and_a_restart() {
     // One controller has no quorum, so it takes no new samples.
     CONTROLLERS.iter().for_each(|name| lab.kill(name));
     lab.restart(&follower);
+    wait_for_history(&lab, 2);
     assert!(has_load(&lab, &[]));
 
     for (arguments, problem) in [
@@ -304,6 +319,7 @@ fn a_cursor_from_before_a_recovery_or_restore_skips_no_event() {
     lab.run_ok(&["cluster", "recover", "--data-dir", &dir, "--confirm", &cluster]);
     lab.restart("controller-1");
     submit_held(&lab, "recovered");
+    wait_for_history(&lab, 0);
     let words = ["GAP", "(original)", "(recovered)"];
     let (seen, _) = follow(&lab, cursor);
     assert_eq!(count(&seen, words), [1, 0, 1], "{seen:?}");
