@@ -238,6 +238,38 @@ fn a_foreign_or_damaged_snapshot_is_not_installed() {
 }
 
 #[tokio::test]
+async fn a_search_by_name_finds_every_match_however_many_there_are() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(temp_dir.path());
+    let history = History::new(&replica.db, Progress::new(0));
+    let (ids, user) = (1..=3500, UserName::from("ada"));
+    let is_match = |id: &u64| !id.is_multiple_of(5);
+    let mut commands = Vec::new();
+    for id in ids.clone() {
+        let name = String::from(if is_match(&id) { "train" } else { "evaluate" });
+        commands.push(Command::SubmitJob(Box::new(SubmitJob {
+            spec: JobSpec { name, ..Default::default() },
+            user: user.clone(),
+            key: IdempotencyKey::new(id.to_string()),
+            preferred: Default::default(),
+            fallback: None,
+        })));
+        commands.push(Command::CancelTasks { target: Target::Job(JobId(id)), by: user.clone() });
+        commands.push(Command::RetireJobs { jobs: [JobId(id)].into() });
+    }
+    replica.apply(&[Batch { at: Timestamp(1_700_000_000_000), commands }]);
+
+    // The first two pages have more candidates than the index returns.
+    let mut found: Vec<u64> = Vec::new();
+    for _ in 0..7 {
+        let (name, before) = (Some("rain".to_owned()), found.last().copied().map(JobId));
+        let page = history.jobs(JobQuery { name, before, limit: 500, ..JobQuery::default() });
+        found.extend(page.await.unwrap().iter().map(|(id, _)| id.0));
+    }
+    assert_eq!(found, ids.rev().filter(is_match).collect::<Vec<_>>());
+}
+
+#[tokio::test]
 async fn history_returns_archived_jobs() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(temp_dir.path());
