@@ -14,6 +14,7 @@ use std::{
 };
 
 use clap::ValueEnum;
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::interposed;
 use crate::nemesis;
@@ -92,13 +93,27 @@ pub fn sweep_case(case: Case, members: u64, plant: Option<PlantedBug>, verbose: 
     std::process::exit(i32::from(outcome.is_err()))
 }
 
-/// Real-time limit for one run. It catches livelocks, in which simulated time stops advancing.
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// CPU time limit for one run. It catches livelocks, in which simulated time stops advancing, and does not depend on the machine's load.
+const MAX_CPU_TIME: Duration = Duration::from_secs(120);
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(30);
+/// A run that uses less CPU time than this in a [`WATCHDOG_INTERVAL`] is blocked.
+const MIN_PROGRESS: Duration = Duration::from_millis(1);
 
 fn start_watchdog(name: String) {
     thread::spawn(move || {
-        thread::sleep(TIMEOUT);
-        println!("{name} : FAILED timed out, probably in a livelock");
+        let mut before = Duration::ZERO;
+        let cause = loop {
+            thread::sleep(WATCHDOG_INTERVAL);
+            let used = clock_gettime(ClockId::ProcessCPUTime);
+            let used = Duration::try_from(used).expect("CPU time is not negative");
+            if used >= MAX_CPU_TIME {
+                break "livelock";
+            }
+            if used - std::mem::replace(&mut before, used) < MIN_PROGRESS {
+                break "deadlock";
+            }
+        };
+        println!("{name} : FAILED timed out, probably in a {cause}");
         std::process::exit(2);
     });
 }
