@@ -33,7 +33,8 @@ JUPYTER_CONFIG = {
 def documented_arguments(service: str) -> list[str]:
     """Returns the arguments of the manual's `drigs submit` for a service, without its GPU."""
     manual = (ROOT / "docs/guide/services.md").read_text().replace("\\\n", "")
-    return shlex.split(re.search(rf"^drigs submit (?:-G 1 )?(--service {service} .*)", manual, re.M)[1])
+    [arguments] = re.findall(rf"^drigs submit (?:-G 1 )?(--service {service} .*)", manual, re.M)
+    return shlex.split(arguments)
 
 
 class WebApps(ClusterTest):
