@@ -22,6 +22,8 @@ def unique_duration():
 class CommonTests:
     """Behaviour that is the same with and without a container."""
 
+    uses_docker = False
+
     @classmethod
     def prepare(cls, *flags):
         cls.flags, cls.token = flags, cls.cluster.token("daemon")
@@ -73,6 +75,9 @@ class CommonTests:
     def test_terminal_with_resize_and_ctrl_c(self):
         terminal = Terminal(self.cluster, "exec", self.job, "-it", "--", *self.shell)
         terminal.expect("$ ")
+        if self.uses_docker:
+            # moby/moby#35407: Docker 20.10 sets the size only after the command has started.
+            wait_for("the first size", lambda: terminal.evaluate("$(stty size)") == "30 100")
         self.assertEqual(terminal.evaluate("$TERM $(stty size)"), "vt100 30 100")
         terminal.resize(41, 133)
         wait_for("the new size", lambda: terminal.evaluate("$(stty size)") == "41 133")
@@ -235,6 +240,7 @@ class Limits(ClusterTest):
 
 
 class Container(CommonTests, ClusterTest):
+    uses_docker = True
     options = {**Native.options, "workers": 0}
     shell = ("sh",)
 

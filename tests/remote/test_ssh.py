@@ -79,6 +79,8 @@ class SshTest(ClusterTest):
 class CommonTests:
     """Behaviour that is the same with and without a container."""
 
+    uses_docker = False
+
     def test_user_environment_streams_and_exit_codes(self):
         """tailscale/tailscale#6054: every failure became exit code 1."""
         done = self.sh("cat; echo $(id -u) $COLOUR; echo oops >&2; exit 7", input="in\n", check=False, token=self.token)
@@ -96,6 +98,9 @@ class CommonTests:
 
     def test_terminal_with_resize_and_ctrl_c(self):
         terminal = Terminal(self.cluster, "ssh", self.job)
+        if self.uses_docker:
+            # moby/moby#35407: Docker 20.10 sets the size only after the command has started.
+            wait_for("the first size", lambda: terminal.evaluate("$(stty size)") == "30 100")
         self.assertEqual(terminal.evaluate("$TERM $(stty size) $COLOUR"), "vt100 30 100 blue")
         terminal.resize(41, 133)
         wait_for("the new size", lambda: terminal.evaluate("$(stty size)") == "41 133")

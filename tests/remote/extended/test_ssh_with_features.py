@@ -54,6 +54,7 @@ class Workers(ClusterTest):
 
 
 class Container(test_ssh.CommonTests, test_ssh.SshTest):
+    uses_docker = True
     options = {**test_ssh.SshTest.options, "workers": 0}
 
     @classmethod
