@@ -19,7 +19,7 @@ impl State {
         self.check_every_task_has_one_state();
         self.check_allocations();
         self.check_prefetch_queues();
-        self.check_gpus_have_one_claimant();
+        self.check_gpus_have_one_user();
         self.check_blobs();
         self.check_outbox();
         for name in self.service_names() {
@@ -195,17 +195,19 @@ impl State {
         }
     }
 
-    fn check_gpus_have_one_claimant(&self) {
-        let mut claimants = BTreeMap::new();
+    /// After a recovery or restore, a GPU's former worker claims it again. No claimant can then connect until only one remains.
+    fn check_gpus_have_one_user(&self) {
+        let mut claimants: BTreeMap<_, Vec<WorkerId>> = BTreeMap::new();
         for (id, worker) in self.workers.iter().filter(|(id, _)| !self.is_abandoned(**id)) {
-            for gpu in &worker.gpus {
-                let other = claimants.insert(&gpu.uuid, id);
-                assert_eq!(
-                    other, None,
-                    "GPU {} is claimed by both worker {id} and another worker",
-                    gpu.uuid
-                );
-            }
+            worker.gpus.iter().for_each(|gpu| claimants.entry(&gpu.uuid).or_default().push(*id));
+        }
+        for (gpu, ids) in claimants.into_iter().filter(|(_, ids)| ids.len() > 1) {
+            let is_connected = |id| self.workers.get(id).is_some_and(Worker::is_connected);
+            let busy = ids.iter().filter(|id| self.attempts_on(**id).next().is_some());
+            assert!(
+                !ids.iter().any(is_connected) && busy.count() <= 1,
+                "GPU {gpu} is claimed by the workers {ids:?}"
+            );
         }
     }
 }

@@ -160,6 +160,32 @@ fn no_job_depends_on_one_that_was_lost() {
     );
 }
 
+/// The former worker may have got its GPU back in the lost log entries.
+#[test]
+fn a_worker_waits_until_the_former_worker_of_its_gpu_is_forgotten() {
+    check(
+        "worker a gpus 1xT4:16G
+         silence a
+         worker b gpus 1xT4:16G of a
+         job one gpus 1
+         place 1.0 on b gpu 0
+         anew
+         back a
+         back b
+         forget a
+         back b",
+        expect![[r#"
+            worker a is unreachable
+            1.0.1 placed
+            a new generation
+            back a: NO, GPU GPU-a-T4-0 is claimed by two workers; only one worker may manage a GPU
+            back b: NO, GPU GPU-a-T4-0 is claimed by two workers; only one worker may manage a GPU
+            worker w1 forgotten
+            worker b is back
+        "#]],
+    );
+}
+
 #[test]
 fn skipped_ids_are_not_counted_as_jobs() {
     let mut world = World::default();
