@@ -14,6 +14,7 @@ use drigs::{
     },
 };
 use tempfile::TempDir;
+use test_support::wait::wait_until;
 
 use super::{Agent, WORKER, attempt, intent, kill, processes_of, shell};
 use crate::{lab::wait_for_exit, mount::Mount};
@@ -69,8 +70,9 @@ async fn a_job_is_stopped_as_asked_though_the_disk_is_full() {
     let root = TempDir::new().unwrap();
     let Some(mount) = small_disk(&root) else { return };
     let mut agent = Agent::open(mount.path()).await;
-    agent.start(shell(1, "trap '' TERM; sleep 1000; sleep 1000")).await;
+    agent.start(shell(1, "trap '' TERM; echo ready; sleep 1000; sleep 1000")).await;
     agent.started(1).await;
+    wait_until("the trap is set", || agent.output(1).contains("ready"));
     mount.fill();
     agent.stop(1, intent(100)).await;
     let exit = agent.ended(1).await;
