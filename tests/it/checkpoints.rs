@@ -17,8 +17,10 @@ fn submit_example(lab: &Lab, steps: &str, flags: &[&str]) -> (JobId, PathBuf) {
     (id.trim().parse().expect("an id"), dir)
 }
 
+/// Counts the complete checkpoints. One that is being written ends in `.tmp`.
 fn checkpoint_count(dir: &Path) -> usize {
-    std::fs::read_dir(dir).map_or(0, Iterator::count)
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.path().extension().is_none()).count()
 }
 
 /// Returns the output of the job's current attempt.

@@ -1,6 +1,6 @@
 //! Logs of tasks with several attempts.
 
-use std::{fs, path::PathBuf};
+use std::{fs, os::fd::AsFd, path::PathBuf};
 
 use drigs::model::{JobId, JobSpec, Retry, TaskState};
 
@@ -36,12 +36,19 @@ impl RetriedJob {
     }
 }
 
+/// Waits until `pipe` has data, without reading it.
+fn wait_for_data(what: &str, pipe: &impl AsFd) {
+    wait_until(what, || rustix::io::ioctl_fionread(pipe).expect("a pipe") > 0);
+}
+
 #[test]
 fn every_attempt_is_read_and_followed_wherever_it_ran() {
     let mut lab = Lab::start(&["--workers", "2", "--controllers", "1"]);
     let job = RetriedJob::start(&lab, "twice");
     let follower = lab.spawn_cli(&["logs", "-f", &job.id]);
+    wait_for_data("the first attempt is followed", follower.stdout.as_ref().expect("a pipe"));
     job.fail_and_wait(&lab);
+    wait_for_data("the failure is shown", follower.stderr.as_ref().expect("a pipe"));
     assert_eq!(lab.run_ok(&["logs", &job.id]), "attempt 1\n");
     assert_eq!(lab.run_ok(&["logs", "--attempt", "1", &job.id]), "attempt 1\n");
 

@@ -119,8 +119,11 @@ fn report_47_ranks_get_their_numbers_and_rendezvous() {
 fn report_48_a_failed_rank_restarts_the_whole_gang() {
     let lab = Lab::start(&["--workers", "2"]);
     // Rank 0 notices the failure of rank 2 at once, and exits with a less informative code.
+    // Rank 2 fails only when all ranks have written their records.
     let then = "
 first = os.environ['TORCHELASTIC_RESTART_COUNT'] == '0'
+run = os.environ['TORCHELASTIC_RUN_ID']
+while rank == 2 and open(sys.argv[1]).read().split().count(run) < 4: time.sleep(0.05)
 if rank == 2 and first: os._exit(7)
 if rank == 0 and first: peers[1].recv(1); sys.exit(1)
 if first: time.sleep(1000)";

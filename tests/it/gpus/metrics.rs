@@ -57,6 +57,7 @@ fn gpu_metrics_survive_the_loss_of_the_leader_and_a_restart_of_the_agent() {
     let mut lab = lab_with_gpus("simulated:1xT4");
     let driver = Driver::for_worker(&lab, "worker-1");
     set_utilization(&driver, &[super::gpus(&lab).remove(0).uuid], 80);
+    wait_until("the GPU is busy", || super::gpus(&lab)[0].utilization_percent == Some(80));
     let (shrink, stop) = (lab.dir.path().join("shrink"), lab.dir.path().join("stop"));
     let script = format!(
         "{}; until [ -e '{}' ]; do sleep 0.1; done; {}; until [ -e '{}' ]; do sleep 0.1; done",

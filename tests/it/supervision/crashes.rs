@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use super::{Agent, WORKER, attempt, intent, kill, processes_of, shell, wait_until};
+use super::{Agent, WORKER, attempt, intent, is_announced, kill, processes_of, shell, wait_until};
 
 /// When set, the test binary is an agent: see [`run_agent`].
 const AGENT_DIR: &str = "DRIGS_TEST_AGENT_DIR";
@@ -54,7 +54,7 @@ async fn jobs_outlive_their_launcher_and_the_next_start_gets_a_new_one() {
     }
     wait_until("the launcher is gone", || launchers(root.path()).is_empty());
     assert_eq!(agent.run(shell(2, "exit 5")).await.ended, Ended::Exit(5));
-    agent.stop(1, intent(100)).await;
+    agent.stop(1, intent(3_600_000)).await;
     assert_eq!(agent.ended(1).await.ended, Ended::Signal(15));
 }
 
@@ -66,7 +66,7 @@ async fn a_shim_stopped_by_its_job_is_resumed() {
 
     agent.start(shell(2, "kill -STOP $PPID; exec sleep 1000")).await;
     let (shim, _) = agent.started(2).await;
-    agent.stop(2, intent(100)).await;
+    agent.stop(2, intent(3_600_000)).await;
     assert_eq!(agent.ended(2).await.ended, Ended::Signal(15));
     wait_until("all processes have exited", || !shim.is_alive());
 }
@@ -153,6 +153,7 @@ async fn an_end_that_cannot_be_recorded_is_recorded_later() {
     fs::create_dir(&in_the_way).unwrap();
     kill(shim);
     assert!(matches!(agent.next().await, Event::ShimLost { .. }));
+    wait_until("the job has died with its shim", || !main.is_alive());
     let event = timeout(Duration::from_secs(1), agent.next()).await;
     assert!(event.is_err(), "an end was reported before it was recorded: {event:?}");
     assert!(!main.is_alive());
@@ -205,7 +206,7 @@ async fn an_upgraded_agent_gets_a_launcher_of_its_own_and_the_old_one_ends() {
     let mut agent = Agent { supervisor, events, found };
     assert_eq!(agent.run(shell(2, "exit 5")).await.ended, Ended::Exit(5));
     assert!(before[0].is_alive(), "the old launcher waits for its last shim");
-    agent.stop(1, intent(100)).await;
+    agent.stop(1, intent(3_600_000)).await;
     assert_eq!(agent.ended(1).await.ended, Ended::Signal(15));
     wait_until("the old launcher has ended", || !before[0].is_alive());
 }
@@ -301,6 +302,7 @@ async fn report_31_an_agent_killed_while_jobs_run_and_end_finds_all_of_them_once
     wait_until("both jobs run", || {
         !processes_of(&ends_later).is_empty() && !processes_of(&runs_on).is_empty()
     });
+    wait_until("the second job's start is recorded", || is_announced(root.path(), 2));
     process.kill().unwrap();
     process.wait().unwrap();
     File::create(&gate).unwrap();
@@ -312,7 +314,7 @@ async fn report_31_an_agent_killed_while_jobs_run_and_end_finds_all_of_them_once
     assert!(matches!(agent.found[1].state, FoundState::Running { main: Some(_), .. }));
     assert_eq!(agent.found[1].launch.as_ref(), Some(&runs_on));
     agent.started(2).await;
-    agent.stop(2, intent(100)).await;
+    agent.stop(2, intent(3_600_000)).await;
     assert_eq!(agent.ended(2).await.ended, Ended::Signal(15));
 
     agent.supervisor.forget(vec![attempt(1)]).await.unwrap();
@@ -325,7 +327,7 @@ async fn report_31_an_agent_killed_while_jobs_run_and_end_finds_all_of_them_once
 async fn without_agent_and_contact_the_shim_ends_its_job_in_time() {
     let root = TempDir::new().unwrap();
     let lost = Launch {
-        lost_after: Some(Millis(1500)),
+        lost_after: Some(Millis(5000)),
         grace: Millis::from_hours(1),
         ..shell(1, "trap '' TERM; while :; do sleep 0.01; done")
     };
@@ -343,7 +345,7 @@ async fn without_agent_and_contact_the_shim_ends_its_job_in_time() {
     wait_until("the job is gone", || processes_of(&lost).is_empty());
     let gone_after = BootTime::now().since(last);
     // The job ignores SIGTERM, so `lost_grace` has replaced its own grace period of an hour.
-    assert!(gone_after >= Millis(1500), "gone after {gone_after:?}");
+    assert!(gone_after >= Millis(5000), "gone after {gone_after:?}");
     assert!(!processes_of(&kept).is_empty(), "the job without lost_after keeps running");
 
     wait_for_final_exit(&root);
@@ -360,7 +362,7 @@ async fn contact_keeps_a_job_alive() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
     let mut contact = Contact::open(agent.supervisor.dir(), &boot_id().unwrap()).unwrap();
-    let job = Launch { lost_after: Some(Millis(400)), ..shell(1, "sleep 1.5") };
+    let job = Launch { lost_after: Some(Millis(5000)), ..shell(1, "sleep 8") };
     agent.start(job).await;
     let exit = loop {
         contact.record(BootTime::now()).unwrap();

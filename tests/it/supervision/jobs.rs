@@ -173,8 +173,13 @@ async fn report_28_only_the_job_that_is_stopped_ends() {
         agent.start(launch.clone()).await;
         agent.started(job).await;
     }
+    // A process has no readable environment during `exec`, so the count is stable only after the last one.
+    let is_sleep = |pid: &i32| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "sleep\n")
+    };
+    let sleepers = |job: &Launch| processes_of(job).into_iter().filter(is_sleep).count();
     wait_until("all processes have started", || {
-        jobs.iter().all(|job| processes_of(job).len() == 4)
+        jobs.iter().all(|job| sleepers(job) == 3 && processes_of(job).len() == 4)
     });
     agent.stop(1, intent(100)).await;
     agent.ended(1).await;

@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 use drigs::{
     model::{AttemptId, EndReason, JobId, Millis, TaskId},
     worker::{
-        attempt_dir::{AttemptDir, Exit, Found, Held, Hooks, Intent, Launch},
+        attempt_dir::{AttemptDir, DataDir, Exit, Found, Held, Hooks, Intent, Launch},
         clock::BootTime,
         process::Process,
         shim::output,
@@ -160,6 +160,11 @@ fn processes_of(launch: &Launch) -> Vec<i32> {
         environment.split(|byte| *byte == 0).any(|entry| entry == marker.as_bytes())
     };
     pids.filter(is_marked).collect()
+}
+
+/// Whether the job's shim has claimed it and recorded its main process.
+fn is_announced(root: &Path, job: u64) -> bool {
+    matches!(DataDir::at(root).attempt(attempt(job)).claimed(), Ok(Some((_, Some(_)))))
 }
 
 fn kill(process: Process) {

@@ -49,11 +49,11 @@ async fn a_stop_with_notice_gives_the_job_its_time() {
     assert_eq!(exit.to_ending().reason, EndReason::Preempted, "the job will be requeued");
 
     // A job that keeps running gets the signal once, and is stopped when the notice period ends.
-    agent.start(listener(2, 500, "true")).await;
+    agent.start(listener(2, 5000, "true")).await;
     agent.started(2).await;
     wait_until("the trap is set", || agent.output(2).contains("ready"));
-    agent.stop(2, preempted(500)).await;
-    agent.stop(2, preempted(500)).await;
+    agent.stop(2, preempted(5000)).await;
+    agent.stop(2, preempted(5000)).await;
     assert_eq!(agent.ended(2).await.ended, Ended::Signal(15));
     assert_eq!(agent.output(2).matches("asked").count(), 1);
 }

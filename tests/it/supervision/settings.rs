@@ -17,7 +17,7 @@ use drigs::{
 use tempfile::TempDir;
 use test_support::wait::wait_until_async;
 
-use super::{Agent, attempt, intent, kill, processes_of, shell, wait_until};
+use super::{Agent, attempt, intent, is_announced, kill, processes_of, shell, wait_until};
 
 fn script(dir: &Path, name: &str, text: &str) -> Option<String> {
     let path = dir.join(name);
@@ -245,6 +245,7 @@ async fn uploaded_files_belong_to_the_jobs_user() {
     assert_eq!(output.matches("ermission denied").count(), 2, "{output}");
 
     // The files stay accessible after an agent restart.
+    wait_until_async("the second job has started", async || is_announced(root.path(), 2)).await;
     agent.supervisor.close().await;
     let mut agent = Agent::open(root.path()).await;
     agent.started(2).await;
