@@ -110,6 +110,13 @@ class Browser:
         while self.navigations == before:
             self.read()
 
+    def reload(self):
+        """Returns once the new page has replaced the old one, which may show the same text."""
+        before = self.navigations
+        self.call("Page.reload")
+        while self.navigations == before:
+            self.read()
+
     def size(self, width, height):
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
 

@@ -42,6 +42,8 @@ class Lab(unittest.TestCase):
         self.page.run("globalThis.isSamePage = true")
 
         self.signal(leader, signal.SIGKILL)
+        # Any controller can be the leader, and later tests open the last one in this list.
+        self.lab.controllers.remove(leader)
         self.page.wait(f"/Leader: controller (?!{leads})\\d/.test(document.getElementById('link').innerText)")
         last = self.page.run("document.querySelector('job-output pre').innerText.length")
         self.page.wait(f"document.querySelector('job-output pre').innerText.length > {last}")

@@ -170,7 +170,7 @@ class Page(unittest.TestCase):
 
     def test_a_token_is_asked_for_and_kept_for_the_tab(self):
         self.cluster.change(token="secret")
-        self.page.call("Page.reload")
+        self.page.reload()
         self.page.sees("Enter your access token")
         self.page.type("wrong")
         self.page.press("Enter")
@@ -178,13 +178,16 @@ class Page(unittest.TestCase):
         self.page.type("secret")
         self.page.press("Enter")
         self.page.sees("Waiting jobs by reason")
-        self.page.call("Page.reload")
+        self.page.reload()
         self.page.sees("Waiting jobs by reason")
 
     def test_gpus_of_a_drained_worker_are_not_free(self):
         for gpu in self.cluster.gpus:
             if gpu["worker"] == "desk":
                 gpu.update(held_by=[], available_memory_bytes=gpu["total_memory_bytes"], used_memory_bytes=0)
+        self.cluster.change()
+        # The page reads GPUs and workers in separate requests, so it could show the new worker with the old GPUs.
+        self.page.wait("""!document.querySelector('.tank.held[title*=" of desk,"]')""")
         self.cluster.workers[3].update(state="DRAINED")
         self.cluster.change()
         self.page.sees("desk, drained")

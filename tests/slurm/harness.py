@@ -6,6 +6,7 @@ name, and the names resolve everywhere. Commands run in the shared directory `cw
 
 import contextlib
 import ctypes
+import json
 import os
 import shlex
 import sys
@@ -117,6 +118,15 @@ class SlurmCluster(Cluster):
     def wait_for_text(self, name, text=""):
         """Waits until a file in `cwd` exists and contains `text`."""
         wait_for(f"{text!r} in {name}", lambda: (self.cwd / name).exists() and text in self.read(name))
+
+    def wait_for_replicated_state(self, job, state):
+        """Waits until the job has `state` in each controller's own copy, which can lag behind the leader's."""
+
+        def has_state(controller):
+            done = self.drigs("-H", controller.address, "--stale", "-o", "json", "inspect", job, check=False)
+            return done.returncode == 0 and json.loads(done.stdout)["status"] == state
+
+        wait_for(f"job {job} to be {state} on every controller", lambda: all(map(has_state, self.controllers)))
 
     def kill_leader(self):
         """Kills the leader, waits for the next one, and starts the killed controller again."""

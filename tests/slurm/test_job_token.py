@@ -41,6 +41,7 @@ class JobToken(SlurmTest):
         mistyped = token[:-1] + ("1" if token.endswith("0") else "0")
         self.assertIn("invalid token", cluster.error("jobs", token=mistyped))
         finish(cluster, job)
+        cluster.wait_for_replicated_state(job, "COMPLETED")
         self.assertIn("has ended", cluster.error("jobs", token=token))
 
     def test_the_token_works_on_every_controller_after_restarts(self):
@@ -68,8 +69,9 @@ class JobToken(SlurmTest):
         job, first = start_job(cluster, "--requeue")
         cluster.drigs("requeue", job, token=first)
         second = wait_for("the next token", lambda: (token := cluster.read("token").strip()) != first and token)
-        self.assertIn("has ended", cluster.error("jobs", token=first))
+        # A follower that accepts the second token has applied the end of the first attempt.
         cluster.drigs("jobs", token=second)
+        self.assertIn("has ended", cluster.error("jobs", token=first))
         finish(cluster, job)
 
     def test_a_job_cannot_submit_while_its_owner_has_no_token(self):

@@ -22,6 +22,8 @@ class QueryTest(SlurmTest):
     def running(self, *args, script="", **options):
         job = self.cluster.sbatch(*args, script=f"{script}\necho ready >ready-$SLURM_JOB_ID\nsleep 1000 & wait", **options)
         self.cluster.wait_for_text(f"ready-{job}", "ready")
+        # Until the worker reports the start, the job's start time is that of its placement.
+        self.cluster.wait_for_state(job, "RUNNING")
         return job
 
     def wait_for_lines(self, expected, *command):

@@ -278,6 +278,7 @@ class OutsideJob(StepTest):
         self.wait_until_sleepers_end(2)
         self.cluster.run("scancel", job)
         self.cluster.wait_for_state(job, "CANCELLED")
+        self.cluster.wait_for_replicated_state(job, "CANCELLED")
         self.assertIn("the job is CANCELLED", self.cluster.refused("srun", "--jobid", job, "true"))
 
 
