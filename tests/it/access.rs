@@ -1,7 +1,11 @@
 //! Access control on a real cluster: every API call is made with every kind of token.
 
 use std::{
-    collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration,
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    time::{Duration, Instant},
 };
 
 use drigs::api::{
@@ -22,7 +26,7 @@ use expect_test::expect;
 use futures::StreamExt as _;
 use uuid::Uuid;
 
-use crate::lab::{Lab, shell, wait_until};
+use crate::lab::{Lab, TIMEOUT, shell, wait_until};
 
 const LINEARIZABLE: Consistency = Consistency::Linearizable;
 
@@ -44,6 +48,16 @@ pub fn token(lab: &Lab, flags: &str) -> String {
     let output = lab.drigs(&words.split(' ').collect::<Vec<_>>());
     assert!(output.status.success(), "{}", crate::lab::text(&output));
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+/// Like [`token`], but waits until every controller has the token. A follower waits only briefly for a token that it lacks.
+pub fn replicated_token(lab: &Lab, flags: &str) -> String {
+    let created = token(lab, flags);
+    wait_until("every controller has caught up", || {
+        let cluster = lab.wait(lab.client.cluster());
+        cluster.is_ok_and(|it| it.members.iter().all(|member| member.applied == it.last_log))
+    });
+    created
 }
 
 /// Two held jobs, one of ann and one of bob, and a finished job with output.
@@ -157,7 +171,8 @@ fn discard_reply<T: 'static>(answer: Answer<T>) -> Answer<()> {
 fn each_role_allows_exactly_its_calls() {
     let lab = Lab::start(&["--workers", "1", "--controllers", "3"]);
     let fixture = Fixture::new(&lab);
-    let outcome_for = |flags: &str| fixture.try_all_calls(&lab, &client(&lab, &token(&lab, flags)));
+    let outcome_for =
+        |flags: &str| fixture.try_all_calls(&lab, &client(&lab, &replicated_token(&lab, flags)));
     expect![[r#"
         may: jobs, job, tasks, explain, wait, logs, workers, gpus, queues, rules, status, cluster
         may not: submit, hold own, hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup
@@ -184,7 +199,8 @@ fn each_role_allows_exactly_its_calls() {
             dry_run: false,
             user_is_meant: false,
         };
-        lab.wait(client(&lab, &token(&lab, flags)).submit(request)).map_err(|error| error.message)
+        let api = client(&lab, &replicated_token(&lab, flags));
+        lab.wait(api.submit(request)).map_err(|error| error.message)
     };
     assert!(submitted("--user ann --name ann-again").is_ok());
     let others = "user bob cannot submit to queue `lab`; see `drigs queues -o wide`";
@@ -263,9 +279,24 @@ pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
     }))
 }
 
+/// Opens a worker session with `token`.
+pub async fn open_session(address: &str, token: &str) -> Result<Session, ApiError> {
+    let began = Instant::now();
+    loop {
+        let opening = async { HubClient::dial(address, Some(token)).await?.session().await };
+        match opening.await {
+            // On an overloaded machine, one try can exceed the client's timeout of a second.
+            Err(error) if error.kind == ErrorKind::Unavailable && began.elapsed() < TIMEOUT => {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            result => return result,
+        }
+    }
+}
+
 /// Opens a session as `worker` with `token`. Returns the session and the controller's first reply.
 async fn greet(address: &str, token: &str, worker: Uuid) -> Result<(Session, String), ApiError> {
-    let mut session = HubClient::dial(address, Some(token)).await?.session().await?;
+    let mut session = open_session(address, token).await?;
     let _ = session.outbound.send(hello(worker, &format!("w-{worker}"))).await;
     let reply = match session.inbound.next().await {
         Some(Ok(ControllerMessage::Welcome(_))) => String::from("welcome"),
@@ -332,7 +363,7 @@ fn a_worker_token_is_valid_only_for_its_own_worker() {
 fn a_joined_worker_no_longer_needs_its_join_token() {
     let mut lab = Lab::start(&["--lease", "4s", "--workers", "1", "--controllers", "3"]);
     let (dir, file) = (lab.lab_dir().join("joined"), lab.lab_dir().join("invitation"));
-    fs::write(&file, token(&lab, "--role worker --name rack --uses 1")).unwrap();
+    fs::write(&file, replicated_token(&lab, "--role worker --name rack --uses 1")).unwrap();
     let path = |path: &Path| path.to_str().unwrap().to_owned();
     let (data_dir, token_file) = (path(&dir), path(&file));
     let flags = [

@@ -94,10 +94,14 @@ fn a_restored_cluster_does_not_duplicate_running_jobs() {
     let (runs, runs_file) = witness(&lab, "runs", "sleep 600");
     let runs = lab.submit(runs);
     lab.wait_for_state(runs, TaskState::Running);
+    wait_until("the job has written its pid", || lines(&runs_file).len() == 1);
     let (waits, waits_file) = witness(&lab, "waits", "sleep 600");
     let waits = lab.submit(JobSpec { held: true, ..waits });
     let backup = lab.dir.path().join("b.drigs").display().to_string();
-    lab.run_ok(&["cluster", "backup", &backup]);
+    // The backup may come from a follower that is behind.
+    wait_until("the backup contains both jobs", || {
+        lab.run_ok(&["-o", "json", "cluster", "backup", &backup]).contains("\"jobs_submitted\": 2")
+    });
 
     // The restored cluster will not know that this job started.
     lab.run_ok(&["release", &waits.to_string()]);

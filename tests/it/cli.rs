@@ -120,6 +120,8 @@ fn a_job_is_submitted_inspected_followed_and_awaited() {
     output.read_line(&mut line).expect("a line of output");
     assert_eq!(line, "first\n", "output is visible while the job runs");
 
+    // Output can arrive before the start is committed.
+    user.wait_for_state(&job, "RUNNING");
     let listed = user.stdout(&["jobs", "--name", "tour"]);
     assert!(listed.contains("tour") && listed.contains("RUNNING"), "{listed}");
     let inspected = user.stdout(&["inspect", &job]);
@@ -218,7 +220,19 @@ fn logs_show_why_a_job_failed_to_start() {
 #[test]
 fn logs_can_show_timestamps() {
     let user = User::new();
-    let job = user.shell("echo first; sleep 2.5; printf 'last, '; sleep 1.2; echo and more");
+    let go = user.path("go");
+    let job = user.shell(&format!(
+        "echo first; until [ -e '{}' ]; do sleep 0.05; done; sleep 1.5; printf 'last, '; sleep 1.2; echo and more",
+        go.display()
+    ));
+    // All output since the previous timestamp gets the same time.
+    wait_until("the first line has a timestamp", || {
+        let dirs = ["worker-1", "worker-2"]
+            .map(|worker| user.lab.lab_dir().join(format!("{worker}/attempts/{job}.0.1")));
+        let mut files = dirs.iter().flat_map(fs::read_dir).flatten().flatten();
+        files.any(|file| file.file_name().to_string_lossy().ends_with(".times"))
+    });
+    fs::write(&go, "").expect("the file is writable");
     user.wait_for_state(&job, "COMPLETED");
     let printed = user.stdout(&["logs", "--timestamps", &job]);
     let lines: Vec<(&str, &str)> = printed.lines().map(|line| line.split_at(20)).collect();

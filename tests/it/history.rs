@@ -73,13 +73,14 @@ fn count_samples(lab: &Lab) -> u64 {
 }
 
 /// Waits until all but `stopped` controllers read their history file. On a busy disk, the first read after a start can time out.
-fn wait_for_history(lab: &Lab, stopped: usize) {
+pub fn wait_for_history(lab: &Lab, stopped: usize) {
     wait_until("the history can be read", || utilization(lab).unreachable.len() == stopped);
 }
 
 #[test]
 fn events_audit_records_and_cursors_survive_killing_all_controllers() {
     let mut lab = Lab::start(&["--workers", "0"]);
+    wait_for_history(&lab, 0);
     let start = read(&lab, None, 1).next;
     let job = submit_held(&lab, "first");
     lab.run_ok(&["queue-set", "night"]);
@@ -116,6 +117,7 @@ fn log_entries_that_are_applied_again_add_no_events() {
     let state = lab.lab_dir().join("controller-1/state.db").canonicalize().unwrap();
     let earlier = fs::read(&state).unwrap();
     lab.restart("controller-1");
+    wait_for_history(&lab, 0);
     let job = submit_held(&lab, "once");
     stop(&mut lab, "controller-1");
     assert_eq!(count_stored(&lab, "controller-1", "kind = 'SUBMITTED'"), 1);
@@ -228,6 +230,7 @@ fn an_unusable_history_file_does_not_stop_a_controller() {
     let mut lab = Lab::start(&["--controllers", "1", "--workers", "0"]);
     let (name, start) = ("controller-1", read(&lab, None, 1).next);
     let file = history_file(&lab, name);
+    wait_for_history(&lab, 0);
     submit_held(&lab, "lost");
     stop(&mut lab, name);
 

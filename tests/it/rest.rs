@@ -13,7 +13,8 @@ use futures::StreamExt as _;
 use serde_json::{Value, json};
 use ureq::http::Request;
 
-use crate::access::{client, token};
+use crate::access::{client, replicated_token, token};
+use crate::history::wait_for_history;
 use crate::lab::{Lab, TIMEOUT, shell, wait_until};
 
 struct Reply {
@@ -181,6 +182,7 @@ fn lists_support_pagination_and_etags() {
 fn events_and_usage_are_served_by_every_controller() {
     let lab = Lab::start(&["--workers", "1"]);
     lab.wait_for_feature_level();
+    wait_for_history(&lab, 0);
     lab.run_ok(&["submit", "-G", "1", "-J", "told", "--", "true"]);
     lab.wait_for_state(drigs::model::JobId(1), TaskState::Completed);
     let event_names = |reply: &Reply| -> Vec<String> {
@@ -479,7 +481,7 @@ fn revoking_a_token_closes_its_streams() {
     let job = lab.submit(shell("talks", "echo one; sleep 600"));
     let held = lab.submit(JobSpec { held: true, ..shell("held", "true") });
     lab.wait_for_state(job, TaskState::Running);
-    let token = token(&lab, "--user ann --role viewer --name ann");
+    let token = replicated_token(&lab, "--user ann --role viewer --name ann");
     let streams = [
         (format!("/v1/jobs/{job}/logs?follow=true"), "data: one"),
         (format!("/v1/jobs/{held}/logs?follow=true"), "200 OK"),

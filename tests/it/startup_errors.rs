@@ -5,18 +5,17 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::Path,
     process::{Command, Output, Stdio},
+    time::{Duration, Instant},
 };
 
 use drigs::model::{Epoch, TaskState, WorkerName};
-use drigs::rpc::{
-    hub_client::HubClient,
-    session::{ControllerMessage, Hello, WorkerMessage},
-};
+use drigs::rpc::session::{ControllerMessage, Hello, WorkerMessage};
 use drigs::state::RegisterWorker;
 use futures::StreamExt;
 use test_support::wait::try_wait_until;
 use uuid::Uuid;
 
+use crate::access::open_session;
 use crate::lab::{DRIGS, Lab, TIMEOUT, reserve_address, shell, text, wait_for_exit, wait_until};
 use crate::mount::{Mount, copy_all, move_onto_tmpfs};
 
@@ -324,7 +323,10 @@ fn a_controller_exits_on_a_full_disk_and_recovers_with_free_space() {
     let kept = lab.dir.path().join("kept");
     let Some(mount) = move_onto_tmpfs(&dir, &kept, "12m") else { return };
     mark_as_moved(&dir);
+    let starts = |lab: &Lab| lab.log(&victim).matches("controller started").count();
+    let before = starts(&lab);
     lab.restart(&victim);
+    wait_until("the controller has opened its databases", || starts(&lab) > before);
     wait_until("the cluster serves", || lab.wait(drigs::api::Api::cluster(&lab.client)).is_ok());
     let filler = mount.fill();
     let pid = lab.pid(&victim);
@@ -421,8 +423,15 @@ pub fn move_worker_onto_tmpfs(lab: &mut Lab, name: &str) -> Option<Mount> {
     let mut identity: serde_json::Value = serde_json::from_str(&identity).unwrap();
     identity["home"] = serde_json::Value::Null;
     fs::write(dir.join("worker.json"), identity.to_string()).unwrap();
+    let restarted = Instant::now();
     lab.restart(name);
-    wait_until("the worker is ready again", || lab.worker(name).status == "READY");
+    // The worker stays READY while the killed agent's lease lasts, so wait for a heartbeat of the new agent.
+    wait_until("the worker is ready again", || {
+        let elapsed = restarted.elapsed();
+        let worker = lab.worker(name);
+        worker.status == "READY"
+            && worker.heard_ms_ago.is_some_and(|ago| Duration::from_millis(ago + 1) < elapsed)
+    });
     Some(mount)
 }
 
@@ -456,8 +465,7 @@ fn a_worker_with_clock_skew_is_ready_with_a_warning() {
         clock: jiff::Timestamp::now().as_millisecond() as u64 - hour,
     };
     let session = lab.wait(async {
-        let hub = HubClient::dial(&address, Some(&token)).await.unwrap();
-        let mut session = hub.session().await.unwrap();
+        let mut session = open_session(&address, &token).await.unwrap();
         session.outbound.send(WorkerMessage::Hello(Box::new(hello))).await.unwrap();
         let welcome = session.inbound.next().await.unwrap().unwrap();
         assert!(matches!(welcome, ControllerMessage::Welcome(_)), "{welcome:?}");

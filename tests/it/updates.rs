@@ -80,6 +80,7 @@ fn the_checkpoint_signal_moves_with_the_time_limit() {
     let file = lab.dir.path().join("signals");
     let job = submit(&lab, "-t 5h --checkpoint-signal USR1@1h", &["python3", "-c", TRAINING]);
     wait_until("the handler is set", || lines(&file).len() == 1);
+    lab.wait_for_state(job, TaskState::Running);
     // The time for the signal is now one millisecond after the start. The restarted agent must pass that on.
     lab.kill("worker-1");
     run(&lab, "update 1 --time 3600001ms");

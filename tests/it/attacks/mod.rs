@@ -198,6 +198,13 @@ fn hashes(lab: &Lab) -> Vec<(u64, String)> {
     (1..=3).map(ask).collect()
 }
 
+fn wait_for_same_state(lab: &Lab) {
+    wait_until("all replicas have the same state", || {
+        let hashes = hashes(lab);
+        hashes.iter().all(|hash| *hash == hashes[0])
+    });
+}
+
 #[test]
 fn every_unauthorized_or_malformed_request_is_rejected() {
     // The requests load the machine, and many of them need the leader to stay the same.
@@ -205,6 +212,8 @@ fn every_unauthorized_or_malformed_request_is_rejected() {
     let lab =
         Lab::start_with(&["--workers", "1", "--gpus", "simulated:1xT4", "--lease", "1m"], &env);
     let fixture = Fixture::new(&lab);
+    // A follower accepts a revoked token until it has applied the revocation.
+    wait_for_same_state(&lab);
     let (before, pids) =
         (visible_state(&lab), [1, 2, 3].map(|id| lab.pid(&format!("controller-{id}"))));
     let idle = lab.wait(IdleConnections::open(fixture.http, fixture.grpc.parse().unwrap()));
@@ -241,10 +250,7 @@ fn every_unauthorized_or_malformed_request_is_rejected() {
         assert!(alive(pid) && !log.contains("panicked"), "controller {id}: {log}");
         assert!(!log.lines().any(|line| line.starts_with("FORGED")), "controller {id}: {log}");
     }
-    wait_until("all replicas have the same state", || {
-        let hashes = hashes(&lab);
-        hashes.iter().all(|hash| *hash == hashes[0])
-    });
+    wait_for_same_state(&lab);
     let job = lab.submit(shell("after", "true"));
     lab.wait_for_state(job, TaskState::Completed);
     lab.wait(idle.wait_until_closed());

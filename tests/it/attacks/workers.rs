@@ -1,9 +1,6 @@
 //! Workers with a valid token that impersonate another worker or send invalid data.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Instant};
 
 use drigs::{
     api::{ApiError, ErrorKind},
@@ -21,7 +18,7 @@ use test_support::wait::TIMEOUT;
 use uuid::Uuid;
 
 use super::{Attack, Fixture};
-use crate::access::hello;
+use crate::access::{hello, open_session};
 
 /// The real worker that the others impersonate.
 #[derive(Clone, Debug)]
@@ -58,18 +55,7 @@ impl Worker {
     }
 
     pub async fn session(&self, leader: &str) -> Result<Session, ApiError> {
-        let began = Instant::now();
-        loop {
-            let opening =
-                async { HubClient::dial(leader, Some(&self.token)).await?.session().await };
-            match opening.await {
-                // On an overloaded machine, one try can exceed the client's timeout of a second.
-                Err(error) if error.kind == ErrorKind::Unavailable && began.elapsed() < TIMEOUT => {
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-                result => return result,
-            }
-        }
+        open_session(leader, &self.token).await
     }
 }
 
