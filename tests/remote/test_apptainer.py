@@ -43,6 +43,7 @@ class Apptainer(ApptainerTest):
             until [ -e ~/stop ]; do sleep 0.1; done"""
         job = self.submit(*on(self.root), "--files", "note", "--artifacts", "made", *sh(script))
         self.cluster.wait_for_output(job, "ready")
+        self.cluster.wait_for_state(job, "RUNNING")
         self.assertEqual(self.cluster.drigs("cp", f"{job}:made", "-").stdout, "uploaded")
         seen = self.cluster.drigs("exec", job, *sh("test ! -e /usr/bin; cat note /tmp/t; exit 7"), check=False)
         self.assertEqual((seen.stdout, seen.returncode), ("uploadedprivate\n", 7))

@@ -53,6 +53,8 @@ class Failover(FailoverTest):
         wait_for("the job to execute", self.is_executing)
 
         survivor.kill()
+        # A job that gets no CPU time does not execute either.
+        wait_for("the pause", lambda: any("drigs: job paused" in it.read_text() for it in worker.data.glob("attempts/*/output")))
         wait_for("the job to freeze", lambda: not self.is_executing())
         for controller in cluster.controllers:
             controller.start()

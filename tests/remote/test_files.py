@@ -245,6 +245,7 @@ class Files(ClusterTest):
         script = "mkdir out; echo $DRIGS_NODE | tee out/rank >out/shard$DRIGS_NODE"
         for job in self.start(script, "--nodes", 2), self.finish(script, "--nodes", 2, "--artifacts", "out"):
             self.setUp()
+            wait_for("node 0", lambda job=job: self.drigs("cp", "--node", 0, f"{job}:out/rank", "-", check=False).stdout == "0\n")
             wait_for("node 1", lambda job=job: self.drigs("cp", f"{job}:out/shard1", "-", check=False).stdout == "1\n")
             self.assertIn("several nodes of the job have a file at `out/rank`", self.drigs("cp", f"{job}:out", ".").stderr)
             self.assertEqual({it.name: it.read_text() for it in self.dir.glob("out/*")}, {"rank": "0\n", "shard0": "0\n", "shard1": "1\n"})

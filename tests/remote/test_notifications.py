@@ -215,12 +215,12 @@ class Notifications(ClusterTest):
         array = client.submit(["sh", "-c", "exit $((DRIGS_TASK_ID == 3))"], notify="all", notify_to="chat", extra={"array": "0-19"})
         slow = client.submit(["sleep", "1000"], time_limit="20s", notify=["time-limit", "fail"])
         self.assertEqual(chat.wait("job_finished", slow)[0]["first_failure"]["reason"], "TIMEOUT")
+        body = chat.wait("job_finished", array)[0]
 
         def events(job):
             return list({it["id"]: it["event"] for it in chat.received if str(it["job"]["id"]) == job}.values())
 
         self.assertEqual((events(array), events(slow)), (["job_started", "job_finished"], ["time_limit_near", "job_finished"]))
-        body = chat.wait("job_finished", array)[0]
         self.assertEqual((body["state"], body["completed"], body["first_failure"]["task"]), ("FAILED", 19, 3))
 
     def test_slurm_scripts_send_mail_or_warn(self):

@@ -229,6 +229,8 @@ class Forwarding(ForwardTest):
         self.assertEqual(ask(forward, b"i"), b"4 1")
         self.cluster.drigs("requeue", f"{job}.4")
         self.port_of(f"{job}.4", "--attempt", 2)
+        # The job can print before its worker has reported the start.
+        wait_for("the next attempt", lambda: all(it["status"] == "RUNNING" for it in self.cluster.json("inspect", job)["task_list"]))
         self.assertEqual(ask(forward, b"i"), b"4 2")
 
     def test_mistakes_are_explained(self):
@@ -264,7 +266,10 @@ class Failures(ForwardTest):
         job, forward = self.serve()
         port = self.port_of(job)
         self.open_echo(forward)
-        dead, frozen, _ = self.cluster.controllers
+        dead, frozen, survivor = self.cluster.controllers
+        # Without a leader, the survivor learns nothing more.
+        inspect = ["--stale", "-H", survivor.address, "-o", "json", "inspect", job]
+        wait_for("the survivor to know the start", lambda: '"RUNNING"' in self.cluster.drigs(*inspect, check=False).stdout)
         self.addCleanup(self.cluster.leader)
         self.addCleanup(dead.start)
         self.addCleanup(frozen.process.send_signal, signal.SIGCONT)

@@ -199,6 +199,7 @@ class Key(unittest.TestCase):
                 assert_job_gets(cluster, name, name + VALUE)
 
             new = cluster.add_controller()
+            wait_for("the new controller", lambda: "controller started" in new.log.read_text())
             cluster.drigs("cluster", "replace", leader.id, f"{new.id}={new.address}")
             (key,) = wait_for("the new controller to get the key", lambda: key_files(new))
             self.assertEqual(key.stat().st_mode & 0o777, 0o600)

@@ -20,14 +20,19 @@ APP = ["--", "python3", "-c", (ROOT / "tests/remote/service_app.py").read_text()
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "websocket"}
 
 
-def serve(cluster, name, *flags, ready=1, **options):
+def serve(cluster, name, *flags, ready=1, gateways=0, **options):
     """Submits the test application, and returns its entry in `drigs services` once it is ready."""
     cluster.submit("--service", name, *flags, *APP, **options)
-    return wait_until_ready(cluster, name, ready)
+    return wait_until_ready(cluster, name, ready, gateways)
 
 
-def wait_until_ready(cluster, name, count=1):
-    return wait_for(f"{count} ready tasks of {name}", lambda: [it for it in cluster.json("services", name) if it["ready"] == count])[0]
+def wait_until_ready(cluster, name, count=1, gateways=0):
+    """Returns an entry with at least `gateways` URLs. An entry lacks the URL of a controller that answers late."""
+
+    def entries():
+        return [it for it in cluster.json("services", name) if it["ready"] == count and len(it["urls"]) >= gateways]
+
+    return wait_for(f"{count} ready tasks of {name}", entries)[0]
 
 
 class GatewayTest(ClusterTest):
@@ -74,7 +79,7 @@ class Proxying(GatewayTest):
     def setUpClass(cls):
         super().setUpClass()
         cls.token, cls.bob = cls.cluster.token("ann"), cls.cluster.token("bob")
-        cls.urls = serve(cls.cluster, "app", "--port", 9000, token=cls.token)["urls"]
+        cls.urls = serve(cls.cluster, "app", "--port", 9000, gateways=3, token=cls.token)["urls"]
         cls.url = cls.urls[0]
         cls.api = f"{cls.cluster.controllers[0].url}/v1"
 
@@ -212,7 +217,7 @@ class Proxying(GatewayTest):
         self.token = self.cluster.secret
         # The shell keeps the task running after its server has died.
         self.cluster.submit("--service", "pair", "--array", "0-1", "--", "sh", "-c", '"$@"; echo died; sleep 600', "sh", *APP[1:])
-        url = wait_until_ready(self.cluster, "pair", 2)["urls"][self.cluster.leader().id - 1]
+        url = wait_until_ready(self.cluster, "pair", 2, gateways=3)["urls"][self.cluster.leader().id - 1]
         pid = self.get(f"{url}last")["pid"]
         os.kill(pid, signal.SIGKILL)
         wait_for("the server to die", lambda: pid not in self.cluster.workers[0].pids())
@@ -224,15 +229,17 @@ class Failover(GatewayTest):
 
     def test_the_url_follows_the_job_and_needs_no_leader(self):
         cluster, self.token = self.cluster, self.cluster.secret
-        urls = serve(cluster, "moving", "--port", 9000, "--lost-after", "3s")["urls"]
+        urls = serve(cluster, "moving", "--port", 9000, "--lost-after", "3s", gateways=3)["urls"]
         first = self.get(urls[0])["pid"]
         cluster.workers[0].destroy()
         cluster.add_worker()
         self.wait_until_served(urls[1])
         self.assertNotEqual(self.get(urls[1])["pid"], first)
 
-        urls = serve(cluster, "staying", "--lost-after", "keep")["urls"]
+        urls = serve(cluster, "staying", "--lost-after", "keep", gateways=3)["urls"]
         survivor = cluster.controllers[cluster.leader().id % 3]
+        # Without a leader, the survivor learns nothing more.
+        self.wait_until_served(urls[survivor.id - 1])
         for controller in set(cluster.controllers) - {survivor}:
             controller.kill()
         wait_for("the loss of the leader", lambda: self.request(f"{survivor.url}/v1/health").status == 503)

@@ -1,5 +1,6 @@
 """Services that sleep, and the OpenAI-compatible URL. The leader's decisions are tested in src/controller/leadership/autoscaler."""
 
+import contextlib
 import json
 import select
 import subprocess
@@ -23,6 +24,11 @@ class SleepTest(GatewayTest):
         job = self.cluster.submit(*args, token=token or self.token)
         self.addCleanup(self.cluster.drigs, "cancel", job, check=False)
         return job
+
+    def wait_until_known(self, name):
+        """Waits until every gateway has a service of ann. The URL without its last slash is redirected, and wakes nothing."""
+        for url in (f"{gateway}/ann/{name}" for gateway in self.gateways):
+            wait_for(f"{url} to exist", lambda url=url: self.request(url).status == 307)
 
     def wait_until_asleep(self, job):
         self.cluster.wait_for_state(job, "PENDING")
@@ -85,6 +91,7 @@ class Sleeping(SleepTest):
     def test_open_streams_on_any_gateway_keep_it_awake(self):
         """A model was unloaded during a stream (vllm-project/vllm#47703, mostlygeek/llama-swap#588)."""
         job = self.submit("--service", "busy", "--sleep-after", "1s", *APP)
+        self.wait_until_known("busy")
         for gateway, path, headers in (self.gateways[1], "quiet", {}), (self.gateways[2], "upgrade", UPGRADE):
             connection = self.send(f"{gateway}/ann/busy/{path}", headers=headers)
             response = connection.getresponse()
@@ -98,6 +105,7 @@ class Sleeping(SleepTest):
 
     def test_an_array_grows_and_shrinks_with_its_requests(self):
         job = self.submit("--array", "0-3", "--service", "web", "--sleep-after", "2s", "--requests-per-task", 1, *APP)
+        self.wait_until_known("web")
 
         def wait_for_tasks(count):
             wait_for(f"{count} tasks", lambda: self.cluster.json("inspect", job)["tasks"]["running"] == count)
@@ -125,12 +133,15 @@ class Sleeping(SleepTest):
 
     def test_a_flood_is_bounded_and_ends_with_the_job(self):
         job = self.submit("--hold", "--model", "flooded", "--sleep-after", "1h", *APP)
+        self.wait_until_known("flooded")
         url, large = f"{self.gateways[0]}/v1/embeddings", json.dumps({"model": "flooded", "input": "a" * (63 * MIB)}).encode()
         held = [self.send(url, method="POST", body=large) for _ in range(4)]
         with self.subTest("bytes"):
             connection = self.send(url, method="POST", headers={"Content-Length": 60 * MIB})
-            while not select.select([connection.sock], [connection.sock], [], TIMEOUT)[0]:
-                connection.sock.send(bytes(4096))
+            # The gateway can answer and close the connection between the two calls.
+            with contextlib.suppress(ConnectionError):
+                while not select.select([connection.sock], [connection.sock], [], TIMEOUT)[0]:
+                    connection.sock.send(bytes(4096))
             self.assertIn(b"256 MiB", connection.getresponse().read())
             self.refused(413, "64 MiB", url, method="POST", headers={"Content-Length": 65 * MIB})
         held += [self.send(f"{self.gateways[0]}/ann/flooded/") for _ in range(256 - 4 + 10)]
@@ -195,6 +206,7 @@ class Failover(SleepTest):
     def test_models_and_a_job_share_a_gpu_while_the_leader_fails(self):
         """Concurrent requests to two models made each other fail (mostlygeek/llama-swap#19)."""
         jobs = {name: self.submit("-G", 1, "--model", name, "--sleep-after", "1h", *APP) for name in "ab"}
+        self.wait_until_known("b")
         leader = self.cluster.leader()
         first, second = (it.id - 1 for it in self.cluster.controllers if it is not leader)
         self.assertEqual(self.ask("a", gateway=first), jobs["a"])

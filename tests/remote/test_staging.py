@@ -27,9 +27,11 @@ class Artifacts(StagingTest):
 
     def test_results_return_however_the_job_ends(self):
         ends = {"true": "COMPLETED", "exit 3": "FAILED", "sleep 600": "FAILED", "sleep 601": "CANCELLED"}
-        limit = {"sleep 600": ["--time", "2s"]}
+        # The shell must write its file within the limit.
+        limit = {"sleep 600": ["--time", "6s"]}
         jobs = {end: self.submit(f"echo {end} >out; echo saved; {end}", "--artifacts", "out", *limit.get(end, [])) for end in ends}
         self.cluster.wait_for_output(jobs["sleep 601"], "saved")
+        self.cluster.wait_for_state(jobs["sleep 601"], "RUNNING")
         self.assertEqual(self.read(jobs["sleep 601"], "out", "worker"), "sleep 601\n")
         self.cluster.drigs("cancel", jobs["sleep 601"])
         for end, job in jobs.items():
@@ -92,6 +94,7 @@ class Artifacts(StagingTest):
         (directory / "private").touch(0o640)
         job = self.submit("echo up; until [ -e end ]; do sleep 0.1; done", "--chdir", directory, "--artifacts", ".")
         self.cluster.wait_for_output(job, "up")
+        self.cluster.wait_for_state(job, "RUNNING")
         self.assertIn("ermission denied", self.cluster.error("cp", f"{job}:private", "-"))
         (directory / "end").touch()
         self.cluster.wait_for_state(job, "FAILED")
