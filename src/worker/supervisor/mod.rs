@@ -10,6 +10,7 @@ use std::{
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use rustix::{
@@ -20,6 +21,7 @@ use tokio::{
     net::UnixDatagram,
     sync::mpsc,
     task::{JoinHandle, spawn_blocking},
+    time::{Instant, sleep},
 };
 
 pub use self::watcher::Event;
@@ -42,6 +44,8 @@ use drigs_core::model::AttemptId;
 /// Capacity of the queue of requests to the background task that watches attempts. Requests pile up only while that task waits for
 /// the launcher to come up.
 const COMMAND_CAPACITY: usize = 64;
+/// Time to wait for the directory lock, which a child of the previous agent holds until it calls `exec`.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct Supervisor {
@@ -87,7 +91,7 @@ impl Supervisor {
         program: &Path,
     ) -> Result<(Supervisor, Events, Vec<Found>), Error> {
         let dir = DataDir::create(root)?;
-        let lock = lock(&dir)?;
+        let lock = lock(&dir).await?;
         let boot_id: Arc<str> = boot_id()?.into();
         let socket = UnixDatagram::from_std(control::bind_agent(&dir)?)?;
         let launcher = Launcher::new(dir.clone(), program.to_owned())?;
@@ -207,14 +211,20 @@ impl Events {
     }
 }
 
-fn lock(dir: &DataDir) -> Result<File, Error> {
+async fn lock(dir: &DataDir) -> Result<File, Error> {
     let path = dir.root().join("agent.lock");
     let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(file),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::InUse(dir.root().to_owned())),
-        Err(error) => Err(Error::Io(error.into())),
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    while let Err(errno) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        if errno != rustix::io::Errno::WOULDBLOCK {
+            return Err(Error::Io(errno.into()));
+        }
+        if Instant::now() >= deadline {
+            return Err(Error::InUse(dir.root().to_owned()));
+        }
+        sleep(Duration::from_millis(10)).await;
     }
+    Ok(file)
 }
 
 /// Creates each attempt's directory and saves the settings for starting it there. Returns the attempts that are ready to start,

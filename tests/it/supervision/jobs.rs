@@ -10,7 +10,7 @@ use std::{
 use drigs::{
     model::{AttemptId, EndReason, Millis},
     worker::{
-        attempt_dir::{Ended, Launch, Retention, StopCause, Tree, prune},
+        attempt_dir::{DataDir, Ended, Launch, Retention, StopCause, Tree, prune},
         shim::output,
         supervisor::{Error, Event, Supervisor},
     },
@@ -265,6 +265,18 @@ async fn a_data_directory_may_lie_deep_but_belongs_to_one_agent() {
     assert_eq!(agent.run(shell(1, "exit 0")).await.ended, Ended::Exit(0));
     let second = Supervisor::open_with(&deep, Path::new(WORKER)).await;
     assert!(matches!(second, Err(Error::InUse(_))));
+}
+
+#[tokio::test]
+async fn an_agent_waits_for_a_lock_that_is_about_to_be_released() {
+    let root = TempDir::new().unwrap();
+    let dir = DataDir::create(root.path()).unwrap();
+    let lock = fs::File::create(dir.root().join("agent.lock")).unwrap();
+    lock.lock().unwrap();
+    // The first poll finds the lock held.
+    let opening = Supervisor::open_with(root.path(), Path::new(WORKER));
+    let (opened, ()) = tokio::join!(biased; opening, async { lock.unlock().unwrap() });
+    opened.unwrap();
 }
 
 #[tokio::test]
