@@ -29,14 +29,15 @@ signal.signal(signal.SIGUSR1, ask)
 while step < goal:
     time.sleep(0.05)
     step += 1
-    if is_asked or step % 100 == 0:
+    is_last = is_asked
+    if is_last or step % 100 == 0:
         # Under its own name only once it is whole.
         path = f"{directory}/step-{step}"
         with open(path + ".tmp", "w") as file:
             file.write(str(step))
         os.replace(path + ".tmp", path)
         print(f"saved step {step}", flush=True)
-    if is_asked:
+    if is_last:
         # Any code but 0 says that there is more to do.
         sys.exit(75)
 print("done", flush=True)
