@@ -30,13 +30,6 @@ def past_load(minute: int) -> tuple[int, int, int]:
     return round(180 + 55 * day), round(60 + 20 * day), round(max(0.0, 90 * day) * (1 + minute / WEEK))
 
 
-def is_running(pid: int) -> bool:
-    try:
-        return bool(Path(f"/proc/{pid}/cmdline").read_bytes())
-    except OSError:
-        return False
-
-
 @unittest.skipUnless(browser.find(), "Chromium is missing (apt-get install chromium): the dashboard is not tested")
 @unittest.skipUnless(DRIGS.exists(), f"{DRIGS} is missing (cargo build): the dashboard of a real cluster is not tested")
 class LargeCluster(unittest.TestCase):
@@ -63,9 +56,6 @@ class LargeCluster(unittest.TestCase):
         wait_for("a stored sample on every controller", lambda: all(map(has_samples, files.values())))
         for id in files:
             self.lab.kill(f"controller-{id}")
-        # `drigs lab start` skips a killed process that has not begun to exit.
-        pids = self.lab.pids()
-        wait_for("the controllers to exit", lambda: not any(is_running(pids[f"controller-{id}"]) for id in files))
         first = int(time.time() * 1000) // MINUTE - WEEK
         for id, file in files.items():
             minutes = [it for it in range(WEEK) if it not in OUTAGE and (id == 3 or it not in ONE_CONTROLLER)]

@@ -9,6 +9,14 @@ from pathlib import Path
 
 from .client import Client
 from .paths import DRIGS
+from .waiting import wait_for
+
+
+def has_command_line(pid):
+    try:
+        return bool(Path(f"/proc/{pid}/cmdline").read_bytes())
+    except OSError:
+        return False
 
 
 class Lab(Client):
@@ -42,8 +50,11 @@ class Lab(Client):
         return {f"controller-{number}": pid for number, pid in pids["controllers"].items()} | pids["workers"]
 
     def kill(self, name, number=signal.SIGKILL):
-        """Sends a signal to a controller or a worker agent."""
-        os.kill(self.pids()[name], number)
+        """Sends a signal to a controller or a worker agent. After SIGKILL, waits until the process has begun to exit."""
+        pid = self.pids()[name]
+        os.kill(pid, number)
+        if number == signal.SIGKILL:
+            wait_for(f"{name} to exit", lambda: not has_command_line(pid))
 
     def restart(self):
         """Starts the processes that have exited, and returns once they are ready."""
