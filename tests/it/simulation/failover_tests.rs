@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use drigs::model::AttemptId;
+
 use super::planted::Plant;
 use super::sweep::{self, Coverage};
 use super::world::{HOUR, MINUTE, Partition, SECOND, SimEvent, Time, World};
@@ -140,27 +142,41 @@ fn attempts_leave_a_dead_machine_during_rolling_restarts() {
 /// that the attempt has been given up. Returns the number of attempts checked.
 fn assert_attempt_moves(world: &mut World, wait: impl Fn(&mut World, Time)) -> usize {
     let timeout = world.failover.as_ref().expect("the run uses fast failover").timeout.0;
-    let truth = &world.oracle.truth;
-    let can_move = |(machine, attempt): &(usize, drigs::model::AttemptId)| {
-        let spec = &truth.jobs.get(&attempt.task.job).expect("the job runs").spec;
-        let slice = &world.machines[*machine].processes[attempt].slice;
-        let others = truth.workers.iter().filter(|(id, _)| **id != slice.worker);
-        let mut others = others.filter(|(_, it)| it.is_ready() && it.could_run(spec, slice));
-        spec.nodes() == 1 && others.next().is_some()
-    };
+    let can_move = |(_, attempt): &(usize, AttemptId)| has_destination(world, *attempt);
     let leased = world.machines.iter().flat_map(|machine| {
         let leased = machine.processes.iter().filter(|(_, it)| it.run_lease.is_some());
         leased.map(|(attempt, _)| (machine.number, *attempt))
     });
     // With a longer `--lease`, the leader would not even notice the loss in time.
     let is_noticed = world.log.leader.is_some_and(|it| world.lease_of(it).length.0 < 21 * SECOND);
-    let found = leased.into_iter().find(can_move).filter(|_| is_noticed);
+    // The leader also waits for a longer lease that an earlier leader gave the worker.
+    let has_short_lease = |(machine, attempt): &(usize, AttemptId)| {
+        let worker = world.machines[*machine].processes[attempt].slice.worker;
+        world.oracle.truth.workers.get(&worker).is_some_and(|it| it.lease.0 < 21 * SECOND)
+    };
+    let found = leased.filter(has_short_lease).find(can_move).filter(|_| is_noticed);
     let Some((machine, attempt)) = found else { return 0 };
     world.crash_machine(machine);
     wait(world, timeout);
-    assert!(world.oracle.truth.live_attempt(attempt).is_none(), "{attempt} has not moved");
+    // Another task of the job may have failed to start on the last suitable worker meanwhile.
+    assert!(!has_destination(world, attempt), "{attempt} has not moved");
     world.after(1, SimEvent::Boot(machine));
-    1
+    usize::from(world.oracle.truth.live_attempt(attempt).is_none())
+}
+
+/// Whether the attempt is live, has one node, and fits on another worker that its job does not avoid after a failed start.
+fn has_destination(world: &World, attempt: AttemptId) -> bool {
+    let truth = &world.oracle.truth;
+    let Some([part]) = truth.live_attempt(attempt).map(|it| &it.parts[..]) else { return false };
+    let job = truth.jobs.get(&attempt.task.job).expect("the job runs");
+    let refusals = serde_json::to_value(&job.refusals).expect("the keys are worker names");
+    truth.workers.iter().any(|(id, worker)| {
+        let is_avoided = refusals.get(worker.name.as_str()).is_some();
+        *id != part.slice.worker
+            && worker.is_ready()
+            && !is_avoided
+            && worker.could_run(&job.spec, &part.slice)
+    })
 }
 
 /// Two hours is longer than any default `lost_after`.
@@ -191,12 +207,16 @@ fn a_switch_reboot_only_pauses_attempts() {
 }
 
 /// Asserts that the attempts are frozen now, and execute a few minutes later. Lets them finish, and returns their number.
-fn assert_thawed_again(world: &mut World, attempts: &[(usize, drigs::model::AttemptId)]) -> usize {
-    for (machine, attempt) in attempts {
+fn assert_thawed_again(world: &mut World, attempts: &[(usize, AttemptId)]) -> usize {
+    // A client cancels a big array once enough of its tasks have run.
+    let jobs = &world.oracle.truth.jobs;
+    let mut attempts = attempts.to_vec();
+    attempts.retain(|(_, it)| jobs.get(&it.task.job).expect("the job runs").spec.tasks() <= 1000);
+    for (machine, attempt) in &attempts {
         assert!(world.machines[*machine].processes[attempt].frozen_since.is_some());
     }
     world.run_until(world.now + 5 * MINUTE);
-    for (machine, attempt) in attempts {
+    for (machine, attempt) in &attempts {
         let process = world.machines[*machine].processes.get_mut(attempt);
         let process = process.unwrap_or_else(|| panic!("{attempt} was ended by the outage"));
         assert!(process.frozen_since.is_none() && process.stopping.is_none(), "{attempt}");
