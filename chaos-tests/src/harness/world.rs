@@ -126,11 +126,40 @@ impl World {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let problem = match self.health_problem().await {
-                None => return Ok(()),
+                None => break,
                 Some(problem) => problem,
             };
             if Instant::now() > deadline {
                 bail!("the cluster did not recover within {RECOVERY_TIMEOUT:?}: {problem}");
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        for host in self.cluster.controllers() {
+            self.wait_until_applied(host).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the controller on `host` has applied its log. A run keeps the whole log, so a new member needs longer the later
+    /// it joins. The timeout therefore counts from the last time that the backlog shrank.
+    async fn wait_until_applied(&self, host: Host) -> anyhow::Result<()> {
+        let (mut smallest, mut deadline) = (u64::MAX, Instant::now() + RECOVERY_TIMEOUT);
+        loop {
+            let backlog = self.view(host).await.and_then(|view| {
+                let own = view.members.iter().find(|member| member.id == view.answered_by)?;
+                Some(view.last_log?.saturating_sub(own.applied?))
+            });
+            match backlog {
+                Some(entries) if entries < MAX_LAG => return Ok(()),
+                Some(entries) if entries < smallest => {
+                    (smallest, deadline) = (entries, Instant::now() + RECOVERY_TIMEOUT);
+                }
+                _ if Instant::now() > deadline => {
+                    bail!(
+                        "{host:?} has not reduced its backlog of {smallest} log entries in {RECOVERY_TIMEOUT:?}"
+                    )
+                }
+                _ => {}
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
