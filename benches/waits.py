@@ -105,17 +105,20 @@ def snapshot_times(cluster: Cluster, parts: int, mib: int) -> Callable[[], float
         return str(worker.log.read_text()).count("checkpoint uploaded")
 
     def save(count: int) -> float:
-        before = uploaded()
-        for part in range(count):
-            with (directory / f"part-{chr(97 + part)}.bin.tmp").open("wb") as file:
+        # A closed file in the checkpoint directory would be uploaded while the others are written.
+        paths = [directory.parent / f"part-{chr(97 + part)}.bin" for part in range(count)]
+        for path in paths:
+            with path.open("wb") as file:
                 file.writelines(os.urandom(MIB) for _ in range(mib))
         os.sync()
-        for path in directory.glob("*.tmp"):
-            path.rename(path.with_suffix(""))
-        start = bytes_read(worker.process.pid)
+        before, start = uploaded(), bytes_read(worker.process.pid)
+        for path in paths:
+            path.rename(directory / path.name)
         wait_for("the snapshot to begin", lambda: bytes_read(worker.process.pid) > start + 4 * MIB, TIMEOUT, interval=0.02)
         began = time.monotonic()
         wait_for("the snapshot", lambda: uploaded() > before, TIMEOUT, interval=0.02)
+        if bytes_read(worker.process.pid) < start + count * mib * MIB:
+            sys.exit("the timed snapshot did not read all changed files")
         return time.monotonic() - began
 
     save(parts)
