@@ -348,6 +348,8 @@ async fn start(
         tasks.spawn(compaction::compact_by_size(peers.clone(), log.clone(), config.clone()));
         tasks.spawn(compaction::transfer_when_too_long(peers.clone(), log.clone(), config.clone()));
     }
+    // Until the core handles its first request, its metrics show term 0 and no members. The watchdog reports a core that has stopped.
+    let _ = core.with_raft_state(|_| ()).await;
     Ok(Arc::new(Replica {
         id,
         backups: Backups::new(config.clone(), state_machine.clone()),

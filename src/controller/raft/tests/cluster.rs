@@ -133,9 +133,12 @@ async fn state_survives_a_full_restart() {
     cluster.submit(30).await;
     cluster.converge().await;
     let before = cluster.raft(1).read(Clone::clone);
+    let term = (1..=3).map(|id| cluster.raft(id).status().term).min().unwrap();
     cluster.stop_all().await;
     for id in 1..=3 {
         cluster.start(id).await;
+        let status = cluster.raft(id).status();
+        assert!(status.term >= term && status.members.len() == 3, "{status:?}");
         cluster.raft(id).read(|state| assert!(*state == before, "the state of {id} changed"));
     }
     cluster.submit(1).await;
