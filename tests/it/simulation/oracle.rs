@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drigs::model::{
-    AttemptId, Bytes, DependencyKind, Ending, Epoch, IndexSet, JobId, LostAfter, MilliCpus, Phase,
-    StopReason, TaskId, TaskState, WorkerId,
+    AttemptId, Bytes, DependencyKind, EndReason, Ending, Epoch, IndexSet, JobId, JobSpec,
+    LostAfter, MilliCpus, Phase, StopReason, TaskId, TaskState, WorkerId,
 };
 use drigs::state::{Batch, Change, Changes, Command, Event, Outcome, State, SubmitJob, Target};
 
@@ -28,7 +28,7 @@ pub struct Oracle {
     cancelled: BTreeMap<JobId, IndexSet>,
     /// The log index at which each attempt was ordered to stop.
     stops: BTreeMap<AttemptId, u64>,
-    /// Attempts that a user requeued. Their end must not finish the task.
+    /// Attempts that a user requeued. Their end must not finish the task, unless a dependency has failed.
     must_requeue: BTreeSet<AttemptId>,
     /// The job id returned to the client, by submission name.
     acknowledged: BTreeMap<String, JobId>,
@@ -81,6 +81,21 @@ impl Oracle {
         ran.live = false;
         ran.how = Some(how);
         ran.ending = ending;
+    }
+
+    /// Returns the account of a job that starts to wait for its dependencies now.
+    fn new_account(&self, spec: &JobSpec) -> JobAccount {
+        let mut account = JobAccount {
+            unmet: spec.dependencies.iter().map(|it| (it.job, it.kind)).collect(),
+            max_running: spec.array.as_ref().and_then(|array| array.max_running),
+            ..JobAccount::default()
+        };
+        for on in account.unmet.keys().copied().collect::<Vec<_>>() {
+            if let Some(outcome) = self.jobs.get(&on).and_then(|job| job.outcome) {
+                account.settle(on, outcome);
+            }
+        }
+        account
     }
 
     fn is_forgotten(&self, attempt: AttemptId, machine: usize) -> bool {
@@ -254,8 +269,14 @@ impl World {
                 finished.insert(task.index);
                 let number = self.oracle.highest_number.get(task).copied().unwrap_or(0);
                 let attempt = AttemptId { task: *task, number };
+                // A requeued task waits for its dependencies again, and those may have been requeued too.
+                let cannot_run = || {
+                    let job = self.oracle.truth.jobs.get(&task.job).expect("its task has ended");
+                    ending.reason == EndReason::DependencyFailed
+                        && self.oracle.new_account(&job.spec).dependency_failed
+                };
                 assert!(
-                    !self.oracle.must_requeue.contains(&attempt),
+                    !self.oracle.must_requeue.contains(&attempt) || cannot_run(),
                     "{task} ended by {} although it was to run again",
                     ending.reason
                 );
@@ -299,16 +320,7 @@ impl World {
             assert_eq!(before, *job, "one submission, {name}, made two jobs");
             return self.cover("repeated submission");
         }
-        let mut account = JobAccount {
-            unmet: submission.spec.dependencies.iter().map(|it| (it.job, it.kind)).collect(),
-            max_running: submission.spec.array.as_ref().and_then(|array| array.max_running),
-            ..JobAccount::default()
-        };
-        for on in account.unmet.keys().copied().collect::<Vec<_>>() {
-            if let Some(outcome) = self.oracle.jobs.get(&on).and_then(|job| job.outcome) {
-                account.settle(on, outcome);
-            }
-        }
+        let account = self.oracle.new_account(&submission.spec);
         self.oracle.jobs.insert(*job, account);
     }
 
