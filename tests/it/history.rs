@@ -175,11 +175,13 @@ fn utilization_survives_the_leader_and_a_restart() {
     fs::write(driver.with_extension("new"), state.to_string()).unwrap();
     fs::rename(driver.with_extension("new"), &driver).unwrap();
     lab.run_ok(&["submit", "-G", "1", "-a", "0-4", "--", "sleep", "600"]);
-    // A point averages a minute, which may include samples from before the load.
-    let has_load = |lab: &Lab, flags: &[&str]| {
+    let report = |lab: &Lab, flags: &[&str]| -> Value {
         let output = lab.drigs(&[&["utilization", "--since", "1h", "-o", "json"], flags].concat());
         assert!(output.status.success(), "{}", text(&output));
-        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        serde_json::from_slice(&output.stdout).unwrap()
+    };
+    // A point averages a minute, which may include samples from before the load.
+    let has_load = |report: &Value| {
         let peaks =
             [("gpus_allocated", 2.0), ("gpu_utilization_percent", 45.0), ("tasks_waiting", 5.0)];
         report["points"].as_array().unwrap().iter().any(|point| {
@@ -187,14 +189,23 @@ fn utilization_survives_the_leader_and_a_restart() {
             peaks.iter().all(|(name, peak)| value(name) > 0.0 && value(name) <= *peak)
         })
     };
+    // On a busy disk, a read can time out. The report then lacks that controller's samples, and says so.
+    let assert_load = |lab: &Lab, stopped: usize| {
+        wait_until("the running controllers have answered", || {
+            let report = report(lab, &[]);
+            let is_complete = report["unreachable"].as_array().unwrap().len() == stopped;
+            assert!(!is_complete || has_load(&report), "{report}");
+            is_complete
+        });
+    };
     let leader = lab.leader();
     let follower = format!("controller-{}", leader % 3 + 1);
     wait_until("a follower has recorded the load", || {
-        has_load(&lab, &["-H", &lab.address(&follower), "--stale"])
+        has_load(&report(&lab, &["-H", &lab.address(&follower), "--stale"]))
     });
 
     lab.kill(&format!("controller-{leader}"));
-    assert!(has_load(&lab, &[]));
+    assert_load(&lab, 1);
     let table = lab.run_ok(&["utilization"]);
     assert!(table.contains("WAITING TASKS"), "{table}");
     assert!(table.contains(&format!("controller {leader} could not be read")), "{table}");
@@ -208,7 +219,7 @@ fn utilization_survives_the_leader_and_a_restart() {
     CONTROLLERS.iter().for_each(|name| lab.kill(name));
     lab.restart(&follower);
     wait_for_history(&lab, 2);
-    assert!(has_load(&lab, &[]));
+    assert_load(&lab, 2);
 
     for (arguments, problem) in [
         (["--step", "90s"], "use whole minutes"),
