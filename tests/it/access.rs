@@ -253,6 +253,34 @@ fn every_call_is_denied_without_a_valid_token() {
     assert_eq!(lab.job(fixture.others).job.user.as_str(), "bob", "the cluster still serves");
 }
 
+#[test]
+fn a_controller_that_is_behind_asks_for_a_retry_instead_of_refusing() {
+    let mut lab = Lab::start(&["--workers", "0"]);
+    let job = lab.submit_as("ann", JobSpec { held: true, ..shell("held", "true") });
+    let ann = token(&lab, "--user ann --role user --name ann");
+    let address = lab.start_controller(4);
+    let direct = |token: &str, seconds| {
+        let (controllers, deadline) = (vec![address.clone()], Duration::from_secs(seconds));
+        let config = ClientConfig { controllers, deadline, ..config(&lab, token) };
+        lab.wait(async { Client::new(config) }).unwrap()
+    };
+    let cancel = |api: &Client| {
+        lab.wait(api.act(TargetRef::Job(job), JobAction::Cancel, UserName::from("ann")))
+    };
+    wait_until("controller 4 listens", || lab.wait(direct(&lab.token, 3).cluster()).is_ok());
+
+    // Its state is empty, so it knows neither the token nor that the cluster supports the idempotency key of a cancellation.
+    for token in [&ann, &lab.token] {
+        let error = cancel(&direct(token, 3)).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
+    }
+
+    lab.run_ok(&["cluster", "add", "4", &address]);
+    cancel(&direct(&ann, 20)).unwrap();
+    let forged = format!("{}zzzz", &ann[..ann.len() - 4]);
+    assert_eq!(cancel(&direct(&forged, 20)).unwrap_err().kind, ErrorKind::Denied);
+}
+
 pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
     WorkerMessage::Hello(Box::new(Hello {
         registration: RegisterWorker {

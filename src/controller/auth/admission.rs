@@ -56,9 +56,10 @@ pub enum Identity {
 
 /// Number of invalid tokens per second that one address may send before it is rate-limited.
 const FAILURES_PER_SECOND: u32 = 4;
-/// How long to wait before rejecting an unknown token. The token may be so new that Raft has not replicated it to this controller
-/// yet.
+/// How long to wait for an unknown token, which may be so new that Raft has not replicated it to this controller yet.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long to try, after that, to confirm that this controller is not behind the leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for looking up the account name of a uid, which may query a directory service.
 const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -182,7 +183,8 @@ impl Admission {
     /// Identifies a caller by its token or uid, and counts the call against its rate limit.
     ///
     /// # Errors
-    /// `Denied` if the token is missing, invalid or expired. `Overloaded` if the caller is rate-limited.
+    /// `Denied` if the token is missing, invalid or expired. `Overloaded` if the caller is rate-limited. `Unavailable` if this
+    /// controller cannot tell yet.
     pub async fn identify(
         &self,
         credential: Option<&str>,
@@ -257,13 +259,22 @@ impl Admission {
         if self.auth.grants_full_access(credential) {
             return Ok(Identity::Cluster);
         }
-        let found = match TokenName::of(credential) {
-            Some(_) => tokio::time::timeout(REPLICATION_TIMEOUT, self.wait_for_token(credential))
-                .await
-                .ok(),
-            None => None,
-        };
-        found.unwrap_or_else(|| Err(auth::invalid_token()))
+        if TokenName::of(credential).is_none() {
+            return Err(auth::invalid_token());
+        }
+        let replicated = self.wait_for_token(credential);
+        if let Ok(found) = tokio::time::timeout(REPLICATION_TIMEOUT, replicated).await {
+            return found;
+        }
+        let is_current = Box::pin(self.raft.catch_up(CATCH_UP_TIMEOUT)).await;
+        match self.look_up(credential) {
+            Some(found) => found,
+            None if is_current => Err(auth::invalid_token()),
+            None => Err(ApiError::new(
+                ErrorKind::Unavailable,
+                "this controller does not know the token, and is behind the leader or has none: retry, or use another controller",
+            )),
+        }
     }
 
     async fn wait_for_token(&self, credential: &str) -> Result<Identity, ApiError> {

@@ -121,9 +121,6 @@ impl Router {
     fn act_with_key(&self, mut request: ActRequest) -> Answer<Reply> {
         if self.0.local.replica.supports_action_keys() {
             request.key.get_or_insert_with(new_key);
-        } else if request.key.is_some() {
-            // The local handler rejects the key.
-            return self.0.local.handle(Call::ActOnJob { request });
         }
         self.0.handle(Call::ActOnJob { request })
     }

@@ -14,7 +14,7 @@ use openraft::{
     raft::ReadPolicy,
 };
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{mpsc, oneshot, watch},
     time::Instant,
 };
 use tonic::service::interceptor::InterceptedService;
@@ -23,7 +23,7 @@ use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Config, Fatal, Fence, Leadership, MemberError, NodeId, NotLeader, OpenError, ProposeError,
     Status, Written, eviction::Eviction, network::MAX_MESSAGE, quorum_age::Reading,
-    replica::Replica, upgrade,
+    replica::Replica, types, upgrade,
 };
 use crate::store::{self, EventBuffer};
 use drigs_client::api::{ClusterView, Position};
@@ -217,10 +217,35 @@ impl Raft {
         if now.is_me {
             return now.leader.filter(|_| !self.lacks_quorum());
         }
-        let last_contact =
-            self.inner.core.with_raft_state(|state| state.vote_last_modified()).await;
-        let silence = last_contact.ok().flatten().map(|at| at.elapsed());
-        now.leader.filter(|_| silence.is_some_and(|silence| silence < self.inner.peers.max_silence))
+        // The Raft core blocks while too many entries wait to be applied, and then does not hear the leader either.
+        let max_silence = self.inner.peers.max_silence;
+        let last_contact = tokio::time::timeout(max_silence, self.last_contact()).await.ok()??;
+        now.leader.filter(|_| last_contact.elapsed() < max_silence)
+    }
+
+    /// Asks the Raft core when it last heard from a leader or voted. `with_raft_state` would log an error if the caller gives up.
+    async fn last_contact(&self) -> Option<types::Instant> {
+        let (sender, answer) = oneshot::channel();
+        let asked = self.inner.core.external_request(|state| {
+            let _ = sender.send(state.vote_last_modified());
+        });
+        asked.await.ok()?;
+        answer.await.ok()?
+    }
+
+    /// Waits until this controller has applied all that the leader has. Returns `false` if it cannot confirm that within `timeout`.
+    pub(crate) async fn catch_up(&self, timeout: Duration) -> bool {
+        let caught_up = async {
+            let now = self.leadership().wait_for(|now| now.leader.is_some()).await.ok()?.clone();
+            if now.is_me {
+                return self.linearize().await.ok();
+            }
+            let leader = vec![now.leader.zip(now.leader_address)?];
+            let probes = self.inner.network.probe_all(leader, ProbeRequest::default(), timeout);
+            let target = probes.await.into_values().next()?.applied;
+            self.applied().wait_for(|applied| *applied >= target).await.ok().map(drop)
+        };
+        matches!(tokio::time::timeout(timeout, caught_up).await, Ok(Some(())))
     }
 
     /// Returns the buffer of recent cluster events.

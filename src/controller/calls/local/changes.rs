@@ -161,6 +161,10 @@ impl Changes {
         let mut command = command_for(target, action, by)?;
         if let Some(key) = key {
             if !self.replica.supports_action_keys() {
+                // A new leader may not have applied the feature level yet.
+                self.replica.read_barrier().await?;
+            }
+            if !self.replica.supports_action_keys() {
                 return Err(invalid(
                     "idempotency keys for job actions are not supported until all controllers are upgraded",
                 ));

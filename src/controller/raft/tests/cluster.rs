@@ -146,6 +146,27 @@ async fn state_survives_a_full_restart() {
 }
 
 #[tokio::test]
+async fn a_follower_with_a_blocked_core_reports_its_status_and_that_it_is_behind() {
+    let cluster = Cluster::started(3).await;
+    let follower = cluster.raft(cluster.follower().await);
+    let (unblock, blocked) = std::sync::mpsc::channel::<()>();
+    follower.inner.core.external_request(move |_| assert!(blocked.recv().is_err())).await.unwrap();
+    cluster.submit(3).await;
+    let leader = cluster.raft(cluster.leader().await);
+    let last = leader.status().last_log;
+    wait_until_async("the leader has stored the jobs", async || leader.status().applied >= last)
+        .await;
+
+    let view = tokio::time::timeout(TIMEOUT, follower.cluster_view()).await.unwrap();
+    assert_eq!(view.leader, None);
+    assert!(!follower.catch_up(Duration::from_millis(200)).await);
+
+    drop(unblock);
+    wait_until_async("it has caught up", async || follower.catch_up(TIMEOUT).await).await;
+    follower.read(|state| assert_eq!(state.jobs.len(), 3));
+}
+
+#[tokio::test]
 async fn leadership_is_transferred() {
     let cluster = Cluster::started(3).await;
     cluster.submit(5).await;
