@@ -123,10 +123,13 @@ impl World {
     /// # Errors
     /// Fails if the cluster does not recover in time.
     pub async fn wait_until_healthy(&self) -> anyhow::Result<()> {
+        for host in self.cluster.controllers() {
+            self.wait_until_applied(host).await?;
+        }
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let problem = match self.health_problem().await {
-                None => break,
+                None => return Ok(()),
                 Some(problem) => problem,
             };
             if Instant::now() > deadline {
@@ -134,10 +137,6 @@ impl World {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        for host in self.cluster.controllers() {
-            self.wait_until_applied(host).await?;
-        }
-        Ok(())
     }
 
     /// Waits until the controller on `host` has applied its log. A run keeps the whole log, so a new member needs longer the later
@@ -145,16 +144,16 @@ impl World {
     async fn wait_until_applied(&self, host: Host) -> anyhow::Result<()> {
         let (mut smallest, mut deadline) = (u64::MAX, Instant::now() + RECOVERY_TIMEOUT);
         loop {
-            let backlog = self.view(host).await.and_then(|view| {
-                let own = view.members.iter().find(|member| member.id == view.answered_by)?;
-                Some(view.last_log?.saturating_sub(own.applied?))
-            });
-            match backlog {
+            match self.backlog(host).await {
                 Some(entries) if entries < MAX_LAG => return Ok(()),
                 Some(entries) if entries < smallest => {
                     (smallest, deadline) = (entries, Instant::now() + RECOVERY_TIMEOUT);
                 }
-                _ if Instant::now() > deadline => {
+                None if Instant::now() > deadline => {
+                    let problem = self.health_problem().await.unwrap_or_default();
+                    bail!("{host:?} did not recover within {RECOVERY_TIMEOUT:?}: {problem}")
+                }
+                Some(_) if Instant::now() > deadline => {
                     bail!(
                         "{host:?} has not reduced its backlog of {smallest} log entries in {RECOVERY_TIMEOUT:?}"
                     )
@@ -163,6 +162,14 @@ impl World {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns how many entries the controller on `host` has yet to apply. The leader is asked, because a controller with a large
+    /// backlog answers its probes at once, but a client only after a timeout.
+    async fn backlog(&self, host: Host) -> Option<u64> {
+        let view = self.view(self.leader().await.ok()?).await?;
+        let member = view.members.iter().find(|it| it.id == self.cluster.id(host))?;
+        Some(view.last_log?.saturating_sub(member.applied?))
     }
 
     async fn health_problem(&self) -> Option<String> {
