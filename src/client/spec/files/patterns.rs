@@ -81,7 +81,11 @@ fn to_glob(pattern: &str) -> Option<String> {
     let (mut chars, mut glob) = (pattern.chars(), String::new());
     while let Some(character) = chars.next() {
         match character {
-            '\\' => glob.extend(['\\', chars.next()?]),
+            '\\' => match chars.next()? {
+                // The crate takes any backslash before a final slash or space for an escape.
+                '\\' => glob.push_str(r"[\]"),
+                escaped => glob.extend(['\\', escaped]),
+            },
             '{' | '}' => glob.extend(['\\', character]),
             '*' if chars.as_str().starts_with("**") => {}
             '[' => glob.push_str(&to_class(&mut chars)?),
@@ -134,6 +138,8 @@ mod tests {
             (".gitignore", "data/*", "data/a", "src/data/a"),
             (".gitignore", "*.{a,b}", "x.{a,b}", "x.a"),
             (".gitignore", "a/***/x", "a/b/c/x", "b/x"),
+            (".gitignore", r"a\\/", r"a\/", r"a\"),
+            (".gitignore", r"a\\ ", r"a\", r"a\ "),
             (DRIGSIGNORE, "*.pyc\r.env\r", ".env", "env"),
             (DRIGSIGNORE, "  ./data\t", "data", "src/data"),
             (DRIGSIGNORE, "logs/", "a/logs/", "logs"),
