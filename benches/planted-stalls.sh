@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
 # Plants a stall in the demo and in each benchmark that runs a cluster, and fails unless each of them reports the stall.
+# DRIGS_BIN names the program; without it, cargo builds one.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 readonly STALL_MS=3000
+drigs=(cargo run --quiet --)
+[[ -z ${DRIGS_BIN:-} ]] || drigs=("$DRIGS_BIN")
 
 check_demo() {
     local scratch line gap=0 controllers
@@ -19,7 +22,7 @@ check_demo() {
         elif [[ $line =~ gap\ ([0-9]+)\ ms ]]; then
             gap=${BASH_REMATCH[1]}
         fi
-    done < <(cargo run --quiet -- lab --demo --dir "$scratch/lab")
+    done < <("${drigs[@]}" lab --demo --dir "$scratch/lab")
     rm -rf "$scratch"
     echo "demo: a planted stall of $STALL_MS ms was reported as $gap ms"
     ((gap >= STALL_MS * 9 / 10))
@@ -27,5 +30,6 @@ check_demo() {
 
 check_demo
 for benchmark in failover outage restart stability submit; do
-    cargo test --quiet --bench "$benchmark" -- --alone --plant-stall "$STALL_MS"
+    # Without --workspace, cargo selects other features and cannot reuse the tests' build.
+    cargo test --quiet --workspace --bench "$benchmark" -- --alone --plant-stall "$STALL_MS"
 done
