@@ -30,6 +30,13 @@ fn regression_seeds_pass() {
     }
 }
 
+/// In seed 611, a candidate is paused while its votes arrive, so its first timestamps as the leader are 609 ms early.
+#[test]
+fn old_clock_readings_are_no_violation() {
+    let (passed, printed) = simulation(&["run", "611"]);
+    assert!(passed, "{printed}");
+}
+
 /// Seed 99 is a regression: the only voter left a growing cluster, which then kept four voters.
 #[test]
 fn automatic_roles_converge() {
@@ -59,11 +66,13 @@ fn planted_bugs_are_found() {
         "vote-forgotten",
         "log-tail-lost",
         "entry-blanked",
+        "clock-slow",
+        "lease-clock-stands",
     ];
     let only = plants.iter().flat_map(|plant| ["--only", plant]);
     let args: Vec<&str> = ["plants", "--seeds", "10"].into_iter().chain(only).collect();
     let (passed, printed) = simulation(&args);
-    assert!(passed && printed.contains("8 of 8 planted bugs found"), "{printed}");
+    assert!(passed && printed.contains("10 of 10 planted bugs found"), "{printed}");
 }
 
 /// Fails every 25th of the first 500 storage calls on a single controller. `simulation sweep` fails all of them.
