@@ -144,7 +144,6 @@ impl Nemesis {
         let machine = world.machines.get_mut(&id).expect("every node has a machine");
         if machine.state == ProcessState::Running && machine.node.is_some() {
             machine.state = ProcessState::Paused(until);
-            world.oracle.paused(until - world.now);
             world.journal.trace(format!("{id} is paused"));
             world.journal.count("pause");
         }

@@ -109,7 +109,15 @@ impl Node {
         let disk_latency = Arc::new(AtomicU64::new(0));
         let (now, clock_rate) = (params.now, params.clock_rate);
         let start_instant = runtime.block_on(async { Instant::now() });
-        runtime.spawn(run_controller(params, shared.clone(), stop.clone(), disk_latency.clone()));
+        // The clock starts here, because a pause can come before the controller's first step.
+        let clock = clock(&params, start_instant);
+        runtime.spawn(run_controller(
+            params,
+            clock,
+            shared.clone(),
+            stop.clone(),
+            disk_latency.clone(),
+        ));
         Node {
             runtime: Some(runtime),
             started_at: now,
@@ -182,13 +190,13 @@ impl Drop for Node {
 
 async fn run_controller(
     params: StartParams,
+    clock: Clock,
     shared: Arc<Mutex<Shared>>,
     stop: CancellationToken,
     disk_latency: Arc<AtomicU64>,
 ) {
     let (network, journal, id) = (params.network.clone(), params.journal.clone(), params.host);
     let mut arrivals = network.listen(id, &params.address);
-    let clock = clock(&params);
     let connector = grpc::connector(&network, id);
     let end = {
         let (shared, journal) = (shared.clone(), journal.clone());
@@ -255,8 +263,7 @@ async fn run_controller(
     }
 }
 
-fn clock(params: &StartParams) -> Clock {
-    let start_instant = Instant::now();
+fn clock(params: &StartParams, start_instant: Instant) -> Clock {
     let base = params.now / 1000;
     let behind = if params.plant == Some(PlantedBug::ClockBehind) { 3_600_000 } else { 0 };
     let ahead = Timestamp(EPOCH_MS + params.clock_offset - behind);

@@ -22,10 +22,8 @@ pub struct Oracle {
 
 #[derive(Default)]
 struct Observations {
-    /// Each submission's first attempt, by job name.
-    sent: BTreeMap<String, Sent>,
-    /// The longest pause of a controller so far, in microseconds.
-    longest_pause: u64,
+    /// The time at which each submission was first sent, by job name.
+    sent: BTreeMap<String, u64>,
     /// Names of submissions that count as acknowledged although their job id is unknown.
     promised: BTreeSet<String>,
     acknowledged: BTreeMap<String, JobId>,
@@ -47,14 +45,7 @@ impl Oracle {
     }
 
     pub fn sent(&self, name: &str) {
-        let mut known = self.lock();
-        let sent = Sent { at: self.journal.time(), longest_pause: known.longest_pause };
-        known.sent.insert(name.to_owned(), sent);
-    }
-
-    pub fn paused(&self, micros: u64) {
-        let mut known = self.lock();
-        known.longest_pause = known.longest_pause.max(micros);
+        self.lock().sent.insert(name.to_owned(), self.journal.time());
     }
 
     pub fn promised(&self, name: &str) {
@@ -164,8 +155,8 @@ impl Oracle {
                     None => {
                         violations.push(format!("{id} has {job}, `{name}`, which nobody submitted"))
                     }
-                    Some(sent) if row.submitted_at < sent.earliest() => {
-                        let early = (EPOCH_MS + sent.at / 1000) - row.submitted_at.0;
+                    Some(sent) if row.submitted_at < earliest(*sent) => {
+                        let early = (EPOCH_MS + sent / 1000) - row.submitted_at.0;
                         violations.push(format!(
                             "{id} has `{name}` as submitted {early} ms before it was sent"
                         ));
@@ -214,16 +205,8 @@ impl Oracle {
     }
 }
 
-/// When a request was sent, and the longest pause that had begun by then, in simulated microseconds.
-struct Sent {
-    at: u64,
-    longest_pause: u64,
-}
-
-impl Sent {
-    /// Returns the request's earliest valid timestamp. No clock starts behind, and the slowest loses 1.5%. A new leader's time also
-    /// lags by a pause during which its votes arrived, because it takes their clock readings as current.
-    fn earliest(&self) -> Timestamp {
-        Timestamp(EPOCH_MS + self.at / 1000 * 98 / 100 - 50 - self.longest_pause / 1000)
-    }
+/// Returns the earliest valid timestamp for a request sent at simulated microsecond `sent`. No clock starts behind, and the
+/// slowest loses 1.5%.
+fn earliest(sent: u64) -> Timestamp {
+    Timestamp((EPOCH_MS + sent / 1000 * 98 / 100).saturating_sub(50))
 }

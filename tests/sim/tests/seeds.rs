@@ -30,9 +30,9 @@ fn regression_seeds_pass() {
     }
 }
 
-/// In seed 611, a candidate is paused while its votes arrive, so its first timestamps as the leader are 609 ms early.
+/// In seed 611, a controller is paused before its first step, and its clock later decides a new leader's timestamps.
 #[test]
-fn old_clock_readings_are_no_violation() {
+fn clock_runs_during_a_pause_at_the_start() {
     let (passed, printed) = simulation(&["run", "611"]);
     assert!(passed, "{printed}");
 }
