@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Settings and step timing for .ci/run and .ci/extended. Source this file in the repository's top directory.
+# Settings for .ci/run and .ci/extended. Source this file in the repository's top directory.
 
 command -v cargo >/dev/null || { echo "cargo is missing: install Rust 1.89 or later (https://rustup.rs)" >&2 && exit 1; }
 command -v cc >/dev/null || { echo "a C compiler is missing: apt-get install gcc" >&2 && exit 1; }
@@ -9,34 +9,25 @@ command -v cc >/dev/null || { echo "a C compiler is missing: apt-get install gcc
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_CODEGEN_UNITS=4
 # Most integration tests wait for other processes rather than compute.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-3}
-export DRIGS_TEST_TOOLS=${DRIGS_TEST_TOOLS:-$PWD/target/test-tools}
-DRIGS_SKIP_LOG=$(mktemp)
-export DRIGS_SKIP_LOG
-built=$(realpath -m "${CARGO_TARGET_DIR:-target}/debug")
 
-step_times='' step_name='' step_start=0
+# Compiled dependencies, tools and job durations are kept here for all checkouts. An empty value turns the cache off.
+export DRIGS_CI_CACHE=${DRIGS_CI_CACHE-${XDG_CACHE_HOME:-~/.cache}/drigs-ci}
+if [ -n "$DRIGS_CI_CACHE" ]; then
+  DRIGS_CI_CACHE=$(realpath -m "$DRIGS_CI_CACHE")
+  if ! mkdir -p "$DRIGS_CI_CACHE" || [ ! -w "$DRIGS_CI_CACHE" ]; then
+    echo "cannot write to $DRIGS_CI_CACHE; continuing without a cache" >&2
+    DRIGS_CI_CACHE=
+  fi
+fi
 
-# Ends the current step and starts the one named $1.
-step() {
-  [ -z "$step_name" ] || printf -v step_times '%s%6d s  %s\n' "$step_times" $((SECONDS - step_start)) "$step_name"
-  step_name=$1 step_start=$SECONDS
-  printf '\n== %s (at %d s)\n' "$1" "$SECONDS"
-}
-
-# Prints the step times and the skipped tests, also after a failure. An unexpected skip fails the run.
-summarize() {
-  local status=$?
-  [ "$status" = 0 ] || step_name+=" (FAILED)"
-  step summary
-  [ -z "${background:-}" ] || kill -- "-$background" 2>/dev/null || true
-  printf '%s%6d s  total\n\n' "$step_times" "$SECONDS"
-  .ci/skips || status=1
-  rm -f "$DRIGS_SKIP_LOG"
-  exit "$status"
-}
-trap summarize EXIT
-
-# Runs the control-plane simulation on seeds 1 to $1.
-simulate() {
-  "$built/simulation" many 1 "$1"
-}
+if [ -z "${DRIGS_TEST_TOOLS:-}" ]; then
+  DRIGS_TEST_TOOLS=$PWD/target/test-tools
+  [ ! -L target/test-tools ] || rm target/test-tools
+  if [ -n "$DRIGS_CI_CACHE" ]; then
+    DRIGS_TEST_TOOLS=$DRIGS_CI_CACHE/tools
+    # Tests that run without these settings look for the tools here.
+    mkdir -p target
+    [ -e target/test-tools ] || ln -s "$DRIGS_TEST_TOOLS" target/test-tools
+  fi
+fi
+export DRIGS_TEST_TOOLS
