@@ -24,17 +24,15 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
-      - name: Install the prerequisites
-        run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          rustup component add clippy rustfmt
-          apt-get update
-          apt-get install -y --no-install-recommends python3-venv
+      - uses: ./.github/actions/prepare
+        id: prepare
       - run: bash .ci/run
+      # A saved cache cannot be changed, so only a complete one is saved.
+      - if: steps.prepare.outputs.cache-hit != 'true'
+        uses: actions/cache/save@v4
+        with:
+          path: ${{ steps.prepare.outputs.cache-paths }}
+          key: ${{ steps.prepare.outputs.cache-key }}
 
   macos-client:
     runs-on: ubuntu-24.04
