@@ -7,11 +7,17 @@ mod rust_client_36a32717;
 #[path = "../releases/3716d08/clients/rust_client.rs"]
 mod rust_client_3716d08;
 #[allow(deprecated)]
+#[path = "../releases/9a5ebef8/clients/rust_client.rs"]
+mod rust_client_9a5ebef8;
+#[allow(deprecated)]
 #[path = "../releases/36a32717/surface.rs"]
 mod rust_surface_36a32717;
 #[allow(deprecated)]
 #[path = "../releases/3716d08/surface.rs"]
 mod rust_surface_3716d08;
+#[allow(deprecated)]
+#[path = "../releases/9a5ebef8/surface.rs"]
+mod rust_surface_9a5ebef8;
 
 use std::{
     collections::BTreeSet,
@@ -64,8 +70,6 @@ const RELEASES: &[Release] = &[
         lowest_client_level: 12,
         run_rust_client: |lab| lab.wait(rust_client_36a32717::run(&lab.controllers, &lab.token)),
         check_controller_data: |cluster| {
-            let count_to =
-                |last: u32| (1..=last).map(|it| it.to_string() + "\n").collect::<String>();
             assert_eq!(cluster.run("logs 1"), count_to(5000));
             assert_eq!(cluster.run("cp 1:out/model -"), count_to(100_000));
             assert_eq!(cluster.run("cp --checkpoint 2:step-7.bin -"), "weights\n");
@@ -83,7 +87,40 @@ const RELEASES: &[Release] = &[
             assert_eq!(cluster.run("cp 4:copy -"), "finished\n");
         },
     },
+    Release {
+        commit: "9a5ebef8",
+        level: 16,
+        lowest_client_level: 16,
+        run_rust_client: |lab| lab.wait(rust_client_9a5ebef8::run(&lab.controllers, &lab.token)),
+        check_controller_data: |cluster| {
+            assert_eq!(cluster.run("cp 1:out/model -"), count_to(100_000));
+            let results = cluster.run("results 2 --sort loss -o csv");
+            assert!(results.lines().nth(1).unwrap().starts_with("2.1,0.1,0.1,"), "{results}");
+            // Job 3 needs three datasets, a secret and a setup command. Job 4 is a model that may sleep.
+            cluster.run("release 3");
+            cluster.wait_for_status(3, "COMPLETED");
+            assert_eq!(cluster.run("logs 3").lines().last(), Some("103007 13"));
+            assert!(cluster.run("services").contains("tiny"));
+            cluster.run("rerun --wait 1");
+        },
+        check_worker_data: |cluster| {
+            // Job 4 had reported neither its artifact nor its results.
+            cluster.wait_for_status(4, "COMPLETED");
+            assert_eq!(cluster.run("cp 4:copy -"), "finished\n");
+            assert!(cluster.run("results 4 -o csv").contains("0.25"));
+            // Job 1 has no artifacts, so this reads its directory on the worker.
+            assert_eq!(cluster.run("cp 1:note -"), "finished\n");
+            // Job 5 prints a dataset that the worker has cached. The dataset's command would now fail.
+            cluster.run("release 5");
+            cluster.wait_for_status(5, "COMPLETED");
+            assert_eq!(cluster.run("logs 5"), "cached\n");
+        },
+    },
 ];
+
+fn count_to(last: u32) -> String {
+    (1..=last).map(|it| it.to_string() + "\n").collect()
+}
 
 impl Release {
     fn fixture(&self, name: &str) -> PathBuf {

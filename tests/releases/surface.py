@@ -61,11 +61,13 @@ def json_output():
     cli("submit", "--hold", "--", "true")
     pathlib.Path("note").write_text("text")
     cli("submit", "--wait", "--files", "note", "--artifacts", "note", "--", "true")
+    cli("submit", "--wait", "--sweep", "seed=1", "--", "sh", "-c", """echo '{"loss": 1}' >$DRIGS_RESULTS_FILE""")
     cli("secret", "set", "KEY", stdin="value")
     cli("reserve", "demo", "--workers", "worker-1", "--users", "ann", "--for", "1h")
     cli("token", "create", "--user", "ann")
+    cli("dataset", "create", "notes", "note")
     listings = "jobs -a,inspect 1,explain 2,workers,gpus,queues,status,policy,reservations,usage,token list,cluster status"
-    listings += ",artifacts 3,secret list,settings,share"
+    listings += ",artifacts 3,secret list,settings,share,dataset list,results 4,user list,whoami"
     for command in listings.split(","):
         for line in fields(f"json {command} ", json.loads(cli(*command.split(), "-o", "json"))):
             if not any(field in line for field in VARYING_FIELDS):
