@@ -132,6 +132,52 @@ class ControllerWithStreams(OldController):
         self.assertEqual(cluster.drigs("slurm", "srun", "--chdir", "/", "echo", "step").stdout, "step\n")
 
 
+class DatasetCluster(MixedCluster):
+    def create_datasets(self):
+        """Returns a job's flags, and a script that writes its results from two datasets and a setup command."""
+        (self.cluster.cwd / "key").write_text('{"loss":')
+        self.cluster.drigs("dataset", "create", "key", "key")
+        self.cluster.drigs("dataset", "create", "value", "--command", "echo 0.25 >value")
+        flags = ["--files", "key", "--dataset", "key", "--dataset", "value", "--setup", "echo '}' >end"]
+        return flags, "cat $(find $DRIGS_DATASET_KEY $DRIGS_DATASET_VALUE -type f) end >$DRIGS_RESULTS_FILE"
+
+    def check_results(self, job):
+        self.cluster.wait_for_state(job, "COMPLETED")
+        self.assertIn(",0.25,", self.cluster.drigs("results", job, "-o", "csv").stdout)
+
+
+class WorkerWithDatasets(DatasetCluster):
+    options = {"controllers": 1, "workers": 0}
+
+    def test_new_agent_reports_the_results_of_an_old_shim(self):
+        cluster = self.cluster
+        old = cluster.add_worker(program=OLD_DRIGS)
+        self.check_shell("drigs-exec")
+        flags, script = self.create_datasets()
+        self.check_results(cluster.submit(*flags, "--", "sh", "-c", script))
+        job = cluster.submit(*flags, "--", "sh", "-c", f"echo ready; until [ -e go ]; do sleep 0.1; done; {script}")
+        cluster.wait_for_output(job, "ready")
+        upgrade(old)
+        wait_for("the new agent", lambda: cluster.drigs("exec", job, "true", check=False).returncode == 0)
+        cluster.drigs("exec", job, "touch", "go", check=False)
+        self.check_results(job)
+        self.assertEqual(cluster.json("inspect", job)["task_list"][0]["attempt"], 1)
+
+
+class ControllerWithDatasets(DatasetCluster, ControllerWithStreams):
+    def test_datasets_results_and_reruns_work(self):
+        flags, script = self.create_datasets()
+        job = self.cluster.submit(*flags, "--", "sh", "-c", script)
+        self.check_results(job)
+        self.check_results(self.cluster.json("rerun", job)["job_id"])
+
+    def test_status_and_users_work(self):
+        self.cluster.drigs("user", "add", "ann")
+        self.assertIn("ann", self.cluster.drigs("user", "list").stdout)
+        self.cluster.drigs("user", "remove", "ann", "--yes")
+        self.cluster.drigs("status")
+
+
 class WorkerWithRunLease(FailoverTest):
     def start_job(self, controller_program=DRIGS, worker_program=DRIGS):
         """Starts a job on a worker that runs `worker_program`. A second worker is ready to take the job over."""
@@ -168,6 +214,7 @@ class WorkerWithRunLease(FailoverTest):
 CASES = {
     "3716d08": (WorkerWithoutStreams, ControllerWithoutStreams, WorkerWithoutRunLease),
     "36a32717": (WorkerWithStreams, ControllerWithStreams, WorkerWithRunLease),
+    "9a5ebef8": (WorkerWithDatasets, ControllerWithDatasets, WorkerWithRunLease),
 }
 
 
