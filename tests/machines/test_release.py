@@ -1,0 +1,74 @@
+"""The current program on the machine directory and the daily backup of a release. `tests/releases/README.md` describes them."""
+
+import json
+import shutil
+
+from drigs_testing import ROOT, wait_for
+from drigs_testing.machines import DIR, MachinesTest
+
+RELEASE = ROOT / "tests/releases/9a5ebef8"
+MODEL = "".join(f"{it}\n" for it in range(1, 100_001))
+ANN = {"HOME": "/var/lib/home/pat/ann"}
+
+
+class Release(MachinesTest):
+    def unpack(self, machine, archive, directory):
+        """Unpacks on the machine, so that the files get the ids that their owners have there."""
+        shutil.copy(RELEASE / archive, machine.disk / "tmp")
+        machine.shell(f"tar xzf /var/tmp/{archive} -C {directory}")
+
+    def replace_directory(self, machine):
+        """Gives a machine that is off the release's directory, with the machine's own program in place of the release's."""
+        current = json.loads((machine.dir / "state.json").read_text())["program"]
+        machine.boot()
+        machine.shell(f"mv {DIR}/programs /var/tmp; rm -r {DIR} /var/lib/home/pat/.config")
+        self.unpack(machine, "machine.tar.gz", "/var/lib")
+        released = json.loads((machine.dir / "state.json").read_text())["program"]
+        machine.shell(f"mv /var/tmp/programs {DIR}; ln -sfn {DIR}/programs/{current}/drigs {DIR}/drigs")
+        machine.shell(f"sed -i s/{released}/{current}/ {DIR}/state.json {DIR}/*-launch.json")
+
+    def check_jobs(self, machine):
+        """Checks the jobs that both files have. Job 3 is held, and needs three datasets, a secret and a setup command."""
+        self.assertEqual(machine.drigs("cp", "1:out/model", "-").stdout, MODEL)
+        self.assertRegex(machine.drigs("results", 2, "--sort=loss", "-o", "csv").stdout.splitlines()[1], r"^2\.1,0\.1,0\.1,")
+        self.assertIn("tiny", machine.drigs("services").stdout)
+        machine.drigs("release", 3)
+        machine.wait_for_state(3, "COMPLETED")
+        self.assertEqual(machine.drigs("logs", 3).stdout.splitlines()[-1], "103007 13")
+
+    def test_a_released_machine_directory_starts_and_takes_a_new_machine(self):
+        # A cluster of its own gives the machine its accounts and its program.
+        (a,) = self.lab("a")
+        a.cut_power()
+        self.replace_directory(a)
+        backups = set(a.dir.glob("backups/2*"))
+        a.start("join", until="starting")
+        a.wait_for_roles(a="voter")
+
+        self.assertEqual(a.json("whoami")["user"], "pat")
+        self.assertIn("fair-share", a.drigs("policy").stdout)
+        self.check_jobs(a)
+        # Job 5 is ann's. Job 6 was running when the machine was killed, and ends in its second attempt.
+        self.assertEqual([it["job_id"] for it in a.json("jobs", "-a", "--me", env=ANN)], [5])
+        self.assertEqual(a.drigs("cp", "5:note", "-", env=ANN).stdout, "private\n")
+        a.error("cp", "1:out/model", "-", env=ANN)
+        a.drigs("run", "--secret", "KEY", "--", "sh", "-c", 'test "$KEY" = "open sesame"', env=ANN)
+        a.wait_for_state(6, "COMPLETED")
+        self.assertEqual(a.json("inspect", 6)["task_list"][0]["attempt"], 2)
+        a.drigs("run", "-l", "disk=nvme", "--", "true")
+        self.assertTrue(backups and backups <= set(a.dir.glob("backups/2*")))
+
+        self.network.add("b").start("join", a.invite())
+        a.wait_for_roles(a="voter", b="copy")
+
+    def test_a_released_daily_backup_restores(self):
+        # The new machine has the address of the lost one, which is in ann's login.
+        a = self.network.add("gpu2")
+        a.shell("ip addr add 10.77.9.1/32 dev lo")
+        self.unpack(a, "daily-backup.tar.gz", "/var/tmp")
+        a.start("init", "--restore=/var/tmp/daily", "--address=10.77.9.1")
+        wait_for("the lost worker to be forgotten", lambda: a.drigs("worker", "forget", "gpu1", "--yes", check=False).returncode == 0)
+        self.check_jobs(a)
+        a.run("mkdir", ANN["HOME"])
+        a.drigs("login", (a.disk / "tmp/ann-login").read_text().strip(), env=ANN)
+        self.assertEqual(a.json("whoami", env=ANN)["user"], "ann")
