@@ -104,12 +104,9 @@ const RELEASES: &[Release] = &[
             cluster.run("rerun --wait 1");
         },
         check_worker_data: |cluster| {
-            // Job 4 had reported neither its artifact nor its results.
+            // Job 4 had not uploaded its artifact, so it runs again.
             cluster.wait_for_status(4, "COMPLETED");
             assert_eq!(cluster.run("cp 4:copy -"), "finished\n");
-            assert!(cluster.run("results 4 -o csv").contains("0.25"));
-            // Job 1 has no artifacts, so this reads its directory on the worker.
-            assert_eq!(cluster.run("cp 1:note -"), "finished\n");
             // Job 5 prints a dataset that the worker has cached. The dataset's command would now fail.
             cluster.run("release 5");
             cluster.wait_for_status(5, "COMPLETED");

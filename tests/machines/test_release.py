@@ -48,6 +48,8 @@ class Release(MachinesTest):
         self.assertEqual(a.json("whoami")["user"], "pat")
         self.assertIn("fair-share", a.drigs("policy").stdout)
         self.check_jobs(a)
+        # This file is no artifact, so it comes from the job's directory on the worker.
+        self.assertIn("seq 100000", a.drigs("cp", "1:train.sh", "-").stdout)
         # Job 5 is ann's. Job 6 was running when the machine was killed, and ends in its second attempt.
         self.assertEqual([it["job_id"] for it in a.json("jobs", "-a", "--me", env=ANN)], [5])
         self.assertEqual(a.drigs("cp", "5:note", "-", env=ANN).stdout, "private\n")
