@@ -400,6 +400,7 @@ fn hello(number: usize) -> Hello {
         capabilities: Capabilities::ALL,
     };
     Hello {
+        is_pinned: false,
         registration,
         incarnation: Uuid::new_v4(),
         cluster_id: None,

@@ -28,6 +28,13 @@ groups:
         annotations:
           summary: Controller {{ $labels.instance }} is down
           description: The cluster keeps working while a majority of controllers is up. Check this controller's log for the cause.
+      - alert: DrigsProblem
+        expr: max by (kind) (drigs_problems and on (instance) drigs_raft_is_leader == 1) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has a problem of the kind {{ $labels.kind }}
+          description: Run `drigs status` for its cause and remedy.
       - alert: DrigsControllerStandsStill
         expr: changes(drigs_raft_applied_index[5m]) == 0 and on () max(changes(drigs_raft_applied_index[5m])) > 0
         for: 5m

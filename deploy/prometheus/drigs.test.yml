@@ -85,3 +85,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: ctl1}
             exp_annotations: {summary: Controller ctl1 cannot restore some job data; see drigs storage status}
+
+  - name: only the leader's problems count
+    interval: 1m
+    input_series:
+      - {series: 'drigs_raft_is_leader{instance="ctl1"}', values: "1x10"}
+      - {series: 'drigs_raft_is_leader{instance="ctl2"}', values: "0x10"}
+      - {series: 'drigs_problems{instance="ctl1", kind="backup"}', values: "1x10"}
+      - {series: 'drigs_problems{instance="ctl1", kind="offline"}', values: "0x10"}
+      - {series: 'drigs_problems{instance="ctl2", kind="offline"}', values: "2x10"}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: DrigsProblem
+        exp_alerts:
+          - exp_labels: {severity: warning, kind: backup}
+            exp_annotations: {summary: The cluster has a problem of the kind backup, description: "Run `drigs status` for its cause and remedy."}

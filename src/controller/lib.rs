@@ -10,6 +10,7 @@ mod compat;
 mod daemon;
 mod gateway;
 mod history;
+mod host;
 pub mod leadership;
 mod logs;
 pub mod machines;
@@ -115,6 +116,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let app = HttpState {
         replica: started.replica,
         clients: started.clients,
+        local: started.local,
         metrics: started.metrics.clone(),
         limiter: RateLimiter::per_second(ANONYMOUS_CALLS_PER_SECOND),
         user: current_user(),

@@ -28,7 +28,8 @@
 ///   their name and comment can change. Unified memory is counted once. Services can keep their prefix, and webhooks have formats.
 /// - 15: datasets, environments, setup commands, a minimum CUDA version, a job's Git commit, and the results of tasks.
 /// - 16: services that sleep, model names, and pack files in the blob store.
-pub const FEATURE_LEVEL: u32 = 16;
+/// - 17: a lab's machines, program and lineage, and alerts about its problems.
+pub const FEATURE_LEVEL: u32 = 17;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -112,3 +113,5 @@ pub const PROJECTS_LEVEL: u32 = 15;
 pub const SERVING_LEVEL: u32 = 16;
 /// First feature level at which every controller can read the blob store's pack files.
 pub const PACK_FILES: u32 = 16;
+/// First feature level with the records of a [`Lab`](crate::model::Lab).
+pub const LAB_LEVEL: u32 = 17;

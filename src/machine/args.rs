@@ -1,6 +1,6 @@
 //! The command lines of `drigs init`, `drigs join` and `drigs leave`.
 
-use std::{fmt, path::PathBuf};
+use std::{fmt, net::IpAddr, path::PathBuf};
 
 use clap::{Args, Subcommand, builder::BoolishValueParser, value_parser};
 
@@ -45,6 +45,9 @@ pub enum Internal {
 }
 
 const CLUSTER: &str = "Settings of a new cluster";
+const REPAIRS: &str = "Repairs that need no quorum";
+const NOT_WITH_REPAIRS: [&str; 6] =
+    ["line", "address", "adopt", "worker_only", "controller", "ephemeral"];
 const EXISTING: &str = "Existing clusters";
 
 #[derive(Args)]
@@ -69,6 +72,9 @@ pub struct InitArgs {
     /// Continue from this machine's copy of the state, after most voters are permanently lost
     #[arg(long, conflicts_with = "adopt", help_heading = EXISTING)]
     pub(crate) recover: bool,
+    /// With --recover or --restore: confirm the loss without being asked. An unconfirmed rebuild gives way to a cluster that still works
+    #[arg(long, help_heading = EXISTING)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Args)]
@@ -85,6 +91,12 @@ pub struct JoinArgs {
     /// The machine is temporary, like a spot instance. Implies --worker-only
     #[arg(long)]
     pub(crate) ephemeral: bool,
+    /// Replace the program of this machine's services with a DRIGS .deb or .tar.gz, or the program `drigs`
+    #[arg(long, value_name = "FILE", conflicts_with_all = NOT_WITH_REPAIRS, help_heading = REPAIRS)]
+    pub(crate) program: Option<PathBuf>,
+    /// The new addresses of the machines that may run a controller. Give every machine the same list
+    #[arg(long, value_name = "NAME=HOST,...", value_delimiter = ',', value_parser = new_host, conflicts_with_all = NOT_WITH_REPAIRS, help_heading = REPAIRS)]
+    pub(crate) moved: Vec<(String, String)>,
     #[command(flatten)]
     pub(crate) machine: MachineArgs,
 }
@@ -153,6 +165,21 @@ fn period(text: &str) -> Result<Millis, String> {
         Ok(time) if (MIN_PERIOD..=MAX_LIFETIME).contains(&time) => Ok(time),
         Ok(_) => Err(format!("the range is {MIN_PERIOD} to {MAX_LIFETIME}")),
         Err(error) => Err(error.to_string()),
+    }
+}
+
+fn new_host(text: &str) -> Result<(String, String), &'static str> {
+    let is_name =
+        |host: &str| host.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it));
+    match text.trim().split_once('=') {
+        Some((name, host))
+            if !host.is_empty() && (is_name(host) || host.parse::<IpAddr>().is_ok()) =>
+        {
+            Ok((name.to_owned(), host.to_owned()))
+        }
+        Some(_) | None => {
+            Err("expected a machine's name, `=`, and its IP address or DNS name without a port")
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! A machine's access to its cluster.
 
-use std::{ffi::OsStr, time::Duration};
+use std::{ffi::OsStr, path::Path, time::Duration};
 
 use anyhow::Context as _;
 use tokio::process::Command;
@@ -26,7 +26,7 @@ pub struct Cluster {
     pub api: Client,
     pub machines: MachineClient,
     layout: Layout,
-    members: String,
+    pub members: String,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,7 +56,16 @@ impl Cluster {
 
     /// Returns a `drigs` command with the rights of the cluster secret.
     pub fn drigs<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
-        let mut command = drigs(&self.layout, ["--deadline=1m"]);
+        self.run_program(&self.layout.agent_program(), args)
+    }
+
+    /// Like [`Cluster::drigs`], with another program than the agent's.
+    pub fn run_program<S: AsRef<OsStr>>(
+        &self,
+        program: &Path,
+        args: impl IntoIterator<Item = S>,
+    ) -> Command {
+        let mut command = without_login(program, ["--deadline=1m"]);
         command.env("DRIGS_CONTROLLERS", &self.members).env("DRIGS_TLS_CA", self.layout.ca());
         command.env("DRIGS_TOKEN_FILE", self.layout.secret()).args(args);
         command
@@ -65,7 +74,11 @@ impl Cluster {
 
 /// Returns a `drigs` command that ignores the caller's login.
 pub fn drigs<S: AsRef<OsStr>>(layout: &Layout, args: impl IntoIterator<Item = S>) -> Command {
-    let mut command = Command::from(launch::command(layout.agent_program()));
+    without_login(&layout.agent_program(), args)
+}
+
+fn without_login<S: AsRef<OsStr>>(program: &Path, args: impl IntoIterator<Item = S>) -> Command {
+    let mut command = Command::from(launch::command(program));
     command.args(args).env("DRIGS_CONFIG", "/dev/null").kill_on_drop(true);
     command
 }

@@ -12,6 +12,7 @@ use nix::unistd::User;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::is_root;
+use drigs_client::api::machines::{Management, files};
 use drigs_worker::system::machine::host_name;
 
 /// The system account of the controller, under which no job runs.
@@ -22,7 +23,7 @@ pub struct Layout {
     pub root: PathBuf,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub enum Readers {
     Owner,
     Controller,
@@ -30,7 +31,7 @@ pub enum Readers {
 }
 
 macro_rules! entries {
-    ($($(#[$doc:meta])* $name:ident = $path:literal,)+) => {
+    ($($(#[$doc:meta])* $name:ident = $path:expr,)+) => {
         impl Layout {
             $($(#[$doc])* pub fn $name(&self) -> PathBuf {
                 self.root.join($path)
@@ -55,11 +56,15 @@ entries! {
     /// The package managers for projects.
     tools = "tools",
     controller_config = "controller-config",
-    controller_launch = "controller-launch.json",
+    controller_launch = files::CONTROLLER_LAUNCH,
     worker_launch = "worker-launch.json",
     controller = "controller",
     /// The data of the machine's previous controller.
     retired = "controller-retired",
+    /// The data of lineages that gave way, in one directory each.
+    set_aside = "set-aside",
+    /// Exists while the agent runs, and after it has crashed.
+    agent_starts = "agent-starts.json",
     restoring = "controller-restoring",
     worker = "worker",
     backups = "backups",
@@ -94,7 +99,7 @@ impl Layout {
     }
 
     pub fn management(&self) -> PathBuf {
-        self.controller_config().join(drigs_client::api::machines::Management::FILE)
+        self.controller_config().join(Management::FILE)
     }
 
     pub fn secret(&self) -> PathBuf {
@@ -107,7 +112,32 @@ impl Layout {
     }
 
     pub fn program(&self, hash: &str) -> PathBuf {
-        self.programs().join(hash).join("drigs")
+        self.root.join(files::program(hash))
+    }
+
+    pub fn committed_program(&self) -> PathBuf {
+        self.root.join(files::COMMITTED_PROGRAM)
+    }
+
+    pub fn lineage(&self) -> PathBuf {
+        self.shared_file(files::LINEAGE)
+    }
+
+    pub fn moved(&self) -> PathBuf {
+        self.shared_file(files::MOVED)
+    }
+
+    /// Returns who may read those two files. Only a candidate has the controller's account.
+    pub fn config_readers(&self) -> Readers {
+        if self.secret().exists() { Readers::Controller } else { Readers::Owner }
+    }
+
+    /// Only a candidate has anything in `controller-config`.
+    fn shared_file(&self, path: &str) -> PathBuf {
+        match self.secret().exists() {
+            true => self.root.join(path),
+            false => self.worker().join(Path::new(path).file_name().unwrap_or_default()),
+        }
     }
 
     /// Stores a program, and returns its hash.

@@ -9,6 +9,7 @@ use crate::{
     args::LeaveArgs,
     cluster::{Cluster, drigs},
     layout::{Layout, Readers, create_dir, load, remove, rename, save},
+    login::Login,
     note,
     process::output,
     records::{POLL_INTERVAL, Settings, State, Status, current_status},
@@ -21,6 +22,7 @@ use drigs_worker::system::machine::host_name;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Time for which a forced departure tries an orderly one.
 const FORCED_TIMEOUT: Duration = Duration::from_secs(90);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
@@ -46,11 +48,18 @@ pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
         "jobs run on this machine; wait for them with `drigs worker drain --wait {name}`, or add --force to restart them elsewhere"
     );
     let limit = if args.force { FORCED_TIMEOUT } else { HANDOVER_TIMEOUT };
+    // The login may know only this machine, so it learns the others while this one still answers.
+    let login = Login::of_caller().ok().filter(|_| settings.endpoint.is_some());
+    let refresh = async || match &login {
+        Some(login) => matches!(timeout(LOGIN_TIMEOUT, login.refresh(&layout)).await, Ok(true)),
+        None => false,
+    };
+    refresh().await;
     let result = match damage {
         Some(error) => Some(Err(error)),
         None => stop.run_until_cancelled(withdraw(&layout, settings.clone(), limit)).await,
     };
-    let mut kept = vec![layout.worker(), layout.retired()];
+    let mut kept = vec![layout.worker(), layout.retired(), layout.set_aside()];
     match result.context("interrupted").flatten() {
         Ok(()) => kept.truncate(1),
         Err(error) if args.force && !stop.is_cancelled() => {
@@ -65,6 +74,7 @@ pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
         }
     }
     stop_everything(&layout, &settings).await?;
+    let has_login = refresh().await;
     let archive =
         layout.root.join(jiff::Timestamp::now().strftime("left-%Y%m%dT%H%M%S").to_string());
     create_dir(&archive, Readers::Owner)?;
@@ -73,9 +83,14 @@ pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
     }
     layout.entries().iter().try_for_each(|it| remove(it))?;
     if settings.endpoint.is_some() {
-        note(
-            "your login here stays valid; `drigs whoami` names its token for `drigs token revoke`",
-        );
+        note(match has_login {
+            true => {
+                "your login here stays valid; `drigs whoami` names its token for `drigs token revoke`"
+            }
+            false => {
+                "to use the cluster from here, ask an admin for the line of `drigs user add NAME`"
+            }
+        });
     }
     note(format!("{name} has left; its remaining data is in {}", archive.display()));
     Ok(())
@@ -161,7 +176,7 @@ async fn stop_everything(layout: &Layout, settings: &Settings) -> anyhow::Result
     stopped
 }
 
-async fn stop_jobs(layout: &Layout) -> anyhow::Result<()> {
+pub async fn stop_jobs(layout: &Layout) -> anyhow::Result<()> {
     if layout.worker().join("attempts").exists() {
         output(drigs(layout, ["worker", "stop-all", "--data-dir"]).arg(layout.worker())).await?;
     }

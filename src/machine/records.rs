@@ -59,6 +59,24 @@ pub struct State {
     /// The hash of the certificate's file and of the host that it names.
     #[serde(default)]
     pub certificate_hash: String,
+    /// Whether the agent that wrote this file commits programs. One of 0.4.0 does not, and drops the field.
+    #[serde(default)]
+    pub commits_programs: bool,
+    /// The committed program before the current one, and its highest feature level.
+    #[serde(default)]
+    pub previous_program: Option<(String, u32)>,
+    /// The cluster's feature level, or 0 if that is unknown.
+    #[serde(default)]
+    pub feature_level: u32,
+    /// The candidates' addresses by name.
+    #[serde(default)]
+    pub names: BTreeMap<String, String>,
+    /// The members' addresses by id.
+    #[serde(default)]
+    pub ids: BTreeMap<u64, String>,
+    /// The members' ids by the name of their machine.
+    #[serde(default)]
+    pub controllers: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,8 +149,24 @@ impl State {
     /// Makes this machine's controller the only known member.
     pub fn begin_with(&mut self, id: u64, address: String) {
         self.controller = Some(Controller { id, peers: BTreeMap::from([(id, address.clone())]) });
+        self.ids = BTreeMap::from([(id, address.clone())]);
         self.members = vec![address];
         self.worker_join.clone_from(&self.members);
+        self.controllers.clear();
+    }
+
+    /// Finds each member's machine by its address. A pair is then kept, because addresses can be wrong or swapped during a move.
+    pub fn match_controllers(&mut self) {
+        self.controllers
+            .retain(|name, id| self.names.contains_key(name) && self.ids.contains_key(id));
+        for (id, at) in &self.ids {
+            let is_new = |name: &String| !self.controllers.contains_key(name);
+            let found = self.names.iter().find(|(name, address)| *address == at && is_new(name));
+            if let Some((name, _)) = found.filter(|_| !self.controllers.values().any(|it| it == id))
+            {
+                self.controllers.insert(name.clone(), *id);
+            }
+        }
     }
 }
 

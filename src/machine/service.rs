@@ -17,7 +17,10 @@ pub enum Service {
 pub enum Found {
     Running,
     Stopped,
+    /// It has exited with an error since the last request.
     Failed,
+    /// systemd is about to restart it, and a later request finds that it has failed.
+    Restarting,
 }
 
 impl Service {

@@ -16,7 +16,8 @@ use crate::{
 };
 
 pub enum Services {
-    Systemd,
+    /// Holds what [`systemd::start`] has last seen.
+    Systemd(BTreeMap<Service, Option<u64>>),
     Children(Layout, BTreeMap<Service, Child>),
 }
 
@@ -26,14 +27,17 @@ impl Services {
     pub fn new(layout: &Layout, foreground: bool) -> Services {
         match foreground {
             true => Services::Children(layout.clone(), BTreeMap::new()),
-            false => Services::Systemd,
+            false => Services::Systemd(BTreeMap::new()),
         }
     }
 
     /// Starts a service unless it is running.
     pub async fn start(&mut self, service: Service) -> anyhow::Result<Found> {
-        let Services::Children(layout, children) = self else {
-            return systemd::start(service).await;
+        let (layout, children) = match self {
+            Services::Children(layout, children) => (layout, children),
+            Services::Systemd(seen) => {
+                return systemd::start(service, seen.entry(service).or_default()).await;
+            }
         };
         let found = match children.get_mut(&service).map(Child::try_wait).transpose()? {
             Some(None) => return Ok(Found::Running),
@@ -73,7 +77,7 @@ impl Services {
     /// Says where a service's log is.
     pub fn log(&self, service: Service) -> String {
         match self {
-            Services::Systemd => format!("`{}`", systemd::journal(service)),
+            Services::Systemd(_) => format!("`{}`", systemd::journal(service)),
             Services::Children(..) => String::from("the output of the --foreground command"),
         }
     }

@@ -108,11 +108,14 @@ pub async fn uninstall() -> anyhow::Result<()> {
     systemctl(&["daemon-reload"]).await.map(drop)
 }
 
-pub async fn start(service: Service) -> anyhow::Result<Found> {
+/// `restarts` is the unit's number of automatic restarts at the last call, which shows an exit between two calls.
+pub async fn start(service: Service, restarts: &mut Option<u64>) -> anyhow::Result<Found> {
+    let count = property(service, "NRestarts").await?.parse().ok();
+    let has_restarted = std::mem::replace(restarts, count).is_some_and(|old| Some(old) < count);
     let found = match state(service).await?.as_str() {
+        "active" | "activating" if has_restarted => return Ok(Found::Failed),
         "active" => return Ok(Found::Running),
-        // systemd is about to restart it.
-        "activating" => return Ok(Found::Failed),
+        "activating" => return Ok(Found::Restarting),
         "failed" => Found::Failed,
         _ => Found::Stopped,
     };
@@ -176,8 +179,12 @@ fn text(layout: &Layout, service: Service, is_root: bool) -> String {
 }
 
 async fn state(service: Service) -> anyhow::Result<String> {
-    let state = systemctl(&["show", "--value", "--property=ActiveState", &unit(service)]).await?;
-    Ok(state.trim().to_owned())
+    property(service, "ActiveState").await
+}
+
+async fn property(service: Service, name: &str) -> anyhow::Result<String> {
+    let value = systemctl(&["show", "--value", "--property", name, &unit(service)]).await?;
+    Ok(value.trim().to_owned())
 }
 
 async fn systemctl(args: &[&str]) -> anyhow::Result<String> {

@@ -33,7 +33,7 @@ class Cluster:
         self.leader, self.term, self.applied = 1, 4, 1000
         self.token = None
         self.streams = True
-        self.acts = []
+        self.acts, self.problems = [], []
         self.jobs = [self.job(number, jobs - number) for number in range(jobs, 0, -1)]
         self.by_id = {job["job_id"]: job for job in self.jobs}
         self.gpus = self.make_gpus()
@@ -113,6 +113,7 @@ class Cluster:
             "cluster_id": "5f1c", "leader": self.leader, "version": "0.2.0", "controllers": 3, "controllers_reachable": 3 if self.leader else 1,
             "workers": len(MACHINES), "workers_ready": 3, "cpus": 416_000, "cpus_used": 160_000, "memory": 3328 * GIB, "memory_used": 640 * GIB,
             "gpus": len(self.gpus), "gpus_used": sum(bool(gpu["held_by"]) for gpu in self.gpus), "jobs_submitted": len(self.jobs), "tasks": tasks,
+            "problems": self.problems,
         }
 
     def utilization(self):

@@ -202,7 +202,16 @@ class Page(unittest.TestCase):
         for state, name in {"SILENT": "unreachable", "UNWELL": "unhealthy"}.items():
             self.cluster.workers[3].update(state=state)
             self.cluster.change()
-            self.page.sees(f"desk is {name}")
+            self.page.sees(f"desk, {name}")
+
+    def test_the_overview_shows_the_problems_of_the_cluster_as_text(self):
+        self.cluster.problems = [
+            {"kind": "backup", "machine": "desk", "cause": "backup failed: <b>full</b>", "remedy": "free space", "controller": None},
+            {"kind": "of a later version", "machine": None, "cause": "it is late", "remedy": "wait", "controller": None},
+        ]
+        self.cluster.change()
+        self.page.sees("desk: backup failed: <b>full</b>: free space")
+        self.page.sees("It is late: wait")
 
     def test_how_many_controllers_may_be_lost(self):
         members = self.cluster.members()["members"]

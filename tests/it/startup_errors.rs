@@ -442,6 +442,7 @@ fn a_worker_with_clock_skew_is_ready_with_a_warning() {
     let token = lab.token.clone();
     let hour = 3_600_000;
     let hello = Hello {
+        is_pinned: false,
         registration: RegisterWorker {
             uuid: Uuid::new_v4(),
             name: WorkerName::from("late"),

@@ -114,8 +114,12 @@ impl Connection {
             ". Your login does not apply here, so omit sudo"
         } else if has_no_login {
             ". If this is a lab's cluster, you are not logged in: run your `drigs login` line"
+        } else if self.login.is_some()
+            && (says("no controller reachable") || says("no controller answered in time"))
+        {
+            ". If the lab has other machines or addresses now, ask an admin for a new login (`drigs user add NAME`); on one of its machines, `sudo drigs join` finds the cause"
         } else if is_status && says("no controller could answer") {
-            ". `--stale` shows the last known state. Start the missing machines; if they are gone for good, see `--recover` in `drigs help init`"
+            ". `--stale` shows the last known state. Start the missing machines; if they run, `sudo drigs join` there finds the cause; if they are gone for good, see `--recover` in `drigs help init`"
         } else {
             ""
         };

@@ -44,7 +44,7 @@ pub struct Addresses {
     pub controllers: Vec<String>,
     /// The URLs of the HTTP API.
     pub urls: Vec<String>,
-    /// The gRPC address and the URL of each Raft member at the last refresh. Other addresses, such as tunnels, are never dropped.
+    /// The gRPC address and the URL of each Raft member and spare at the last refresh. Other addresses, such as tunnels, are never dropped.
     pub members: BTreeMap<String, Option<String>>,
 }
 
@@ -150,18 +150,23 @@ impl Addresses {
         text + &format!("{MEMBERS_KEY} {}\n", json!(self.members))
     }
 
-    /// Adds new members, drops former ones, and moves those that do not answer to the end.
+    /// Adds new members and spares, drops former ones, and moves those that do not answer to the end.
     pub async fn refresh(&mut self, client: &Client, uses_tls: bool) {
         // Only the leader's list counts, because a removed or partitioned controller has an old one.
         let cluster = timeout(TIMEOUT, client.cluster()).await.ok().and_then(Result::ok);
-        let mut unverified = Vec::new();
+        let (mut unverified, mut spares) = (Vec::new(), Vec::new());
         if let Some(cluster) = cluster.filter(|it| it.leader == Some(it.answered_by)) {
-            unverified =
-                self.set_members(cluster.members.into_iter().map(|it| it.address).collect());
+            spares = cluster.spares;
+            let members = cluster.members.into_iter().map(|it| it.address);
+            unverified = self.set_members(members.chain(spares.clone()).collect());
         }
         // Without TLS, a probe would give the token to whoever has such an address on the client's network.
-        unverified.retain(|_| uses_tls);
+        unverified.retain(|it| uses_tls && !spares.contains(it));
+        // A spare does not answer until it replaces a controller.
+        let (last, first) = self.controllers.drain(..).partition(|it| spares.contains(it));
+        self.controllers = first;
         self.probe(client, unverified, if uses_tls { "https" } else { "http" }).await;
+        self.controllers.extend::<Vec<String>>(last);
     }
 
     /// Records the members. If the login uses none of their own addresses, as behind a tunnel, the client may be on another

@@ -605,6 +605,7 @@ impl Api for Fake {
         self.answer(
             String::from("cluster"),
             ClusterView {
+                spares: Vec::new(),
                 cluster_id: String::from("c-1"),
                 answered_by: 1,
                 leader: Some(2),

@@ -204,6 +204,7 @@ fn cluster_policy_and_queue_commands() {
           "leader": 2,
           "memory": 0,
           "memory_used": 0,
+          "problems": [],
           "tasks": {
             "cancelled": 0,
             "completed": 0,

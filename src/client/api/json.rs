@@ -53,7 +53,9 @@ fn standard_field(of_struct: &str, key: &str, value: &Value) -> Option<(&'static
         ("Policy", "ageing") => ("ageing_interval", with_unit("Millis", value.clone())),
         ("UsageReport", "unheard") => ("unreachable", value.clone()),
         ("WorkerView", "confinement") => ("isolation", value.clone()),
-        ("WorkerView", "heard_ms_ago") => ("last_heartbeat_ms_ago", value.clone()),
+        ("WorkerView" | "MachineWorker", "heard_ms_ago") => {
+            ("last_heartbeat_ms_ago", value.clone())
+        }
         ("WorkerView", "status") => ("state", worker_state(value.as_str()?).into()),
         _ => return None,
     })
@@ -158,7 +160,10 @@ impl Compound {
     }
 
     fn set_field(&mut self, key: Name, value: Value) {
-        let is_added = matches!((self.type_name, key), ("TaskView", "parameters" | "results"));
+        let is_added = matches!(
+            (self.type_name, key),
+            ("TaskView", "parameters" | "results") | ("StatusView", "problems")
+        );
         if is_added && !self.format.standard_keys {
             return;
         }

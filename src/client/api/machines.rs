@@ -4,12 +4,11 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::api::SecretValue;
-use drigs_core::model::{Millis, Timestamp, TokenHash};
+use drigs_core::model::{Bytes, Contender, Lineage, Millis, Problem, Timestamp, TokenHash};
 
 /// The credentials and settings that all candidates share. A controller manages machines if its data directory has this file.
 #[derive(Clone, Serialize, Deserialize)]
@@ -29,6 +28,42 @@ pub struct Management {
 
 impl Management {
     pub const FILE: &str = "management.json";
+}
+
+/// The files through which a machine agent informs its controller, relative to the machine's directory.
+pub mod files {
+    /// Its `program` is the hash of the controller's program.
+    pub const CONTROLLER_LAUNCH: &str = "controller-launch.json";
+    /// The hash of the last program that passed its probation. With any other program, the machine may still return to this one.
+    pub const COMMITTED_PROGRAM: &str = "programs/committed";
+    /// A [`KnownLineage`](super::KnownLineage).
+    pub const LINEAGE: &str = "controller-config/lineage.json";
+    /// The controllers' addresses by id, where they differ from those in the Raft membership.
+    pub const MOVED: &str = "controller-config/moved.json";
+
+    pub fn program(hash: &str) -> String {
+        format!("programs/{hash}/drigs")
+    }
+}
+
+/// What a machine knows about the lineage of its cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct KnownLineage {
+    pub current: Lineage,
+    /// The lineage that a rebuild on this machine begins. It is stored before its id is known.
+    pub next: Option<Lineage>,
+}
+
+impl KnownLineage {
+    /// Returns the lineage of the machine's cluster, which has this id. A rebuild by hand always needs a confirmation.
+    pub fn of(&self, cluster_id: &str) -> Lineage {
+        let known = match &self.next {
+            _ if self.current.cluster_id == cluster_id => self.current.clone(),
+            Some(next) => next.clone(),
+            None => Lineage { is_unconfirmed: false, ..self.current.clone() },
+        };
+        Lineage { cluster_id: cluster_id.to_owned(), ..known }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -52,7 +87,7 @@ pub struct MachineJoined {
     pub management: Option<SecretValue>,
 }
 
-/// A machine agent's heartbeat. Controllers keep it only in memory.
+/// A machine agent's heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineReport {
     pub machine: Uuid,
@@ -72,6 +107,24 @@ pub struct MachineReport {
     /// When the newest backup on this machine was taken.
     pub backup_at: Option<Timestamp>,
     pub problems: Vec<String>,
+    /// `None` from an agent of 0.4.0, and for a machine that is known only from its record.
+    #[serde(skip)]
+    pub health: Option<MachineHealth>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MachineHealth {
+    /// The highest feature level of the agent's program.
+    pub feature_level: u32,
+    pub controller_program: String,
+    /// See [`files::COMMITTED_PROGRAM`].
+    pub on_probation: bool,
+    /// The disk space that more job data may take.
+    pub room: Bytes,
+    /// The controllers that the machine cannot call.
+    pub unreachable: Vec<u64>,
+    /// The report's `problems`, with their parts.
+    pub problems: Vec<Problem>,
 }
 
 impl MachineReport {
@@ -95,6 +148,19 @@ pub struct MachineOrders {
     pub take_backups: bool,
     pub upgrade: Option<UpgradeOrder>,
     pub view: Option<MachineView>,
+    /// `None` from a controller of 0.4.0.
+    pub contender: Option<Contender>,
+    /// The candidates' addresses by name.
+    pub names: BTreeMap<String, String>,
+    pub feature_level: u32,
+    pub fresh_ids: Option<FreshIds>,
+}
+
+/// The lowest job id and attempt number that a rebuilt cluster gives out. Another lineage may have used them too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FreshIds {
+    pub job: u64,
+    pub attempt: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,7 +202,7 @@ pub struct ProgramChunk {
     pub program: String,
     pub offset: u64,
     /// Empty in a request to read, and at the end of the program.
-    pub data: Bytes,
+    pub data: bytes::Bytes,
 }
 
 impl ProgramChunk {

@@ -287,6 +287,9 @@ pub struct StatusView {
     pub gpus_used: u32,
     pub jobs_submitted: u64,
     pub tasks: TaskCountsView,
+    /// Only the leader knows all of them.
+    #[serde(default)]
+    pub problems: Vec<drigs_core::model::Problem>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -308,6 +311,9 @@ pub struct ClusterView {
     pub members: Vec<MemberView>,
     /// The reason why the responding controller has not joined a cluster yet. `members` then lists its configured peers.
     pub waits_for: Option<String>,
+    /// The addresses of the machines that may replace a controller.
+    #[serde(skip)]
+    pub spares: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

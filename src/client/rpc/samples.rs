@@ -485,7 +485,13 @@ pub fn status() -> StatusView {
         gpus_used: 11,
         jobs_submitted: 12,
         tasks: counts(),
+        problems: vec![problem()],
     }
+}
+
+pub fn problem() -> drigs_core::model::Problem {
+    use drigs_core::model::{Problem, ProblemKind};
+    Problem { controller: Some(2), ..Problem::new(ProblemKind::Port, "cause", "remedy").on("gpu2") }
 }
 
 pub fn cluster() -> ClusterView {
@@ -512,6 +518,7 @@ pub fn cluster() -> ClusterView {
         feature_level: 1,
         members: vec![member, MemberView::default()],
         waits_for: Some("controller 3".into()),
+        spares: vec!["10.0.0.7:7070".into()],
     }
 }
 

@@ -49,6 +49,8 @@ pub struct Hello {
     pub incarnation: Uuid,
     /// The cluster that the worker has joined, if any.
     pub cluster_id: Option<String>,
+    /// The worker joins no other cluster than `cluster_id`, because its machine agent chooses among the lab's lineages.
+    pub is_pinned: bool,
     /// The results of attempts that ended before this worker restarted, and that the leader has not yet received. The leader must
     /// record them before it registers the restarted worker, because after that it would reject them as outdated.
     ///

@@ -138,6 +138,17 @@ impl Storage {
         service.handover.prepare(&service.node, &|_| voters.clone()).boxed().await
     }
 
+    /// Returns the status of each controller's copy of the job data. There are no copies if the data is in a bucket.
+    pub async fn copies(&self) -> Vec<StorageStatus> {
+        let Some(service) = self.0.as_ref().filter(|it| it.node.config.bucket.is_none()) else {
+            return Vec::new();
+        };
+        match service.ask_all(Operation::Status, STATUS_TIMEOUT).await {
+            Response::Status { controllers } => controllers,
+            _ => Vec::new(),
+        }
+    }
+
     /// Handles a request from another controller.
     pub(crate) fn serve_peer(&self, request: PeerRequest) -> Answer<Response> {
         let this = self.clone();

@@ -10,7 +10,10 @@ mod records;
 mod tasks;
 mod updates;
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,6 +30,8 @@ use crate::{
     history::{events::EventFeed, history_file::HistoryFile, usage, utilization},
     leadership::leader::SharedPlanner,
     logs::output::OutputReader,
+    machines::Autopilot,
+    monitoring::problems,
     notify::Notifications,
     secrets::Secrets,
     workers::hub::Sessions,
@@ -35,6 +40,7 @@ use drigs_client::api::{
     Answer, ApiError, BackupStream, Call, ErrorKind, GpuView, Reply, SharedHandler, StatusView,
     WorkerView,
 };
+use drigs_core::model::Problem;
 use drigs_core::scheduler::standings;
 
 #[derive(Debug)]
@@ -42,6 +48,8 @@ pub struct LocalApi {
     pub replica: Replica,
     pub service_registry: Arc<Registry>,
     pub events: EventFeed,
+    /// Set if the controller is managed.
+    pub autopilot: OnceLock<Arc<Autopilot>>,
     sessions: Arc<Sessions>,
     secrets: Secrets,
     notifications: Notifications,
@@ -74,6 +82,7 @@ impl LocalApi {
             notifications: Notifications { replica: replica.clone(), secrets: secrets.clone() },
             secrets,
             service_registry: Arc::default(),
+            autopilot: OnceLock::new(),
             changes: Changes {
                 replica: replica.clone(),
                 sessions: sessions.clone(),
@@ -234,13 +243,21 @@ impl LocalApi {
         let status = raft.read(|state| views::status(state, now));
         let cluster = raft.cluster_view().await;
         let reachable = cluster.members.iter().filter(|it| it.reachable == Some(true)).count();
+        let down = cluster.members.iter().filter(|it| it.reachable == Some(false));
         StatusView {
+            problems: self.problems(&down.map(|it| it.id).collect(), &self.list_gpus()),
             leader: raft.living_leader().await,
             cluster_id: cluster.cluster_id,
             controllers: cluster.members.len() as u32,
             controllers_reachable: reachable as u32,
             ..status
         }
+    }
+
+    /// Returns the cluster's problems, given the controllers that do not answer.
+    pub fn problems(&self, down: &BTreeSet<u64>, gpus: &[GpuView]) -> Vec<Problem> {
+        let (members, lab) = (self.replica.raft.status().members, self.autopilot.get());
+        problems::list((&members, down), &self.list_workers(), gpus, lab.map(Arc::as_ref))
     }
 
     fn start_backup(&self) -> Result<BackupStream, ApiError> {

@@ -33,7 +33,7 @@ use crate::{
         client_admission::ClientAdmission,
         rate_limiter::{Network, RateLimiter, network},
     },
-    calls::{replica::Replica, views},
+    calls::{local::LocalApi, replica::Replica, views},
     monitoring::metrics::{self, Metrics},
 };
 use drigs_client::api::{Answer, Api, ErrorKind};
@@ -45,6 +45,7 @@ use drigs_core::model::UserName;
 pub struct HttpState {
     pub replica: Replica,
     pub clients: Arc<ClientAdmission>,
+    pub local: Arc<LocalApi>,
     pub metrics: Arc<Metrics>,
     /// Per-address rate limiter for the health and metrics endpoints, which need no token.
     pub limiter: RateLimiter<Network>,
@@ -235,10 +236,11 @@ async fn health(State(app): State<HttpState>) -> impl IntoResponse {
 async fn render_metrics(State(app): State<HttpState>) -> impl IntoResponse {
     let now = app.replica.clock.now();
     let leases = app.replica.term().map(|term| term.leases());
-    let (status, gpus) = app
+    let (mut status, gpus) = app
         .replica
         .raft
         .read(|state| (views::status(state, now), views::gpus(state, leases.as_deref())));
+    status.problems = app.local.problems(&app.replica.raft.status().unreachable(), &gpus);
     let text = metrics::render(&app.metrics, &status, &gpus, &app.replica.raft);
     ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
 }

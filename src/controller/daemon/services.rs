@@ -1,6 +1,6 @@
 //! Starts a controller's services on top of its Raft replica: the leader loop, worker sessions and the client API.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
@@ -22,6 +22,7 @@ use crate::{
         leader::{self, SharedPlanner},
         upgrade,
     },
+    machines::Autopilot,
     monitoring::metrics::Metrics,
     secrets::Secrets,
     workers::{
@@ -33,6 +34,7 @@ use crate::{
     },
 };
 use drigs_client::rpc::{connector::Connector, dialer::Dialer, failover, server::Services, stream};
+use drigs_core::model::Millis;
 
 #[derive(Debug)]
 pub struct ControllerServices {
@@ -51,6 +53,7 @@ pub struct ControllerServices {
     pub(crate) service_registry: Arc<Registry>,
     pub(crate) events: EventFeed,
     pub(crate) router: Arc<Router>,
+    pub(crate) local: Arc<LocalApi>,
 }
 
 /// The settings of a controller's services.
@@ -81,6 +84,19 @@ impl ControllerServices {
         let authentication = token.map_or(Authentication::Disabled, Authentication::Secret);
         let options = Options { lease, authentication, calls, connector, storage: None };
         ControllerServices::start_with(raft, clock, options, stopping)
+    }
+
+    /// Starts the loops that manage a lab's machines. They replace voters that are unreachable for `replace_after`.
+    #[doc(hidden)]
+    pub fn start_autopilot(
+        &self,
+        replace_after: Duration,
+        backup_every: Millis,
+        stopping: &CancellationToken,
+    ) -> Arc<Autopilot> {
+        let parts = (self.replica.clone(), self.storage.clone(), self.secrets.clone());
+        let start = || Autopilot::start(parts, replace_after, backup_every, stopping);
+        self.local.autopilot.get_or_init(start).clone()
     }
 
     /// Starts the controller's services like [`Self::start`], with any authentication mode and with storage.
@@ -137,7 +153,7 @@ impl ControllerServices {
             relay.clone(),
             storage.clone(),
         ));
-        let peers = PeerAdmission { admission: admission.clone(), local: Arc::new(local) };
+        let peers = PeerAdmission { admission: admission.clone(), local: Arc::new(local.clone()) };
         let services = Services::new(authentication.uses_uids())
             .gate(admission.clone().gate())
             .api(clients.clone(), Arc::new(peers))
@@ -175,6 +191,7 @@ impl ControllerServices {
             service_registry,
             events,
             router,
+            local,
         }
     }
 }

@@ -12,28 +12,42 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use uuid::Uuid;
 
-use super::registry::{Machine, Registry};
+use super::{
+    contender::{Lineages, fresh_ids},
+    health::{Facts, WARM_UP},
+    recorder::{self, Alerts},
+    registry::{Machine, Registry},
+    survey::{Survey, check_ports},
+};
 use crate::{
-    ControllerServices,
     blobs::Storage,
     calls::replica::{Replica, unavailable},
+    host::Host,
     raft::{self, MAX_PROMOTION_LAG, NodeId},
     secrets::Secrets,
 };
 use drigs_client::api::{
     ApiError, ErrorKind, MemberAction,
-    machines::{MachineOrders, MachineReport, MachineRole, MachineView},
+    machines::{MachineOrders, MachineReport, MachineRole, MachineView, UpgradeOrder},
 };
 use drigs_core::autopilot::{Change, Health, Member, Spare, next_change};
+use drigs_core::level::LAB_LEVEL;
 use drigs_core::model::lineage::{Relation, relation};
+use drigs_core::model::{Millis, Problem, ProblemKind};
+use drigs_core::state::Command;
 
+/// The locks are taken in the order of their fields, and before that of the state.
 pub struct Autopilot {
     replica: Replica,
     storage: Storage,
     secrets: Secrets,
+    pub(super) host: Arc<Host>,
     replace_after: Duration,
-    registry: Mutex<Registry>,
+    backup_every: Millis,
+    started: Instant,
     progress: Mutex<Progress>,
+    registry: Mutex<Registry>,
+    lineages: Mutex<Lineages>,
 }
 
 /// What the leader has observed and begun in its term.
@@ -45,6 +59,8 @@ struct Progress {
     /// The time of the last round, if that found nothing to do or to wait for.
     settled_at: Option<Instant>,
     last_error: Option<String>,
+    /// `None` until the first measurements are made.
+    survey: Option<Survey>,
 }
 
 /// A controller that a machine was told to start, and that is no member yet.
@@ -58,42 +74,54 @@ struct Starting {
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Time for which a machine must be online before it gets a controller.
 const STABLE_AFTER: Duration = Duration::from_secs(3);
-/// Time for which a controller that has just started collects reports before it concludes that there are too few machines.
-const WARM_UP: Duration = Duration::from_secs(15);
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// Time within which a new controller must answer. After that, its machine is passed over for [`RETRY_AFTER`].
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_secs(120);
 const BACKUP_MACHINES: usize = 2;
 
 impl Autopilot {
-    /// Starts the loop, which replaces voters that are unreachable for `replace_after`.
-    pub fn start(
-        services: &ControllerServices,
+    pub(crate) fn start(
+        (replica, storage, secrets): (Replica, Storage, Secrets),
         replace_after: Duration,
+        backup_every: Millis,
         stopping: &CancellationToken,
     ) -> Arc<Autopilot> {
         let autopilot = Arc::new(Autopilot {
-            replica: services.replica.clone(),
-            storage: services.storage.clone(),
-            secrets: services.secrets.clone(),
+            host: replica.raft.host().cloned().unwrap_or_default(),
+            replica,
+            storage,
+            secrets,
             replace_after,
-            registry: Mutex::default(),
+            backup_every,
+            started: Instant::now(),
             progress: Mutex::default(),
+            registry: Mutex::default(),
+            lineages: Mutex::default(),
         });
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(autopilot.clone().run()));
+        let this = autopilot.clone();
+        let loops = async move { tokio::join!(this.run(), this.survey(), this.record()) };
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(loops));
         autopilot
     }
 
-    /// Records a machine's report, and returns its orders.
+    /// Records a machine's report, and returns its orders. A machine of another lineage only learns about this one.
     ///
     /// # Errors
     /// The machine belongs to another cluster, or this controller to none yet.
     pub async fn report(&self, mut report: MachineReport) -> Result<MachineOrders, ApiError> {
         let raft = &self.replica.raft;
-        let cluster_id = self.check_cluster(Some(&report.cluster_id))?;
+        // An agent of 0.4.0 cannot choose between lineages, and would follow any leader.
+        let cluster_id =
+            self.check_cluster(report.health.is_none().then_some(&report.cluster_id))?;
+        let is_rival = report.health.is_some() && report.cluster_id != cluster_id;
         // A controller from before a restore or recovery is no member, whatever its id.
         let is_outdated = report.cluster_id != cluster_id && report.controller.take().is_some();
-        self.registry().record(report.clone())?;
+        match is_rival {
+            true => self.lineages().saw_rival(&report),
+            false => self.registry().record(report.clone())?,
+        }
         let is_leader = self.replica.term().is_some() && self.replica.read_barrier().await.is_ok();
         // Read before the members: a controller stops being `starting` only after it was added.
         let starting = self.progress().starting.filter(|it| it.machine == report.machine);
@@ -102,12 +130,19 @@ impl Autopilot {
             cluster_id,
             is_leader,
             members: members.iter().map(|it| (it.id, it.address.clone())).collect(),
+            feature_level: raft.read(|state| state.counters.feature_level),
+            fresh_ids: raft.read(|state| fresh_ids(&state.counters)),
             ..MachineOrders::default()
         };
-        if !is_leader {
+        let (mut registry, lineages) = (self.registry(), self.lineages());
+        let named = |it: &Machine| Some((it.report.name.clone(), it.report.address.clone()?));
+        orders.names = registry.all().filter_map(named).collect();
+        let rivals = lineages.rivals().filter_map(|it| it.address.clone());
+        orders.candidates = orders.names.values().cloned().chain(rivals).collect();
+        orders.contender = Some(lineages.own(raft, &self.host));
+        if !is_leader || is_rival {
             return Ok(orders);
         }
-        let mut registry = self.registry();
         let is_retired = |id: NodeId| match orders.members.get(&id) {
             // Two leaders gave out the same id, and the other machine's controller was added.
             Some(at) => {
@@ -118,7 +153,6 @@ impl Autopilot {
         };
         orders.retire_controller = is_outdated || report.controller.is_some_and(is_retired);
         orders.start_controller = starting.map(|it| it.id).filter(|_| report.controller.is_none());
-        orders.candidates = registry.all().filter_map(|it| it.report.address.clone()).collect();
         let mut keepers: Vec<&Machine> = registry.candidates().collect();
         keepers.sort_by_key(|it| (role(it, &members) == MachineRole::Voter, &it.report.name));
         orders.take_backups =
@@ -127,12 +161,32 @@ impl Autopilot {
         Ok(orders)
     }
 
+    /// Returns the order for a machine that has missed an upgrade. A voter's restart waits until all other voters answer.
+    pub(super) fn missed_upgrade(&self, report: &MachineReport) -> Option<UpgradeOrder> {
+        let members = self.replica.raft.status().members;
+        let voters = || members.iter().filter(|it| it.voter);
+        let is_needed = voters().any(|it| Some(it.id) == report.controller && is_reachable(it))
+            && !voters().all(is_reachable);
+        let order =
+            self.replica.raft.read(|state| recorder::missed_upgrade(state, &self.host, report));
+        order.filter(|_| !is_needed)
+    }
+
+    /// Returns the lab's problems, given the controllers that do not answer.
+    pub(crate) fn problems(&self, down: &BTreeSet<NodeId>) -> Vec<Problem> {
+        let members = self.replica.raft.status().members;
+        let mut problems = self.judge(&self.progress(), &members, down, |facts| facts.problems());
+        problems.extend(self.lineages().problems());
+        problems
+    }
+
     /// Returns this cluster's id. Fails unless `other` is this cluster, or one that it replaces.
-    pub(super) fn check_cluster(&self, other: Option<&str>) -> Result<String, ApiError> {
+    pub(super) fn check_cluster(&self, other: Option<&String>) -> Result<String, ApiError> {
         let raft = &self.replica.raft;
         let own = raft.cluster_id();
-        let is_related =
-            |id| matches!(relation(&own, id), Relation::Same | Relation::Older) || raft.adopts(id);
+        let is_related = |id: &str| {
+            matches!(relation(&own, id), Relation::Same | Relation::Older) || raft.adopts(id)
+        };
         match other {
             _ if own.is_empty() => Err(unavailable("the controller has not joined a cluster yet")),
             Some(other) if !is_related(other) => Err(ApiError::new(
@@ -145,24 +199,58 @@ impl Autopilot {
 
     /// Returns one or all machines, without their workers.
     pub(super) fn views(&self, only: Option<Uuid>) -> Vec<MachineView> {
-        let raft::Status { id, members, leader, .. } = self.replica.raft.status();
-        let (leads, settled_at) = (leader == Some(id), self.progress().settled_at);
-        let view = |machine: &Machine| {
-            let mut report = machine.report.clone();
-            report.problems.truncate(MachineReport::MAX_PROBLEMS - 1);
-            report.problems.extend(machine.failure.clone().map(|(_, reason)| reason));
-            let member = members.iter().find(|it| machine.runs(it.id, &it.address));
+        let status = self.replica.raft.status();
+        let (raft::Status { id, members, leader, .. }, progress) = (&status, self.progress());
+        let view = |facts: &Facts<'_>, machine: &Machine| {
+            let (mut report, member) = (machine.report.clone(), machine.member(members));
+            // The view says by itself that a machine or its controller does not answer.
+            let mut problems = facts.problems_of(machine);
+            problems.retain(|it| !it.is(ProblemKind::Offline) && !it.is(ProblemKind::Controller));
+            let text =
+                |it: &Problem| it.to_string().chars().take(MachineReport::MAX_TEXT).collect();
+            report.problems = problems.iter().take(MachineReport::MAX_PROBLEMS).map(text).collect();
+            if machine.heard_at.is_none() {
+                (report.cluster_id, report.controller) =
+                    (status.cluster_id.clone(), member.map(|it| it.id));
+            }
             MachineView {
                 report,
                 online: machine.is_online(),
-                role: role(machine, &members),
-                controller_ready: member.is_some_and(|it| it.id == id || is_caught_up(it)),
+                role: role(machine, members),
+                controller_ready: member.is_some_and(|it| it.id == *id || is_caught_up(it)),
                 worker: None,
-                roles_settled: !leads || settled_at.is_some_and(|at| at > machine.online_since),
+                roles_settled: *leader != Some(*id)
+                    || progress.settled_at.is_some_and(|at| at > machine.online_since),
             }
         };
-        let is_selected = |it: &&Machine| only.is_none_or(|only| it.report.machine == only);
-        self.registry().all().filter(is_selected).map(view).collect()
+        self.judge(&progress, members, &status.unreachable(), |facts| {
+            let is_selected = |it: &&&Machine| only.is_none_or(|only| it.report.machine == only);
+            facts.machines.iter().filter(is_selected).map(|it| view(facts, it)).collect()
+        })
+    }
+
+    fn judge<T>(
+        &self,
+        progress: &Progress,
+        members: &[raft::Member],
+        down: &BTreeSet<NodeId>,
+        judge: impl FnOnce(&Facts<'_>) -> T,
+    ) -> T {
+        let dead_in = |(id, since): (&NodeId, &Instant)| {
+            (*id, self.replace_after.saturating_sub(since.elapsed()))
+        };
+        judge(&Facts {
+            machines: self.registry().all().collect(),
+            members,
+            down,
+            dead_in: progress.down_since.iter().map(dead_in).collect(),
+            survey: progress.survey.as_ref().unwrap_or(&Survey::default()),
+            level: self.replica.raft.read(|state| state.counters.feature_level),
+            program: &self.host.program,
+            backup_every: self.backup_every,
+            now: self.replica.clock.now(),
+            uptime: self.started.elapsed(),
+        })
     }
 
     pub(super) fn registry(&self) -> MutexGuard<'_, Registry> {
@@ -173,8 +261,68 @@ impl Autopilot {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn run(self: Arc<Self>) {
-        let started = Instant::now();
+    fn lineages(&self) -> MutexGuard<'_, Lineages> {
+        self.lineages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn survey(&self) {
+        loop {
+            sleep(SURVEY_INTERVAL).await;
+            if self.replica.term().is_none() {
+                continue;
+            }
+            let starting = self.progress().starting.map(|it| it.machine);
+            let is_spare = |it: &&Machine| {
+                it.report.controller.is_none() && Some(it.report.machine) != starting
+            };
+            let address = |it: &Machine| it.report.address.clone();
+            let spares =
+                self.registry().candidates().filter(is_spare).filter_map(address).collect();
+            let (copies, ports) = tokio::join!(
+                self.storage.copies(),
+                check_ports(self.replica.raft.connector(), spares)
+            );
+            self.progress().survey = Some(Survey { copies, ports });
+        }
+    }
+
+    /// Follows the replicated records and, on the leader, updates them.
+    async fn record(&self) {
+        let (raft, mut alerts) = (&self.replica.raft, Alerts::new());
+        loop {
+            sleep(RECORD_INTERVAL).await;
+            if raft.living_leader().await.is_some() {
+                self.lineages().saw_leader();
+            }
+            {
+                let (members, mut registry) = (raft.status().members, self.registry());
+                raft.read(|state| registry.follow(state, &members));
+            }
+            let is_supported = raft.read(|state| state.counters.feature_level >= LAB_LEVEL);
+            let Some(term) = self.replica.term().filter(|_| is_supported) else {
+                alerts = Alerts::new();
+                continue;
+            };
+            let status = raft.status();
+            let problems = self.problems(&status.unreachable());
+            let lineage = self.lineages().own(raft, &self.host).lineage;
+            let mut changes = {
+                let registry = self.registry();
+                raft.read(|it| {
+                    recorder::changes(it, &registry, &status.members, &self.host, lineage)
+                })
+            };
+            changes.extend(raft.read(|state| alerts.update(problems, state)));
+            if !changes.is_empty()
+                && let Err(error) =
+                    term.propose(changes.into_iter().map(Command::ChangeLab).collect()).await
+            {
+                info!(%error, "cannot record the lab's machines; retrying");
+            }
+        }
+    }
+
+    async fn run(&self) {
         loop {
             sleep(INTERVAL).await;
             // Time without a quorum does not count, so that machines have time to boot after a power cut.
@@ -182,7 +330,7 @@ impl Autopilot {
                 *self.progress() = Progress::default();
                 continue;
             }
-            let Some(change) = self.plan(started.elapsed() >= WARM_UP) else { continue };
+            let Some(change) = self.plan(self.started.elapsed() >= WARM_UP) else { continue };
             let error = self.make(&change).await.err().map(|error| error.message);
             let previous = std::mem::replace(&mut self.progress().last_error, error.clone());
             match error {
@@ -195,22 +343,27 @@ impl Autopilot {
 
     fn plan(&self, is_warm: bool) -> Option<Change> {
         let (status, now) = (self.replica.raft.status(), Instant::now());
-        let (mut progress, registry) = (self.progress(), self.registry());
+        let mut progress = self.progress();
         if progress.term != status.term {
             *progress = Progress { term: status.term, ..Progress::default() };
         }
         let down = status.members.iter().filter(|it| it.id != status.id && !is_reachable(it));
         progress.down_since =
             down.map(|it| (it.id, *progress.down_since.get(&it.id).unwrap_or(&now))).collect();
-        let observe = |it: &raft::Member| {
-            self.observe(it, progress.down_since.get(&it.id).copied(), &registry)
-        };
-        let members: Vec<Member> = status.members.iter().map(observe).collect();
-        let spares = spares(&registry, &status.members, progress.starting);
+        let (all, down) = (&status.members, status.unreachable());
+        // No role changes before the first measurements.
+        progress.survey.as_ref()?;
+        let (members, spares) = self.judge(&progress, all, &down, |facts| {
+            let observe =
+                |it: &raft::Member| self.observe(it, progress.down_since.get(&it.id), facts);
+            (Vec::from_iter(all.iter().map(observe)), spares(facts, progress.starting))
+        });
         let change = next_change(status.id, &members, &spares);
         progress.starting.take_if(|it| change != Some(Change::AddLearner(it.machine)));
         let is_waiting = spares.iter().any(|it| !it.is_ready)
-            || status.members.iter().any(|it| !it.voter && is_reachable(it) && !is_caught_up(it));
+            || members
+                .iter()
+                .any(|it| !it.is_voter && it.health == Health::Waiting && !down.contains(&it.id));
         progress.settled_at = (change.is_none() && !is_waiting).then_some(now);
         let voters = members.iter().filter(|it| it.is_voter).count();
         change.filter(|it| is_warm || !matches!(it, Change::SetVoters(ids) if ids.len() < voters))
@@ -219,21 +372,26 @@ impl Autopilot {
     fn observe(
         &self,
         member: &raft::Member,
-        down_since: Option<Instant>,
-        registry: &Registry,
+        down_since: Option<&Instant>,
+        facts: &Facts<'_>,
     ) -> Member {
-        let machine = registry.all().find(|it| it.runs(member.id, &member.address));
+        let machine = facts.machines.iter().find(|it| it.runs(member.id, &member.address));
         let is_overdue = |since: Instant| since.elapsed() >= self.replace_after;
         // The machine was installed anew, or has been up for a long time without its controller.
         let is_broken = |since| {
-            registry.candidates().filter(|it| it.is_at(&member.address)).any(|it| {
+            candidates(facts).filter(|it| it.is_at(&member.address)).any(|it| {
                 it.report.controller != Some(member.id) || is_overdue(it.online_since.max(since))
             })
         };
-        let health = match down_since {
+        let is_unhealthy = machine.is_some_and(|it| !facts.obstacles(it).is_empty());
+        let has_data = facts.survey.lacking(member.id) == Some(0);
+        let health = match down_since.copied() {
             _ if machine.is_some_and(|it| it.report.leaving) => Health::Leaving,
             Some(since) if since.elapsed() >= STABLE_AFTER && is_broken(since) => Health::Broken,
             Some(since) if is_overdue(since) => Health::Dead,
+            // A learner that is not healthy makes way for a spare that is.
+            None if !member.voter && is_unhealthy => Health::Dead,
+            None if !member.voter && !has_data => Health::Waiting,
             None if member.id == self.replica.raft.id() || is_caught_up(member) => Health::Ready,
             Some(_) | None => Health::Waiting,
         };
@@ -274,8 +432,7 @@ impl Autopilot {
             Err(_) if since.elapsed() < START_TIMEOUT => return added,
             Err(error) => {
                 warn!(%machine, %error, "cannot use a machine as a controller; trying others");
-                let remedy = "check that the other machines can reach that port";
-                Some((Instant::now(), format!("{:.1000}; {remedy}", error.message)))
+                Some((Instant::now(), format!("{:.1000}", error.message)))
             }
             Ok(()) => None,
         };
@@ -286,28 +443,36 @@ impl Autopilot {
     }
 }
 
-/// Returns the spare machines: first the one that is starting a controller, and last those that have failed to.
-fn spares(registry: &Registry, members: &[raft::Member], starting: Option<Starting>) -> Vec<Spare> {
+fn candidates<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a Machine> {
+    facts.machines.iter().copied().filter(|it| it.is_candidate())
+}
+
+/// Returns the healthy spare machines: first the one that is starting a controller, and last those that have failed to.
+fn spares(facts: &Facts<'_>, starting: Option<Starting>) -> Vec<Spare> {
     let is_starting = |it: &Machine| starting.is_some_and(|new| new.machine == it.report.machine);
     let failed_at = |it: &Machine| it.failure.as_ref().map(|(at, _)| *at);
     let is_member = |it: &Machine| {
-        members
+        facts
+            .members
             .iter()
             .any(|member| it.is_at(&member.address) || it.report.controller == Some(member.id))
     };
-    let mut machines: Vec<&Machine> = registry.candidates().filter(|it| !is_member(it)).collect();
+    let mut machines: Vec<&Machine> = candidates(facts).filter(|it| !is_member(it)).collect();
+    machines.retain(|it| facts.obstacles(it).is_empty());
     machines.retain(|it| failed_at(it).is_none_or(|at| at.elapsed() >= RETRY_AFTER));
     machines.sort_by_key(|it| (!is_starting(it), failed_at(it), &it.report.name));
     let spare = |it: &Machine| Spare {
         machine: it.report.machine,
         is_ready: is_starting(it)
-            || it.report.controller.is_none() && it.online_since.elapsed() >= STABLE_AFTER,
+            || it.report.controller.is_none()
+                && it.online_since.elapsed() >= STABLE_AFTER
+                && it.report.address.as_ref().is_some_and(|at| facts.survey.ports.contains_key(at)),
     };
     machines.into_iter().map(spare).collect()
 }
 
 fn role(machine: &Machine, members: &[raft::Member]) -> MachineRole {
-    match members.iter().find(|it| machine.runs(it.id, &it.address)) {
+    match machine.member(members) {
         Some(member) if member.voter => MachineRole::Voter,
         Some(_) => MachineRole::Copy,
         None if machine.report.address.is_some() => MachineRole::Spare,

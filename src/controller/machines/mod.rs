@@ -1,9 +1,13 @@
-//! The controller's side of [managed machines](drigs_client::api::machines). Nothing here is replicated: the Raft membership records
-//! the roles, and each machine repeats the rest in its reports.
+//! The controller's side of [managed machines](drigs_client::api::machines). The Raft membership records the roles, the state
+//! records the machines, and each machine repeats the rest in its reports.
 
 mod autopilot;
+mod contender;
+mod health;
 mod programs;
+mod recorder;
 mod registry;
 pub(crate) mod service;
+mod survey;
 
 pub use self::autopilot::Autopilot;

@@ -1,4 +1,4 @@
-//! Holds the program of the current upgrade. Machines check its hash, so it needs no sync.
+//! Holds the program of the current upgrade, and serves it or the machine's own. Machines check the hash, so it needs no sync.
 
 use std::{
     fs::{self, File},
@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use drigs_client::api::machines::ProgramChunk;
+use drigs_client::api::machines::{ProgramChunk, files};
 
 const DIRECTORY: &str = "upgrade";
 /// Disk space that stays free for the Raft log.
@@ -31,8 +31,9 @@ pub fn write(data_dir: &Path, chunk: &ProgramChunk) -> io::Result<()> {
     file.write_all_at(&chunk.data, chunk.offset)
 }
 
-pub fn read(data_dir: &Path, chunk: ProgramChunk) -> io::Result<ProgramChunk> {
-    let file = File::open(data_dir.join(DIRECTORY).join(&chunk.program))?;
+pub fn read(data_dir: &Path, machine_dir: &Path, chunk: ProgramChunk) -> io::Result<ProgramChunk> {
+    let file = File::open(machine_dir.join(files::program(&chunk.program)))
+        .or_else(|_| File::open(data_dir.join(DIRECTORY).join(&chunk.program)))?;
     let mut data = vec![0; ProgramChunk::SIZE];
     let length = file.read_at(&mut data, chunk.offset)?;
     data.truncate(length);

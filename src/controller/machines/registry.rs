@@ -5,10 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use crate::raft::Member;
 use drigs_client::api::{
     ApiError, ErrorKind,
     machines::{MachineReport, UpgradeOrder},
 };
+use drigs_core::{model::MachineRecord, state::State};
 
 #[derive(Debug, Default)]
 pub struct Registry(BTreeMap<Uuid, Machine>);
@@ -16,7 +18,8 @@ pub struct Registry(BTreeMap<Uuid, Machine>);
 #[derive(Debug)]
 pub struct Machine {
     pub report: MachineReport,
-    heard_at: Instant,
+    /// `None` if the machine is known only from its record.
+    pub heard_at: Option<Instant>,
     pub online_since: Instant,
     /// When and why the machine's new controller could not be added.
     pub failure: Option<(Instant, String)>,
@@ -25,8 +28,6 @@ pub struct Machine {
 
 /// Time without a report after which a machine is offline, and for which an upgrade order holds.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for which an offline machine stays listed.
-const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 const MAX_MACHINES: usize = 1000;
 
 impl Registry {
@@ -38,12 +39,12 @@ impl Registry {
             }
             let done = report.upgrade.as_ref().map(|result| result.id);
             machine.upgrade.take_if(|(_, order)| Some(order.id) == done);
-            (machine.report, machine.heard_at) = (report, now);
+            (machine.report, machine.heard_at) = (report, Some(now));
             return Ok(());
         }
         let is_full = self.0.len() >= MAX_MACHINES;
         self.0.retain(|_, it| {
-            let is_obsolete = it.report.name == report.name || it.heard_at.elapsed() > RETENTION;
+            let is_obsolete = it.report.name == report.name;
             it.is_online() || !(is_full || is_obsolete)
         });
         if self.0.len() >= MAX_MACHINES {
@@ -52,10 +53,34 @@ impl Registry {
             );
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }
-        let machine =
-            Machine { report, heard_at: now, online_since: now, failure: None, upgrade: None };
-        self.0.insert(machine.report.machine, machine);
+        self.0.insert(report.machine, Machine::new(report, Some(now)));
         Ok(())
+    }
+
+    /// Adds the recorded machines that have not reported, and drops the offline ones that have neither a worker nor a controller.
+    pub fn follow(&mut self, state: &State, members: &[Member]) {
+        for (&machine, record) in state.machines.iter() {
+            self.0.entry(machine).or_insert_with(|| {
+                let MachineRecord {
+                    name, address, version, architecture, program, backup_at, ..
+                } = record.clone();
+                let known = MachineReport { accepts_upgrades: true, ..MachineReport::default() };
+                let report = MachineReport {
+                    machine,
+                    name,
+                    address,
+                    version,
+                    architecture,
+                    program,
+                    backup_at,
+                    ..known
+                };
+                Machine::new(report, None)
+            });
+        }
+        self.0.retain(|uuid, it| {
+            it.is_online() || state.worker_of(*uuid).is_some() || it.member(members).is_some()
+        });
     }
 
     pub fn get_mut(&mut self, machine: Uuid) -> Option<&mut Machine> {
@@ -67,15 +92,34 @@ impl Registry {
         self.0.values().filter(|it| it.is_online() || !it.report.leaving)
     }
 
-    /// Returns the online candidates that are not leaving.
     pub fn candidates(&self) -> impl Iterator<Item = &Machine> {
-        self.all().filter(|it| it.is_online() && it.report.address.is_some() && !it.report.leaving)
+        self.all().filter(|it| it.is_candidate())
     }
 }
 
 impl Machine {
+    pub fn new(report: MachineReport, heard_at: Option<Instant>) -> Machine {
+        Machine { report, heard_at, online_since: Instant::now(), failure: None, upgrade: None }
+    }
+
     pub fn is_online(&self) -> bool {
-        self.heard_at.elapsed() < TIMEOUT
+        self.heard_at.is_some_and(|at| at.elapsed() < TIMEOUT)
+    }
+
+    /// Whether the machine is an online candidate that is not leaving.
+    pub fn is_candidate(&self) -> bool {
+        self.is_online() && self.report.address.is_some() && !self.report.leaving
+    }
+
+    /// Whether the machine is trying a new program, or may still return to its previous one.
+    pub fn is_upgrading(&self) -> bool {
+        self.upgrade().is_some() || self.report.health.as_ref().is_some_and(|it| it.on_probation)
+    }
+
+    /// Returns the member that this machine runs. For a machine that has not reported, that is the one at its address.
+    pub fn member<'a>(&self, members: &'a [Member]) -> Option<&'a Member> {
+        let is_own = |id| self.heard_at.is_none() || self.report.controller == Some(id);
+        members.iter().find(|it| self.is_at(&it.address) && is_own(it.id))
     }
 
     /// Whether this machine runs the controller with this id and address.

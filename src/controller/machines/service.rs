@@ -57,8 +57,10 @@ impl MachineService {
         let path = services.replica.raft.dir().join(Management::FILE);
         let start = || {
             let file = SecretValue(fs::read(&path)?);
-            let Management { ca_key, replace_after, .. } = serde_json::from_slice(&file.0)?;
-            let autopilot = Autopilot::start(services, replace_after.to_duration(), stopping);
+            let Management { ca_key, replace_after, backup_every, .. } =
+                serde_json::from_slice(&file.0)?;
+            let autopilot =
+                services.start_autopilot(replace_after.to_duration(), backup_every, stopping);
             let permit_key = blake3::derive_key("DRIGS join permits", ca_key.as_bytes());
             anyhow::Ok(Managed { autopilot, file, permit_key })
         };
@@ -122,7 +124,7 @@ impl MachineService {
         if join.permit.is_some_and(|permit| permit != managed.sign(TokenHash::of(token))) {
             return Err(denied("this join line does not allow a machine to run a controller"));
         }
-        let cluster_id = managed.autopilot.check_cluster(join.cluster_id.as_deref())?;
+        let cluster_id = managed.autopilot.check_cluster(join.cluster_id.as_ref())?;
         let offset = Millis::from_secs(self.replica.clock.now().0.abs_diff(join.now.0) / 1000);
         if offset > MAX_CLOCK_OFFSET {
             return Err(conflict(format!(
@@ -187,13 +189,24 @@ impl MachineHandler for MachineService {
             return Err(denied("a machine that joined as a worker cannot run a controller"));
         }
         let autopilot = &self.managed()?.autopilot;
-        let mut orders = autopilot.report(report).await?;
+        let mut orders = autopilot.report(report.clone()).await?;
+        if report.health.is_some() && report.cluster_id != orders.cluster_id {
+            return Ok(orders);
+        }
         // While a cluster is being adopted, its leader may not answer reports.
         let leader = self.replica.raft.leadership().borrow().leader;
         let is_unmanaged =
             leader.is_some() && autopilot.registry().all().all(|it| it.report.controller != leader);
         if orders.is_leader || is_unmanaged {
             orders.view = self.views(Some(machine)).await?.pop();
+        }
+        // No program would pass its trial on a machine whose worker is unhealthy.
+        let worker = orders.view.as_ref().and_then(|it| it.worker.as_ref());
+        if orders.is_leader
+            && orders.upgrade.is_none()
+            && worker.is_none_or(|it| it.fault.is_none())
+        {
+            orders.upgrade = autopilot.missed_upgrade(&report);
         }
         Ok(orders)
     }
@@ -221,7 +234,8 @@ impl MachineHandler for MachineService {
         chunk: ProgramChunk,
     ) -> Result<ProgramChunk, ApiError> {
         self.admission.authenticate(&caller).await?.require_worker()?;
-        self.on_disk(|dir| programs::read(dir, chunk)).await
+        let machine_dir = self.managed()?.autopilot.host.root.clone();
+        self.on_disk(move |dir| programs::read(dir, &machine_dir, chunk)).await
     }
 
     async fn get_keys(&self, caller: Credentials, (): ()) -> Result<KeyFiles, ApiError> {

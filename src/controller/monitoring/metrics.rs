@@ -14,6 +14,7 @@ use prometheus_client::{
 use crate::blobs::StorageMetrics;
 use crate::raft::Raft;
 use drigs_client::api::{GpuView, StatusView};
+use drigs_core::model::ProblemKind;
 
 /// Prometheus metrics that are recorded as things happen, because they cannot be computed from the cluster state at scrape time.
 #[derive(Debug)]
@@ -68,6 +69,12 @@ pub fn render(metrics: &Metrics, status: &StatusView, gpus: &[GpuView], raft: &R
     for (name, help, value) in counters {
         registry.register(name, help, ConstCounter::new(value));
     }
+    let problems = Family::<[(&str, &str); 1], Gauge>::default();
+    for kind in ProblemKind::ALL {
+        let count = status.problems.iter().filter(|it| it.is(kind)).count();
+        problems.get_or_create(&[("kind", kind.as_str())]).set(count as i64);
+    }
+    registry.register("problems", "Problems that `drigs status` lists", problems);
     register_gpus(&mut registry, gpus);
     register_raft(&mut registry, raft);
     metrics.storage.register(&mut registry);

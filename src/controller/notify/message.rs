@@ -135,6 +135,16 @@ fn describe(notification: &Notification, literal: fn(&str) -> String) -> (String
                 format!("UUID: {}", literal(uuid.as_str())),
             ],
         ),
+        NotificationEvent::Problem { problem } => (
+            match &problem.machine {
+                Some(machine) => format!("Machine {} has a problem", literal(machine)),
+                None => String::from("The cluster has a problem"),
+            },
+            vec![
+                format!("Cause: {}", literal(&problem.cause)),
+                format!("Remedy: {}", literal(&problem.remedy)),
+            ],
+        ),
         NotificationEvent::Test { destination } => {
             (format!("Test message for the destination {}", literal(destination)), Vec::new())
         }
@@ -175,7 +185,7 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use drigs_core::model::{EndReason, JobId, Millis, Timestamp};
+    use drigs_core::model::{EndReason, JobId, Millis, Problem, ProblemKind, Timestamp};
 
     fn job(name: &str) -> JobSummary {
         let (user, queue) = ("ann".into(), "default".into());
@@ -213,6 +223,9 @@ mod tests {
                 uuid: "GPU-3".into(),
                 reason: "Xid 79".into(),
             },
+            NotificationEvent::Problem {
+                problem: Problem::new(ProblemKind::Backup, "<b> is full", "free space").on("w1"),
+            },
         ];
         let mut bodies = String::new();
         for notification in events.map(notification) {
@@ -226,6 +239,7 @@ mod tests {
             {"at":"1970-01-01T00:00:01.000Z","ends_at":"1970-01-01T00:00:09.000Z","event":"time_limit_near","id":"1000-7","job":{"id":12,"name":"train","queue":"default","tasks":3,"user":"ann"},"task":1,"text":"Job 12 (`train`) of `ann` is near its time limit of 4h\nTask 12.1 reaches the limit at 1970-01-01T00:00:09.000Z","time_limit":"14400s"}
             {"at":"1970-01-01T00:00:01.000Z","attempts":2,"event":"worker_lost","id":"1000-7","text":"Worker `w1` is unreachable\nThe worker was running 2 tasks","worker":"w1"}
             {"at":"1970-01-01T00:00:01.000Z","event":"gpu_quarantined","gpu":3,"id":"1000-7","reason":"Xid 79","text":"GPU 3 of worker `w1` is quarantined\nReason: `Xid 79`\nUUID: `GPU-3`","uuid":"GPU-3","worker":"w1"}
+            {"at":"1970-01-01T00:00:01.000Z","event":"problem","id":"1000-7","problem":{"cause":"<b> is full","controller":null,"kind":"backup","machine":"w1","remedy":"free space"},"text":"Machine `w1` has a problem\nCause: `&lt;b&gt; is full`\nRemedy: `free space`"}
         "#]].assert_eq(&bodies);
     }
 

@@ -1,8 +1,7 @@
 //! Makes a leader step down when the other controllers cannot reach it at the address in the cluster membership.
 //!
-//! A controller that restarts at a new address can still win an election, but calls that are forwarded to it get lost. It cannot
-//! detect this reliably by connecting to its own listed address, because some networks do not allow that (no hairpin NAT). It
-//! therefore asks its peers to try, and steps down only if a majority of the voters cannot reach it.
+//! A controller at a new address, or behind a new firewall rule, can still lead, but calls that are forwarded to it get lost.
+//! Connecting to itself would prove nothing, so it asks its peers to try, and steps down if a majority of the voters cannot reach it.
 
 use std::time::Duration;
 
@@ -36,11 +35,9 @@ impl AddressCheck {
     /// Checks whether the other controllers can reach this leader, and steps down if a majority repeatedly cannot. Call this every
     /// few seconds.
     ///
-    /// The check is skipped if `reaches_self` is true, which means that this controller has just connected to its own address in
-    /// the cluster membership. `configured` is its address from `--peers`, and is used only in the logged warning.
-    pub async fn run(&mut self, peers: &Peers, configured: &str, reaches_self: bool) {
-        let metrics = peers.leader_metrics().ok().filter(|_| !reaches_self);
-        let Some(metrics) = metrics else { return *self = AddressCheck::default() };
+    /// `configured` is its address from `--peers`, and is used only in the logged warning.
+    pub async fn run(&mut self, peers: &Peers, configured: &str) {
+        let Ok(metrics) = peers.leader_metrics() else { return *self = AddressCheck::default() };
         let failures = count_failed_probes(peers, &metrics).await;
         if failures == 0 {
             return *self = AddressCheck::default();
@@ -88,7 +85,7 @@ fn warn_unreachable(peers: &Peers, configured: &str, steps_down: bool) {
     };
     warn!(
         "the other controllers cannot reach this leader at its registered address {known}; {action}. \
-         If this controller's address has changed, run `drigs -H {own} cluster move {id} {own}`"
+         Open that port in its firewall or, if its address has changed, run `drigs -H {own} cluster move {id} {own}`"
     );
 }
 

@@ -36,6 +36,7 @@ pub struct Evictor {
     pub id: NodeId,
     pub dir: Arc<DataDir>,
     pub alarm: Alarm,
+    pub is_managed: bool,
 }
 
 const REPLACE_HINT: &str = "This controller must not vote again: start a controller with an empty directory and a new ID, then run `drigs cluster replace`";
@@ -89,6 +90,11 @@ impl Eviction {
 }
 
 impl Evictor {
+    /// Whether the controller must stop for this reason. A machine agent decides by itself whether a recovered cluster wins.
+    pub fn applies(&self, eviction: &Eviction) -> bool {
+        !(self.is_managed && matches!(eviction, Eviction::Superseded(_)))
+    }
+
     pub fn check_rejection(&self, refusal: &Status) {
         let own = self.dir.cluster_id().unwrap_or_default();
         if let Some(eviction) = Eviction::from_metadata(refusal.metadata(), &own) {
@@ -99,6 +105,9 @@ impl Evictor {
     /// Shuts this controller down with a fatal error. First saves the reason in the data directory, so that restarts fail too.
     /// Nothing is saved if the reason is only that another process is running with this controller's ID.
     pub fn evict(&self, eviction: &Eviction) {
+        if !self.applies(eviction) {
+            return;
+        }
         let mut message = self.describe(eviction);
         // A duplicate may start again once the other process has stopped.
         if *eviction != Eviction::Duplicate

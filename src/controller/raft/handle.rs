@@ -69,6 +69,14 @@ impl Raft {
         self.inner.dir.path()
     }
 
+    pub(crate) fn host(&self) -> Option<&Arc<crate::host::Host>> {
+        self.inner.network.host.as_ref()
+    }
+
+    pub(crate) fn connector(&self) -> &drigs_client::rpc::connector::Connector {
+        &self.inner.network.connector
+    }
+
     pub fn executor(&self) -> &BlockingExecutor {
         &self.inner.config.hands
     }
@@ -324,6 +332,10 @@ impl Raft {
                 member.state_hash = Some(found.state_hash);
             }
         }
+        view.spares = self.read(|state| {
+            state.machines.values().filter_map(|machine| machine.address.clone()).collect()
+        });
+        view.spares.retain(|spare| view.members.iter().all(|it| it.address != *spare));
         view
     }
 

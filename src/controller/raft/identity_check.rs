@@ -32,14 +32,6 @@ pub struct IdentityCheck {
     pub peers: BTreeMap<NodeId, String>,
 }
 
-/// The result of asking the peers whether this controller is still a valid member.
-pub struct CheckResult {
-    /// The reason why this controller must stop participating, if any.
-    pub eviction: Option<Eviction>,
-    /// Whether this controller could reach itself at the address that the cluster membership lists for it.
-    pub reaches_self: bool,
-}
-
 /// Time to wait for each peer when checking that this controller is still a valid member.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Range of the random interval between checks that this controller is still a valid member, in milliseconds.
@@ -48,19 +40,16 @@ const INTERVAL_MS: std::ops::Range<u64> = 4000..7000;
 impl IdentityCheck {
     /// Asks all peers once whether this controller is still a valid member. Also checks that its replicated state matches theirs,
     /// by comparing the hashes that each computed after the log entry with index `compared`.
-    pub async fn run(&self, compared: u64) -> CheckResult {
-        let Some(own) = self.network.dir.cluster_id() else {
-            return CheckResult { eviction: None, reaches_self: true };
-        };
+    pub async fn run(&self, compared: u64) -> Option<Eviction> {
+        let own = self.network.dir.cluster_id()?;
         let answers = self.probe_all(compared).await;
-        let reaches_self = answers.contains_key(&self.network.identity.id);
-        let eviction =
-            answers.iter().find_map(|(id, found)| match *id == self.network.identity.id {
+        let mut evictions =
+            answers.iter().filter_map(|(id, found)| match *id == self.network.identity.id {
                 true => self.is_duplicate(&own, found).then_some(Eviction::Duplicate),
                 false => Eviction::from_peer(&own, &found.cluster_id, found.sender_removed),
             });
-        let eviction = eviction.or_else(|| self.compare_hashes(compared, &own, &answers));
-        CheckResult { eviction, reaches_self }
+        let eviction = evictions.find(|it| self.network.evictor.applies(it));
+        eviction.or_else(|| self.compare_hashes(compared, &own, &answers))
     }
 
     async fn probe_all(&self, compared: u64) -> BTreeMap<NodeId, ProbeResponse> {
@@ -118,11 +107,10 @@ pub async fn repeat(check: IdentityCheck, peers: Peers) {
     loop {
         let pause = rand::rng().random_range(INTERVAL_MS);
         tokio::time::sleep(Duration::from_millis(pause)).await;
-        let result = check.run(compared).await;
-        if let Some(eviction) = result.eviction {
+        if let Some(eviction) = check.run(compared).await {
             return check.network.evictor.evict(&eviction);
         }
-        address_check.run(&peers, &check.peers[&peers.id], result.reaches_self).await;
+        address_check.run(&peers, &check.peers[&peers.id]).await;
         // The peers will have applied this entry by the next check.
         compared = check.shared.stored().applied.map_or(0, |applied| applied.index);
     }

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use crate::raft::{
     NodeId,
-    network::Network,
+    network::{AddressBook, Network},
     state_machine::{Core, Shared, addresses},
     types::Metrics,
 };
@@ -53,7 +53,7 @@ pub async fn follow(
                 network.clock.set_voters(id, members.voter_ids().collect());
             }
         }
-        let now = leadership(&latest, id);
+        let now = leadership(&latest, id, &network.book);
         if let Some(leader) = now.leader {
             shared.events.note_leader(now.term, leader);
         }
@@ -64,7 +64,7 @@ pub async fn follow(
     }
 }
 
-fn leadership(metrics: &Metrics, id: NodeId) -> Leadership {
+fn leadership(metrics: &Metrics, id: NodeId, book: &AddressBook) -> Leadership {
     let vote = &metrics.vote;
     let is_me = metrics.state == ServerState::Leader
         && vote.committed
@@ -74,7 +74,7 @@ fn leadership(metrics: &Metrics, id: NodeId) -> Leadership {
     let nodes = metrics.membership_config.membership();
     Leadership {
         leader,
-        leader_address: leader.and_then(|id| Some(nodes.get_node(&id)?.addr.clone())),
+        leader_address: leader.and_then(|id| Some(book.after_move(id, &nodes.get_node(&id)?.addr))),
         term: metrics.current_term,
         is_me,
         fence: is_me.then_some(Fence { term: vote.leader_id.term }),

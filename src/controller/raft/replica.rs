@@ -19,6 +19,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::BlockingExecutor;
+use crate::host::Host;
 use crate::raft::{
     Config, Leadership, Member, NodeId, OpenError, Status,
     alarm::Alarm,
@@ -261,12 +262,15 @@ async fn start(
 ) -> Result<Arc<Replica>, OpenError> {
     let Opened { dir, log, state_machine, history, deferred_check } = opened;
     let (id, shared) = (config.node_id, state_machine.shared().clone());
-    let evictor = Evictor { id, dir: dir.clone(), alarm: alarm.clone() };
+    let host = Host::find(dir.path());
+    let evictor =
+        Evictor { id, dir: dir.clone(), alarm: alarm.clone(), is_managed: host.is_some() };
     let network = Network {
         identity: Identity { id, incarnation: rand::random(), token: config.token.clone() },
         dir: dir.clone(),
         connect_timeout: config.ways.connect_timeout(config.election_min),
-        book: AddressBook::default(),
+        book: AddressBook::with_moves(host.iter().flat_map(|it| it.moved.clone()).collect()),
+        host: host.clone(),
         acknowledged: Acknowledged::default(),
         failures: Failures::default(),
         evictor: evictor.clone(),
@@ -285,7 +289,7 @@ async fn start(
     if !was_empty {
         // Check before starting Raft. Otherwise two controllers excluded by a recovery could elect a leader.
         let applied = shared.stored().applied.map_or(0, |applied| applied.index);
-        if let Some(eviction) = identity_check.run(applied).await.eviction {
+        if let Some(eviction) = identity_check.run(applied).await {
             evictor.evict(&eviction);
             dir.close(false)?;
             return Err(OpenError::Start(evictor.describe(&eviction)));
@@ -341,6 +345,9 @@ async fn start(
         Arc::new(Members::new(peers.clone(), shared.clone(), proposer.clone(), config.patience));
     let mut tasks = JoinSet::new();
     tasks.spawn(identity_check::repeat(identity_check, peers.clone()));
+    if let Some(host) = host {
+        tasks.spawn(host.watch());
+    }
     tasks.spawn(members.clone().finish_changes());
     tasks.spawn(peer_monitor::run(peers.clone()));
     tasks.spawn(removal_notifier::run(peers.clone(), shared.clone()));

@@ -86,7 +86,15 @@ impl From<Status> for ClusterView {
             feature_level: status.feature_levels.0,
             members: status.members.clone().into_iter().map(view).collect(),
             waits_for: None,
+            spares: Vec::new(),
         }
+    }
+}
+
+impl Status {
+    /// Returns the members that do not answer the leader. A follower knows none.
+    pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
+        self.members.iter().filter(|it| it.reachable == Some(false)).map(|it| it.id).collect()
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::raft::peers::Peers;
+use crate::raft::{peers::Peers, status::voters};
 use drigs_client::rpc::proto::ProbeRequest;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -13,13 +13,21 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Checks whether a rolling upgrade can enable new features. Returns the highest [feature level](drigs_core::level) that all
 /// controllers support, if it exceeds the cluster's `current` level. The peers are asked for their maximum; `own` is this
 /// controller's.
+///
+/// In a lab, no controller may be on probation. A learner that does not answer is left out there, because its machine gets the
+/// lab's program when it returns.
 pub async fn next_level(peers: &Peers, current: u32, own: u32) -> Option<u32> {
-    if current >= own {
+    if current >= own || peers.network.is_on_probation() {
         return None;
     }
-    let others = peers.others(&peers.metrics());
+    let metrics = peers.metrics();
+    let (mut others, voters) = (peers.others(&metrics), voters(&metrics));
     let probe = ProbeRequest::default();
-    let replies = peers.network.probe_all(others.clone(), probe, PROBE_TIMEOUT).await;
+    let mut replies = peers.network.probe_all(others.clone(), probe, PROBE_TIMEOUT).await;
+    if peers.network.host.is_some() {
+        others.retain(|(id, _)| voters.contains(id) || replies.contains_key(id));
+    }
+    replies.retain(|_, it| !it.on_probation);
     common_level(current, own, others.iter().map(|(id, _)| Some(replies.get(id)?.feature_level)))
 }
 

@@ -63,6 +63,7 @@ impl Body for Token {}
 impl Body for BlobRef {}
 impl Body for Secret {}
 impl Body for drigs_core::model::DatasetRecord {}
+impl Body for drigs_core::model::MachineRecord {}
 impl Body for Destination {}
 impl Body for Notification {}
 impl Body for Timestamp {}

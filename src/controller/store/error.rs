@@ -31,7 +31,7 @@ pub enum Error {
     )]
     Newer { path: PathBuf, found: i64, known: i64 },
     #[error(
-        "the cluster in {path} is at feature level {found}, but this controller supports up to {known}: upgrade DRIGS or remove --max-feature-level"
+        "the cluster in {path} is at feature level {found}, but this controller supports up to {known}: upgrade DRIGS or remove --max-feature-level; on a machine of a lab, run `sudo drigs join --program FILE`"
     )]
     NewerState { path: PathBuf, found: u32, known: u32 },
     #[error("log entry {index} requires a newer DRIGS ({why}): upgrade this controller")]

@@ -15,7 +15,9 @@ use serde::de::DeserializeOwned;
 
 use crate::blocking::BlockingExecutor;
 use crate::store::{Error, Position, archived_keys::start_of_second, body::Body, sqlite};
-use drigs_core::level::{FEATURE_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL};
+use drigs_core::level::{
+    FEATURE_LEVEL, LAB_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL,
+};
 use drigs_core::model::{
     IdempotencyKey, Job, JobId, QueueName, TaskId, Timestamp, TokenName, WorkerId,
 };
@@ -118,6 +120,9 @@ pub(super) fn load(
     }
     if state.counters.feature_level >= PROJECTS_LEVEL {
         loader.read(&mut state.datasets, "SELECT body, key FROM datasets", json_key)?;
+    }
+    if state.counters.feature_level >= LAB_LEVEL {
+        loader.read(&mut state.machines, "SELECT body, key FROM machines", json_key)?;
     }
     state.rebuild();
     Ok(Loaded { state, applied })

@@ -29,6 +29,7 @@ pub struct Rows {
     shares: BTreeMap<ShareKey, Row<()>>,
     destinations: BTreeMap<String, Row<()>>,
     outbox: BTreeMap<OutboxKey, Row<()>>,
+    machines: BTreeMap<uuid::Uuid, Row<()>>,
     /// The archives of uploaded files to write, by job; `None` deletes the job's archive.
     ///
     /// Replicas leave archives out of the hash with which they compare their state. That is safe because an archive changes only
@@ -124,6 +125,7 @@ impl Rows {
             shares: rows(&state.shares, changes.shares, level, |_| ()),
             destinations: rows(&state.destinations, changes.destinations, level, |_| ()),
             outbox: rows(&state.outbox, changes.outbox, level, |_| ()),
+            machines: rows(&state.machines, changes.machines, level, |_| ()),
             files,
             usage: changes.usage,
             attempt_usage: changes.attempt_usage,
@@ -160,6 +162,7 @@ impl Rows {
         self.shares.extend(later.shares);
         self.destinations.extend(later.destinations);
         self.outbox.extend(later.outbox);
+        self.machines.extend(later.machines);
         self.files.extend(later.files);
         self.attempt_usage.extend(later.attempt_usage);
         for (account, usage) in later.usage {
@@ -183,6 +186,7 @@ impl Rows {
         hash("destinations", &self.destinations, hasher);
         hash("outbox", &self.outbox, hasher);
         hash("datasets", &self.datasets, hasher);
+        hash("machines", &self.machines, hasher);
     }
 
     pub(super) fn write(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
@@ -201,6 +205,7 @@ impl Rows {
         attempt_usage::insert(connection, &self.attempt_usage)?;
         write_json(connection, "destinations", &self.destinations)?;
         write_json(connection, "outbox", &self.outbox)?;
+        write_json(connection, "machines", &self.machines)?;
         usage::add(connection, &self.usage)
     }
 

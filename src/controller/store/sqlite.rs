@@ -41,6 +41,7 @@ pub(super) const STATE: Schema = Schema {
         include_str!("migrations/state_datasets.sql"),
         USAGE_BY_OWNER,
         include_str!("migrations/state_name_index.sql"),
+        include_str!("migrations/state_machines.sql"),
     ],
 };
 pub(super) const LOCAL_USAGE: Schema =

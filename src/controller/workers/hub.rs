@@ -182,6 +182,9 @@ impl Sessions {
         let refuse = |reason: String, retry: bool| ControllerMessage::Refused { reason, retry };
         let cluster_id = self.raft.cluster_id();
         if let Some(worker_cluster) = &hello.cluster_id {
+            if hello.is_pinned && *worker_cluster != cluster_id {
+                return Err(ControllerMessage::Redirect { leader: None });
+            }
             self.check_cluster(&cluster_id, worker_cluster)?;
         }
         if let Some(other) = self.duplicate_agent(hello) {

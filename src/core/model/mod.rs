@@ -47,6 +47,7 @@ pub use self::cluster::dataset::{
     NewDataset,
 };
 pub use self::cluster::idle_gpus::IdleGpuRule;
+pub use self::cluster::lab::{Contender, Lab, LabChange, LabProgram, Lineage, MachineRecord};
 pub use self::cluster::lineage;
 pub use self::cluster::notify::{
     DeliveryStatus, Destination, DestinationSettings, EncryptedUrl, Notified, Notify, NotifyEvent,
@@ -57,6 +58,7 @@ pub use self::cluster::outbox::{
     OutboxKey,
 };
 pub use self::cluster::policy::{ParsePolicyError, PlacementRule, Policy, QueueOrder};
+pub use self::cluster::problem::{Problem, ProblemKind};
 pub use self::cluster::queue::{Queue, QueueLimits};
 pub use self::cluster::rules::{Reservation, RuleChange, Rules, UserRule};
 pub use self::cluster::secret::{Secret, SecretChange, SecretId};

@@ -7,14 +7,15 @@ use uuid::Uuid;
 
 use crate::level::{
     BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CONTAINER_OPTIONS, EXACT_RESULTS_LEVEL,
-    GANGS, OOM_CAUSES, PROJECTS_LEVEL, REMOTE_LEVEL, RESTRICTED_QUEUES, RULES, SERVING_LEVEL,
-    SHARED_CLUSTER_LEVEL, TOKENS, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
+    GANGS, LAB_LEVEL, OOM_CAUSES, PROJECTS_LEVEL, REMOTE_LEVEL, RESTRICTED_QUEUES, RULES,
+    SERVING_LEVEL, SHARED_CLUSTER_LEVEL, TOKENS, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
 };
 use crate::model::{
     AttemptId, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending, Epoch, Gpu,
-    IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, Launcher, MilliCpus, Millis, NotifyChange,
-    Placement, Queue, QueueName, RetryCause, RuleChange, SecretChange, Setting, Silence, StateSet,
-    TaskId, Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
+    IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, LabChange, Launcher, MilliCpus, Millis,
+    NotifyChange, Placement, Queue, QueueName, RetryCause, RuleChange, SecretChange, Setting,
+    Silence, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId, WorkerName,
+    topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -199,6 +200,7 @@ pub enum Command {
     ChangeSecrets(SecretChange),
     ChangeNotifications(NotifyChange),
     ChangeDatasets(DatasetChange),
+    ChangeLab(LabChange),
     /// Lets a job run on workers that lack its datasets; see [`Job::fallback`](crate::model::Job::fallback).
     EndDataWait {
         job: JobId,
@@ -294,6 +296,7 @@ impl Command {
     pub fn level(&self) -> u32 {
         match self {
             Command::Once { command, .. } => command.level(),
+            Command::ChangeLab(_) => LAB_LEVEL,
             Command::RecordWarning { .. } => EXACT_RESULTS_LEVEL,
             Command::ChangeDatasets(_) | Command::EndDataWait { .. } => PROJECTS_LEVEL,
             Command::SetAsleep { .. } | Command::StopAsleep { .. } => SERVING_LEVEL,

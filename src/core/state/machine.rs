@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use crate::level::FIRST_LEVEL;
 use crate::model::{
     Account, AttemptUsage, BlobKey, BlobRef, ClusterEvent, DatasetId, DatasetRecord, Destination,
-    IdempotencyKey, IndexSet, Job, JobId, Notification, OutboxKey, PastUsage, Queue, QueueName,
-    Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token, TokenName, Usage, Worker,
-    WorkerId, is_default,
+    IdempotencyKey, IndexSet, Job, JobId, Lab, MachineRecord, Notification, OutboxKey, PastUsage,
+    Queue, QueueName, Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token, TokenName,
+    Usage, Worker, WorkerId, is_default,
 };
 use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
 
@@ -37,6 +38,8 @@ pub struct State {
     pub destinations: Table<String, Destination>,
     /// The notifications that wait for delivery.
     pub outbox: Table<OutboxKey, Notification>,
+    /// The machines of a [`Lab`], by the UUID of their worker.
+    pub machines: Table<Uuid, MachineRecord>,
     pub counters: Counters,
     /// The archived idempotency keys that the next batch of commands uses.
     pub(super) recalled_keys: BTreeMap<IdempotencyKey, KeyUse>,
@@ -117,6 +120,8 @@ pub struct Counters {
     /// Ids of the finished jobs whose data a user has deleted. Workers delete their directories of these jobs.
     #[serde(default, skip_serializing_if = "IndexSet::is_empty")]
     pub deleted_jobs: IndexSet,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lab: Lab,
 }
 
 impl Counters {
@@ -142,6 +147,7 @@ pub struct Changes {
     pub shares: BTreeMap<ShareKey, Change<PastUsage>>,
     pub destinations: BTreeMap<String, Change<Destination>>,
     pub outbox: BTreeMap<OutboxKey, Change<Notification>>,
+    pub machines: BTreeMap<Uuid, Change<MachineRecord>>,
     /// GPU and CPU time accrued since the last write to the store, to be added to the stored totals.
     pub usage: BTreeMap<Account, Usage>,
     /// The usage of the attempts that ended on a worker since the last write to the store.
@@ -166,6 +172,7 @@ impl State {
             shares: self.shares.take_changes(),
             destinations: self.destinations.take_changes(),
             outbox: self.outbox.take_changes(),
+            machines: self.machines.take_changes(),
             usage: std::mem::take(&mut self.new_usage),
             attempt_usage: std::mem::take(&mut self.new_attempt_usage),
             told: std::mem::take(&mut self.new_events),
@@ -215,6 +222,7 @@ impl State {
             shares: Table::default(),
             destinations: Table::default(),
             outbox: Table::default(),
+            machines: Table::default(),
             counters: Counters { feature_level: FIRST_LEVEL, ..Counters::default() },
             recalled_keys: BTreeMap::new(),
             indexes: Indexes::default(),
@@ -244,6 +252,7 @@ impl PartialEq for State {
             && self.shares == other.shares
             && self.destinations == other.destinations
             && self.outbox == other.outbox
+            && self.machines == other.machines
             && self.counters == other.counters
     }
 }

@@ -140,6 +140,7 @@ impl State {
             | Command::ChangeBlobs(_)
             | Command::ChangeSecrets(_)
             | Command::ChangeDatasets(_)
+            | Command::ChangeLab(_)
             | Command::EndDataWait { .. }
             | Command::StopAsleep { .. }
             | Command::ChangeNotifications(_)

@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
@@ -13,7 +13,7 @@ use crate::{
     process::output,
 };
 use drigs_client::api::{Api as _, Consistency, machines::Management};
-use drigs_core::model::{Bytes, Millis, Timestamp};
+use drigs_core::model::{Bytes, Millis, Problem, ProblemKind, Timestamp};
 use drigs_worker::system::clock::wall_clock;
 
 /// The files of a backup, besides [`Management::FILE`].
@@ -24,8 +24,19 @@ pub const STATE: &str = "state.json";
 pub struct Backups {
     layout: Layout,
     running: Option<AbortOnDropHandle<anyhow::Result<()>>>,
-    failure: Option<(Instant, String)>,
+    failure: Option<Failure>,
 }
+
+struct Failure {
+    at: Instant,
+    cause: String,
+    /// Doubles with each incomplete backup, because lost data makes all of them so.
+    pause: Duration,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("it is incomplete")]
+struct Incomplete;
 
 const NAME: &str = "%Y%m%dT%H%M%S%z";
 /// The end of the name of a backup that lacks data which the cluster has lost. Such a backup never displaces a complete one.
@@ -40,16 +51,17 @@ impl Backups {
         Backups { layout, running: None, failure: None }
     }
 
-    /// Returns the time of the newest backup, ignoring any that a wrong clock put in the future.
+    /// Returns the time of the newest complete backup, ignoring any that a wrong clock put in the future.
     pub fn newest(&self) -> Option<Timestamp> {
-        let all = ["", INCOMPLETE].into_iter().flat_map(|suffix| list(&self.layout, suffix));
-        all.map(|(at, _)| at).max()
+        list(&self.layout, "").pop().map(|(at, _)| at)
     }
 
     pub fn begin_if_due(&mut self, every: Millis, cluster: &Cluster) {
-        let pause = RETRY_AFTER.min(every.to_duration());
         if self.running.is_none()
-            && self.failure.as_ref().is_none_or(|(at, _)| at.elapsed() >= pause)
+            && self
+                .failure
+                .as_ref()
+                .is_none_or(|it| it.at.elapsed() >= it.pause.min(every.to_duration()))
             && self.newest().is_none_or(|at| wall_clock().since(at) >= every)
         {
             let task = tokio::spawn(take(self.layout.clone(), cluster.clone()));
@@ -57,12 +69,25 @@ impl Backups {
         }
     }
 
+    /// Another machine takes the backups now.
+    pub fn hand_over(&mut self) {
+        self.failure = None;
+    }
+
     /// Fails for as long as the last backup has failed.
     pub async fn poll(&mut self) -> anyhow::Result<()> {
         if let Some(task) = self.running.take_if(|task| task.is_finished()) {
-            self.failure = task.await?.err().map(|error| (Instant::now(), format!("{error:#}")));
+            let last = self.failure.take().map(|it| it.pause);
+            self.failure = task.await?.err().map(|error| {
+                let doubled =
+                    last.filter(|_| error.is::<Incomplete>()).map(|it| it.saturating_mul(2));
+                let (cause, pause) = (format!("{error:#}"), doubled.unwrap_or(RETRY_AFTER));
+                Failure { at: Instant::now(), cause, pause }
+            });
         }
-        self.failure.as_ref().map_or(Ok(()), |(_, cause)| Err(anyhow!("backup failed: {cause}")))
+        let Some(Failure { cause, .. }) = &self.failure else { return Ok(()) };
+        let remedy = "remove the cause, and the machine tries again by itself";
+        Err(Problem::new(ProblemKind::Backup, format!("backup failed: {cause}"), remedy).into())
     }
 }
 
@@ -89,7 +114,7 @@ async fn take(layout: Layout, cluster: Cluster) -> anyhow::Result<()> {
     rename(&draft, &path)?;
     info!(path = %path.display(), "saved a backup");
     list(&layout, suffix).iter().rev().skip(KEPT).try_for_each(|(_, old)| remove(old))?;
-    result
+    result.context(Incomplete)
 }
 
 /// Deletes old backups, but never the newest, until the next one fits.

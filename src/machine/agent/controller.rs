@@ -17,11 +17,13 @@ use crate::{
     process::output,
     records::{Endpoint, Settings, State},
 };
-use drigs_client::api::machines::Management;
+use drigs_client::api::{json::rfc3339, machines::Management};
 use drigs_client::rpc::authority;
-use drigs_core::model::Timestamp;
+use drigs_core::model::{Problem, ProblemKind, Timestamp};
 use drigs_worker::system::clock::wall_clock;
 
+/// What to do if a move finds no quorum.
+pub const MOVE_REMEDY: &str = "if most controllers have new addresses, run the same `sudo drigs join --moved NAME=ADDRESS,...` on every machine; if they are lost, see `--recover` in `drigs help init`";
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A part of the controller's `node.json`.
@@ -77,9 +79,21 @@ pub fn renew(
     let is_fresh = |at: Timestamp| at <= now && now.since(at).0 < lifetime.0 / 3;
     let stored = std::fs::read_to_string(layout.certificate()).unwrap_or_default();
     if !state.certificate_at.is_some_and(is_fresh) || hash(&stored) != state.certificate_hash {
-        let issued = authority::issue(&management.ca_key, &endpoint.host, now, lifetime)?;
-        let pem = issued.certificate + &issued.key;
-        write(&layout.certificate(), &pem, Readers::Controller)?;
+        let issue = || {
+            let issued = authority::issue(&management.ca_key, &endpoint.host, now, lifetime)?;
+            let pem = issued.certificate + &issued.key;
+            write(&layout.certificate(), &pem, Readers::Controller).map(|()| pem)
+        };
+        let pem = issue().map_err(|error| {
+            let end = state.certificate_at.map(|at| rfc3339(at.0 + lifetime.0));
+            let end = end.map_or_else(String::new, |at| format!(", which expires at {at}"));
+            let cause = format!("cannot renew the certificate{end}: {error:#}");
+            Problem::new(
+                ProblemKind::Certificate,
+                cause,
+                "remove the cause, and the machine renews it at once",
+            )
+        })?;
         info!(%lifetime, "issued a certificate");
         (state.certificate_at, state.certificate_hash) = (Some(now), hash(&pem));
     }
@@ -102,7 +116,10 @@ pub async fn announce_address(
         let cluster = Cluster::new(layout, settings, &state.members)?;
         let mut command = cluster.drigs(["cluster", "move", &own.id.to_string(), &address]);
         let moved = timeout(MOVE_TIMEOUT, output(&mut command)).await.context("no answer");
-        moved.flatten().with_context(|| format!("cannot move the controller to {address}"))?;
+        moved.flatten().map_err(|error| {
+            let cause = format!("cannot move the controller to {address}: {error:#}");
+            Problem::new(ProblemKind::Port, cause, MOVE_REMEDY)
+        })?;
         state.worker_join.clone_from(&state.members);
         info!(address, "moved the controller");
     }

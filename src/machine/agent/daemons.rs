@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
+use super::crashes::{CRASH_PERIOD, MAX_CRASHES};
 use crate::{
     launch::Launch,
     layout::{Layout, Readers, remove, save},
@@ -22,6 +23,7 @@ struct Start {
     at: Instant,
     /// The number of failures since the daemon last ran for [`STABLE_AFTER`].
     failures: u32,
+    crashes: Vec<Instant>,
 }
 
 const MAX_FAILURES: u32 = 3;
@@ -46,21 +48,39 @@ impl Daemons {
         let is_controller = service == Service::Controller;
         save(&file, &launch, if is_controller { Readers::Controller } else { Readers::Owner })?;
         let (found, now) = (self.services.start(service).await?, Instant::now());
-        let start = self.starts.entry(service).or_insert(Start { at: now, failures: 0 });
+        let start = self.starts.entry(service).or_insert(Start {
+            at: now,
+            failures: 0,
+            crashes: Vec::new(),
+        });
         match found {
             Found::Running if start.at.elapsed() >= STABLE_AFTER => start.failures = 0,
             Found::Running => {}
             Found::Stopped => start.at = now,
-            Found::Failed => *start = Start { at: now, failures: start.failures + 1 },
+            Found::Failed | Found::Restarting => {
+                (start.at, start.failures) = (now, start.failures + 1)
+            }
         }
+        start.crashes.retain(|at| at.elapsed() < CRASH_PERIOD);
+        start.crashes.extend((found == Found::Failed).then_some(now));
         Ok(())
     }
 
-    /// Says which daemon keeps exiting.
-    pub fn failure(&self) -> Option<String> {
-        let (service, _) = self.starts.iter().find(|(_, it)| it.failures >= MAX_FAILURES)?;
-        let log = self.services.log(*service);
-        Some(format!("the {} keeps exiting; the cause is in {log}", service.name()))
+    /// Returns the daemons that have crashed repeatedly with their current programs and variables, each with the problem's cause.
+    pub fn crashing(&self) -> impl Iterator<Item = (Service, String)> {
+        let crashing = self.starts.iter().filter(|(_, it)| it.crashes.len() >= MAX_CRASHES);
+        crashing.map(|(service, _)| (*service, self.keeps_exiting(*service)))
+    }
+
+    pub fn keeps_exiting(&self, service: Service) -> String {
+        let name = if service == Service::Machine { "machine agent" } else { service.name() };
+        format!("the {name} keeps exiting; the cause is in {}", self.services.log(service))
+    }
+
+    /// Says which daemon does not even start. Here and below, `only` selects one daemon.
+    pub fn failure(&self, only: Option<Service>) -> Option<String> {
+        let (service, _) = self.select(only).find(|(_, it)| it.failures >= MAX_FAILURES)?;
+        Some(self.keeps_exiting(*service))
     }
 
     /// Returns the fault in a view that was requested at `asked_at`. The heartbeat of an earlier worker process does not count.
@@ -72,15 +92,23 @@ impl Daemons {
         })
     }
 
-    pub fn are_stable(&self) -> bool {
-        self.starts.values().all(|it| it.at.elapsed() >= STABLE_AFTER)
+    pub fn are_stable(&self, only: Option<Service>) -> bool {
+        self.have_run_for(STABLE_AFTER, only)
+    }
+
+    pub fn have_run_for(&self, time: Duration, only: Option<Service>) -> bool {
+        self.select(only).all(|(_, it)| it.at.elapsed() >= time)
+    }
+
+    fn select(&self, only: Option<Service>) -> impl Iterator<Item = (&Service, &Start)> {
+        self.starts.iter().filter(move |(service, _)| only.is_none_or(|it| it == **service))
     }
 
     /// Stops the daemons that are this process's children. Units keep running.
     pub async fn release(&mut self) -> anyhow::Result<()> {
         match self.services {
             Services::Children(..) => self.services.stop_all().await,
-            Services::Systemd => Ok(()),
+            Services::Systemd(_) => Ok(()),
         }
     }
 }

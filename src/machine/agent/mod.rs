@@ -3,31 +3,41 @@
 
 pub mod backups;
 pub mod controller;
+mod crashes;
 mod daemons;
+mod exchange;
 mod identity;
+mod problems;
 mod upgrade;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::{Context as _, bail};
-use futures::future::join_all;
+use anyhow::Context as _;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use self::{
     backups::Backups,
+    crashes::Starts,
     daemons::Daemons,
+    exchange::{Exchange, Outcome},
     upgrade::{Upgrade, shorten},
 };
 use crate::{
     cluster::Cluster,
     launch::{self, Launch},
-    layout::{Layout, Readers, link, load, load_if_present, save},
+    layout::{Layout, Readers, link, load, load_if_present, remove, save, write},
+    lineage, programs,
     records::{Controller, Settings, State, Status},
     service::Service,
     termination,
 };
-use drigs_client::api::machines::{MachineOrders, MachineReport, MachineView, Management};
+use drigs_client::api::machines::{
+    KnownLineage, MachineHealth, MachineOrders, MachineReport, MachineView, Management,
+};
+use drigs_core::level::FEATURE_LEVEL;
+use drigs_core::model::{Contender, Problem, ProblemKind};
+use drigs_worker::connection::identity::PINNED;
 
 struct Agent {
     layout: Layout,
@@ -38,8 +48,10 @@ struct Agent {
     daemons: Daemons,
     upgrade: Upgrade,
     backups: Backups,
-    /// The errors of the last round.
-    problems: Vec<String>,
+    exchange: Exchange,
+    starts: Starts,
+    /// The findings of the last round.
+    problems: Vec<Problem>,
     /// When the worker was last known to be connected.
     worker_seen_at: Instant,
 }
@@ -56,6 +68,7 @@ pub async fn run(layout: Layout) -> anyhow::Result<()> {
     let (stop, started) = (termination()?, Instant::now());
     let _lock = layout.lock_for_agent()?.context("the machine agent is already running")?;
     let (mut agent, mut logged) = (Agent::load(layout.clone())?, None);
+    agent.starts = Starts::add(&layout, &agent.state.program);
     stop.run_until_cancelled(agent.wait_until_unique()).await.transpose()?;
     while !stop.is_cancelled() && layout.settings().exists() {
         if link(&layout.agent_program(), &layout.program(&agent.state.program))? {
@@ -74,13 +87,17 @@ pub async fn run(layout: Layout) -> anyhow::Result<()> {
         let pause = if is_starting { FIRST_INTERVAL } else { INTERVAL };
         stop.run_until_cancelled(sleep(pause)).await;
     }
-    agent.daemons.release().await
+    agent.daemons.release().await.and(remove(&layout.agent_starts()))
 }
 
-/// Checks that this program can read the machine's files and report to its cluster.
+/// Checks that this program can read the machine's files and report to its cluster. Every agent runs this before a trial.
 pub async fn check(layout: Layout) -> anyhow::Result<()> {
     let mut agent = Agent::load(layout)?;
-    let report = agent.report()?;
+    programs::commit_for_old_agent(&agent.layout, &agent.state)?;
+    agent.pin_worker()?;
+    // The report stands in for one of the running agent, which may be too old to report its health.
+    let mut report = agent.report()?;
+    report.health.take_if(|_| !agent.state.commits_programs);
     let client = &agent.cluster.machines;
     client.on_any(|at| client.report(at, &report)).await?;
     println!("{}", upgrade::CHECK_PASSED);
@@ -97,6 +114,8 @@ impl Agent {
             daemons: Daemons::new(&layout, settings.foreground),
             upgrade: Upgrade::new(layout.clone()),
             backups: Backups::new(layout.clone()),
+            exchange: Exchange::default(),
+            starts: Starts::default(),
             problems: Vec::new(),
             worker_seen_at: Instant::now(),
             layout,
@@ -137,27 +156,63 @@ impl Agent {
         let asked_at = Instant::now();
         let orders = self.exchange().await;
         let view = orders.as_ref().ok().and_then(|orders| orders.view.clone());
-        let fault = self.daemons.failure().or_else(|| match (&orders, &view) {
-            _ if is_moving => Some(String::from("its controller is moving")),
+        let fault = self.daemons.failure(None).or_else(|| match (&orders, &view) {
+            _ if is_moving => {
+                Some(format!("its controller is moving; {}", controller::MOVE_REMEDY))
+            }
             (Err(error), _) => Some(format!("{error:#}")),
             (Ok(_), None) => Some(String::from("the cluster has no leader")),
             (Ok(_), Some(view)) => self.daemons.fault(view, asked_at),
         });
         results.push(self.check_address(view.as_ref()).await);
-        let upgraded = self.upgrade.poll(&self.state, &self.daemons, fault.as_deref()).await;
+        let is_ready = view.as_ref().is_some_and(|it| it.controller_ready);
+        let upgraded =
+            self.upgrade.poll(&self.state, &self.daemons, fault.as_deref(), is_ready).await;
         results.extend(upgraded.map(|state| self.store(state)));
-        results.extend(orders.map(|orders| self.obey(orders)));
-        results.extend([self.backups.poll().await, self.publish(view, fault.clone())]);
-        let errors = results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}"));
-        let problems: Vec<String> = errors.chain(self.daemons.failure()).map(shorten).collect();
-        for problem in problems.iter().filter(|it| !self.problems.contains(it)) {
-            warn!(problem, "the machine has a problem");
+        let crashes = self.crashes();
+        results.push(self.end_probation(&crashes, view.is_some()).await);
+        if let Ok(orders) = orders {
+            results.push(self.obey(orders).await);
         }
-        self.problems = problems;
+        results.extend([self.backups.poll().await, self.publish(view, fault.clone())]);
+        let errors = results.into_iter().filter_map(Result::err).map(problems::of_error);
+        let of_crash =
+            |(service, cause)| problems::of_crash(&self.layout, &self.state, service, cause);
+        let found =
+            crashes.into_iter().map(of_crash).chain(errors).chain(lineage::problem(&self.layout));
+        let found = problems::limit(found);
+        for problem in found.iter().filter(|it| !self.problems.contains(it)) {
+            warn!(%problem, "the machine has a problem");
+        }
+        self.problems = found;
         fault
     }
 
+    fn crashes(&self) -> Vec<(Service, String)> {
+        let own = (Service::Machine, self.daemons.keeps_exiting(Service::Machine));
+        self.daemons.crashing().chain(self.starts.keeps_crashing().then_some(own)).collect()
+    }
+
+    async fn end_probation(
+        &mut self,
+        crashes: &[(Service, String)],
+        has_leader: bool,
+    ) -> anyhow::Result<()> {
+        if let Some(state) = self.upgrade.roll_back(&self.state, crashes).await {
+            return self.store(state);
+        }
+        if has_leader && let Some(state) = self.upgrade.pass(&self.state, &self.daemons).await {
+            self.store(state)?;
+            programs::commit(&self.layout, &self.state.program)?;
+            info!(program = self.state.program, "committed the program");
+        }
+        Ok(())
+    }
+
     fn reload(&mut self) -> anyhow::Result<()> {
+        if self.management.is_none() {
+            self.management = load_if_present(&self.layout.management())?;
+        }
         let settings = load(&self.layout.settings())?;
         if settings != self.settings {
             self.cluster = Cluster::new(&self.layout, &settings, &self.state.members)?;
@@ -168,6 +223,7 @@ impl Agent {
 
     /// The state changes only once it is on disk.
     fn store(&mut self, state: State) -> anyhow::Result<()> {
+        let state = State { commits_programs: true, ..state };
         if state.members != self.state.members {
             self.cluster = Cluster::new(&self.layout, &self.settings, &state.members)?;
         }
@@ -189,21 +245,29 @@ impl Agent {
             && !view.is_some_and(|it| it.controller_ready)
             && identity::has_address(own).await == Some(false)
         {
-            bail!(
-                "it no longer has the address {}; restore that, or run `drigs join --address NEW` there",
-                own.host
+            let cause = format!("it no longer has the address {}", own.host);
+            let remedy = format!(
+                "restore that, or run `drigs join --address NEW` there; {}",
+                controller::MOVE_REMEDY
             );
+            return Err(Problem::new(ProblemKind::Port, cause, remedy).into());
         }
         Ok(())
     }
 
     async fn run_controller(&mut self) -> anyhow::Result<()> {
-        let (Some(management), Some(endpoint), Some(own)) =
-            (&self.management, &self.settings.endpoint, &self.state.controller)
-        else {
+        let (Some(endpoint), Some(own)) = (&self.settings.endpoint, &self.state.controller) else {
             self.daemons.run(Service::Controller, None).await?;
             return controller::retire(&self.layout);
         };
+        let management = self.management.as_ref().ok_or_else(|| {
+            let cause = format!("{} is missing", self.layout.management().display());
+            Problem::new(
+                ProblemKind::Agent,
+                cause,
+                "copy it from another machine, or from a backup",
+            )
+        })?;
         controller::prepare(&self.layout)?;
         let mut env = management.controller_env.clone();
         env.extend(self.settings.controller_env.clone());
@@ -215,14 +279,23 @@ impl Agent {
             .await
     }
 
+    fn pin_worker(&self) -> anyhow::Result<()> {
+        let path = self.layout.worker().join(PINNED);
+        if path.exists() { Ok(()) } else { write(&path, "", Readers::Owner) }
+    }
+
     async fn run_worker(&mut self) -> anyhow::Result<()> {
+        let pinned = self.pin_worker();
         let env = launch::worker_env(&self.layout, &self.settings, &self.state.worker_join);
         let launch = Launch {
             program: self.upgrade.tried_state(&self.state).program,
             env,
             tools: launch::tools(&self.layout),
         };
-        self.daemons.run(Service::Worker, (!self.settings.leaving).then_some(launch)).await
+        self.daemons
+            .run(Service::Worker, (!self.settings.leaving).then_some(launch))
+            .await
+            .and(pinned)
     }
 
     fn report(&mut self) -> anyhow::Result<MachineReport> {
@@ -247,40 +320,96 @@ impl Agent {
             accepts_upgrades: settings.accepts_upgrades,
             upgrade: state.upgrade.clone(),
             backup_at: self.backups.newest(),
-            problems: self.problems.iter().take(MachineReport::MAX_PROBLEMS).cloned().collect(),
+            problems: self.problems.iter().map(|it| shorten(it.to_string())).collect(),
+            health: Some(MachineHealth {
+                feature_level: FEATURE_LEVEL,
+                controller_program: state.controller_program.clone(),
+                on_probation: programs::is_on_probation(&self.layout, state),
+                room: problems::room(&self.layout),
+                unreachable: self.exchange.unreachable(state),
+                problems: self.problems.clone(),
+            }),
         })
     }
 
-    /// Reports to all members, so that a new leader knows the machines. If none leads, also tries every other known address.
+    /// Returns the orders of the machine's lineage, after giving way to any that wins over it.
     async fn exchange(&mut self) -> anyhow::Result<MachineOrders> {
         let report = self.report()?;
-        let ask = |at: &String| self.cluster.machines.report(at.clone(), &report);
-        let mut replies = join_all(self.state.members.iter().map(ask)).await;
-        if !replies.iter().flatten().any(|it| it.is_leader) {
-            let named = replies.iter().flatten().flat_map(|it| it.members.values());
-            let mut others: BTreeSet<String> =
-                named.chain(&self.state.candidates).chain(&self.settings.seeds).cloned().collect();
-            others.retain(|it| !self.state.members.contains(it));
-            replies.extend(join_all(others.iter().map(ask)).await);
-        }
-        let rank = |it: &&MachineOrders| {
-            (it.is_leader, it.cluster_id == report.cluster_id, it.view.is_some())
-        };
-        if let Some(orders) = replies.iter().flatten().max_by_key(rank) {
-            return Ok(orders.clone());
-        }
-        let causes: BTreeSet<String> =
-            replies.into_iter().filter_map(|it| Some(it.err()?.message)).collect();
-        bail!("cannot report to the cluster: {}", Vec::from_iter(causes).join("; "))
+        let (known, lineage) = ((&self.state, &*self.settings.seeds), lineage::known(&self.layout));
+        let Outcome { orders, winner, own, candidates } = self
+            .exchange
+            .run(&mut self.cluster.machines, &report, known, lineage.of(&report.cluster_id))
+            .await;
+        self.state.candidates.extend(candidates);
+        let Some(at) = winner else { return orders };
+        self.give_way(at, &report, &own).await?;
+        anyhow::bail!("it is changing to the cluster that went on")
     }
 
-    fn obey(&mut self, orders: MachineOrders) -> anyhow::Result<()> {
+    /// The winner is asked again after this controller has stopped, so two lineages can never both give way.
+    async fn give_way(
+        &mut self,
+        at: String,
+        report: &MachineReport,
+        own: &Contender,
+    ) -> anyhow::Result<()> {
+        self.daemons.run(Service::Controller, None).await?;
+        let winner = self.cluster.machines.report(at, report).await?;
+        if winner.cluster_id == report.cluster_id || !exchange::wins(&winner, own) {
+            return Ok(());
+        }
+        let why =
+            match winner.contender.as_ref().is_none_or(|it| it.lineage.is_newer_than(&own.lineage))
+            {
+                true => format!("the lab was rebuilt as cluster {}", winner.cluster_id),
+                false => format!(
+                    "nobody confirmed that rebuild, and cluster {} still worked",
+                    winner.cluster_id
+                ),
+            };
+        warn!(from = report.cluster_id, "changing the cluster, because {why}");
+        let mut state = self.follow(&winner, BTreeMap::new())?;
+        state.worker_join.clone_from(&state.members);
+        // The state goes first, because an empty directory would start a new cluster.
+        self.store(State { controller: None, ..state })?;
+        lineage::set_aside(&self.layout, &why).map(drop)
+    }
+
+    /// Returns the state with what a leader says about its cluster. The `moved` addresses hold until the leader lists them.
+    fn follow(
+        &self,
+        orders: &MachineOrders,
+        mut moved: BTreeMap<u64, String>,
+    ) -> anyhow::Result<State> {
+        let mut state = self.state.clone();
+        moved.retain(|id, to| orders.members.get(id).is_some_and(|at| at != to));
+        match moved.is_empty() {
+            true => remove(&self.layout.moved())?,
+            false => save(&self.layout.moved(), &moved, self.layout.config_readers()).map(drop)?,
+        }
+        state.ids = orders.members.clone().into_iter().chain(moved).collect();
+        state.members = state.ids.values().cloned().collect();
+        if std::mem::replace(&mut state.cluster_id, orders.cluster_id.clone()) != orders.cluster_id
+        {
+            state.controllers.clear();
+        }
+        if let Some(Contender { lineage, .. }) = &orders.contender {
+            lineage::store(&self.layout, &KnownLineage { current: lineage.clone(), next: None })?;
+            (state.names, state.feature_level) = (orders.names.clone(), orders.feature_level);
+            state.match_controllers();
+        }
+        Ok(state)
+    }
+
+    async fn obey(&mut self, orders: MachineOrders) -> anyhow::Result<()> {
         if !orders.is_leader {
             return Ok(());
         }
-        let mut state = State { cluster_id: orders.cluster_id, ..self.state.clone() };
-        state.members = orders.members.values().cloned().collect();
-        state.candidates.extend(orders.candidates);
+        let mut state = self.follow(&orders, load(&self.layout.moved()).unwrap_or_default())?;
+        if lineage::is_worker_elsewhere(&self.layout, &orders.cluster_id) {
+            self.daemons.run(Service::Worker, None).await?;
+            lineage::move_worker(&self.layout, &orders).await?;
+        }
         let worker = orders.view.and_then(|view| view.worker);
         if worker.as_ref().is_some_and(|it| it.heard_ms_ago.is_some()) {
             self.worker_seen_at = Instant::now();
@@ -295,15 +424,16 @@ impl Agent {
         {
             info!(id, "starting a controller");
             controller::retire(&self.layout)?;
-            let peers = orders.members.into_iter().chain([(id, endpoint.address())]).collect();
+            let peers = state.ids.clone().into_iter().chain([(id, endpoint.address())]).collect();
             state.controller = Some(Controller { id, peers });
         }
         self.store(state)?;
         if let Some(order) = orders.upgrade {
             self.upgrade.begin(order, &self.state, self.settings.accepts_upgrades, &self.cluster);
         }
-        if let Some(management) = self.management.as_ref().filter(|_| orders.take_backups) {
-            self.backups.begin_if_due(management.backup_every, &self.cluster);
+        match self.management.as_ref().filter(|_| orders.take_backups) {
+            Some(management) => self.backups.begin_if_due(management.backup_every, &self.cluster),
+            None => self.backups.hand_over(),
         }
         // Running jobs may still use the program that started them.
         match worker {
@@ -321,9 +451,12 @@ impl Agent {
             has_controller: self.state.controller.is_some(),
             roles_settled: view.as_ref().is_some_and(|it| it.roles_settled),
             fault,
-            is_failing: is_refused || self.daemons.failure().is_some(),
+            is_failing: is_refused || self.daemons.failure(None).is_some(),
             is_duplicate: false,
-            problems: view.map_or_else(|| self.problems.clone(), |it| it.report.problems),
+            problems: match view {
+                Some(view) => view.report.problems,
+                None => self.problems.iter().map(Problem::to_string).collect(),
+            },
         };
         save(&self.layout.status(), &status, Readers::Owner).map(drop)
     }

@@ -1,6 +1,7 @@
-//! Tries a new program. A trial exists only in memory, so after a failure or a crash the stored state brings the old program back.
+//! Tries a new program, and ends its [probation](crate::programs). A trial exists only in memory, so after a failure or a crash the
+//! stored state brings the old program back.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use tokio::{
@@ -12,11 +13,8 @@ use tracing::info;
 
 use super::daemons::Daemons;
 use crate::{
-    cluster::Cluster,
-    launch,
-    layout::{Layout, remove},
-    process::output,
-    records::State,
+    cluster::Cluster, launch, layout::Layout, process::output, programs, records::State,
+    service::Service,
 };
 use drigs_client::api::machines::{MachineReport, ProgramChunk, UpgradeOrder, UpgradeResult};
 
@@ -27,13 +25,19 @@ pub struct Upgrade {
 
 enum Phase {
     Fetching(AbortOnDropHandle<anyhow::Result<()>>),
-    Trying { since: Instant },
+    /// `judged` is the only daemon that must work, if the other had a fault before and keeps its program.
+    Trying {
+        since: Instant,
+        judged: Option<Service>,
+    },
 }
 
 /// The output of `drigs machine check`.
 pub const CHECK_PASSED: &str = "this program can manage the machine";
 /// Time within which the new program must pass its check, and then its daemons must work.
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for which the daemons must run without a crash before their program is committed.
+const PROBATION: Duration = Duration::from_secs(60);
 
 impl Upgrade {
     pub fn new(layout: Layout) -> Upgrade {
@@ -72,19 +76,30 @@ impl Upgrade {
         state: &State,
         daemons: &Daemons,
         fault: Option<&str>,
+        is_controller_ready: bool,
     ) -> Option<State> {
         let tried = self.tried_state(state);
         let (order, phase) = self.current.as_mut()?;
         let error = match phase {
             Phase::Fetching(task) if task.is_finished() => {
                 let Err(error) = task.await.map_err(anyhow::Error::from).flatten() else {
-                    *phase = Phase::Trying { since: Instant::now() };
+                    let had_fault = fault.is_some() || daemons.crashing().next().is_some();
+                    let judged =
+                        (order.controller_only && had_fault).then_some(Service::Controller);
+                    *phase = Phase::Trying { since: Instant::now(), judged };
                     return None;
                 };
                 Some(format!("{error:#}; nothing was restarted"))
             }
-            Phase::Trying { .. } if fault.is_none() && daemons.are_stable() => None,
-            Phase::Trying { since } if daemons.failure().is_some() || since.elapsed() > TIMEOUT => {
+            Phase::Trying { judged, .. }
+                if judged.map_or(fault.is_none(), |_| is_controller_ready)
+                    && daemons.are_stable(*judged) =>
+            {
+                None
+            }
+            Phase::Trying { since, judged }
+                if daemons.failure(*judged).is_some() || since.elapsed() > TIMEOUT =>
+            {
                 let fault = fault.unwrap_or("a daemon keeps restarting");
                 Some(format!("rolled back, because with the new program {fault}"))
             }
@@ -102,14 +117,38 @@ impl Upgrade {
         if self.current.is_some() || own != self.layout.program(&state.program) {
             return Ok(());
         }
-        for entry in fs::read_dir(self.layout.programs())? {
-            let entry = entry?;
-            if entry.file_name() != *state.program && entry.file_name() != *state.controller_program
-            {
-                remove(&entry.path())?;
-            }
+        programs::delete_unused(&self.layout, state)
+    }
+
+    /// Returns the state with the committed program, if the one on probation is that of a service that keeps crashing.
+    pub async fn roll_back(&self, state: &State, crashes: &[(Service, String)]) -> Option<State> {
+        let program = programs::committed(&self.layout).filter(|_| self.is_on_probation(state))?;
+        let is_new = |service| service == Service::Controller || state.program != program;
+        let (_, crash) = crashes.iter().find(|(service, _)| is_new(*service))?;
+        // The level can have risen without this machine, and a controller that sometimes runs is better than none.
+        programs::check_level(&self.layout, &program, state).await.ok()?;
+        let error = format!("rolled back, because with the new program {crash}");
+        info!(program, error, "upgrade finished");
+        let id = state.upgrade.as_ref().map_or(0, |it| it.id);
+        let upgrade = Some(UpgradeResult { id, error: Some(shorten(error)) });
+        Some(State { controller_program: program.clone(), program, upgrade, ..state.clone() })
+    }
+
+    /// Returns the state to store before the current program is committed, once that has passed its probation.
+    pub async fn pass(&self, state: &State, daemons: &Daemons) -> Option<State> {
+        let is_whole = state.program == state.controller_program;
+        if !(self.is_on_probation(state) && is_whole && daemons.have_run_for(PROBATION, None)) {
+            return None;
         }
-        Ok(())
+        let Some(old) = programs::committed(&self.layout) else { return Some(state.clone()) };
+        let level = programs::level(&self.layout, &old).await.ok();
+        Some(State { previous_program: level.map(|it| (old, it)), ..state.clone() })
+    }
+
+    fn is_on_probation(&self, state: &State) -> bool {
+        let is_agent = self.layout.agent_program().read_link();
+        let is_agent = is_agent.is_ok_and(|it| it == self.layout.program(&state.program));
+        self.current.is_none() && is_agent && programs::is_on_probation(&self.layout, state)
     }
 }
 

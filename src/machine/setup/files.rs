@@ -17,6 +17,7 @@ use crate::{
     is_root,
     layout::{ACCOUNT, Layout, Readers, account, create_dir, link, remove, save, write},
     process::output,
+    programs,
     records::State,
 };
 use drigs_client::api::machines::Management;
@@ -95,6 +96,7 @@ fn is_data(layout: &Layout, path: &Path) -> bool {
 pub fn install_program(layout: &Layout) -> anyhow::Result<State> {
     let program = layout.add_program(&fs::read("/proc/self/exe")?)?;
     link(&layout.agent_program(), &layout.program(&program))?;
+    programs::commit(layout, &program)?;
     Ok(State { controller_program: program.clone(), program, ..State::default() })
 }
 

@@ -2,14 +2,13 @@
 
 use std::io;
 
-use anyhow::{Context as _, ensure};
-use nix::unistd::User;
-use tokio::process::Command;
+use anyhow::ensure;
 
 use crate::{
     cluster::{self, Cluster},
     is_root, launch,
-    layout::{Layout, Readers, load, save, user_dir},
+    layout::{Layout, Readers, load, save},
+    login::Login,
     note,
     process::output,
     records::{Settings, State, Status},
@@ -23,8 +22,6 @@ pub struct Purpose {
     pub invites: bool,
     /// It restores or recovers the cluster, so the worker may have to wait for an admin.
     pub rebuilds: bool,
-    /// It changes the machine's address, which may be the only one in the caller's login.
-    pub moves: bool,
 }
 
 /// Gives a new cluster its default policies.
@@ -55,7 +52,13 @@ pub async fn report(
     doctor.envs(launch::worker_env(layout, settings, &members));
     // Its findings are advice: the machine works.
     doctor.stdout(io::stderr()).status().await?;
-    status.problems.iter().chain(&status.fault).for_each(|it| note(format!("warning: {it}")));
+    // On a candidate, `doctor` has listed the problems.
+    status
+        .problems
+        .iter()
+        .filter(|_| !is_candidate)
+        .chain(&status.fault)
+        .for_each(|it| note(format!("warning: {it}")));
     if !is_root() {
         let reach =
             if is_candidate { "the keys that control the cluster" } else { "the worker's token" };
@@ -66,9 +69,7 @@ pub async fn report(
     }
     if !is_candidate {
         note("to use the cluster from here, ask an admin for the line of `drigs user add NAME`");
-    } else if let Err(error) =
-        log_in(layout, &cluster, &members, purpose.rebuilds || purpose.moves).await
-    {
+    } else if let Err(error) = async { Login::of_caller()?.ensure(layout, &cluster).await }.await {
         note(format!("warning: cannot log you in: {error:#}; fix that, and run the command again"));
     }
     if purpose.rebuilds {
@@ -91,42 +92,4 @@ fn describe(role: Option<MachineRole>) -> &'static str {
         Some(MachineRole::Spare) => "it runs jobs, and can replace a controller",
         Some(MachineRole::Worker) | None => "it runs jobs",
     }
-}
-
-/// Logs in the person behind `sudo` as an admin, unless they have a working login and `is_outdated` is false.
-async fn log_in(
-    layout: &Layout,
-    cluster: &Cluster,
-    members: &[String],
-    is_outdated: bool,
-) -> anyhow::Result<()> {
-    let name = std::env::var("SUDO_USER").ok().filter(|_| is_root());
-    let find = |name: &str| User::from_name(name)?.context("SUDO_USER names no account");
-    let person = name.as_deref().map(find).transpose()?;
-    let config = match (&person, std::env::var_os("DRIGS_CONFIG")) {
-        (_, Some(path)) => path.into(),
-        (Some(person), None) => person.dir.join(".config/drigs/config.yaml"),
-        (None, None) => user_dir("XDG_CONFIG_HOME", ".config")?.join("drigs/config.yaml"),
-    };
-    let run = async |command: &mut Command| {
-        if let Some(person) = &person {
-            command.uid(person.uid.as_raw()).gid(person.gid.as_raw()).env("HOME", &person.dir);
-        }
-        output(command.env("DRIGS_CONFIG", &config)).await
-    };
-    let name = name.unwrap_or_else(|| current_user().to_string());
-    // Root may be unable to see into a home directory on NFS.
-    if run(Command::new("test").arg("-e").arg(&config)).await.is_ok() {
-        let mut probe = cluster::drigs(layout, ["queues", "-H", &members.join(",")]);
-        if !is_outdated && run(&mut probe).await.is_ok() {
-            return Ok(());
-        }
-        let copy = config.with_extension("previous");
-        run(Command::new("cp").arg("-p").args([&config, &copy])).await?;
-        note(format!("saved your previous login as {}", copy.display()));
-    }
-    let line = output(&mut cluster.drigs(["user", "add", &name, "--role=admin"])).await?;
-    run(cluster::drigs(layout, ["login"]).env("DRIGS_LOGIN", line.trim())).await?;
-    note(format!("logged in {name} as an admin; `drigs user add NAME` invites others"));
-    Ok(())
 }

@@ -6,6 +6,7 @@ mod enrol;
 mod files;
 mod finish;
 mod options;
+mod repair;
 mod restore;
 mod tools;
 
@@ -28,10 +29,13 @@ use crate::{
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// Time for which a working machine waits for its role. Copying job data to a new voter can take longer.
 const ROLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// Time after which a command says why the machine does not work yet.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(20);
 const MAX_AGENT_FAILURES: u32 = 10;
 
 pub async fn init(args: InitArgs, daemons: &clap::Command) -> anyhow::Result<()> {
     let rebuilds = args.recover || args.restore.is_some();
+    ensure!(rebuilds || !args.yes, "--yes is only for --recover and --restore");
     let prepare = async |layout: &Layout, known: Option<Settings>| {
         if rebuilds {
             return restore::rebuild(layout, &args, known).await;
@@ -41,11 +45,20 @@ pub async fn init(args: InitArgs, daemons: &clap::Command) -> anyhow::Result<()>
             None => create::cluster(layout, &args).await,
         }
     };
-    run(&args.machine, daemons, Purpose { invites: !rebuilds, rebuilds, moves: false }, prepare)
-        .await
+    run(&args.machine, daemons, Purpose { invites: !rebuilds, rebuilds }, prepare).await
 }
 
 pub async fn join(mut args: JoinArgs, daemons: &clap::Command) -> anyhow::Result<()> {
+    if args.program.is_some() || !args.moved.is_empty() {
+        options::check_variables(&args.machine, daemons)?;
+        repair::run(&mut args).await?;
+        // With --foreground, the command goes on to run the machine.
+        if !args.machine.foreground
+            || Layout::of(args.machine.dir.dir.as_deref())?.is_agent_running()
+        {
+            return Ok(());
+        }
+    }
     let line = args.line.as_deref().map(enrol::read_line).transpose()?;
     // Rewriting this process's arguments would not help, because `sudo` has a copy.
     let is_visible = |line: &str| line != "-" && std::env::args_os().any(|it| it == line);
@@ -80,8 +93,7 @@ async fn run(
     // After a power cut, the other machines may take any time to return.
     let resumes = args.foreground && !is_guest && known.is_some() && known == changed;
     let address = |it: &Option<Settings>| Some(it.as_ref()?.endpoint.as_ref()?.address());
-    let purpose = Purpose { moves: address(&known) != address(&changed), ..purpose };
-    if let Some(own) = address(&changed).filter(|_| purpose.moves) {
+    if let Some(own) = address(&changed).filter(|own| Some(own) != address(&known).as_ref()) {
         let State { mut members, .. } = load(&layout.state())?;
         members.retain(|it| Some(it) != address(&known).as_ref());
         options::check_loopback(&own, &members)?;
@@ -173,7 +185,7 @@ async fn wait(
     purpose: Purpose,
     mut services: Option<&mut Services>,
 ) -> anyhow::Result<Status> {
-    let (started, mut failures) = (Instant::now(), 0);
+    let (started, mut failures, mut has_explained) = (Instant::now(), 0, false);
     note(format!("waiting for {} to start", settings.name));
     loop {
         sleep(POLL_INTERVAL).await;
@@ -190,6 +202,14 @@ async fn wait(
         let has_role = status.roles_settled || settings.endpoint.is_none();
         if works && (has_role || started.elapsed() > ROLE_TIMEOUT) {
             return Ok(status);
+        }
+        if !works
+            && status.fault.is_some()
+            && started.elapsed() > EXPLAIN_AFTER
+            && !std::mem::replace(&mut has_explained, true)
+        {
+            let causes = status.fault.iter().chain(&status.problems);
+            causes.for_each(|it| note(format!("still waiting: {it}")));
         }
         if !works && status.is_failing || started.elapsed() > START_TIMEOUT {
             let fault = status.fault.unwrap_or_else(|| String::from("its agent does not respond"));

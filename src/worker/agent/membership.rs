@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use tracing::warn;
 
-use crate::connection::identity::Identity;
+use crate::connection::identity::{Identity, PINNED};
 use drigs_core::model::lineage::{Relation, relation};
 use drigs_core::model::{AssignmentStamp, RenewalGrant};
 
 pub struct Membership {
     data_dir: PathBuf,
     identity: Identity,
+    pub is_pinned: bool,
     /// The Raft term that `worker.json` holds.
     saved_term: u64,
     /// The version of the last [`RenewalGrant`] that could not be saved, so that the failure is logged once.
@@ -19,7 +20,8 @@ pub struct Membership {
 
 impl Membership {
     pub fn new(data_dir: PathBuf, identity: Identity) -> Self {
-        Membership { data_dir, saved_term: identity.stamp.term, unsaved_renewal: None, identity }
+        let (is_pinned, saved_term) = (data_dir.join(PINNED).exists(), identity.stamp.term);
+        Membership { data_dir, is_pinned, saved_term, unsaved_renewal: None, identity }
     }
 
     pub fn identity(&self) -> &Identity {

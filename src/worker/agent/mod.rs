@@ -228,6 +228,7 @@ impl Agent {
             },
             incarnation: self.incarnation,
             cluster_id: identity.cluster_id.clone(),
+            is_pinned: self.membership.is_pinned,
             owed: self.runner.attempts.owed(identity.epoch),
             clock: clock::wall_clock().0,
         }

@@ -59,6 +59,8 @@ pub enum IdentityConflict {
 }
 
 const FILE: &str = "worker.json";
+/// An empty file with which a machine agent [pins](drigs_client::rpc::session::Hello::is_pinned) its worker.
+pub const PINNED: &str = "pinned";
 /// Name of a preallocated file that lets the worker save its identity even on a full disk.
 const SPARE: &str = "worker.json.new";
 /// Size in bytes to which `worker.json` and its preallocated replacement are padded, so that saving needs no new disk space.

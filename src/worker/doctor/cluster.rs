@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use super::{Check, check::CONTROLLERS, local_worker};
 use crate::host_name;
 use drigs_client::api::{Api, ApiError, ClusterView, Consistency, ErrorKind, WorkerView};
+use drigs_core::model::{Problem, ProblemKind};
 
 const WORKER: &str = "worker";
 
@@ -35,9 +36,24 @@ impl Cluster {
                 cluster.worker = workers.into_iter().find(|worker| worker.name == name);
                 cluster.checks.push(worker(&name, cluster.worker.as_ref()));
             }
-            Err(error) => cluster.checks = vec![failed(error)],
+            Err(error) => return Cluster { checks: vec![failed(error)], ..cluster },
+        }
+        match api.status(Consistency::Linearizable).await {
+            Ok(status) => cluster.add_problems(status.problems),
+            Err(error) => cluster.checks.push(failed(error)),
         }
         cluster
+    }
+
+    /// Adds the cluster's problems, except those that other checks describe in more detail.
+    fn add_problems(&mut self, problems: Vec<Problem>) {
+        let own = self.worker.as_ref().map(|it| &it.name);
+        let is_covered = |it: &Problem| {
+            let is_of_worker = it.is(ProblemKind::Worker) || it.is(ProblemKind::Gpu);
+            it.is(ProblemKind::Controller) || is_of_worker && it.machine.as_ref() == own
+        };
+        let others = problems.into_iter().filter(|it| !is_covered(it));
+        self.checks.extend(others.map(|it| Check::warning("cluster", it.headline(), it.remedy)));
     }
 
     /// If the controllers could not be queried, reports instead what this machine's worker has recorded about them, if anything.

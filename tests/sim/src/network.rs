@@ -142,6 +142,11 @@ impl Network {
         });
     }
 
+    /// Gives `host` an address, which refuses connections until it listens.
+    pub fn assign(&self, host: HostId, address: &str) {
+        self.lock().addresses.insert(address.to_owned(), host);
+    }
+
     /// Makes `host` listen at `address` and returns its incoming requests.
     pub fn listen(&self, host: HostId, address: &str) -> mpsc::UnboundedReceiver<IncomingCall> {
         let (arrivals, inbox) = mpsc::unbounded_channel();

@@ -238,8 +238,9 @@ async fn run_controller(
     let token = Some(String::from(TOKEN));
     let controller =
         ControllerServices::start(raft.clone(), clock, lease, token, 0, connector, &stopping);
-    shared.lock().unwrap_or_else(PoisonError::into_inner).autopilot =
-        params.replace_after.map(|after| Autopilot::start(&controller, after, &stopping));
+    shared.lock().unwrap_or_else(PoisonError::into_inner).autopilot = params
+        .replace_after
+        .map(|after| controller.start_autopilot(after, Millis::from_hours(24), &stopping));
     let routes = controller.services.into_routes();
     loop {
         tokio::select! {

@@ -4,7 +4,6 @@ mod backup;
 mod certificates;
 mod machines;
 mod members;
-mod package;
 mod recover;
 mod upgrade;
 

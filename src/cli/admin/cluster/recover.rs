@@ -31,6 +31,9 @@ pub struct RecoverArgs {
     /// Recover even if other controllers still have a quorum or a newer log
     #[arg(long, visible_alias = "force")]
     abandon_majority: bool,
+    /// Only show what would be lost
+    #[arg(long, conflicts_with_all = ["yes", "confirm"])]
+    dry_run: bool,
 }
 
 /// Timeout for asking each of the other controllers for its status.
@@ -38,6 +41,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn run(args: RecoverArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let survivor = session.offline.survey(&args.data_dir)?;
+    if args.dry_run {
+        if !args.abandon_majority {
+            check_peers_lost(&survivor, session).await?;
+        }
+        return session.screen.show(&survivor, |screen| plan_text(&survivor, screen) + "\n");
+    }
     if survivor.others.is_empty() && !survivor.begun {
         let SurvivorView { controller, cluster_id, .. } = survivor;
         session.screen.note(format!(

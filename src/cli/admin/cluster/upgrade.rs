@@ -6,17 +6,15 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
-use super::{
-    machines::connect,
-    package::{self, Program},
-};
+use super::machines::connect;
 use crate::{Failure, Session};
 use drigs_client::api::{
-    ApiError, Consistency, ErrorKind,
-    machines::{MachineReport, MachineView, ProgramChunk, UpgradeOrder},
+    ApiError, ClusterView, Consistency, ErrorKind,
+    machines::{MachineReport, MachineRole, MachineView, ProgramChunk, UpgradeOrder},
 };
+use drigs_client::package::{self, Program};
 use drigs_client::rpc::machines::MachineClient;
-use drigs_core::model::counted;
+use drigs_core::model::{ProblemKind, counted};
 
 #[derive(Args, Clone, Debug)]
 pub struct UpgradeArgs {
@@ -27,14 +25,18 @@ pub struct UpgradeArgs {
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for one machine to download and try a program.
 const MACHINE_TIMEOUT: Duration = Duration::from_secs(900);
-const CONTROLLERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which a controller that does not answer may be restarting.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for all machines to commit a program that they run.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub async fn run(args: UpgradeArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let file = args.file.display();
     let program = package::read(&args.file)
         .map_err(|error| Failure::usage(format!("cannot use {file}: {error:#}")))?;
     let (client, _) = connect(session).await?;
-    let machines = client.on_any(|at| client.list(at, &())).await?;
+    let (machines, cluster) = list_machines(&client, session).await?;
     if machines.iter().all(|it| it.report.architecture != program.architecture) {
         return Err(Failure::usage(format!(
             "{file} is for {}, and no machine has that architecture; use the package for {}",
@@ -48,34 +50,83 @@ pub async fn run(args: UpgradeArgs, session: &mut Session<'_>) -> Result<(), Fai
     }
     let mut pending = Vec::new();
     for machine in machines {
-        match reason_to_skip(&machine, &program) {
+        let member = cluster.members.iter().find(|it| Some(it.id) == machine.report.controller);
+        match reason_to_skip(&machine, member.and_then(|it| it.version.as_ref()), &program) {
             Some(why) => session.screen.note(format!("skipping {}: {why}", machine.report.name)),
-            None => pending.push(machine.report),
+            None => pending.push(machine),
         }
     }
     if !pending.is_empty() {
-        let leader = wait_for_controllers(session).await?;
-        pending.sort_by_key(|it| it.controller == Some(leader));
+        // A controller that is down goes first, because the others cannot restart without it.
+        pending.sort_by_key(|it| (it.controller_ready, it.report.controller == cluster.leader));
         client.on_any(|at| upload(&client, at, &program)).await?;
     }
-    let controllers = pending.iter().filter(|it| it.controller.is_some()).map(|it| (it, true));
-    for (machine, controller_only) in controllers.chain(pending.iter().map(|it| (it, false))) {
-        wait_for_controllers(session).await?;
+    // A program that crashes as a controller would pass its probation on the other machines.
+    let (first, others): (Vec<_>, Vec<_>) =
+        pending.into_iter().partition(|it| it.report.controller.is_some());
+    upgrade(&client, &first, &program, session).await?;
+    if others.is_empty() { Ok(()) } else { upgrade(&client, &others, &program, session).await }
+}
+
+/// Upgrades the controllers of these machines and then their workers, and waits for the commit.
+async fn upgrade(
+    client: &MachineClient,
+    machines: &[MachineView],
+    program: &Program,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let controllers =
+        machines.iter().filter(|it| it.report.controller.is_some()).map(|it| (it, true));
+    for (view, controller_only) in controllers.chain(machines.iter().map(|it| (it, false))) {
+        let machine = &view.report;
+        if view.role == MachineRole::Voter {
+            wait_for_other_voters(machine, session).await?;
+        }
         let (name, daemon) = (&machine.name, if controller_only { "controller" } else { "worker" });
         session.screen.note(format!("upgrading the {daemon} on {name}"));
         let (id, program) = (rand::random(), program.hash.clone());
         let order = UpgradeOrder { id, machine: machine.machine, program, controller_only };
-        carry_out(&client, &order).await.map_err(|cause| {
+        carry_out(client, &order).await.map_err(|cause| {
             Failure::failed(format!("the upgrade stopped at the {daemon} on {name}: {cause}"))
         })?;
     }
-    session.screen.note(format!("upgraded {}", counted(pending.len(), "machine")));
-    Ok(())
+    session.screen.note(format!("upgraded {}", counted(machines.len(), "machine")));
+    wait_for_commits(client, machines, program, session).await
 }
 
-fn reason_to_skip(machine: &MachineView, new: &Program) -> Option<String> {
-    let MachineReport { program, architecture, accepts_upgrades, leaving, .. } = &machine.report;
-    if *program == new.hash {
+/// Waits briefly until the machines of all controllers that answer have reported, because the leader may have just started.
+async fn list_machines(
+    client: &MachineClient,
+    session: &Session<'_>,
+) -> Result<(Vec<MachineView>, ClusterView), Failure> {
+    let deadline = Instant::now() + REPORT_TIMEOUT;
+    loop {
+        let machines = client.on_any(|at| client.list(at, &())).await?;
+        let cluster = session.api.cluster().await?;
+        let has_reported =
+            |id| machines.iter().any(|it| it.online && it.report.controller == Some(id));
+        let mut running = cluster.members.iter().filter(|it| it.reachable == Some(true));
+        if running.all(|it| has_reported(it.id)) || Instant::now() >= deadline {
+            return Ok((machines, cluster));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// `running` is the version of the machine's controller, which an agent of 0.4.0 does not report.
+fn reason_to_skip(
+    machine: &MachineView,
+    running: Option<&String>,
+    new: &Program,
+) -> Option<String> {
+    let MachineReport { program, architecture, accepts_upgrades, leaving, version, health, .. } =
+        &machine.report;
+    let has_controller = match health {
+        Some(health) => health.controller_program == new.hash,
+        None => running.is_none_or(|it| it == version),
+    };
+    let crashes = health.iter().flat_map(|it| &it.problems).any(|it| it.is(ProblemKind::Crash));
+    if *program == new.hash && has_controller {
         Some(String::from("it already has this program"))
     } else if *leaving {
         Some(String::from("it is leaving"))
@@ -84,24 +135,90 @@ fn reason_to_skip(machine: &MachineView, new: &Program) -> Option<String> {
     } else if architecture != new.architecture {
         Some(format!("it needs the package for {architecture}"))
     } else {
-        machine.fault().map(|fault| format!("{fault}; repeat the upgrade when it works"))
+        // The program may be the cause of these faults.
+        let is_suspect = crashes || machine.role == MachineRole::Voter && !machine.controller_ready;
+        let fault = machine.fault().filter(|_| !(is_suspect && machine.online));
+        fault.map(|fault| format!("{fault}; it gets the program when it works again"))
     }
 }
 
-/// Returns the leader's id once all controllers answer, so that restarting one keeps the quorum.
-async fn wait_for_controllers(session: &Session<'_>) -> Result<u64, Failure> {
-    let deadline = Instant::now() + CONTROLLERS_TIMEOUT;
+/// Waits until the other voters answer, so that restarting this machine's controller keeps the quorum.
+async fn wait_for_other_voters(
+    machine: &MachineReport,
+    session: &Session<'_>,
+) -> Result<(), Failure> {
+    let deadline = Instant::now() + RESTART_TIMEOUT;
     loop {
         let cluster = session.api.cluster().await?;
-        let down = cluster.members.iter().find(|it| it.reachable != Some(true));
-        let cause = match (down, cluster.leader) {
-            (None, Some(leader)) => return Ok(leader),
+        let mut others = cluster
+            .members
+            .iter()
+            .filter(|it| it.role != "LEARNER" && Some(it.id) != machine.controller);
+        let cause = match (others.find(|it| it.reachable != Some(true)), cluster.leader) {
+            (None, Some(_)) => return Ok(()),
             (None, None) => String::from("there is no leader"),
             (Some(it), _) => format!("controller {} at {} is unreachable", it.id, it.address),
         };
         if Instant::now() >= deadline {
             return Err(Failure::failed(format!(
-                "an upgrade needs all controllers, and {cause}; repeat it when `drigs cluster status` shows them all"
+                "restarting the voter on {} needs the other voters, and {cause}; repeat the upgrade when `drigs status` shows them all, \
+                 or run `sudo drigs join --program FILE` on each machine",
+                machine.name
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until no machine has the program on probation. Fails if one of the `upgraded` has returned to its previous program.
+async fn wait_for_commits(
+    client: &MachineClient,
+    upgraded: &[MachineView],
+    program: &Program,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let (deadline, mut has_waited) = (Instant::now() + COMMIT_TIMEOUT, false);
+    loop {
+        let machines = match client.on_any(|at| client.list(at, &())).await {
+            Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
+                continue;
+            }
+            machines => machines?,
+        };
+        // A controller that has just started may not know them all.
+        let is_unknown =
+            |it: &&MachineView| machines.iter().all(|m| m.report.machine != it.report.machine);
+        let mut waiting =
+            Vec::from_iter(upgraded.iter().filter(is_unknown).map(|it| it.report.name.as_str()));
+        for MachineView { report, online, .. } in &machines {
+            let is_upgraded = upgraded.iter().any(|it| it.report.machine == report.machine);
+            let error = report.upgrade.as_ref().and_then(|it| it.error.as_ref());
+            if let Some(error) = error.filter(|_| is_upgraded && report.program != program.hash) {
+                return Err(Failure::failed(format!(
+                    "the upgrade failed on {}: {error}",
+                    report.name
+                )));
+            }
+            let on_probation = report.health.as_ref().is_some_and(|it| it.on_probation);
+            match *online && report.program == program.hash {
+                true if !on_probation => {}
+                false if !is_upgraded => {}
+                true | false => waiting.push(report.name.as_str()),
+            }
+        }
+        if waiting.is_empty() {
+            if has_waited {
+                session.screen.note("the upgrade is committed");
+            }
+            return Ok(());
+        }
+        if !std::mem::replace(&mut has_waited, true) {
+            session.screen.note("waiting until the program has run for a minute; a machine on which it crashes returns to its previous one");
+        }
+        if Instant::now() >= deadline {
+            let names = waiting.join(", ");
+            return Err(Failure::failed(format!(
+                "the upgrade is not committed on {names}; see `drigs status`"
             )));
         }
         sleep(POLL_INTERVAL).await;
@@ -112,7 +229,14 @@ async fn upload(client: &MachineClient, at: String, program: &Program) -> Result
     for (index, data) in program.bytes.chunks(ProgramChunk::SIZE).enumerate() {
         let (offset, data) = ((index * ProgramChunk::SIZE) as u64, program.bytes.slice_ref(data));
         let chunk = ProgramChunk { program: program.hash.clone(), offset, data };
-        client.put_program(at.clone(), &chunk).await?;
+        // A controller that keeps crashing still has the earlier chunks when it returns.
+        let deadline = Instant::now() + RESTART_TIMEOUT;
+        while let Err(error) = client.put_program(at.clone(), &chunk).await {
+            if index == 0 || error.kind != ErrorKind::Unavailable || Instant::now() >= deadline {
+                return Err(error);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
     Ok(())
 }
@@ -124,6 +248,12 @@ async fn carry_out(client: &MachineClient, order: &UpgradeOrder) -> Result<(), S
         let status = match client.on_any(|at| client.upgrade(at, order)).await {
             Ok(view) => match (view.fault(), view.report.upgrade.filter(|it| it.id == order.id)) {
                 (None, Some(result)) => return result.error.map_or(Ok(()), Err),
+                // The worker may need the new program to work.
+                (_, Some(result))
+                    if order.controller_only && view.controller_ready && result.error.is_none() =>
+                {
+                    return Ok(());
+                }
                 (fault, result) => result.and_then(|it| it.error).or(fault),
             },
             // The only voter may be restarting.

@@ -440,7 +440,7 @@ message!(EventView <=> EventView {
 // The cluster and its members.
 message!(StatusView <=> StatusView in "status." {
     cluster_id, leader, version, controllers, controllers_reachable, workers, workers_ready, gpus,
-    gpus_used, jobs_submitted, tasks,
+    gpus_used, jobs_submitted, tasks, problems,
     cpus: milli_cpus,
     cpus_used: milli_cpus_used,
     memory: memory_bytes,
@@ -448,7 +448,7 @@ message!(StatusView <=> StatusView in "status." {
 });
 message!(ClusterView <=> ClusterView {
     cluster_id, answered_by, leader, term, generation, last_log, last_log_term, feature_level,
-    members, waits_for,
+    members, waits_for, spares,
 });
 message!(MemberView <=> MemberView {
     id, address, role, reachable, matched, lag, applied, state_hash, version, feature_level,

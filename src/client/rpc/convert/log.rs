@@ -85,6 +85,7 @@ oneof!(Command <=> command::Kind {
     ChangeSecrets(change),
     ChangeNotifications(change),
     ChangeDatasets(change),
+    ChangeLab(change),
     EndDataWait { job },
     SetAsleep { job, tasks, asleep },
     StopAsleep { attempt },

@@ -5,11 +5,13 @@ use uuid::Uuid;
 use super::checks::{Checked, valid_name};
 use super::wire::{Malformed, Wire, invalid};
 use crate::api::machines::{
-    KeyFiles, MachineJoin, MachineJoined, MachineOrders, MachineReport, MachineRole, MachineView,
-    MachineWorker, ProgramChunk, UpgradeOrder, UpgradeResult,
+    FreshIds, KeyFiles, MachineHealth, MachineJoin, MachineJoined, MachineOrders, MachineReport,
+    MachineRole, MachineView, MachineWorker, ProgramChunk, UpgradeOrder, UpgradeResult,
 };
 use crate::rpc::proto;
-use drigs_core::model::TokenHash;
+use drigs_core::model::{
+    Contender, LabChange, LabProgram, Lineage, MachineRecord, Problem, TokenHash,
+};
 
 wrapper!(Uuid => MachineId.machine);
 wrapper!(TokenHash => JoinDigest.hash);
@@ -20,11 +22,17 @@ message!(MachineJoined <=> MachineJoined { cluster_id, management });
 message!(MachineReport <=> MachineReport {
     machine, name where valid_name, cluster_id where valid_name, address, controller, leaving, version where valid_name,
     architecture where valid_name, program where is_hash, accepts_upgrades, upgrade, backup_at: backup_at_ms,
-    problems where short_texts::<Vec<String>>,
+    problems where short_texts::<Vec<String>>, health,
+});
+message!(MachineHealth <=> MachineHealth {
+    feature_level, controller_program where is_hash, on_probation, room: room_bytes, unreachable, problems where short_problems,
 });
 message!(MachineOrders <=> MachineOrders {
     cluster_id, is_leader, members, candidates, start_controller, retire_controller, take_backups, upgrade, view,
+    contender, names, feature_level, fresh_ids,
 });
+message!((String, String) <=> MachineAddress { address, name });
+message!(FreshIds <=> FreshIds { job, attempt });
 message!((String, u64) <=> ControllerAddress { address, id });
 message!(MachineView <=> MachineView { report, online, role, controller_ready, worker, roles_settled });
 message!(MachineWorker <=> MachineWorker { heard_ms_ago, running, fault });
@@ -32,10 +40,28 @@ message!(ProgramChunk <=> ProgramChunk { program where is_hash, offset, data });
 message!(UpgradeOrder <=> UpgradeOrder { id, machine, program where is_hash, controller_only });
 message!(UpgradeResult <=> UpgradeResult { id, error where short_texts::<Option<String>> });
 message!(KeyFiles <=> KeyFiles { files });
+message!(Problem <=> Problem { kind, machine, cause, remedy, controller });
+message!(LabProgram <=> LabProgram { hash, version, architecture, since: since_ms });
+message!(MachineRecord <=> MachineRecord {
+    name, address, version, architecture, program, upgraded_to: upgraded_to_ms, backup_at: backup_at_ms,
+});
+message!(Lineage <=> Lineage { cluster_id, rebuilt_at: rebuilt_at_ms, rebuilds, is_unconfirmed });
+message!(Contender <=> Contender { lineage, is_working });
+wrapper!(LabChange => LabChange.kind);
+oneof!(LabChange <=> lab_change::Kind {
+    PutMachine { machine, record }, SetProgram(program), SetLineage(lineage), SetProblems { problems },
+});
 
 /// A program's hash becomes a file name.
 fn is_hash(text: String, field: &'static str) -> Checked<String> {
     blake3::Hash::from_hex(&text).map(|_| text).or(invalid(field, "not a BLAKE3 hash"))
+}
+
+fn short_problems(problems: Vec<Problem>, field: &'static str) -> Checked<Vec<Problem>> {
+    problems.iter().try_for_each(|it| valid_name(it.kind.clone(), field).map(drop))?;
+    short_texts(Vec::from_iter(problems.iter().map(|it| it.cause.clone())), field)?;
+    short_texts(Vec::from_iter(problems.iter().map(|it| it.remedy.clone())), field)
+        .map(|_| problems)
 }
 
 fn short_texts<T>(texts: T, field: &'static str) -> Checked<T>

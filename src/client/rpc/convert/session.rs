@@ -32,7 +32,7 @@ message!(MissingPaths <=> MissingPaths { directory, environments, dataset_paths,
 message!((AttemptId, String) <=> AttemptWarning { attempt, text });
 message!(Hello <=> Hello in "hello." {
     registration where plausible_worker,
-    incarnation, cluster_id, owed,
+    incarnation, cluster_id, is_pinned, owed,
     clock: clock_ms,
 });
 message!(Report <=> Report {

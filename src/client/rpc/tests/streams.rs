@@ -135,6 +135,7 @@ async fn start_hub() -> HubServer {
 
 fn hello() -> WorkerMessage {
     WorkerMessage::Hello(Box::new(Hello {
+        is_pinned: true,
         registration: samples::registration(),
         incarnation: Uuid::from_u128(7),
         cluster_id: Some("c".into()),

@@ -31,6 +31,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, transport::Endpoint};
 
 use crate::blocking::BlockingExecutor;
+use crate::host::Host;
 use crate::raft::{
     Clock, NodeId,
     eviction::Evictor,
@@ -58,6 +59,7 @@ pub struct Network {
     pub dir: Arc<DataDir>,
     pub connect_timeout: Duration,
     pub book: AddressBook,
+    pub host: Option<Arc<Host>>,
     pub acknowledged: Acknowledged,
     pub failures: Failures,
     pub evictor: Evictor,
@@ -70,7 +72,11 @@ pub struct Network {
 
 /// The current address of each member. Needed because openraft keeps its connections when only an address changes.
 #[derive(Clone, Debug, Default)]
-pub struct AddressBook(watch::Sender<BTreeMap<NodeId, String>>);
+pub struct AddressBook {
+    current: watch::Sender<BTreeMap<NodeId, String>>,
+    /// Addresses that replace those in the membership until it has them, because changing the membership needs a quorum.
+    moves: watch::Sender<BTreeMap<NodeId, String>>,
+}
 
 /// A connection to another controller.
 #[derive(Clone)]
@@ -108,10 +114,16 @@ const BUFFERED_CHUNKS: usize = 4;
 impl Network {
     /// Returns a lazy connection to controller `id` at `address`. Fails only if the address is malformed.
     pub fn peer(&self, id: NodeId, address: &str) -> Result<Peer, PeerError> {
+        let address = self.book.after_move(id, address);
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| {
             PeerError::Address(format!("`{address}` is not an address (such as host:7070)"))
         })?;
         Ok(self.peer_at(id, endpoint, None))
+    }
+
+    /// Whether this controller must keep the feature level from rising; see [`Host::is_on_probation`].
+    pub fn is_on_probation(&self) -> bool {
+        self.host.as_ref().is_some_and(|it| it.is_on_probation())
     }
 
     fn peer_at(&self, id: NodeId, endpoint: Endpoint, tracked_address: Option<String>) -> Peer {
@@ -147,22 +159,33 @@ impl Network {
 }
 
 impl AddressBook {
+    pub fn with_moves(moves: BTreeMap<NodeId, String>) -> AddressBook {
+        AddressBook { moves: watch::Sender::new(moves), ..AddressBook::default() }
+    }
+
+    /// Returns the address of a member that the membership lists at `listed`.
+    pub fn after_move(&self, id: NodeId, listed: &str) -> String {
+        self.moves.borrow().get(&id).map_or(listed, String::as_str).to_owned()
+    }
+
     pub fn update(&self, addresses: impl Iterator<Item = (NodeId, String)>) {
-        let now: BTreeMap<_, _> = addresses.collect();
-        self.0.send_if_modified(|known| std::mem::replace(known, now) != *known);
+        let listed: BTreeMap<_, _> = addresses.collect();
+        self.moves.send_modify(|moves| moves.retain(|id, to| listed.get(id) != Some(to)));
+        let now = listed.iter().map(|(id, at)| (*id, self.after_move(*id, at))).collect();
+        self.current.send_if_modified(|known| std::mem::replace(known, now) != *known);
     }
 
     pub fn watch(&self) -> watch::Receiver<BTreeMap<NodeId, String>> {
-        self.0.subscribe()
+        self.current.subscribe()
     }
 
     pub fn address(&self, id: NodeId) -> Option<String> {
-        self.0.borrow().get(&id).cloned()
+        self.current.borrow().get(&id).cloned()
     }
 
     /// Returns a controller's current address if it differs from the one that the caller knows.
     fn moved(&self, id: NodeId, known: &str) -> Option<String> {
-        self.0.borrow().get(&id).filter(|address| *address != known).cloned()
+        self.current.borrow().get(&id).filter(|address| *address != known).cloned()
     }
 }
 
@@ -170,7 +193,8 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Peer {
-        self.peer_at(target, endpoint(&node.addr), Some(node.addr.clone()))
+        let address = self.book.after_move(target, &node.addr);
+        self.peer_at(target, endpoint(&address), Some(address))
     }
 }
 
@@ -506,9 +530,10 @@ mod tests {
             dir: dir.clone(),
             connect_timeout: Duration::from_secs(1),
             book: AddressBook::default(),
+            host: None,
             acknowledged: Acknowledged::default(),
             failures: Failures::default(),
-            evictor: Evictor { id: 1, dir, alarm: Alarm::new(Arc::new(|_| {})) },
+            evictor: Evictor { id: 1, dir, alarm: Alarm::new(Arc::new(|_| {})), is_managed: false },
             executor: BlockingExecutor::Threads,
             connector: Connector::Tcp,
             clock: Clock::start(),

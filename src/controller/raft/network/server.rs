@@ -107,7 +107,11 @@ impl PeerService {
     async fn cannot_reach(&self, member: NodeId) -> bool {
         let Some(address) = self.network.book.address(member) else { return false };
         match self.network.peer(member, &address) {
-            Ok(mut peer) => peer.probe(PROBE_TIMEOUT).await.is_err(),
+            // A request's own timeout does not cover connecting, which can take longer than the caller waits.
+            Ok(mut peer) => !matches!(
+                tokio::time::timeout(2 * PROBE_TIMEOUT, peer.probe(PROBE_TIMEOUT)).await,
+                Ok(Ok(_))
+            ),
             Err(_) => true,
         }
     }
@@ -211,6 +215,7 @@ impl Peer for PeerService {
             compared_hash: compared.as_ref().map(hex_hash).unwrap_or_default(),
             clock_ms: self.network.clock.wall().0,
             sender_not_found,
+            on_probation: self.network.is_on_probation(),
         }))
     }
 

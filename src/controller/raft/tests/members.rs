@@ -153,7 +153,7 @@ async fn leader_behind_nat_keeps_leading() {
     let term = cluster.raft(leader).status().term;
     let mut check = AddressCheck::default();
     for _ in 0..5 {
-        check.run(&cluster.raft(leader).inner.peers, &cluster.peers[&leader], false).await;
+        check.run(&cluster.raft(leader).inner.peers, &cluster.peers[&leader]).await;
     }
     let now = cluster.raft(leader).status();
     assert_eq!((now.leader, now.term), (Some(leader), term), "the leader stepped down");

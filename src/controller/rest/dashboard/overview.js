@@ -34,7 +34,7 @@ export async function read(_, signal) {
 const distinct = (lists) => [...new Map(lists.flat().map((job) => [job.job_id, job])).values()];
 
 export function draw({ status, waiting, failed, workers, gpus }) {
-  const troubles = [...controllerTroubles(status), ...workerTroubles(workers), ...gpuTroubles(gpus), ...jobTroubles(waiting)];
+  const troubles = [...status.problems.map(clusterTrouble), ...jobTroubles(waiting)];
   return [
     h("div.head", {}, h("h1", {}, troubles.length ? `${many(troubles.length, "problem")} found` : "Cluster is healthy")),
     troubles.length > 0 && h("ul.troubles", {}, troubles.map(([href, what, detail]) => h("li", { key: what }, rowLink(href, what), detail && h("span", {}, `: ${detail}`)))),
@@ -48,19 +48,9 @@ export function draw({ status, waiting, failed, workers, gpus }) {
   ];
 }
 
-function controllerTroubles(status) {
-  const missing = status.controllers - status.controllers_reachable;
-  return missing > 0 ? [[place("cluster"), `${missing} of ${many(status.controllers, "controller")} unreachable`, ""]] : [];
-}
-
-function workerTroubles(workers) {
-  const ill = workers.filter((worker) => !isWell(worker) && !["DRAINING", "DRAINED"].includes(worker.state));
-  return ill.map(({ name, state, reason }) => [place("workers"), `${name} is ${words(state).toLowerCase()}`, reason]);
-}
-
-function gpuTroubles(gpus) {
-  const ill = gpus.filter((gpu) => gpu.state === "QUARANTINED");
-  return ill.map(({ worker, device_id: device, reason }) => [place("gpus"), `${device} of ${worker} is quarantined`, reason]);
+function clusterTrouble({ kind, machine, cause, remedy }) {
+  const page = { worker: "workers", gpu: "gpus" }[kind] ?? "cluster";
+  return [place(page), machine ? `${machine}: ${cause}` : capital(cause), remedy];
 }
 
 function jobTroubles(waiting) {

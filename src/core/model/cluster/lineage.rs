@@ -59,6 +59,11 @@ pub fn first_term_after(term: u64) -> u64 {
     (term / TERMS_PER_GENERATION + 1) * TERMS_PER_GENERATION
 }
 
+/// Returns the number of recoveries and restores that preceded a Raft term.
+pub fn rebuilds_before(term: u64) -> u64 {
+    term / TERMS_PER_GENERATION
+}
+
 /// A parsed cluster id.
 struct ParsedId<'a> {
     root: &'a str,

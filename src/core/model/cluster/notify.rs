@@ -58,14 +58,14 @@ pub struct DestinationSettings {
     pub all_users: bool,
     /// The users whose jobs may send notifications to this webhook or mail server.
     pub users: BTreeSet<UserName>,
-    /// Whether the destination receives alerts about lost workers and quarantined GPUs.
+    /// Whether the destination receives alerts about the cluster's problems.
     pub alerts: bool,
     /// The sender's mail address. Set for a mail server, and `None` for a webhook.
     pub from: Option<String>,
     /// The mail domains that job notifications may be sent to. A user's default address is `USER@DOMAIN`, with the first domain
     /// listed.
     pub domains: Vec<String>,
-    /// The mail addresses that receive alerts about lost workers and quarantined GPUs.
+    /// The mail addresses that receive alerts.
     pub admins: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub format: Option<WebhookFormat>,

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    DestinationSettings, EncryptedUrl, EndReason, GpuUuid, JobId, Millis, QueueName, TaskState,
-    Timestamp, UserName, WorkerName,
+    DestinationSettings, EncryptedUrl, EndReason, GpuUuid, JobId, Millis, Problem, QueueName,
+    TaskState, Timestamp, UserName, WorkerName,
 };
 
 /// The position of a notification in the outbox, which is sorted by destination and then by age.
@@ -58,6 +58,10 @@ pub enum NotificationEvent {
         gpu: u32,
         uuid: GpuUuid,
         reason: String,
+    },
+    /// A problem has lasted for a while.
+    Problem {
+        problem: Problem,
     },
     /// A test message that an admin sends to check a webhook or mail server. It is never queued in the outbox.
     Test {

@@ -10,6 +10,7 @@ mod generation;
 mod gpu_faults;
 mod jobs;
 mod keys;
+mod lab;
 mod late_results;
 mod notify;
 mod queues;
@@ -104,6 +105,7 @@ impl State {
             Command::ChangeBlobs(change) => self.change_blobs(change),
             Command::ChangeSecrets(change) => self.change_secrets(change),
             Command::ChangeDatasets(change) => self.change_datasets(change),
+            Command::ChangeLab(change) => self.change_lab(change),
             Command::EndDataWait { job } => self.end_data_wait(job),
             Command::SetAsleep { job, tasks, asleep } => self.set_asleep(job, &tasks, asleep),
             Command::StopAsleep { attempt } => self.stop_asleep(attempt),

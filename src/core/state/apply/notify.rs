@@ -108,7 +108,7 @@ impl State {
         self.routes(notify, &job.user).into_iter().for_each(|route| self.enqueue(route, event));
     }
 
-    fn alert(&mut self, event: &NotificationEvent) {
+    pub(super) fn alert(&mut self, event: &NotificationEvent) {
         let mut routes: Vec<Route> = Vec::new();
         for (name, destination) in self.destinations.iter().filter(|(_, it)| it.settings.alerts) {
             let settings = &destination.settings;

@@ -190,6 +190,7 @@ impl Stored {
         write(&mut rows.shares, &state.shares, changes.shares);
         write(&mut rows.destinations, &state.destinations, changes.destinations);
         write(&mut rows.outbox, &state.outbox, changes.outbox);
+        write(&mut rows.machines, &state.machines, changes.machines);
         for (account, usage) in changes.usage {
             *self.usage.entry(account).or_default() += usage;
         }

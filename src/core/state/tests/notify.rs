@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use crate::level::SHARED_CLUSTER_LEVEL;
 use crate::model::{
-    DeliveryResults, Destination, DestinationSettings, EncryptedUrl, JobId, Millis,
-    NotificationEvent, Notify, NotifyChange, NotifyEvent,
+    DeliveryResults, Destination, DestinationSettings, EncryptedUrl, JobId, LabChange, LabProgram,
+    Lineage, MachineRecord, Millis, NotificationEvent, Notify, NotifyChange, NotifyEvent, Problem,
+    ProblemKind,
 };
 use crate::state::{
     Command, Outcome, Rejection,
@@ -63,6 +64,7 @@ fn deliver(world: &mut World, name: &str) -> String {
         }
         NotificationEvent::WorkerLost { worker, attempts } => format!("{worker} lost {attempts}"),
         NotificationEvent::GpuQuarantined { worker, gpu, .. } => format!("{worker} gpu {gpu}"),
+        NotificationEvent::Problem { problem } => problem.headline(),
         NotificationEvent::Test { .. } => unreachable!("test messages are not queued"),
     };
     let (mut results, mut lines) = (DeliveryResults::default(), Vec::new());
@@ -260,4 +262,40 @@ fn notifications_need_the_shared_cluster_level() {
     for line in ["job j notify end", "job j files x 1M notify end"] {
         assert_eq!(parse_command(line, &World::default().state).level(), SHARED_CLUSTER_LEVEL);
     }
+}
+
+#[test]
+fn a_problem_alerts_once_until_it_has_gone() {
+    let mut world = cluster();
+    run(&mut world, "level 17");
+    let rounds = [("a", "a: 0"), ("ab", "b: 1"), ("bb", ""), ("ab", "a: 3"), ("", "")];
+    for (round, (machines, alerted)) in rounds.into_iter().enumerate() {
+        let problem = |machine: char| {
+            Problem::new(ProblemKind::Backup, round.to_string(), "wait").on(&machine.to_string())
+        };
+        let problems = machines.chars().map(problem).collect();
+        world.apply(Command::ChangeLab(LabChange::SetProblems { problems })).unwrap();
+        assert_eq!(deliver(&mut world, "chat"), alerted);
+    }
+}
+
+#[test]
+fn the_records_of_a_lab_alert_nobody_and_outlast_a_rebuild() {
+    let mut world = cluster();
+    run(&mut world, "level 17");
+    let put = |number, name: Option<&str>| LabChange::PutMachine {
+        machine: uuid::Uuid::from_u128(number),
+        record: name.map(|name| MachineRecord { name: name.into(), ..MachineRecord::default() }),
+    };
+    let program = LabProgram { hash: "ab".into(), ..LabProgram::default() };
+    let lineage = Lineage { rebuilds: 1, ..Lineage::default() };
+    let settings = [LabChange::SetProgram(program.clone()), LabChange::SetLineage(lineage.clone())];
+    for change in [put(1, Some("a")), put(2, Some("b")), put(1, None)].into_iter().chain(settings) {
+        world.apply(Command::ChangeLab(change)).unwrap();
+    }
+    run(&mut world, "anew");
+    assert_eq!(deliver(&mut world, "chat"), "");
+    assert_eq!(Vec::from_iter(world.state.machines.values().map(|it| &it.name)), ["b"]);
+    let lab = &world.state.counters.lab;
+    assert_eq!((&lab.program, &lab.lineage), (&Some(program), &Some(lineage)));
 }

@@ -6,7 +6,8 @@ use std::{
     time::Duration,
 };
 
-use drigs_client::api::machines::{MachineOrders, MachineReport};
+use drigs::{model::Bytes, state::FEATURE_LEVEL};
+use drigs_client::api::machines::{MachineHealth, MachineOrders, MachineReport};
 use uuid::Uuid;
 
 use crate::network::HostId;
@@ -72,6 +73,7 @@ impl Agent {
             return;
         }
         let Some(exchange) = &mut self.exchange else {
+            world.network.assign(self.host, &self.address);
             world.run_controller(self.host, self.controller.as_ref());
             self.exchange = Some(self.send(world, &self.members, loss));
             return;
@@ -97,6 +99,11 @@ impl Agent {
             address: Some(self.address.clone()),
             controller: self.controller_id(),
             leaving: self.leaving,
+            health: Some(MachineHealth {
+                feature_level: FEATURE_LEVEL,
+                room: Bytes::from_gib(1),
+                ..MachineHealth::default()
+            }),
             ..MachineReport::default()
         };
         let World { machines, network, rng, journal, now, .. } = world;

@@ -146,6 +146,7 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
     samples.extend(update_samples(task));
     samples.extend(notify_samples());
     samples.extend(project_samples(attempt, worker, epoch));
+    samples.extend(lab_samples().map(|(name, change)| (name, Command::ChangeLab(change))));
     samples.push(("submit_job_batch", submission(batch_job())));
     samples
 }
@@ -396,6 +397,7 @@ pub(super) fn name_of(command: &Command) -> &'static str {
         Command::UpdateJob { .. } => "update_job",
         Command::RequeueInStates { .. } => "requeue_in_states",
         Command::ChangeDatasets(_) => "change_datasets",
+        Command::ChangeLab(_) => "change_lab",
         Command::EndDataWait { .. } => "end_data_wait",
         Command::SetAsleep { .. } => "set_asleep",
         Command::StopAsleep { .. } => "stop_asleep",
@@ -477,6 +479,34 @@ fn project_samples(
         ("stop_asleep", Command::StopAsleep { attempt: "12.1.2".parse().unwrap() }),
         ("end_part_with_results", Command::EndPart { attempt, worker, epoch, ending }),
         ("submit_stored_files_project", Command::SubmitJobWithFiles { submission, gc_epoch: 3 }),
+    ]
+}
+
+fn lab_samples() -> [(&'static str, drigs_core::model::LabChange); 5] {
+    use drigs_core::model::{LabChange, LabProgram, Lineage, MachineRecord};
+    let (machine, since) = (Uuid::from_u128(7), Timestamp(1_700_000_000_000));
+    let [hash, version, architecture] = ["ab", "0.5.0", "x86_64"].map(String::from);
+    let record = Some(MachineRecord {
+        name: "gpu1".into(),
+        address: Some("gpu1:7070".into()),
+        version: version.clone(),
+        architecture: architecture.clone(),
+        program: hash.clone(),
+        upgraded_to: Some(since),
+        backup_at: Some(Timestamp(5)),
+    });
+    let lineage =
+        Lineage { cluster_id: "6f0c".into(), rebuilt_at: since, rebuilds: 2, is_unconfirmed: true };
+    let problems = vec![crate::rpc::samples::problem()];
+    [
+        ("change_lab_put_machine", LabChange::PutMachine { machine, record }),
+        ("change_lab_delete_machine", LabChange::PutMachine { machine, record: None }),
+        (
+            "change_lab_program",
+            LabChange::SetProgram(LabProgram { hash, version, architecture, since }),
+        ),
+        ("change_lab_lineage", LabChange::SetLineage(lineage)),
+        ("change_lab_problems", LabChange::SetProblems { problems }),
     ]
 }
 

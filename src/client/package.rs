@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 
-use drigs_client::api::machines::ProgramChunk;
+use crate::api::machines::ProgramChunk;
 
 pub struct Program {
     pub bytes: Bytes,

@@ -1,0 +1,103 @@
+//! The machine's files about its [lineage](drigs_core::model::Lineage), and the data that it keeps from those that gave way.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use crate::{
+    agent::controller,
+    layout::{Layout, Readers, create_dir, load, rename, save, write},
+    leave::stop_jobs,
+};
+use drigs_client::api::machines::{FreshIds, KnownLineage, MachineOrders};
+use drigs_core::model::{AttemptId, Problem, ProblemKind};
+use drigs_worker::connection::identity::Identity;
+
+/// The file in a directory of `set-aside` that says what is there.
+const NOTE: &str = "README";
+/// Time for which data that was set aside is listed as a problem.
+const LISTED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// A machine without the file counts as part of the oldest lineage.
+pub fn known(layout: &Layout) -> KnownLineage {
+    load(&layout.lineage()).unwrap_or_default()
+}
+
+pub fn store(layout: &Layout, known: &KnownLineage) -> anyhow::Result<()> {
+    save(&layout.lineage(), known, layout.config_readers()).map(drop)
+}
+
+/// Sets the data of a stopped controller aside, and returns the note about it. `why` completes that sentence.
+pub fn set_aside(layout: &Layout, why: &str) -> anyhow::Result<Option<String>> {
+    let Some(cluster_id) = controller::cluster_id(layout) else {
+        return controller::retire(layout).map(|()| None);
+    };
+    let dir = new_directory(layout)?.join("controller");
+    let note = format!(
+        "the jobs, secrets and job data of cluster {cluster_id} were set aside in {}, because {why}",
+        dir.display()
+    );
+    write(&dir.with_file_name(NOTE), format!("{note}\n"), Readers::Owner)?;
+    rename(&layout.controller(), &dir).map(|()| Some(note))
+}
+
+/// Returns a problem about the latest data that was set aside.
+pub fn problem(layout: &Layout) -> Option<Problem> {
+    let notes = fs::read_dir(layout.set_aside()).ok()?.flatten().map(|it| it.path().join(NOTE));
+    let note = notes.filter(|it| it.exists()).max()?;
+    note.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < LISTED_FOR)?;
+    let remedy = format!(
+        "if anything is missing, `drigs cluster backup FILE --data-dir DIR` makes a backup of it; otherwise delete {}",
+        layout.set_aside().display()
+    );
+    Some(Problem::new(ProblemKind::Lineage, fs::read_to_string(note).ok()?.trim(), remedy))
+}
+
+pub fn is_worker_elsewhere(layout: &Layout, cluster_id: &str) -> bool {
+    Identity::read(&layout.worker())
+        .is_ok_and(|it| it.cluster_id.is_some_and(|own| own != cluster_id))
+}
+
+/// Makes the stopped worker one of the cluster that gave the orders. Its attempts stay, except those whose ids that cluster may give
+/// to others.
+pub async fn move_worker(layout: &Layout, orders: &MachineOrders) -> anyhow::Result<()> {
+    let [running, finished] = ["attempts", "finished"].map(|name| layout.worker().join(name));
+    if !conflicts(&running, orders.fresh_ids).is_empty() {
+        stop_jobs(layout).await?;
+    }
+    let found = [running, finished].map(|dir| conflicts(&dir, orders.fresh_ids)).concat();
+    if !found.is_empty() {
+        // Within the worker's directory, which may be on another file system.
+        let aside = layout.worker().join("set-aside").join(now());
+        create_dir(&aside, Readers::Owner)?;
+        for path in found {
+            rename(&path, &aside.join(path.file_name().unwrap_or_default()))?;
+        }
+    }
+    let mut identity = Identity::read(&layout.worker())?;
+    identity.cluster_id = Some(orders.cluster_id.clone());
+    identity.controllers = orders.members.values().cloned().collect();
+    (identity.stamp, identity.renewal) = Default::default();
+    identity.save(&layout.worker())
+}
+
+fn conflicts(dir: &Path, fresh: Option<FreshIds>) -> Vec<PathBuf> {
+    let is_fresh = |name: &str| {
+        let id = name.parse::<AttemptId>().ok().zip(fresh);
+        id.is_some_and(|(id, fresh)| id.task.job.0 >= fresh.job || id.number >= fresh.attempt)
+    };
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter(|it| it.file_name().to_str().is_some_and(is_fresh)).map(|it| it.path()).collect()
+}
+
+fn new_directory(layout: &Layout) -> anyhow::Result<PathBuf> {
+    let dir = layout.set_aside().join(now());
+    create_dir(&layout.set_aside(), Readers::Owner)?;
+    create_dir(&dir, Readers::Owner).map(|()| dir)
+}
+
+fn now() -> String {
+    jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S").to_string()
+}
