@@ -58,7 +58,7 @@ class Maintenance(MachinesTest):
         self.assertIn("admin", upgrade(token=a.token("ann"), check=False).stderr)
         self.assertRegex(upgrade().stderr, r"skipping d: it has opted out\n(.*controller.*\n){3}(.*worker.*\n){3}upgraded 3 machines")
         d.drigs("join", "--upgrades=on", root=True)
-        self.assertIn("upgraded 1 machine", upgrade().stderr)
+        wait_for("d to get the lab's program", lambda: len({it["program"] for it in a.machines().values()}) == 1, interval=1)
         (new,) = {it["program"] for it in a.machines().values()}
         self.assertNotEqual(new, old)
         self.assertIn("upgrade machines", a.drigs("events", "--user", "pat").stdout)
@@ -66,7 +66,7 @@ class Maintenance(MachinesTest):
             machine.shell(f"pgrep -f '{new}/drigs worker$'; touch /var/tmp/finish")
         a.wait_for_state(job, "COMPLETED")
         self.assertEqual(a.json("inspect", f"{job}.0")["attempt"], 1)
-        wait_for("old programs to be deleted", lambda: [it.name for it in (a.dir / "programs").iterdir()] == [new])
+        wait_for("the broken programs to be deleted", lambda: {it.parent.name for it in a.dir.glob("programs/*/drigs")} == {old, new})
 
     def test_one_command_restores_everything_and_the_other_machines_follow(self):
         a, b, c, d = self.lab("abcd", "--backup-every=15s")

@@ -6,6 +6,7 @@ Each has its own network, processes, host name, accounts and `/var/lib`, and no 
 import contextlib
 import json
 import os
+import pty
 import re
 import shutil
 import signal
@@ -32,6 +33,16 @@ hostname "$0"
 [ -d /var/lib/home/pat ] || useradd -l -u 41000 -m -d /var/lib/home/pat pat
 echo ready; cat; exit
 """
+RELEASE = """
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+const char name[] = "%(name)s";
+int main(int count, char **args) {
+    if (count > 1 && !strcmp(args[1], "controller")) { %(statements)s; }
+    return execv("/run/bin/drigs", args);
+}
+"""
 
 
 def hide_line(args):
@@ -45,8 +56,10 @@ class Machine(Client):
 
     program = "drigs"
 
-    def __init__(self, network, number, name):
+    def __init__(self, network, number, name, binary=DRIGS):
+        """`binary` is the installed `drigs` command."""
         super().__init__()
+        self.binary = binary
         self.network, self.name, self.host = network, name, f"10.78.0.{number}"
         self.disk = Path(tempfile.mkdtemp(dir=network.dir))
         self.dir, self.log, self.services = self.disk / "lib/drigs", self.disk.with_suffix(".log"), []
@@ -55,7 +68,8 @@ class Machine(Client):
         self.callback(self.cut_power)
 
     def boot(self):
-        command = ["unshare", "--net", "--mount", "--uts", "--pid", "--kill-child", "--mount-proc", "bash", "-ec", BOOT, self.name, DRIGS]
+        command = ["unshare", "--net", "--mount", "--uts", "--pid", "--kill-child", "--mount-proc", "bash", "-ec", BOOT]
+        command += [self.name, self.binary]
         self.holder = subprocess.Popen(command, cwd=self.disk, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         assert (line := self.holder.stdout.readline()) == b"ready\n", line
         self.pid = int(subprocess.check_output(["pgrep", "-P", str(self.holder.pid)]))
@@ -107,6 +121,27 @@ class Machine(Client):
             for service in self.services:
                 service.wait(TIMEOUT)
 
+    def unplug(self):
+        self.network.shell(f"ip link set {self.link} nomaster")
+
+    def plug_in(self):
+        self.network.shell(f"ip link set {self.link} master lan")
+
+    def answer(self, text, *args):
+        """Runs `sudo drigs ARGS` on a terminal, on which `text` is typed."""
+        keyboard, terminal = pty.openpty()
+        with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stdin:
+            keys.write(text.encode())
+            return self.drigs(*args, root=True, check=False, stdin=stdin)
+
+    def release(self, name, statements="", level=None):
+        """Returns the path of a new program. It is /run/bin/drigs without a limit on the feature level, or with `level`, and runs the C
+        `statements` before it starts as a controller."""
+        limit = f'setenv("DRIGS_MAX_FEATURE_LEVEL", "{level}", 1)' if level else 'unsetenv("DRIGS_MAX_FEATURE_LEVEL")'
+        source = RELEASE % {"name": name, "statements": f"{limit}; {statements}"}
+        subprocess.run(["cc", "-xc", "-", "-o", self.disk / "tmp" / name], input=source, text=True, check=True)
+        return f"/var/tmp/{name}"
+
     def power_on(self):
         self.boot()
         self.start("join", until="starting")
@@ -118,6 +153,22 @@ class Machine(Client):
     def machines(self):
         """Returns the rows of `drigs cluster machines` by name; none while there is no leader."""
         return {it["name"]: it for it in json.loads(self.drigs("cluster", "machines", "-o", "json", check=False).stdout or "[]")}
+
+    def query(self, *args):
+        """Returns the JSON output of a command, or `{}` while the cluster does not answer."""
+        return json.loads(self.drigs("-o", "json", *args, check=False).stdout or "{}")
+
+    def wait_for_problem(self, kind, machine):
+        def find():
+            return next((it for it in self.query("status").get("problems", []) if (it["kind"], it["machine"]) == (kind, machine)), None)
+
+        return wait_for(lambda: f"a problem of the kind {kind} on {machine}: {self.drigs('status', check=False)}", find, interval=1)
+
+    def wait_for_status(self, pattern):
+        def status():
+            return self.drigs("status", check=False).stdout
+
+        wait_for(lambda: f"{pattern!r} in {status()}", lambda: re.search(pattern, status()), interval=1)
 
     def wait_for_roles(self, **roles):
         def works(it):
@@ -154,8 +205,8 @@ class Network(contextlib.ExitStack):
     def shell(self, script):
         subprocess.run(["nsenter", "--target", str(self.switch.pid), "--net", "sh", "-ec", script], check=True)
 
-    def add(self, name, number=None):
-        self.machines.append(self.enter_context(Machine(self, number or len(self.machines) + 1, name)))
+    def add(self, name, number=None, binary=DRIGS):
+        self.machines.append(self.enter_context(Machine(self, number or len(self.machines) + 1, name, binary)))
         return self.machines[-1]
 
     def print_logs(self):

@@ -1,0 +1,176 @@
+"""`drigs cluster upgrade` from the last release, with power cuts and with programs that crash.
+
+Builds the release from git, unless DRIGS_OLD_BIN names its program, with {release} for its commit. DRIGS_TEST_CUTS selects seeds, as
+`FIRST-LAST`. DRIGS_TEST_LABS labs run at once.
+"""
+
+import contextlib
+import os
+import random
+import re
+import subprocess
+import sys
+import time
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from drigs_testing import DRIGS, ROOT, wait_for
+from drigs_testing.machines import Network
+
+RELEASE, RELEASED_LEVEL = "9a5ebef8", 16
+FIRST, LAST = map(int, os.environ.get("DRIGS_TEST_CUTS", "1-20").split("-"))
+NEW = "/var/tmp/new"
+# What the machines log as an upgrade proceeds. A cut follows one of these by a few seconds.
+STEPS = ["controller started", "upgrade finished", "restarting with the new program", "committed the program", "raised the cluster's"]
+
+
+def released_program():
+    if pattern := os.environ.get("DRIGS_OLD_BIN"):
+        return Path(pattern.format(release=RELEASE)).resolve()
+    source = ROOT / "target/releases" / RELEASE
+    source.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "x"], input=subprocess.check_output(["git", "archive", RELEASE], cwd=ROOT), cwd=source, check=True)
+    subprocess.run(["cargo", "build", "--locked", "--bin", "drigs", "--target-dir", source / "target"], cwd=source, check=True)
+    return source / "target/debug/drigs"
+
+
+@contextlib.contextmanager
+def released_lab(names, program):
+    """Yields the machines, an admin's laptop with the release's command, and the job for `check_data`."""
+    with Network() as network:
+        try:
+            first, *others = machines = [network.add(name, binary=program) for name in names]
+            line = first.init()
+            for machine in others:
+                machine.start("join", line)
+            first.wait_for_roles(**dict.fromkeys(names, "voter"))
+            laptop = network.add("laptop", binary=program)
+            laptop.run("sh", "-c", first.drigs("user", "add", "pat", "--role=admin").stdout)
+            for machine in [*machines, laptop]:
+                machine.shell(f"cp {DRIGS} {NEW}")
+            yield machines, laptop, laptop.store_data()
+        except BaseException:
+            network.print_logs()
+            raise
+
+
+def level(client):
+    return client.query("cluster", "status").get("feature_level")
+
+
+def crashing_program(laptop, seconds):
+    """Returns the path of the new program with a controller that crashes."""
+    source = f"""
+    #include <string.h>
+    #include <unistd.h>
+    int main(int count, char **args) {{
+        if (count > 1 && !strcmp(args[1], "controller")) alarm({seconds});
+        return execv("{NEW}", args);
+    }}"""
+    subprocess.run(["cc", "-xc", "-", "-o", laptop.disk / "tmp/crashing"], input=source, text=True, check=True)
+    return "/var/tmp/crashing"
+
+
+class UpgradeFaults(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        if os.geteuid() != 0:
+            raise unittest.SkipTest("needs root")
+        cls.released = released_program()
+
+    def each(self, trial, cases):
+        with ThreadPoolExecutor(int(os.environ.get("DRIGS_TEST_LABS", "3"))) as pool:
+            for case, future in [(it, pool.submit(trial, *it)) for it in cases]:
+                with self.subTest(case):
+                    print(case, future.result(), file=sys.stderr)
+
+    def finish_upgrade(self, machines, laptop, job):
+        """Repeats the upgrade, as `status` advises, and checks its result."""
+
+        def upgrade():
+            done = laptop.drigs("cluster", "upgrade", NEW, program=NEW, timeout=1800, check=False)
+            # An order of an interrupted command holds for some seconds.
+            self.assertTrue(done.returncode == 0 or "another upgrade is in progress" in done.stderr, done.stderr)
+            return done.returncode == 0
+
+        wait_for("the upgrade", upgrade, interval=5)
+        wait_for("the level to rise", lambda: (level(laptop) or 0) > RELEASED_LEVEL, interval=1)
+        laptop.wait_for_roles(**{it.name: "voter" for it in machines})
+        wait_for("no problems", lambda: laptop.json("status", program=NEW)["problems"] == [], interval=1)
+        laptop.check_data(job)
+
+    def cut(self, names, seed):
+        dice = random.Random(f"{names} {seed}")
+        step, delay = STEPS[seed % len(STEPS)], dice.uniform(0, 4)
+        count = 1 if step.startswith("raised") else dice.randint(1, len(names) * (2 if step == "upgrade finished" else 1))
+        with released_lab(names, self.released) as (machines, laptop, job):
+            victims = dice.choice([machines, [dice.choice(machines)]])
+
+            def seen():
+                return sum(it.log.read_text(errors="replace").count(step) for it in machines)
+
+            before = seen()
+            upgrade = laptop.spawn(*laptop._as(False), "drigs", "cluster", "upgrade", NEW, stderr=subprocess.DEVNULL)
+            wait_for(f"{step!r} to be logged {count} times", lambda: seen() >= before + count, timeout=900, interval=0.05)
+            time.sleep(delay)
+            for machine in victims:
+                machine.cut_power()
+            laptop.shell("pkill -x drigs || true")
+            upgrade.wait()
+            for machine in victims:
+                machine.power_on()
+            laptop.wait_for_roles(**dict.fromkeys(names, "voter"))
+            laptop.check_data(job)
+            found = level(laptop)
+            self.finish_upgrade(machines, laptop, job)
+        return f"cut {[it.name for it in victims]} {delay:.1f} s after {step!r} number {count}; worked by itself at level {found}"
+
+    def crash_early(self, names):
+        with released_lab(names, self.released) as (machines, laptop, job):
+            old = laptop.machines()["a"]["program"]
+            laptop.drigs("cluster", "upgrade", crashing_program(laptop, 10), timeout=1800, check=False)
+
+            def is_undone():
+                return {it["program"] for it in laptop.machines().values()} == {old}
+
+            wait_for("the machines to return to the release", is_undone, timeout=600, interval=2)
+            versions = {it["version"] for it in wait_for("a leader", lambda: laptop.query("cluster", "status").get("members"))}
+            self.assertEqual(level(laptop), RELEASED_LEVEL)
+            self.finish_upgrade(machines, laptop, job)
+        return f"the agents returned to the release; controllers had {versions}"
+
+    def crash_late(self, names):
+        with released_lab(names, self.released) as (machines, laptop, job):
+            laptop.drigs("cluster", "upgrade", crashing_program(laptop, 600), timeout=1800)
+
+            def crashes():
+                problems = laptop.drigs("status", program=NEW, check=False).stdout
+                return re.search(r"the controller keeps exiting.*\n.*a corrected version to `drigs cluster upgrade`", problems)
+
+            wait_for("the crashes to be listed", crashes, timeout=1500, interval=10)
+            self.assertGreater(wait_for("a leader", lambda: level(laptop)), RELEASED_LEVEL)
+            laptop.check_data(job)
+            self.finish_upgrade(machines, laptop, job)
+        return "worked between the crashes, and with the corrected program"
+
+    def test_the_release_is_refused_after_the_commit_and_replaced_when_it_joins(self):
+        with released_lab("a", self.released) as ((a,), laptop, job):
+            self.finish_upgrade([a], laptop, job)
+            new = laptop.machines()["a"]["program"]
+            local = a.drigs("join", "--program=/run/bin/drigs", program=NEW, root=True, check=False)
+            self.assertIn(f"it supports feature level {RELEASED_LEVEL}, and the cluster's data is at", local.stderr)
+            self.assertIn("rolled back", laptop.error("cluster", "upgrade", "/run/bin/drigs", program=NEW, timeout=900))
+            a.network.add("b", binary=self.released).start("join", laptop.invite())
+            laptop.wait_for_roles(a="voter", b="copy")
+            self.assertEqual(laptop.machines()["b"]["program"], new)
+            laptop.check_data(job)
+
+    def test_power_cuts(self):
+        self.each(self.cut, [(names, seed) for seed in range(FIRST, LAST + 1) for names in ("a", "abc")])
+
+    def test_a_program_that_crashes_after_ten_seconds(self):
+        self.each(self.crash_early, [("a",), ("abc",)])
+
+    def test_a_program_that_crashes_after_ten_minutes(self):
+        self.each(self.crash_late, [("a",), ("abc",)])
