@@ -1,7 +1,7 @@
 //! Clients that put load on the cluster and record every request and response.
 
 use std::{
-    path::Path,
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -19,13 +19,8 @@ use drigs::{
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
-use super::{
-    hosts::Host,
-    journal::RunStart,
-    witness::{self, Behavior},
-    world::World,
-};
-use crate::history::{Answer, HistoryEvent, JobSeen, Op, Outcome, Position};
+use super::{journal::Journal, target::Target, witness::Behavior};
+use crate::history::{Answer, HistoryEvent, JobSeen, Node, Op, Outcome, Position};
 
 /// Rate and mix of the clients' requests.
 #[derive(Clone, Copy, Debug)]
@@ -41,12 +36,12 @@ pub struct Workload {
 }
 
 pub struct ClientTask {
-    world: Arc<World>,
+    target: Arc<dyn Target>,
     number: u32,
     workload: Workload,
     rng: StdRng,
-    /// One connection per controller, so that the client chooses the target of each call.
-    controllers: Vec<(Host, Client)>,
+    /// One connection per address, so that the client chooses the target of each call.
+    connections: BTreeMap<String, Client>,
     submitted: u64,
     /// Jobs that this client holds and has to release.
     held: Vec<JobId>,
@@ -64,37 +59,28 @@ const LOST_AFTER: Millis = Millis(8_000);
 const LONG_JOB_MS: (u64, u64) = (3000, 14_000);
 
 impl ClientTask {
-    /// # Errors
-    /// Fails if a controller address is invalid.
-    pub fn new(
-        world: Arc<World>,
-        number: u32,
-        seed: u64,
-        workload: Workload,
-    ) -> anyhow::Result<Self> {
-        let hosts = world.cluster.controllers();
-        let controllers = hosts.map(|host| Ok((host, world.cluster.client(&[host], DEADLINE)?)));
-        Ok(ClientTask {
-            controllers: controllers.collect::<anyhow::Result<_>>()?,
+    pub fn new(target: Arc<dyn Target>, number: u32, seed: u64, workload: Workload) -> Self {
+        ClientTask {
+            connections: BTreeMap::new(),
             rng: StdRng::seed_from_u64(seed.wrapping_mul(1000).wrapping_add(u64::from(number))),
-            world,
+            target,
             number,
             workload,
             submitted: 0,
             held: Vec::new(),
-        })
+        }
     }
 
     /// Sends requests until fault injection ends, then releases the jobs that it holds.
     pub async fn run(mut self) {
-        while !self.world.is_finished() {
+        while !self.target.progress().is_finished() {
             let (drawn, step) = (self.rng.random_range(0..100), self.rng.random_range(0..45));
-            let wants_more = self
-                .workload
-                .submissions
-                .is_none_or(|max| self.world.acknowledged.load(Ordering::Relaxed) < max);
-            let submits =
-                drawn < self.workload.submit_percent && wants_more && !self.world.is_backlogged();
+            let wants_more = self.workload.submissions.is_none_or(|max| {
+                self.target.progress().acknowledged.load(Ordering::Relaxed) < max
+            });
+            let submits = drawn < self.workload.submit_percent
+                && wants_more
+                && !self.target.progress().is_backlogged();
             match step {
                 _ if submits => self.submit().await,
                 0..15 => self.read(false).await,
@@ -118,10 +104,8 @@ impl ClientTask {
     async fn submit(&mut self) {
         self.submitted += 1;
         let name = format!("client-{}-{}", self.number, self.submitted);
-        let program = &self.world.cluster.paths.chaos;
-        let dir = &self.world.cluster.paths.dir;
         let heavy = self.rng.random_bool(self.workload.heavy_fraction);
-        let spec = random_spec(&mut self.rng, heavy, &name, program, dir, self.world.journal.began);
+        let spec = random_spec(&mut self.rng, heavy, &name, &*self.target);
         let key = format!("key-{name}");
         let op = Op::Submit { key: key.clone(), name, tasks: spec.tasks() };
         loop {
@@ -142,12 +126,12 @@ impl ClientTask {
                 .await;
             match outcome {
                 Outcome::Done { answer: Answer::Submitted { job }, .. } => {
-                    self.world.add_job(JobId(job));
-                    self.world.acknowledged.fetch_add(1, Ordering::Relaxed);
+                    self.target.progress().add_job(JobId(job));
+                    self.target.progress().acknowledged.fetch_add(1, Ordering::Relaxed);
                     return;
                 }
                 Outcome::Done { .. } | Outcome::Refused { .. } => return,
-                Outcome::Unknown { .. } if self.world.is_closing() => return,
+                Outcome::Unknown { .. } if self.target.progress().is_closing() => return,
                 Outcome::Unknown { .. } => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
@@ -186,7 +170,7 @@ impl ClientTask {
             Outcome::Unknown { message } => !message.starts_with("CONFLICT"),
             Outcome::Done { .. } | Outcome::Refused { .. } => false,
         };
-        if again && !self.world.is_closing() {
+        if again && !self.target.progress().is_closing() {
             self.held.push(job);
         }
     }
@@ -202,7 +186,7 @@ impl ClientTask {
 
     fn random_job(&mut self) -> Option<JobId> {
         let drawn = self.rng.random::<u32>() as usize;
-        self.world.random_job(drawn)
+        self.target.progress().random_job(drawn)
     }
 
     /// Calls a random controller and records the request and response.
@@ -210,23 +194,25 @@ impl ClientTask {
     where
         F: Future<Output = Result<(Answer, Option<drigs::api::Position>), ApiError>>,
     {
-        let drawn = self.rng.random_range(0..self.controllers.len());
-        let (host, client) = &self.controllers[drawn];
-        record_call(&self.world, self.number, *host, op, send(client.clone())).await
+        let mut controllers = self.target.controllers();
+        let (node, address) = controllers.swap_remove(self.rng.random_range(0..controllers.len()));
+        let client = self.connections.entry(address).or_insert_with_key(|address| {
+            self.target.connect(vec![address.clone()], DEADLINE).expect("the address is valid")
+        });
+        record_call(self.target.journal(), self.number, node, op, send(client.clone())).await
     }
 }
 
-/// Records a call to the controller on `host`, and its outcome.
+/// Records a call to controller `node`, and its outcome.
 pub async fn record_call(
-    world: &World,
+    journal: &Journal,
     client: u32,
-    host: Host,
+    node: Node,
     op: Op,
     response: impl Future<Output = Result<(Answer, Option<drigs::api::Position>), ApiError>>,
 ) -> Outcome {
-    let call = world.journal.next_call();
-    let node = world.cluster.id(host);
-    world.journal.record(HistoryEvent::Invoke { call, client, node, op: op.clone() });
+    let call = journal.next_call();
+    journal.record(HistoryEvent::Invoke { call, client, node, op: op.clone() });
     let outcome = match response.await {
         Ok((answer, Some(at))) => Outcome::Done { at: position(at), answer },
         Ok((_, None)) => {
@@ -234,7 +220,7 @@ pub async fn record_call(
         }
         Err(error) => classify_error(&op, &error),
     };
-    world.journal.record(HistoryEvent::Return { call, outcome: outcome.clone() });
+    journal.record(HistoryEvent::Return { call, outcome: outcome.clone() });
     outcome
 }
 
@@ -274,19 +260,12 @@ fn classify_error(op: &Op, error: &ApiError) -> Outcome {
 }
 
 /// Generates a job. Light jobs are short and small. Heavy jobs may use GPUs, be arrays or gangs, run long, or fail.
-fn random_spec(
-    rng: &mut StdRng,
-    heavy: bool,
-    name: &str,
-    program: &Path,
-    dir: &Path,
-    began: RunStart,
-) -> JobSpec {
+fn random_spec(rng: &mut StdRng, heavy: bool, name: &str, target: &dyn Target) -> JobSpec {
     if !heavy {
         let behavior = Behavior { millis: rng.random_range(0..100), ..Behavior::default() };
         return JobSpec {
             name: name.to_owned(),
-            command: witness::command(program, dir, began, behavior),
+            command: target.witness(behavior),
             request: Request {
                 cpus: MilliCpus(250),
                 memory: Bytes::from_mib(64),
@@ -320,12 +299,7 @@ fn random_spec(
     let gang = array.is_none() && shape < 12;
     JobSpec {
         name: name.to_owned(),
-        command: witness::command(
-            program,
-            dir,
-            began,
-            Behavior { millis, code, gang, is_movable_probe: false },
-        ),
+        command: target.witness(Behavior { millis, code, gang, is_movable_probe: false }),
         request: Request {
             cpus: MilliCpus(250),
             memory: Bytes::from_mib(64),
@@ -351,7 +325,7 @@ fn seen(detail: &JobDetail) -> JobSeen {
 }
 
 /// Returns the nonzero task counts by state.
-pub fn tasks(counts: &TaskCountsView) -> std::collections::BTreeMap<String, u64> {
+pub fn tasks(counts: &TaskCountsView) -> BTreeMap<String, u64> {
     let TaskCountsView {
         pending,
         queued,

@@ -399,7 +399,8 @@ impl Cluster {
     /// # Errors
     /// Fails if an address is invalid.
     pub fn client(&self, hosts: &[Host], deadline: Duration) -> anyhow::Result<Client> {
-        Ok(Client::new(self.client_config(hosts, deadline))?)
+        let addresses = hosts.iter().map(|host| self.address(*host)).collect();
+        Ok(Client::new(self.client_config(addresses, deadline))?)
     }
 
     /// Returns a client whose calls the controller on `host` answers itself, without forwarding.
@@ -407,15 +408,14 @@ impl Cluster {
     /// # Errors
     /// Fails if the address is invalid.
     pub fn direct(&self, host: Host, deadline: Duration) -> anyhow::Result<Client> {
-        Ok(Client::forwarding(Connector::Tcp, self.client_config(&[host], deadline))?)
+        Ok(Client::forwarding(
+            Connector::Tcp,
+            self.client_config(vec![self.address(host)], deadline),
+        )?)
     }
 
-    fn client_config(&self, hosts: &[Host], deadline: Duration) -> ClientConfig {
-        ClientConfig {
-            controllers: hosts.iter().map(|host| self.address(*host)).collect(),
-            token: Some(self.token.clone()),
-            deadline,
-        }
+    pub fn client_config(&self, controllers: Vec<String>, deadline: Duration) -> ClientConfig {
+        ClientConfig { controllers, token: Some(self.token.clone()), deadline }
     }
 
     /// Runs `drigs` on the client host and returns its stdout.

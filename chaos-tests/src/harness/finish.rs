@@ -13,6 +13,7 @@ use anyhow::{Context as _, bail, ensure};
 use drigs::{
     api::{Api as _, Consistency, JobFilter, TaskCountsView},
     raft::offline,
+    rpc::client::Client,
 };
 use rustix::process::Signal;
 
@@ -45,11 +46,11 @@ pub async fn heal(world: &World) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails if a job is unfinished after `timeout`.
-pub async fn wait_for_jobs(world: &World, timeout: Duration) -> anyhow::Result<()> {
+pub async fn wait_for_jobs(api: &Client, timeout: Duration) -> anyhow::Result<()> {
     let deadline = Instant::now() + timeout;
     loop {
         let unfinished = JobFilter { limit: 5, ..JobFilter::default() };
-        let page = world.api.jobs(unfinished, Consistency::Linearizable).await;
+        let page = api.jobs(unfinished, Consistency::Linearizable).await;
         let left = match page {
             Ok(page) if page.jobs.is_empty() => return Ok(()),
             Ok(page) => {
@@ -68,17 +69,19 @@ pub async fn wait_for_jobs(world: &World, timeout: Duration) -> anyhow::Result<(
 /// # Errors
 /// Fails if the replicas are unreachable or do not converge.
 pub async fn collect(world: &World, blobs: Option<BlobRecord>) -> anyhow::Result<End> {
-    let jobs = all_jobs(world).await?;
-    let left_over = left_over(&world.cluster).await;
+    let jobs = all_jobs(&world.api).await?;
+    let left_over = left_over(&world.cluster.paths.dir).await;
     let replicas = wait_for_convergence(world).await?;
     Ok(End { replicas, jobs, left_over, blobs })
 }
 
-async fn all_jobs(world: &World) -> anyhow::Result<Vec<JobSeen>> {
+/// # Errors
+/// Fails if the cluster does not answer.
+pub async fn all_jobs(api: &Client) -> anyhow::Result<Vec<JobSeen>> {
     let mut filter = JobFilter { finished: true, limit: PAGE, ..JobFilter::default() };
     let mut jobs = Vec::new();
     loop {
-        let page = world.api.jobs(filter.clone(), Consistency::Linearizable).await?;
+        let page = api.jobs(filter.clone(), Consistency::Linearizable).await?;
         jobs.extend(page.jobs.iter().map(|job| JobSeen {
             job: job.job_id.0,
             name: job.name.clone(),
@@ -92,9 +95,9 @@ async fn all_jobs(world: &World) -> anyhow::Result<Vec<JobSeen>> {
     }
 }
 
-/// Returns the job processes that are still alive after all jobs have finished.
-async fn left_over(cluster: &Cluster) -> Vec<String> {
-    let dir = cluster.paths.dir.display().to_string();
+/// Returns the job processes that are still alive after all jobs have finished. `dir` is the directory in which they record.
+pub async fn left_over(dir: &Path) -> Vec<String> {
+    let dir = dir.display().to_string();
     let deadline = Instant::now() + JOB_EXIT_TIMEOUT;
     loop {
         let alive = find_by_args(&["witness", &dir]);
@@ -138,7 +141,7 @@ async fn wait_for_convergence(world: &World) -> anyhow::Result<BTreeMap<u64, Rep
 /// Fails if a process does not exit cleanly in time.
 pub async fn stop(world: &World) -> anyhow::Result<()> {
     let cluster = &world.cluster;
-    world.closing.store(true, Ordering::Relaxed);
+    world.progress.closing.store(true, Ordering::Relaxed);
     for host in cluster.workers().chain(cluster.controllers()) {
         cluster.expect_exit(host);
     }
@@ -167,11 +170,21 @@ pub fn write_logs(cluster: &Cluster) -> anyhow::Result<()> {
 /// # Errors
 /// Fails if the log cannot be read.
 pub fn write_log(cluster: &Cluster, host: Host) -> anyhow::Result<()> {
-    let id = cluster.id(host);
-    let path = cluster.paths.dir.join(format!("log-{id}.jsonl"));
+    export_log(&cluster.data_dir(host), &cluster.paths.dir, cluster.id(host), u64::MAX)
+}
+
+/// Exports the committed entries in `data_dir`, up to the index `last`, to `log-ID.jsonl` in `dir`.
+///
+/// # Errors
+/// Fails if the log cannot be read.
+pub fn export_log(data_dir: &Path, dir: &Path, id: u64, last: u64) -> anyhow::Result<()> {
+    let path = dir.join(format!("log-{id}.jsonl"));
     let file = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
     let mut file = BufWriter::new(file);
-    let read = offline::read_log(&cluster.data_dir(host), |entry| {
+    let read = offline::read_log(data_dir, |entry| {
+        if entry.index > last {
+            return Ok(());
+        }
         let payload = serde_json::to_value(&entry.batch)?;
         let committed = Committed { index: entry.index, term: entry.term, payload };
         serde_json::to_writer(&mut file, &committed)?;

@@ -1,5 +1,6 @@
 //! Runs a cluster of real processes under load, injects faults, and records what clients and jobs observe.
 
+mod artifact;
 mod blobs;
 mod catalog;
 mod clients;
@@ -14,9 +15,11 @@ mod nemesis;
 mod network;
 mod options;
 mod process;
+mod progress;
 mod schedule;
 mod stats;
 mod summary;
+mod target;
 mod tmpfs;
 pub mod witness;
 mod world;
@@ -56,6 +59,8 @@ const WORKERS: u8 = 3;
 const FAILOVER_TIMEOUT: &str = "30s";
 /// Time between the starts of two machines, which spreads their faults and their load.
 const START_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest pause between two jobs of the blob client.
+const BLOB_PAUSE: Duration = Duration::from_secs(3);
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 /// Time allowed for the clients to finish their pending calls.
 const CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -146,15 +151,18 @@ impl Harness {
         let mut clients = JoinSet::new();
         for number in 1..=self.args.clients() {
             let client =
-                ClientTask::new(world.clone(), number, self.args.seed, self.args.workload())?;
+                ClientTask::new(world.clone(), number, self.args.seed, self.args.workload());
             clients.spawn(client.run());
         }
         let blob_client = (!self.args.no_blobs && self.args.failover.is_none())
-            .then(|| tokio::spawn(BlobClient::new(world.clone(), self.args.seed).run()));
+            .then(|| {
+                BlobClient::new(world.clone(), &world.cluster.paths.dir, self.args.seed, BLOB_PAUSE)
+            })
+            .map(|client| tokio::spawn(client.run()));
         let mut lanes = self.start_lanes();
         self.wait_for_target().await;
         // No new faults start from here on. Each nemesis heals its current fault.
-        world.finished.store(true, Ordering::Relaxed);
+        world.progress.finished.store(true, Ordering::Relaxed);
         while let Some(lane) = lanes.join_next().await {
             lane.context("a nemesis panicked")?;
         }
@@ -172,7 +180,7 @@ impl Harness {
             ),
             None => None,
         };
-        if let Err(error) = finish::wait_for_jobs(world, JOBS_TIMEOUT).await {
+        if let Err(error) = finish::wait_for_jobs(&world.api, JOBS_TIMEOUT).await {
             world.fail(format!("{error:#}"));
         }
         let blobs = match blob_client {
@@ -181,7 +189,7 @@ impl Harness {
         };
         let end = finish::collect(world, blobs).await?;
         finish::write_end(&world.cluster.paths.dir, &end)?;
-        world.closing.store(true, Ordering::Relaxed);
+        world.progress.closing.store(true, Ordering::Relaxed);
         watch.await.context("the health monitor panicked")?;
         finish::stop(world).await?;
         finish::write_logs(&world.cluster)
@@ -220,14 +228,14 @@ impl Harness {
         let began = Instant::now();
         let mut last_report = began;
         loop {
-            let acknowledged = self.world.acknowledged.load(Ordering::Relaxed);
+            let acknowledged = self.world.progress.acknowledged.load(Ordering::Relaxed);
             let is_finished = match self.args.until() {
                 Until::Time(length) => began.elapsed() >= length,
                 Until::Done { faults, submissions } => {
                     acknowledged >= submissions && journal.stats(|stats| stats.observed()) >= faults
                 }
             };
-            if is_finished || self.world.is_finished() {
+            if is_finished || self.world.progress.is_finished() {
                 return;
             }
             if last_report.elapsed() > Duration::from_secs(30) {
@@ -282,7 +290,7 @@ async fn run_lane(
     let next = || schedule.lock().unwrap_or_else(PoisonError::into_inner).next();
     while let Some(planned) = next() {
         tokio::time::sleep(planned.pause).await;
-        if world.is_finished() {
+        if world.progress.is_finished() {
             return;
         }
         let name = planned.nemesis.name();

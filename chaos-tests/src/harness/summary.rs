@@ -100,7 +100,9 @@ impl Summary {
     }
 }
 
-fn version(program: &Path) -> anyhow::Result<String> {
+/// # Errors
+/// Fails if the program does not print its version.
+pub fn version(program: &Path) -> anyhow::Result<String> {
     let output = Command::new(program).arg("--version").output();
     let output = output.with_context(|| format!("cannot run {}", program.display()))?;
     ensure!(output.status.success(), "{} --version: {}", program.display(), output.status);
@@ -108,7 +110,7 @@ fn version(program: &Path) -> anyhow::Result<String> {
 }
 
 /// Joins arguments into a shell command, quoting them where needed.
-fn command_line(words: impl Iterator<Item = String>) -> String {
+pub fn command_line(words: impl Iterator<Item = String>) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=,:@%+".contains(c);
     let quote = |word: String| match word.chars().all(is_plain) && !word.is_empty() {
         true => word,

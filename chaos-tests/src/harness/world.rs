@@ -2,9 +2,10 @@
 
 use std::{
     collections::BTreeMap,
+    path::PathBuf,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -12,7 +13,6 @@ use std::{
 use anyhow::{Context as _, bail};
 use drigs::{
     api::{Api as _, ClusterView, Consistency},
-    model::JobId,
     rpc::client::Client,
 };
 
@@ -20,8 +20,11 @@ use super::{
     cluster::Cluster,
     hosts::{Host, Hosts},
     journal::Journal,
+    progress::Progress,
+    target::Target,
+    witness::{self, Behavior},
 };
-use crate::history::HistoryEvent;
+use crate::history::{HistoryEvent, Node};
 
 pub struct World {
     pub journal: Journal,
@@ -31,17 +34,9 @@ pub struct World {
     pub api: Client,
     /// One client per controller, whose calls are not forwarded.
     direct: BTreeMap<Host, Client>,
-    /// The most recently acknowledged jobs, which all clients read and modify.
-    jobs: Mutex<Vec<JobId>>,
-    pub acknowledged: AtomicU64,
+    pub progress: Progress,
     /// Held during a worker fault, and by a nemesis that must exclude worker faults.
     pub worker_faults: tokio::sync::Mutex<()>,
-    /// Set while the backlog is so large that clients must pause their submissions.
-    backlogged: AtomicBool,
-    /// Set when no new faults or submissions may start.
-    pub finished: AtomicBool,
-    /// Tells the clients and the health monitor to stop.
-    pub closing: AtomicBool,
     /// Failures that the harness found, independently of the checkers.
     failures: Mutex<Vec<String>>,
     term: AtomicU64,
@@ -55,7 +50,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_LAG: u64 = 200;
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(800);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const KNOWN_JOBS: usize = 64;
 /// Number of unfinished tasks above which clients pause their submissions.
 const MAX_BACKLOG: u64 = 150;
 
@@ -77,12 +71,8 @@ impl World {
             cluster,
             hosts,
             api,
-            jobs: Mutex::default(),
-            acknowledged: AtomicU64::new(0),
+            progress: Progress::default(),
             worker_faults: tokio::sync::Mutex::default(),
-            backlogged: AtomicBool::new(false),
-            finished: AtomicBool::new(false),
-            closing: AtomicBool::new(false),
             failures: Mutex::default(),
             term: AtomicU64::new(0),
         })
@@ -198,7 +188,7 @@ impl World {
 
     /// Polls every controller's health, and restarts processes that exit unexpectedly.
     pub async fn watch(self: Arc<Self>, every: Duration) {
-        while !self.closing.load(Ordering::Relaxed) {
+        while !self.progress.is_closing() {
             for host in self.cluster.controllers() {
                 if let Some(view) = self.view(host).await {
                     self.record_health(&view);
@@ -234,37 +224,8 @@ impl World {
 
     async fn check_backlog(&self, host: Host) {
         if let Ok(status) = self.direct[&host].status(Consistency::Stale).await {
-            let tasks = status.tasks;
-            let waiting = tasks.queued + tasks.scheduled + tasks.running + tasks.recovering;
-            self.backlogged.store(waiting > MAX_BACKLOG, Ordering::Relaxed);
+            self.progress.limit_backlog(&status.tasks, MAX_BACKLOG);
         }
-    }
-
-    pub fn is_backlogged(&self) -> bool {
-        self.backlogged.load(Ordering::Relaxed)
-    }
-
-    pub fn is_finished(&self) -> bool {
-        self.finished.load(Ordering::Relaxed)
-    }
-
-    pub fn is_closing(&self) -> bool {
-        self.closing.load(Ordering::Relaxed)
-    }
-
-    pub fn add_job(&self, job: JobId) {
-        let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
-        if jobs.len() == KNOWN_JOBS {
-            jobs.remove(0);
-        }
-        jobs.push(job);
-    }
-
-    /// Picks a recent job using the given random number.
-    pub fn random_job(&self, drawn: usize) -> Option<JobId> {
-        let jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
-        let index = drawn.checked_rem(jobs.len())?;
-        Some(jobs[index])
     }
 
     pub fn fail(&self, message: String) {
@@ -275,7 +236,7 @@ impl World {
     /// Records a failure and ends fault injection.
     pub fn abort(&self, message: String) {
         self.fail(message);
-        self.finished.store(true, Ordering::Relaxed);
+        self.progress.finished.store(true, Ordering::Relaxed);
     }
 
     /// Returns all failures, including unexpected process exits.
@@ -296,5 +257,38 @@ impl World {
             self.cluster.recover(host).with_context(|| format!("{host:?}"))?;
         }
         Ok(())
+    }
+}
+
+impl Target for World {
+    fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    fn progress(&self) -> &Progress {
+        &self.progress
+    }
+
+    fn controllers(&self) -> Vec<(Node, String)> {
+        let cluster = &self.cluster;
+        cluster.controllers().map(|host| (cluster.id(host), cluster.address(host))).collect()
+    }
+
+    fn connect(&self, addresses: Vec<String>, deadline: Duration) -> anyhow::Result<Client> {
+        Ok(Client::new(self.cluster.client_config(addresses, deadline))?)
+    }
+
+    fn run_drigs(&self, args: &[&str]) -> anyhow::Result<String> {
+        self.cluster.run_drigs(args)
+    }
+
+    fn witness(&self, behavior: Behavior) -> Vec<String> {
+        let paths = &self.cluster.paths;
+        witness::command(&paths.chaos, &paths.dir, self.journal.began, behavior)
+    }
+
+    fn data_dirs(&self) -> Vec<(u64, PathBuf)> {
+        let cluster = &self.cluster;
+        cluster.controllers().map(|host| (cluster.id(host), cluster.data_dir(host))).collect()
     }
 }

@@ -185,7 +185,8 @@ async fn record(
     response: impl Future<Output = Result<(Answer, Option<Position>), ApiError>>,
 ) -> Outcome {
     let number = FIRST_CLIENT + u32::try_from(injection.fault).unwrap_or_default();
-    record_call(injection.world, number, host, op, response).await
+    let world = injection.world;
+    record_call(&world.journal, number, world.cluster.id(host), op, response).await
 }
 
 fn user(injection: &Injection<'_>) -> String {
