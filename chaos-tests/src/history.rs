@@ -6,6 +6,8 @@
 //! - `end.json`: the cluster's final state, an [`End`].
 //! - `run.json`: the run's options and statistics.
 //!
+//! `chaos lab` writes one such directory for each lab, and lists them in [`LABS_FILE`].
+//!
 //! Times are microseconds since the start of the run on `CLOCK_MONOTONIC`, which clock faults do not affect.
 
 use std::collections::BTreeMap;
@@ -19,6 +21,23 @@ pub type Micros = u64;
 /// The `target` of a fault in a run with `--failover` names the kind of its worker with one of these.
 pub const WITH_CGROUPS: &str = "with cgroups";
 pub const WITHOUT_CGROUPS: &str = "without cgroups";
+
+pub const LABS_FILE: &str = "labs.json";
+/// In a lab, each time that a machine is off is a fault of its own. It has this name if it is a step of another fault.
+pub const POWER_OFF: &str = "power-off";
+/// The name of the power cut with which a trial tests a claim of `drigs status`.
+pub const VOTER_LOSS: &str = "voter-loss";
+/// Time for which `drigs status` may miss a new fault.
+pub const STATUS_LAG: Micros = 20_000_000;
+/// Time from the loss of a voter in which a job must run and its artifact be read.
+pub const TRIAL_DEADLINE: Micros = 90_000_000;
+
+/// The contents of [`LABS_FILE`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Labs {
+    /// The directory names of all planned labs.
+    pub records: Vec<String>,
+}
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record {
@@ -44,6 +63,10 @@ pub enum HistoryEvent {
     Healed { fault: u64 },
     /// A replica reported its status.
     Health { node: Node, role: String, term: u64, applied: u64, hash: Option<String> },
+    /// `drigs status`, started at `asked` during or after `fault`, printed this after the word `Redundancy`.
+    Status { fault: u64, asked: Micros, line: String },
+    /// The result of the job with an artifact that was submitted during the [`VOTER_LOSS`] `fault`.
+    Trial { fault: u64, job: Option<u64>, read: BlobRead },
     /// All faults are healed. Liveness deadlines count from this event.
     AllHealed,
 }
@@ -210,4 +233,13 @@ pub enum BlobRead {
 pub struct Replica {
     pub applied: u64,
     pub hash: String,
+}
+
+/// Returns whether the `line` of a [`HistoryEvent::Status`] promises that a voter may fail, or `None` if it is not understood.
+pub fn survives_failure(line: &str) -> Option<bool> {
+    match line.split(' ').collect::<Vec<_>>()[..] {
+        ["survives", "no", ..] | ["no", "quorum", ..] => Some(false),
+        ["survives", count, ..] => count.parse().ok().map(|count: u32| count > 0),
+        _ => None,
+    }
 }

@@ -1,10 +1,13 @@
-//! `chaos run` injects faults into a cluster that it starts; `chaos check` checks the recorded history.
+//! `chaos run` and `chaos lab` inject faults into clusters that they start; `chaos check` checks the recorded history.
 
 use std::{ffi::OsString, process::ExitCode};
 
 use chaos_tests::{
     check::{self, CheckArgs},
-    harness::{self, RunArgs},
+    harness::{
+        self, RunArgs,
+        lab::{self, LabArgs},
+    },
 };
 use clap::Parser;
 
@@ -17,6 +20,8 @@ use clap::Parser;
 enum Task {
     /// Inject faults into a cluster of real processes and record the history
     Run(RunArgs),
+    /// Inject an operator's actions and faults into labs from `drigs init`, and record the history of each
+    Lab(LabArgs),
     /// Check the record of a run
     Check(CheckArgs),
 }
@@ -33,6 +38,7 @@ fn main() -> ExitCode {
         }
         _ => match Task::parse() {
             Task::Run(args) => harness::run(&args),
+            Task::Lab(args) => lab::run(&args),
             Task::Check(args) => check::run(&args),
         },
     };

@@ -62,6 +62,8 @@ fn short_run_writes_a_complete_record() {
             | HistoryEvent::Resumed { .. }
             | HistoryEvent::Healed { .. }
             | HistoryEvent::Health { .. }
+            | HistoryEvent::Status { .. }
+            | HistoryEvent::Trial { .. }
             | HistoryEvent::AllHealed => {}
         }
     }

@@ -7,7 +7,7 @@ use super::{
     model::{Attempt, AttemptId, Part, Stop, TaskId},
     record::{Injection, Run},
 };
-use crate::history::{Micros, WitnessEvent, WitnessRecord};
+use crate::history::{Micros, POWER_OFF, VOTER_LOSS, WitnessEvent, WitnessRecord};
 
 /// The records of one job process, from first to last.
 struct Process<'a> {
@@ -31,8 +31,10 @@ const EFFECT_WINDOW: Micros = 60_000_000;
 /// job can run before the process that pauses it does. No other fault has such an allowance.
 const RESUME_ALLOWANCE: Micros = 1_000_000;
 const SUSPEND: &str = "suspend-worker";
-/// Nemeses that may end attempts, because they disconnect a worker or kill its shims.
-const ENDS_WORK: [&str; 14] = [
+/// Nemeses that may end attempts, because they disconnect a worker, kill its shims or cut its power.
+const ENDS_WORK: [&str; 16] = [
+    POWER_OFF,
+    VOTER_LOSS,
     "kill-worker",
     "kill-shim",
     "stop-worker",
@@ -51,9 +53,22 @@ const ENDS_WORK: [&str; 14] = [
 const KILLS_SHIMS: [&str; 5] =
     ["kill-worker", "kill-shim", "kill-running-shim", "kill-paused-shim", "kill-agent-and-shim"];
 /// Nemeses that stop an agent. An attempt that it was about to start is lost and runs elsewhere.
-const ENDS_AGENTS: [&str; 2] = ["kill-agent", "upgrade-worker"];
+const ENDS_AGENTS: [&str; 6] = [
+    "kill-agent",
+    "upgrade-worker",
+    "upgrade",
+    "upgrade-power-cut",
+    "upgrade-missed",
+    "upgrade-crash",
+];
 /// Nemeses that may separate workers from the leader for longer than a job's `lost_after`.
-const ENDS_CONTACT: [&str; 12] = [
+const ENDS_CONTACT: [&str; 18] = [
+    POWER_OFF,
+    VOTER_LOSS,
+    "firewall-leader",
+    "firewall-between-voters",
+    "new-addresses",
+    "upgrade-crash",
     "outage",
     "kill-all",
     "stop-leader",
@@ -153,10 +168,7 @@ pub fn gpus(facts: &Facts, _: &Minimums) -> Vec<Violation> {
     const NAME: &str = "GPUs";
     let mut violations = Vec::new();
     let mut uses: BTreeMap<(&str, &str), Vec<Span>> = BTreeMap::new();
-    let mut sizes: BTreeMap<&str, u64> = BTreeMap::new();
-    for gpu in facts.model.workers.values().flat_map(|worker| &worker.gpus) {
-        sizes.insert(&gpu.uuid, gpu.memory);
-    }
+    let sizes = &facts.model.gpu_sizes;
     let all = processes(facts);
     for process in &all {
         let part = placed(facts, process).map(|(_, part)| part);

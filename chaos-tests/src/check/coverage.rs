@@ -12,7 +12,7 @@ const NAME: &str = "coverage";
 const WORKER_KINDS: [&str; 2] = [WITH_CGROUPS, WITHOUT_CGROUPS];
 
 pub fn check(facts: &Facts, minimum: &Minimums) -> Vec<Violation> {
-    let mut violations = ops(facts.run, minimum);
+    let mut violations = ops(&counts(facts.run), minimum);
     let mut observed: BTreeMap<&str, bool> = BTreeMap::new();
     for injection in &facts.injections {
         *observed.entry(&injection.nemesis).or_default() |= injection.is_observed();
@@ -90,8 +90,8 @@ pub fn by_kind_summary(run: &Run) -> Vec<String> {
     by_kind(&run.injections()).into_iter().map(line).collect()
 }
 
-fn ops(run: &Run, minimum: &Minimums) -> Vec<Violation> {
-    let counts = counts(run);
+/// Compares the [`counts`] of successful calls with their minimums.
+pub fn ops(counts: &BTreeMap<&str, u64>, minimum: &Minimums) -> Vec<Violation> {
     let expected = [
         ("submit", minimum.submissions),
         ("read", minimum.reads),
@@ -113,7 +113,7 @@ fn ops(run: &Run, minimum: &Minimums) -> Vec<Violation> {
 }
 
 /// Counts the successful calls of each kind.
-fn counts(run: &Run) -> BTreeMap<&'static str, u64> {
+pub fn counts(run: &Run) -> BTreeMap<&'static str, u64> {
     let mut counts = BTreeMap::new();
     for call in run.calls() {
         let Some((_, _, answer)) = call.done() else { continue };
@@ -135,7 +135,8 @@ fn counts(run: &Run) -> BTreeMap<&'static str, u64> {
 pub fn summary(run: &Run) -> String {
     let shown: Vec<String> =
         counts(run).into_iter().map(|(name, count)| format!("{count} {name}")).collect();
-    let injections = run.injections();
+    let mut injections = run.injections();
+    injections.retain(|injection| !injection.is_step());
     let observed = injections.iter().filter(|injection| injection.evidence.is_some()).count();
     let (log, records) = (run.log().len(), run.witnesses.len());
     let answered = shown.join(", ");

@@ -4,11 +4,13 @@ mod attempts;
 mod blobs;
 mod coverage;
 mod facts;
+mod labs;
 mod linearizable;
 mod liveness;
 mod model;
 mod real_time;
 mod record;
+mod redundancy;
 mod replay;
 mod replicas;
 mod submissions;
@@ -28,6 +30,7 @@ pub use self::{
     facts::{Minimums, Violation},
     record::Run,
 };
+use crate::history::LABS_FILE;
 
 /// Check the record of a run
 #[derive(Args, Clone, Debug)]
@@ -41,7 +44,7 @@ pub struct CheckArgs {
 type Checker = fn(&Facts, &Minimums) -> Vec<Violation>;
 
 /// All checkers, in report order.
-const CHECKERS: [(&str, Checker); 13] = [
+const CHECKERS: [(&str, Checker); 14] = [
     ("replicas", replicas::check),
     ("replay", replay::check),
     ("real time", real_time::check),
@@ -53,6 +56,7 @@ const CHECKERS: [(&str, Checker); 13] = [
     ("GPUs", attempts::gpus),
     ("running work", attempts::running_work),
     ("blobs", blobs::check),
+    ("redundancy", redundancy::check),
     ("liveness", liveness::check),
     ("coverage", coverage::check),
 ];
@@ -61,6 +65,10 @@ const MAX_SHOWN: usize = 5;
 /// # Errors
 /// Fails if the record cannot be read.
 pub fn run(args: &CheckArgs) -> anyhow::Result<ExitCode> {
+    if args.dir.join(LABS_FILE).exists() {
+        let holds = labs::check(&args.dir, &args.minimums)?;
+        return Ok(if holds { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+    }
     let run = Run::load(&args.dir)?;
     let violations = check_all(&run, &args.minimums);
     print!("{}", report(&run, &args.dir, &violations));

@@ -103,6 +103,15 @@ pub enum Command {
     RetireJobs {
         jobs: BTreeSet<u64>,
     },
+    ForgetWorker {
+        worker: u64,
+    },
+    /// The first command after a restore or a recovery.
+    BeginGeneration {},
+    SettleWorker {},
+    DrainWorker {},
+    ChangeTokens(serde::de::IgnoredAny),
+    ChangeLab(serde::de::IgnoredAny),
     RaiseFeatureLevel {},
     SetCapabilities {},
     SetRenewers {},
@@ -258,7 +267,9 @@ pub type CommandResult = Result<Option<u64>, String>;
 #[derive(Clone, Debug, Default)]
 pub struct Model {
     pub jobs: BTreeMap<u64, Job>,
-    pub workers: BTreeMap<u64, Worker>,
+    workers: BTreeMap<u64, Worker>,
+    /// The memory of each GPU that a worker has registered, also if that worker has left.
+    pub gpu_sizes: BTreeMap<String, u64>,
     pub attempts: BTreeMap<AttemptId, Attempt>,
     /// The unfinished attempts. This set stays small however long the log is.
     active: BTreeSet<AttemptId>,
@@ -266,12 +277,18 @@ pub struct Model {
     /// Idempotency keys of the job actions already applied.
     done: BTreeSet<String>,
     registered: u64,
+    /// The id before that of the next job.
+    last_job: u64,
     gc_epoch: u64,
     now: u64,
     index: u64,
 }
 
 const MAX_CLUSTER_FAILURES: u64 = 16;
+/// After a restore, job ids continue above a multiple of this number, at least half of it ahead.
+const JOB_ID_STEP: u64 = 1_000_000;
+/// What a restore adds to the epoch of garbage collection.
+const GC_EPOCH_STEP: u64 = 1 << 20;
 const MAX_WAITING: usize = 256;
 const CLUSTER_FAILURES: [&str; 5] =
     ["NODE_LOST", "PREEMPTED", "GPU_FAULT", "SUPERVISOR_LOST", "GANG_FAILED"];
@@ -296,14 +313,20 @@ impl Model {
             Command::ReleaseJob { job } => self.unfinished(*job)?.held = false,
             Command::SetPriority {}
             | Command::RaiseFeatureLevel {}
+            | Command::SettleWorker {}
+            | Command::DrainWorker {}
+            | Command::ChangeTokens(_)
+            | Command::ChangeLab(_)
             | Command::SetRenewers {}
             | Command::DropRunLease {}
             | Command::RecordWarning {}
             | Command::RecordSilence {}
             | Command::SetCapabilities {} => {}
             Command::ChangeRules(change) => {
-                if change["Set"].is_null() {
-                    return Err(String::from("the model supports no rules but settings"));
+                if change["Set"].is_null() && change["Policy"].is_null() {
+                    return Err(String::from(
+                        "the model supports no rules but settings and the policy",
+                    ));
                 }
             }
             Command::ChangeBlobs(change) => {
@@ -329,8 +352,15 @@ impl Model {
                 };
                 self.register(worker)?;
             }
+            Command::ForgetWorker { worker } => self.forget(*worker)?,
+            Command::BeginGeneration {} => {
+                self.workers.values_mut().for_each(|worker| worker.connected = false);
+                self.last_job = ((self.last_job + JOB_ID_STEP / 2) / JOB_ID_STEP + 1) * JOB_ID_STEP;
+                self.gc_epoch += GC_EPOCH_STEP;
+            }
             Command::UpdateGpus { worker, epoch, gpus } => {
                 self.worker(*worker, *epoch)?.gpus.clone_from(gpus);
+                self.gpu_sizes.extend(gpus.iter().map(|gpu| (gpu.uuid.clone(), gpu.memory)));
             }
             Command::SilenceWorker { worker, epoch } => {
                 self.worker(*worker, *epoch)?.connected = false
@@ -395,7 +425,8 @@ impl Model {
                 "the model does not support dependencies, begin times or retry conditions",
             ));
         }
-        let id = self.jobs.len() as u64 + 1;
+        self.last_job += 1;
+        let id = self.last_job;
         let indices = spec["array"]["indices"].as_str().map_or_else(|| vec![0], indices);
         let job = Job {
             name: spec["name"].as_str().unwrap_or_default().to_owned(),
@@ -461,14 +492,28 @@ impl Model {
             self.registered
         });
         if old_epoch.is_some_and(|old| new.epoch > old) {
-            let on_it = |attempt: &&AttemptId| self.has_live_part(**attempt, id);
-            for attempt in self.active.iter().filter(on_it).copied().collect::<Vec<_>>() {
-                self.close(attempt, id, &lost());
-            }
+            self.lose_attempts(id);
         }
+        self.gpu_sizes.extend(new.gpus.iter().map(|gpu| (gpu.uuid.clone(), gpu.memory)));
         self.workers.insert(id, new);
         self.promote(id);
         Ok(())
+    }
+
+    fn forget(&mut self, id: u64) -> Result<(), String> {
+        if self.workers.get(&id).ok_or("no such worker")?.connected {
+            return Err(format!("worker {id} is still connected"));
+        }
+        self.lose_attempts(id);
+        self.workers.remove(&id);
+        Ok(())
+    }
+
+    fn lose_attempts(&mut self, worker: u64) {
+        let on_it = |attempt: &&AttemptId| self.has_live_part(**attempt, worker);
+        for attempt in self.active.iter().filter(on_it).copied().collect::<Vec<_>>() {
+            self.close(attempt, worker, &lost());
+        }
     }
 
     fn place(&mut self, id: TaskId, slices: &[Slice], prefetch: bool) -> Result<(), String> {

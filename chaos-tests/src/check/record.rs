@@ -13,7 +13,8 @@ use serde::de::DeserializeOwned;
 
 use super::model::{Batch, Command};
 use crate::history::{
-    Committed, End, HistoryEvent, Micros, Node, Op, Outcome, Position, Record, WitnessRecord,
+    Committed, End, HistoryEvent, Micros, Node, Op, Outcome, POWER_OFF, Position, Record,
+    VOTER_LOSS, WitnessRecord,
 };
 
 /// The contents of a run's record files.
@@ -24,7 +25,7 @@ pub struct Run {
     /// The log of each replica. Equal entries share their memory.
     pub logs: BTreeMap<Node, Vec<Arc<Committed>>>,
     pub end: End,
-    /// The contents of `run.json`, if present. Only the seed, the command and the list of nemeses are used.
+    /// The contents of `run.json`, if present. Only the kind of run, the seed, the command and the list of nemeses are used.
     pub about: serde_json::Value,
 }
 
@@ -98,6 +99,8 @@ impl Run {
                 | HistoryEvent::Resumed { .. }
                 | HistoryEvent::Healed { .. }
                 | HistoryEvent::Health { .. }
+                | HistoryEvent::Status { .. }
+                | HistoryEvent::Trial { .. }
                 | HistoryEvent::AllHealed => {}
             }
         }
@@ -138,6 +141,8 @@ impl Run {
                 HistoryEvent::Invoke { .. }
                 | HistoryEvent::Return { .. }
                 | HistoryEvent::Health { .. }
+                | HistoryEvent::Status { .. }
+                | HistoryEvent::Trial { .. }
                 | HistoryEvent::AllHealed => {}
             }
         }
@@ -162,6 +167,11 @@ impl Run {
 impl Injection {
     pub fn names_worker(&self, worker: &str) -> bool {
         self.target.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == worker)
+    }
+
+    /// Returns whether this is a power cut within another fault or a trial, which does not count as a fault of the run.
+    pub fn is_step(&self) -> bool {
+        [POWER_OFF, VOTER_LOSS].contains(&self.nemesis.as_str())
     }
 
     pub fn is_observed(&self) -> bool {

@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use drigs::api::ClusterView;
 
 use super::stats::Stats;
 use crate::history::{HistoryEvent, Micros, Record};
@@ -69,6 +70,20 @@ impl Journal {
         line.push(b'\n');
         writer.file.write_all(&line).expect("cannot write history.jsonl");
         writer.stats.record(&record);
+    }
+
+    /// Records the role, term, applied index and state hash of the controller that answered.
+    pub fn record_health(&self, view: &ClusterView) {
+        let Some(own) = view.members.iter().find(|member| member.id == view.answered_by) else {
+            return;
+        };
+        self.record(HistoryEvent::Health {
+            node: view.answered_by,
+            role: own.role.clone(),
+            term: view.term,
+            applied: own.applied.unwrap_or_default(),
+            hash: own.state_hash.clone(),
+        });
     }
 
     /// Gives access to the running statistics.

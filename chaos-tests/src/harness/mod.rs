@@ -9,6 +9,7 @@ mod finish;
 mod hosts;
 mod inject;
 mod journal;
+pub mod lab;
 mod loop_disk;
 mod machine;
 mod nemesis;
@@ -74,7 +75,7 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let mode = args.network_mode();
     let nemeses = args.nemeses(mode)?;
     let chaos = std::env::current_exe().context("cannot find this program")?;
-    let (dir, drigs) = (args.empty_dir()?, args.program()?);
+    let (dir, drigs) = (options::empty_dir(&args.dir)?, options::program(args.drigs.as_deref())?);
     let other = args.other_program(&drigs, &dir)?;
     let paths = Paths { dir, drigs, other, chaos };
     println!("Hosts: {}.", mode.describe());

@@ -188,31 +188,30 @@ impl RunArgs {
             }
         }
     }
+}
 
-    /// # Errors
-    /// Fails if the `drigs` executable does not exist.
-    pub fn program(&self) -> anyhow::Result<PathBuf> {
-        let path = match &self.drigs {
-            Some(path) => path.clone(),
-            None => {
-                let own = std::env::current_exe().context("cannot find this program")?;
-                own.with_file_name("drigs")
-            }
-        };
-        let found = path.canonicalize();
-        found.with_context(|| {
-            format!("{} does not exist: build drigs, or name it with --drigs", path.display())
-        })
-    }
+/// # Errors
+/// Fails if the `drigs` executable does not exist.
+pub fn program(given: Option<&Path>) -> anyhow::Result<PathBuf> {
+    let path = match given {
+        Some(path) => path.to_owned(),
+        None => {
+            let own = std::env::current_exe().context("cannot find this program")?;
+            own.with_file_name("drigs")
+        }
+    };
+    let found = path.canonicalize();
+    found.with_context(|| {
+        format!("{} does not exist: build drigs, or name it with --drigs", path.display())
+    })
+}
 
-    /// # Errors
-    /// Fails if the directory is not empty or cannot be created.
-    pub fn empty_dir(&self) -> anyhow::Result<PathBuf> {
-        std::fs::create_dir_all(&self.dir)
-            .with_context(|| format!("cannot create {}", self.dir.display()))?;
-        let dir = self.dir.canonicalize().context("cannot find the directory")?;
-        let is_empty = std::fs::read_dir(&dir).context("cannot list --dir")?.next().is_none();
-        ensure!(is_empty, "{} is not empty", dir.display());
-        Ok(dir)
-    }
+/// # Errors
+/// Fails if the directory is not empty or cannot be created.
+pub fn empty_dir(dir: &Path) -> anyhow::Result<PathBuf> {
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let dir = dir.canonicalize().context("cannot find the directory")?;
+    let is_empty = std::fs::read_dir(&dir).context("cannot list --dir")?.next().is_none();
+    ensure!(is_empty, "{} is not empty", dir.display());
+    Ok(dir)
 }

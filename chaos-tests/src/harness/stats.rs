@@ -112,6 +112,8 @@ impl Stats {
             }
             HistoryEvent::Resumed { .. }
             | HistoryEvent::Health { .. }
+            | HistoryEvent::Status { .. }
+            | HistoryEvent::Trial { .. }
             | HistoryEvent::AllHealed => {}
         }
     }

@@ -41,15 +41,15 @@ impl Drop for Tmpfs {
     }
 }
 
-/// Shrinks the tmpfs to its current usage. Retries, because the resize fails if usage grows in between.
+/// Shrinks the tmpfs to its current usage and `free` bytes. Retries, because the resize fails if usage grows in between.
 ///
 /// # Errors
 /// Fails if the tmpfs cannot be resized.
-pub fn fill(path: &Path) -> anyhow::Result<()> {
+pub fn fill(path: &Path, free: u64) -> anyhow::Result<()> {
     let mut tries = 0;
     loop {
         let disk = rustix::fs::statvfs(path).context("cannot read the disk usage")?;
-        match resize(path, (disk.f_blocks - disk.f_bfree) * disk.f_frsize) {
+        match resize(path, (disk.f_blocks - disk.f_bfree) * disk.f_frsize + free) {
             Err(_) if tries < TRIES => tries += 1,
             done => return done,
         }

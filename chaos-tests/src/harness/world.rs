@@ -24,7 +24,7 @@ use super::{
     target::Target,
     witness::{self, Behavior},
 };
-use crate::history::{HistoryEvent, Node};
+use crate::history::Node;
 
 pub struct World {
     pub journal: Journal,
@@ -210,16 +210,7 @@ impl World {
     /// Records a controller's role, term, applied index and state hash.
     pub fn record_health(&self, view: &ClusterView) {
         self.term.fetch_max(view.term, Ordering::Relaxed);
-        let Some(own) = view.members.iter().find(|member| member.id == view.answered_by) else {
-            return;
-        };
-        self.journal.record(HistoryEvent::Health {
-            node: view.answered_by,
-            role: own.role.clone(),
-            term: view.term,
-            applied: own.applied.unwrap_or_default(),
-            hash: own.state_hash.clone(),
-        });
+        self.journal.record_health(view);
     }
 
     async fn check_backlog(&self, host: Host) {

@@ -1,6 +1,7 @@
 //! Tests the checkers: each invalid history must fail the intended checker, and unusual but valid ones must pass.
 
 mod invalid;
+mod lab;
 mod sample;
 mod unusual;
 

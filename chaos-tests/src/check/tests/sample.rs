@@ -71,7 +71,7 @@ pub fn seen(job: u64, held: bool, tasks: &[(&str, u64)]) -> JobSeen {
     JobSeen { job, name: format!("n{job}"), held, tasks }
 }
 
-fn submit(job: u64, more: Value) -> Value {
+pub fn submit(job: u64, more: Value) -> Value {
     let mut spec = json!({"name": format!("n{job}"), "array": null, "begin": null, "dependencies": [],
         "held": false, "retry": {"max": 0, "on": []}});
     for (name, value) in more.as_object().expect("an object") {
@@ -80,7 +80,7 @@ fn submit(job: u64, more: Value) -> Value {
     json!({"SubmitJob": {"spec": spec, "user": "u", "key": format!("k{job}")}})
 }
 
-fn place(job: u64, index: u64, slices: &[(u64, &str)]) -> Value {
+pub fn place(job: u64, index: u64, slices: &[(u64, &str)]) -> Value {
     let slice = |(worker, gpu): &(u64, &str)| {
         let gpus = if gpu.is_empty() { json!([]) } else { json!([{"gpu": gpu, "share": null}]) };
         json!({"worker": worker, "epoch": 1, "cpus": 100, "memory": 10, "gpus": gpus})
@@ -93,12 +93,12 @@ fn start(job: u64, worker: u64) -> Value {
     json!({"StartPart": {"attempt": attempt(job, 0, 1), "worker": worker, "epoch": 1}})
 }
 
-fn end(attempt: Value, worker: u64, reason: &str, code: i64) -> Value {
+pub fn end(attempt: Value, worker: u64, reason: &str, code: i64) -> Value {
     let ending = json!({"reason": reason, "exit_code": code});
     json!({"EndPart": {"attempt": attempt, "worker": worker, "epoch": 1, "ending": ending}})
 }
 
-fn attempt(job: u64, index: u64, number: u64) -> Value {
+pub fn attempt(job: u64, index: u64, number: u64) -> Value {
     json!({"task": {"job": job, "index": index}, "number": number})
 }
 

@@ -35,7 +35,7 @@ pub async fn full(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let deadline = Instant::now() + DETECTION_TIMEOUT;
     // Keep filling: the controller frees space when it deletes an old snapshot.
     let ended = loop {
-        tmpfs::fill(&disk)?;
+        tmpfs::fill(&disk, 0)?;
         match cluster.wait_for_exit(victim, FILL_EVERY).await {
             Err(_) if Instant::now() < deadline => {}
             ended => break ended,
