@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::{Change, MINIMUMS, sample::*};
+use super::{Change, MINIMUMS, invalid::replace_fault, sample::*};
 use crate::{
     check::{Run, check_all},
     history::{

@@ -53,9 +53,9 @@ pub const SIZE: usize = 4;
 pub const RESERVE: u64 = 64 << 20;
 /// These keep the log for the checkers, and fit the periods to faults that last a minute. Slow heartbeats let many labs share a CPU.
 const CONTROLLER_ENV: [&str; 8] = [
-    "DRIGS_HEARTBEAT=300ms",
-    "DRIGS_ELECTION_MIN=1200ms",
-    "DRIGS_ELECTION_MAX=2400ms",
+    "DRIGS_HEARTBEAT=250ms",
+    "DRIGS_ELECTION_MIN=1s",
+    "DRIGS_ELECTION_MAX=2s",
     "DRIGS_KEEP_LOG=true",
     "DRIGS_LEASE=8s",
     "DRIGS_STORAGE_GC_INTERVAL=5s",
