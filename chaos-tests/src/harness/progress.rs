@@ -7,10 +7,10 @@ use std::sync::{
 
 use drigs::{api::TaskCountsView, model::JobId};
 
-#[derive(Default)]
 pub struct Progress {
     /// The most recently acknowledged jobs, which all clients read and modify.
     jobs: Mutex<Vec<JobId>>,
+    max_jobs: usize,
     pub acknowledged: AtomicU64,
     /// Set while the backlog is so large that clients must pause their submissions.
     backlogged: AtomicBool,
@@ -20,9 +20,19 @@ pub struct Progress {
     pub closing: AtomicBool,
 }
 
-const KNOWN_JOBS: usize = 64;
-
 impl Progress {
+    /// Clients will read and modify the latest `max_jobs` jobs.
+    pub fn new(max_jobs: usize) -> Progress {
+        Progress {
+            jobs: Mutex::default(),
+            max_jobs,
+            acknowledged: AtomicU64::new(0),
+            backlogged: AtomicBool::new(false),
+            finished: AtomicBool::new(false),
+            closing: AtomicBool::new(false),
+        }
+    }
+
     /// Pauses submissions while more than `max` tasks are unfinished.
     pub fn limit_backlog(&self, tasks: &TaskCountsView, max: u64) {
         let waiting = tasks.queued + tasks.scheduled + tasks.running + tasks.recovering;
@@ -43,7 +53,7 @@ impl Progress {
 
     pub fn add_job(&self, job: JobId) {
         let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
-        if jobs.len() == KNOWN_JOBS {
+        if jobs.len() == self.max_jobs {
             jobs.remove(0);
         }
         jobs.push(job);

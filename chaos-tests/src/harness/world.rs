@@ -50,6 +50,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_LAG: u64 = 200;
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(800);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const KNOWN_JOBS: usize = 64;
 /// Number of unfinished tasks above which clients pause their submissions.
 const MAX_BACKLOG: u64 = 150;
 
@@ -71,7 +72,7 @@ impl World {
             cluster,
             hosts,
             api,
-            progress: Progress::default(),
+            progress: Progress::new(KNOWN_JOBS),
             worker_faults: tokio::sync::Mutex::default(),
             failures: Mutex::default(),
             term: AtomicU64::new(0),

@@ -58,6 +58,8 @@ struct Known {
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 const VIEW_TIMEOUT: Duration = Duration::from_secs(3);
 const COMMAND_SECONDS: u32 = 30;
+/// The clients of a lab are slow, so only their latest jobs can still be held or cancelled.
+const KNOWN_JOBS: usize = 4;
 /// Number of unfinished tasks above which clients pause their submissions.
 const MAX_BACKLOG: u64 = 20;
 
@@ -69,7 +71,7 @@ impl Access {
         let known = Known { controllers: vec![(1, first.address())], ..Known::default() };
         Ok(Access {
             journal,
-            progress: Progress::default(),
+            progress: Progress::new(KNOWN_JOBS),
             connector: Connector::Encrypted(Tls::for_client(ca())?),
             secret: secret.context("cannot read the lab's secret")?.trim().to_owned(),
             known: Mutex::new(known),
