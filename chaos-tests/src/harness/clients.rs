@@ -31,6 +31,8 @@ pub struct Workload {
     pub submissions: Option<u64>,
     /// Fraction of jobs that may be long, use GPUs, or have several tasks.
     pub heavy_fraction: f64,
+    /// Fraction of those jobs that are made long, besides the few that are anyway.
+    pub long_fraction: f64,
     /// Percentage of calls that are submissions, unless the cluster is backlogged.
     pub submit_percent: u32,
 }
@@ -104,8 +106,7 @@ impl ClientTask {
     async fn submit(&mut self) {
         self.submitted += 1;
         let name = format!("client-{}-{}", self.number, self.submitted);
-        let heavy = self.rng.random_bool(self.workload.heavy_fraction);
-        let spec = random_spec(&mut self.rng, heavy, &name, &*self.target);
+        let spec = random_spec(&mut self.rng, self.workload, &name, &*self.target);
         let key = format!("key-{name}");
         let op = Op::Submit { key: key.clone(), name, tasks: spec.tasks() };
         loop {
@@ -260,8 +261,8 @@ fn classify_error(op: &Op, error: &ApiError) -> Outcome {
 }
 
 /// Generates a job. Light jobs are short and small. Heavy jobs may use GPUs, be arrays or gangs, run long, or fail.
-fn random_spec(rng: &mut StdRng, heavy: bool, name: &str, target: &dyn Target) -> JobSpec {
-    if !heavy {
+fn random_spec(rng: &mut StdRng, workload: Workload, name: &str, target: &dyn Target) -> JobSpec {
+    if !rng.random_bool(workload.heavy_fraction) {
         let behavior = Behavior { millis: rng.random_range(0..100), ..Behavior::default() };
         return JobSpec {
             name: name.to_owned(),
@@ -276,6 +277,7 @@ fn random_spec(rng: &mut StdRng, heavy: bool, name: &str, target: &dyn Target) -
         };
     }
     let (min, max) = match rng.random_range(0..100) {
+        _ if rng.random_bool(workload.long_fraction) => LONG_JOB_MS,
         0..70 => (30, 300),
         70..88 => (300, 2000),
         _ => LONG_JOB_MS,

@@ -95,6 +95,7 @@ impl RunArgs {
             pause,
             submissions: self.submissions,
             heavy_fraction: heavy,
+            long_fraction: 0.0,
             submit_percent: submits,
         }
     }

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     fs,
-    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -21,7 +20,10 @@ use drigs::{
 };
 use tokio::task::JoinSet;
 
-use super::machine::{CHAOS, DRIGS, Machine, PATH, RECORD, SCRATCH, last_line};
+use super::{
+    logs::data_id,
+    machine::{CHAOS, DRIGS, Machine, PATH, RECORD, SCRATCH, last_line},
+};
 use crate::{
     harness::{
         journal::Journal,
@@ -79,7 +81,7 @@ impl Access {
     }
 
     pub fn set_machines<'a>(&self, machines: impl Iterator<Item = &'a Machine>) {
-        let machines = machines.map(|it| (it.address(), it.dir().join("controller")));
+        let machines = machines.map(|it| (it.address(), it.controller_dir()));
         self.known().machines = machines.collect();
     }
 
@@ -208,11 +210,7 @@ impl Target for Access {
     }
 
     fn data_dirs(&self) -> Vec<(u64, PathBuf)> {
-        // A restore reuses controller ids, but a tmpfs does not reuse inodes.
-        let identify = |(_, dir): (String, PathBuf)| {
-            let metadata = dir.metadata().ok()?;
-            Some((metadata.dev() << 32 | metadata.ino(), dir))
-        };
+        let identify = |(_, dir): (String, PathBuf)| Some((data_id(&dir).ok()?, dir));
         let machines = self.known().machines.clone();
         machines.into_iter().filter_map(identify).collect()
     }

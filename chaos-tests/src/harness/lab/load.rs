@@ -47,7 +47,8 @@ impl Load {
             workload: Workload {
                 pause,
                 submissions: None,
-                heavy_fraction: 0.7,
+                heavy_fraction: 0.8,
+                long_fraction: 0.5,
                 submit_percent: 30,
             },
             count: args.clients,

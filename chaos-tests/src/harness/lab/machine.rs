@@ -123,6 +123,10 @@ impl Machine {
         self.lib().join("drigs")
     }
 
+    pub fn controller_dir(&self) -> PathBuf {
+        self.dir().join("controller")
+    }
+
     pub fn is_on(&self) -> bool {
         self.power.is_some()
     }
@@ -167,6 +171,21 @@ impl Machine {
         unshare.wait()?;
         service.map(|(mut child, _)| child.wait()).transpose()?;
         Ok(writeln!(self.open_log()?, "chaos: power off")?)
+    }
+
+    /// Stops the machine's controller, if it runs, for the time of `work`.
+    pub fn pause_controller(
+        &self,
+        work: impl FnOnce() -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let Some(power) = &self.power else { return work() };
+        let namespace = |pid: u32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
+        let mut all = process::find_by_args(&["controller"]).into_iter().map(|(pid, _)| pid);
+        let pid = all.find(|pid| namespace(*pid) == namespace(power.init));
+        let pid = pid.with_context(|| format!("{} runs no controller", self.name))?;
+        process::send(pid, Signal::STOP)?;
+        let result = work();
+        process::send(pid, Signal::CONT).and(result)
     }
 
     /// Deletes everything on the disk of a machine that is off.

@@ -3,6 +3,7 @@
 mod access;
 mod health;
 mod load;
+mod logs;
 mod machine;
 mod nemesis;
 mod operator;

@@ -1,6 +1,6 @@
 //! A lab, and what an operator does to its machines.
 
-use std::{collections::BTreeMap, fs, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use drigs::api::Api as _;
@@ -11,20 +11,22 @@ use super::{
     access::Access,
     health,
     load::Load,
-    machine::{Machine, RECORD, SCRATCH},
+    logs::Logs,
+    machine::{Machine, RECORD},
     options::LabArgs,
     plan::Plan,
     release,
 };
 use crate::{
-    harness::{finish, journal::Journal, process::run, target::Target as _, tmpfs},
-    history::{HistoryEvent, Micros, Node, POWER_OFF},
+    harness::{finish, journal::Journal, target::Target as _, tmpfs},
+    history::{HistoryEvent, Micros, POWER_OFF},
 };
 
 pub struct Lab {
     pub name: String,
     pub access: Arc<Access>,
     pub load: Load,
+    pub logs: Logs,
     pub runtime: Handle,
     pub machines: BTreeMap<String, Machine>,
     /// When the latest fault began.
@@ -96,6 +98,7 @@ impl Lab {
             name: plan.name(),
             load: Load::new(access.clone(), args, plan.seed),
             machines: BTreeMap::from([(first.name.clone(), first)]),
+            logs: Logs::default(),
             last_fault_at: 0,
             failures: Vec::new(),
             has_lost_history: false,
@@ -257,15 +260,10 @@ impl Lab {
         self.runtime.block_on(finish::wait_for_jobs(&api, timeout))
     }
 
-    /// Exports the log of a machine that is off, up to the index `last`, as that of replica `id`.
-    pub fn export_log(&self, name: &str, id: Node, last: u64) -> anyhow::Result<()> {
-        // Opening a data directory writes to it.
-        let (from, copy) =
-            (self.machines[name].dir().join("controller"), format!("{SCRATCH}/copy"));
-        run("cp", &["-a", &from.to_string_lossy(), &copy])?;
-        let exported = finish::export_log(Path::new(&copy), Path::new(RECORD), id, last);
-        fs::remove_dir_all(&copy)?;
-        exported
+    /// Exports the logs of all voters. Call this only while the lab is one cluster.
+    pub fn save_logs(&mut self) -> anyhow::Result<()> {
+        let voters = self.roles()?.voters;
+        voters.iter().try_for_each(|name| self.logs.save(&self.machines[name], u64::MAX))
     }
 
     pub fn begin(&mut self, fault: u64, nemesis: &str, target: &str) {

@@ -16,7 +16,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    health,
+    health, logs,
     machine::{self, DRIGS, RECORD},
     nemesis::{self, Injection},
     operator::{Lab, SIZE},
@@ -149,7 +149,8 @@ fn inject_all(lab: &mut Lab, plan: &Plan) -> anyhow::Result<()> {
 
 fn recover(lab: &mut Lab) -> anyhow::Result<()> {
     lab.heal()?;
-    health::wait_until_redundant(lab)
+    health::wait_until_redundant(lab)?;
+    if lab.has_lost_history { Ok(()) } else { lab.save_logs() }
 }
 
 /// Waits for the jobs, and saves the final state and the logs.
@@ -170,7 +171,7 @@ fn finish(lab: &mut Lab) -> anyhow::Result<()> {
     lab.machines.values_mut().try_for_each(machine::Machine::power_off)?;
     for (id, address) in controllers {
         let machine = lab.machines.values().find(|it| it.address() == address);
-        lab.export_log(&machine.context("a controller has no machine")?.name, id, u64::MAX)?;
+        logs::export(machine.context("a controller has no machine")?, id, u64::MAX)?;
     }
     finish::write_end(Path::new(RECORD), &End { replicas, jobs, left_over, blobs })
 }

@@ -22,8 +22,6 @@ struct Backup {
     index: u64,
 }
 
-/// The log before a restore is exported under the fault's number times this, since the new lineage reuses controller ids.
-const OLD_LOG_STEP: u64 = 1000;
 /// Longer than the 30 s for which a majority must have had a leader to win over an unconfirmed recovery.
 const MAJORITY_AGE: Duration = Duration::from_secs(35);
 
@@ -33,7 +31,7 @@ pub fn restore(injection: &mut Injection, count: usize) -> anyhow::Result<()> {
     let (leader, names) = (injection.leader()?, injection.lab.names());
     injection.begin(&names);
     injection.lab.power_off(&names)?;
-    export_old_log(injection, &leader, &backups[0])?;
+    export_old_log(injection.lab, &leader, &backups[0])?;
     for backup in backups.iter().rev() {
         injection.lab.power_off(&names)?;
         let name = injection.any_machine();
@@ -56,7 +54,7 @@ pub fn restore_beside_majority(injection: &mut Injection) -> anyhow::Result<()> 
         firewall::block(&machines[&voters[own]], &condition)?;
     }
     injection.lab.power_off(&voters[..1])?;
-    export_old_log(injection, &voters[0], &backups[0])?;
+    export_old_log(injection.lab, &voters[0], &backups[0])?;
     restore_on(injection, &voters[0], &backups[0])?;
     injection.pause(0.0..40.0);
     injection.lab.heal()?;
@@ -149,8 +147,8 @@ fn resume_clients(lab: &mut Lab) {
     lab.load.start();
 }
 
-fn export_old_log(injection: &Injection, name: &str, backup: &Backup) -> anyhow::Result<()> {
-    injection.lab.export_log(name, (injection.fault + 1) * OLD_LOG_STEP, backup.index)
+fn export_old_log(lab: &mut Lab, name: &str, backup: &Backup) -> anyhow::Result<()> {
+    lab.logs.save(&lab.machines[name], backup.index)
 }
 
 /// Restores a backup on a machine that is off, with confirmation if the program asks for one.
