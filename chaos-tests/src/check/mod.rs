@@ -2,6 +2,7 @@
 
 mod attempts;
 mod blobs;
+mod commands;
 mod coverage;
 mod facts;
 mod labs;
