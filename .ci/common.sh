@@ -11,7 +11,9 @@ export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false 
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-3}
 
 # Compiled dependencies, tools and job durations are kept here for all checkouts. An empty value turns the cache off.
-export DRIGS_CI_CACHE=${DRIGS_CI_CACHE-${XDG_CACHE_HOME:-~/.cache}/drigs-ci}
+# Root's tests run the tools as other users, who cannot enter its home.
+if [ "$(id -u)" = 0 ]; then cache_home=/var/cache; else cache_home=${XDG_CACHE_HOME:-~/.cache}; fi
+export DRIGS_CI_CACHE=${DRIGS_CI_CACHE-$cache_home/drigs-ci}
 if [ -n "$DRIGS_CI_CACHE" ]; then
   DRIGS_CI_CACHE=$(realpath -m "$DRIGS_CI_CACHE")
   if ! mkdir -p "$DRIGS_CI_CACHE" || [ ! -w "$DRIGS_CI_CACHE" ]; then
