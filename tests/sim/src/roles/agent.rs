@@ -73,7 +73,7 @@ impl Agent {
             return;
         }
         let Some(exchange) = &mut self.exchange else {
-            world.network.assign(self.host, &self.address);
+            world.network.assign(self.host, &world.machines[&self.host].address);
             world.run_controller(self.host, self.controller.as_ref());
             self.exchange = Some(self.send(world, &self.members, loss));
             return;
