@@ -4,12 +4,14 @@ from drigs_testing import wait_for
 from drigs_testing.machines import MachinesTest
 
 SURVIVES = "survives 1 controller failure"
+# The connect timeout grows with these, and must not delay `drigs status`.
+SLOW_ELECTIONS = ["--controller-env=DRIGS_ELECTION_MIN=1s", "--controller-env=DRIGS_ELECTION_MAX=2s"]
 NEW_CONNECTIONS = "INPUT -i eth0 -p tcp --syn --dport 7070"
 
 
 class Health(MachinesTest):
     def test_firewalls_are_noticed_and_new_addresses_need_no_quorum(self):
-        a, b, c = machines = self.lab("abc", "--replace-after=1h")
+        a, b, c = machines = self.lab("abc", "--replace-after=1h", *SLOW_ELECTIONS)
         laptop = self.network.add("laptop")
         laptop.run("sh", "-c", a.drigs("user", "add", "ann", "--role=admin").stdout)
         a.wait_for_status(SURVIVES)

@@ -105,6 +105,9 @@ pub enum PeerError {
 /// Maximum size of a gRPC message between controllers, in bytes. It is generous because one log entry can be much larger than a
 /// normal replication message.
 pub const MAX_MESSAGE: usize = 256 << 20;
+/// A request's timeout starts once there is a connection. The connect timeout grows with the election timeout, and can exceed the
+/// time that the callers of [`Network::probe_all`] have.
+const MAX_PROBE_CONNECT_TIME: Duration = Duration::from_millis(1500);
 /// Initial backoff between attempts to reach a peer.
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
@@ -131,7 +134,7 @@ impl Network {
         Peer { id, client, network: self.clone(), tracked_address, failures: 0 }
     }
 
-    /// Probes `targets` concurrently and returns the replies that arrive within `timeout`.
+    /// Probes `targets` concurrently and returns the replies that arrive within `timeout`, plus [`MAX_PROBE_CONNECT_TIME`].
     pub async fn probe_all(
         &self,
         targets: Vec<(NodeId, String)>,
@@ -140,7 +143,9 @@ impl Network {
     ) -> BTreeMap<NodeId, ProbeResponse> {
         let probes = targets.into_iter().map(|(id, address)| async move {
             let mut peer = self.peer(id, &address).ok()?;
-            Some((id, peer.probe_with(probe, timeout).await.ok()?))
+            let reply = peer.probe_with(probe, timeout);
+            let reply = tokio::time::timeout(timeout + MAX_PROBE_CONNECT_TIME, reply).await;
+            Some((id, reply.ok()?.ok()?))
         });
         join_all(probes).await.into_iter().flatten().collect()
     }
