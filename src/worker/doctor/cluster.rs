@@ -50,8 +50,14 @@ impl Cluster {
         let own = self.worker.as_ref().map(|it| &it.name);
         let is_covered = |it: &Problem| {
             let is_of_worker = it.is(ProblemKind::Worker) || it.is(ProblemKind::Gpu);
-            it.is(ProblemKind::Controller) || is_of_worker && it.machine.as_ref() == own
+            is_of_worker && it.machine.as_ref() == own
         };
+        // The list knows why a controller is down, so its remedy replaces the general one.
+        if let Some(down) = self.checks.first_mut().filter(|it| it.fix.is_some())
+            && problems.iter().any(|it| it.controller.is_some())
+        {
+            down.fix = Some(String::from("see the `cluster` checks"));
+        }
         let others = problems.into_iter().filter(|it| !is_covered(it));
         self.checks.extend(others.map(|it| Check::warning("cluster", it.headline(), it.remedy)));
     }
@@ -71,7 +77,8 @@ fn failed(error: ApiError) -> Check {
     let fix = match error.kind == ErrorKind::Denied {
         true => "set DRIGS_TOKEN_FILE to a file with a valid token",
         false => {
-            "start a cluster with `drigs server`, or set DRIGS_CONTROLLERS=HOST:7070 and open that port; `--local` skips this check"
+            "check that a majority of the controllers run, and that this machine can reach their port. `drigs login` or \
+             DRIGS_CONTROLLERS names other controllers; `--local` skips this check"
         }
     };
     Check::error(CONTROLLERS, error.message, fix)
