@@ -19,8 +19,12 @@ fn history_file(lab: &Lab, controller: &str) -> PathBuf {
 
 /// Counts the events in a controller's history file that meet an SQL condition.
 fn count_stored(lab: &Lab, controller: &str, condition: &str) -> i64 {
+    count_rows(lab, controller, "events", condition)
+}
+
+fn count_rows(lab: &Lab, controller: &str, table: &str, condition: &str) -> i64 {
     let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY;
-    let sql = format!("SELECT count(*) FROM events WHERE {condition}");
+    let sql = format!("SELECT count(*) FROM {table} WHERE {condition}");
     rusqlite::Connection::open_with_flags(history_file(lab, controller), flags)
         .and_then(|db| db.query_row(&sql, [], |row| row.get(0)))
         .unwrap_or(0)
@@ -200,7 +204,12 @@ fn utilization_survives_the_leader_and_a_restart() {
     };
     let leader = lab.leader();
     let follower = format!("controller-{}", leader % 3 + 1);
-    wait_until("a follower has recorded the load", || {
+    // A report merges all controllers' samples, so only the files show who has recorded the load.
+    wait_until("every controller has recorded the load", || {
+        let load = "allocated > 0 AND busy > 0 AND waiting > 0";
+        CONTROLLERS.iter().all(|name| count_rows(&lab, name, "utilization", load) > 0)
+    });
+    wait_until("a follower reports the load", || {
         has_load(&report(&lab, &["-H", &lab.address(&follower), "--stale"]))
     });
 
