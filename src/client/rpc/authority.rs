@@ -2,7 +2,7 @@
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose,
-    IsCa, Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
+    IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
 
@@ -32,7 +32,7 @@ pub fn is_key_of(key: &str, certificates: &[CertificateDer<'_>]) -> bool {
 
 /// Creates a CA. Fails if no key can be generated.
 pub fn create(now: Timestamp, lifetime: Millis) -> Result<Issued, Error> {
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     let certificate = ca_params(now, lifetime)?.self_signed(&key)?.pem();
     Ok(Issued { certificate, key: key.serialize_pem() })
 }
@@ -47,8 +47,13 @@ pub fn issue(ca_key: &str, host: &str, now: Timestamp, lifetime: Millis) -> Resu
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     Ok(Issued { certificate: params.signed_by(&key, &ca)?.pem(), key: key.serialize_pem() })
+}
+
+/// Controllers check each other over new connections, and a handshake costs many times more with rcgen's default, P-384.
+fn new_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
 fn ca_params(now: Timestamp, lifetime: Millis) -> Result<CertificateParams, Error> {
