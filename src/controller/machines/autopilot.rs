@@ -15,6 +15,7 @@ use uuid::Uuid;
 use super::{
     contender::{Lineages, fresh_ids},
     health::{Facts, WARM_UP},
+    observation::{Starting, is_caught_up, is_reachable, observe, role, spares},
     recorder::{self, Alerts},
     registry::{Machine, Registry},
     survey::{Survey, check_ports},
@@ -23,14 +24,14 @@ use crate::{
     blobs::Storage,
     calls::replica::{Replica, unavailable},
     host::Host,
-    raft::{self, MAX_PROMOTION_LAG, NodeId},
+    raft::{self, NodeId},
     secrets::Secrets,
 };
 use drigs_client::api::{
     ApiError, ErrorKind, MemberAction,
     machines::{MachineOrders, MachineReport, MachineRole, MachineView, UpgradeOrder},
 };
-use drigs_core::autopilot::{Change, Health, Member, Spare, next_change};
+use drigs_core::autopilot::{Change, Health, next_change};
 use drigs_core::level::LAB_LEVEL;
 use drigs_core::model::lineage::{Relation, relation};
 use drigs_core::model::{Millis, Problem, ProblemKind};
@@ -63,22 +64,11 @@ struct Progress {
     survey: Option<Survey>,
 }
 
-/// A controller that a machine was told to start, and that is no member yet.
-#[derive(Clone, Copy)]
-struct Starting {
-    machine: Uuid,
-    id: NodeId,
-    since: Instant,
-}
-
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Time for which a machine must be online before it gets a controller.
-const STABLE_AFTER: Duration = Duration::from_secs(3);
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
-/// Time within which a new controller must answer. After that, its machine is passed over for [`RETRY_AFTER`].
+/// Time within which a new controller must answer. After that, other machines are tried first.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_AFTER: Duration = Duration::from_secs(120);
 const BACKUP_MACHINES: usize = 2;
 
 impl Autopilot {
@@ -354,8 +344,9 @@ impl Autopilot {
         // No role changes before the first measurements.
         progress.survey.as_ref()?;
         let (members, spares) = self.judge(&progress, all, &down, |facts| {
-            let observe =
-                |it: &raft::Member| self.observe(it, progress.down_since.get(&it.id), facts);
+            let observe = |it: &raft::Member| {
+                observe(it, progress.down_since.get(&it.id), status.id, self.replace_after, facts)
+            };
             (Vec::from_iter(all.iter().map(observe)), spares(facts, progress.starting))
         });
         let change = next_change(status.id, &members, &spares);
@@ -367,35 +358,6 @@ impl Autopilot {
         progress.settled_at = (change.is_none() && !is_waiting).then_some(now);
         let voters = members.iter().filter(|it| it.is_voter).count();
         change.filter(|it| is_warm || !matches!(it, Change::SetVoters(ids) if ids.len() < voters))
-    }
-
-    fn observe(
-        &self,
-        member: &raft::Member,
-        down_since: Option<&Instant>,
-        facts: &Facts<'_>,
-    ) -> Member {
-        let machine = facts.machines.iter().find(|it| it.runs(member.id, &member.address));
-        let is_overdue = |since: Instant| since.elapsed() >= self.replace_after;
-        // The machine was installed anew, or has been up for a long time without its controller.
-        let is_broken = |since| {
-            candidates(facts).filter(|it| it.is_at(&member.address)).any(|it| {
-                it.report.controller != Some(member.id) || is_overdue(it.online_since.max(since))
-            })
-        };
-        let is_unhealthy = machine.is_some_and(|it| !facts.obstacles(it).is_empty());
-        let has_data = facts.survey.lacking(member.id) == Some(0);
-        let health = match down_since.copied() {
-            _ if machine.is_some_and(|it| it.report.leaving) => Health::Leaving,
-            Some(since) if since.elapsed() >= STABLE_AFTER && is_broken(since) => Health::Broken,
-            Some(since) if is_overdue(since) => Health::Dead,
-            // A learner that is not healthy makes way for a spare that is.
-            None if !member.voter && is_unhealthy => Health::Dead,
-            None if !member.voter && !has_data => Health::Waiting,
-            None if member.id == self.replica.raft.id() || is_caught_up(member) => Health::Ready,
-            Some(_) | None => Health::Waiting,
-        };
-        Member { id: member.id, is_voter: member.voter, is_managed: machine.is_some(), health }
     }
 
     async fn make(&self, change: &Change) -> Result<(), ApiError> {
@@ -441,51 +403,6 @@ impl Autopilot {
         }
         added
     }
-}
-
-fn candidates<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a Machine> {
-    facts.machines.iter().copied().filter(|it| it.is_candidate())
-}
-
-/// Returns the healthy spare machines: first the one that is starting a controller, and last those that have failed to.
-fn spares(facts: &Facts<'_>, starting: Option<Starting>) -> Vec<Spare> {
-    let is_starting = |it: &Machine| starting.is_some_and(|new| new.machine == it.report.machine);
-    let failed_at = |it: &Machine| it.failure.as_ref().map(|(at, _)| *at);
-    let is_member = |it: &Machine| {
-        facts
-            .members
-            .iter()
-            .any(|member| it.is_at(&member.address) || it.report.controller == Some(member.id))
-    };
-    let mut machines: Vec<&Machine> = candidates(facts).filter(|it| !is_member(it)).collect();
-    machines.retain(|it| facts.obstacles(it).is_empty());
-    machines.retain(|it| failed_at(it).is_none_or(|at| at.elapsed() >= RETRY_AFTER));
-    machines.sort_by_key(|it| (!is_starting(it), failed_at(it), &it.report.name));
-    let spare = |it: &Machine| Spare {
-        machine: it.report.machine,
-        is_ready: is_starting(it)
-            || it.report.controller.is_none()
-                && it.online_since.elapsed() >= STABLE_AFTER
-                && it.report.address.as_ref().is_some_and(|at| facts.survey.ports.contains_key(at)),
-    };
-    machines.into_iter().map(spare).collect()
-}
-
-fn role(machine: &Machine, members: &[raft::Member]) -> MachineRole {
-    match machine.member(members) {
-        Some(member) if member.voter => MachineRole::Voter,
-        Some(_) => MachineRole::Copy,
-        None if machine.report.address.is_some() => MachineRole::Spare,
-        None => MachineRole::Worker,
-    }
-}
-
-fn is_reachable(member: &raft::Member) -> bool {
-    member.reachable == Some(true)
-}
-
-fn is_caught_up(member: &raft::Member) -> bool {
-    is_reachable(member) && member.lag.is_some_and(|lag| lag <= MAX_PROMOTION_LAG)
 }
 
 impl fmt::Debug for Autopilot {

@@ -4,6 +4,7 @@
 mod autopilot;
 mod contender;
 mod health;
+mod observation;
 mod programs;
 mod recorder;
 mod registry;
