@@ -29,6 +29,8 @@ mount -t tmpfs -o mode=755 run /run; mkdir /run/bin; touch /run/bin/drigs; mount
 cat /proc/sys/kernel/random/uuid >/run/boot_id; mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 mount --bind etc /etc; for dir in lib log tmp; do mount --bind $dir /var/$dir; done
 mount -t tmpfs -o ro none /sys/fs/cgroup
+# The host's Docker daemon is out of reach, and each worker would keep calling it.
+for client in $(type -ap docker); do mount --bind /dev/null "$client"; done
 hostname "$0"
 [ -d /var/lib/home/pat ] || useradd -l -u 41000 -m -d /var/lib/home/pat pat
 echo ready; cat; exit

@@ -77,6 +77,8 @@ mount --bind root /root
 mount --bind tmp /tmp
 mount --bind tmp /var/tmp
 mount -t tmpfs none /var/log
+# The host's Docker daemon is out of reach, and each worker would keep calling it.
+for client in $(type -ap docker); do mount --bind /dev/null "$client"; done
 mkdir -p /var/log/run/lab
 mount --rbind /run/lab /var/log/run/lab
 mount --rbind /var/log/run /run
