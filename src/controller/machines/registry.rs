@@ -1,6 +1,9 @@
 //! The latest report of each machine.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -24,6 +27,8 @@ pub struct Machine {
     /// When and why the machine's new controller could not be added.
     pub failure: Option<(Instant, String)>,
     upgrade: Option<(Instant, UpgradeOrder)>,
+    /// Whether another machine has reported with this one's address, as after a reinstallation.
+    is_replaced: bool,
 }
 
 /// Time without a report after which a machine is offline, and for which an upgrade order holds.
@@ -78,8 +83,15 @@ impl Registry {
                 Machine::new(report, None)
             });
         }
+        self.drop_obsolete(|uuid| state.worker_of(uuid).is_some(), members);
+    }
+
+    fn drop_obsolete(&mut self, has_worker: impl Fn(Uuid) -> bool, members: &[Member]) {
+        let heard = self.0.values().filter(|it| it.heard_at.is_some());
+        let taken: BTreeSet<String> = heard.filter_map(|it| it.report.address.clone()).collect();
         self.0.retain(|uuid, it| {
-            it.is_online() || state.worker_of(*uuid).is_some() || it.member(members).is_some()
+            it.is_replaced = it.heard_at.is_none() && taken.iter().any(|at| it.is_at(at));
+            it.is_online() || has_worker(*uuid) || it.member(members).is_some()
         });
     }
 
@@ -99,7 +111,8 @@ impl Registry {
 
 impl Machine {
     pub fn new(report: MachineReport, heard_at: Option<Instant>) -> Machine {
-        Machine { report, heard_at, online_since: Instant::now(), failure: None, upgrade: None }
+        let online_since = Instant::now();
+        Machine { report, heard_at, online_since, failure: None, upgrade: None, is_replaced: false }
     }
 
     pub fn is_online(&self) -> bool {
@@ -116,9 +129,11 @@ impl Machine {
         self.upgrade().is_some() || self.report.health.as_ref().is_some_and(|it| it.on_probation)
     }
 
-    /// Returns the member that this machine runs. For a machine that has not reported, that is the one at its address.
+    /// Returns the member that this machine runs. For a machine that has not reported, that is the one at its address, unless another
+    /// machine has taken that.
     pub fn member<'a>(&self, members: &'a [Member]) -> Option<&'a Member> {
-        let is_own = |id| self.heard_at.is_none() || self.report.controller == Some(id);
+        let is_presumed = self.heard_at.is_none() && !self.is_replaced;
+        let is_own = |id| is_presumed || self.report.controller == Some(id);
         members.iter().find(|it| self.is_at(&it.address) && is_own(it.id))
     }
 
@@ -147,5 +162,42 @@ impl Machine {
         }
         self.upgrade = Some((Instant::now(), order));
         Ok(current.is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_does_not_claim_the_controller_of_a_machine_that_has_taken_its_address() {
+        let address = String::from("host");
+        let report = |number, controller| MachineReport {
+            machine: Uuid::from_u128(number),
+            address: Some(address.clone()),
+            controller,
+            ..MachineReport::default()
+        };
+        let members = [Member {
+            id: 6,
+            address: address.clone(),
+            voter: true,
+            reachable: None,
+            matched: None,
+            lag: None,
+        }];
+        let claims = |registry: &Registry| {
+            Vec::from_iter(registry.all().map(|it| it.member(&members).is_some()))
+        };
+        let (old, new) = (report(1, None), report(2, Some(6)));
+        let mut registry = Registry::default();
+        registry.0.insert(old.machine, Machine::new(old, None));
+        registry.drop_obsolete(|_| false, &members);
+        assert_eq!(claims(&registry), [true]);
+        registry.0.insert(new.machine, Machine::new(new, Some(Instant::now())));
+        registry.drop_obsolete(|_| true, &members);
+        assert_eq!(claims(&registry), [false, true]);
+        registry.drop_obsolete(|_| false, &members);
+        assert_eq!(claims(&registry), [true]);
     }
 }

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
 
 use super::operator::Lab;
@@ -39,7 +39,11 @@ pub fn wait_until_redundant(lab: &Lab) -> anyhow::Result<()> {
     let check = || {
         check_settled(lab)?;
         let line = redundancy(lab)?;
-        ensure!(survives_failure(&line) == Some(true), "`drigs status` says: {line}");
+        if survives_failure(&line) != Some(true) {
+            let status: Value =
+                serde_json::from_str(&lab.access.run_drigs(&["status", "-o", "json"])?)?;
+            bail!("`drigs status` says: {line}; problems: {}", status["problems"]);
+        }
         Ok(())
     };
     within(RECOVERY_SECONDS, check).context("the lab did not recover")
