@@ -28,7 +28,7 @@ use crate::{
     launch::{self, Launch},
     layout::{Layout, Readers, link, load, load_if_present, remove, save, write},
     lineage, programs,
-    records::{Controller, Settings, State, Status},
+    records::{Controller, Env, Settings, State, Status},
     service::Service,
     termination,
 };
@@ -260,7 +260,7 @@ impl Agent {
             self.daemons.run(Service::Controller, None).await?;
             return controller::retire(&self.layout);
         };
-        let management = self.management.as_ref().ok_or_else(|| {
+        let env = self.controller_settings().ok_or_else(|| {
             let cause = format!("{} is missing", self.layout.management().display());
             Problem::new(
                 ProblemKind::Agent,
@@ -269,14 +269,19 @@ impl Agent {
             )
         })?;
         controller::prepare(&self.layout)?;
-        let mut env = management.controller_env.clone();
-        env.extend(self.settings.controller_env.clone());
-        env.retain(|_, value| !value.is_empty());
         let env = launch::controller_env(&self.layout, endpoint, own, env);
         let program = self.upgrade.tried_state(&self.state).controller_program;
         self.daemons
             .run(Service::Controller, Some(Launch { program, env, tools: Vec::new() }))
             .await
+    }
+
+    /// Returns the lab's variables for controllers, with this machine's changes. `None` if the machine lacks the lab's settings.
+    fn controller_settings(&self) -> Option<Env> {
+        let mut env = self.management.as_ref()?.controller_env.clone();
+        env.extend(self.settings.controller_env.clone());
+        env.retain(|_, value| !value.is_empty());
+        Some(env)
     }
 
     fn pin_worker(&self) -> anyhow::Result<()> {
@@ -325,7 +330,7 @@ impl Agent {
                 feature_level: FEATURE_LEVEL,
                 controller_program: state.controller_program.clone(),
                 on_probation: programs::is_on_probation(&self.layout, state),
-                room: problems::room(&self.layout),
+                room: problems::room(&self.layout, &self.controller_settings().unwrap_or_default()),
                 unreachable: self.exchange.unreachable(state),
                 problems: self.problems.clone(),
             }),

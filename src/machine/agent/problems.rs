@@ -1,7 +1,11 @@
 //! Turns the agent's findings into [problems](Problem).
 
 use super::upgrade::shorten;
-use crate::{layout::Layout, records::State, service::Service};
+use crate::{
+    layout::Layout,
+    records::{Env, State},
+    service::Service,
+};
 use drigs_client::api::machines::MachineReport;
 use drigs_core::model::{Bytes, Problem, ProblemKind};
 
@@ -36,12 +40,28 @@ pub fn limit(problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
     problems.take(MachineReport::MAX_PROBLEMS).map(cut).collect()
 }
 
-/// Returns the disk space that more job data may take.
-pub fn room(layout: &Layout) -> Bytes {
+/// Returns the disk space that more job data may take, for a controller with the variables `env`.
+pub fn room(layout: &Layout, env: &Env) -> Bytes {
+    let configured = env.get("DRIGS_STORAGE_RESERVE");
+    let configured = configured.and_then(|text| Bytes::parse(text, Bytes::from_mib(1)).ok());
     let disk =
         rustix::fs::statvfs(layout.controller()).or_else(|_| rustix::fs::statvfs(&layout.root));
     Bytes(disk.map_or(0, |it| {
-        let reserve = MAX_RESERVE.0.min(it.f_blocks.saturating_mul(it.f_frsize) / 5);
-        it.f_bavail.saturating_mul(it.f_frsize).saturating_sub(reserve)
+        let default = MAX_RESERVE.min(Bytes(it.f_blocks.saturating_mul(it.f_frsize) / 5));
+        it.f_bavail.saturating_mul(it.f_frsize).saturating_sub(configured.unwrap_or(default).0)
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_configured_reserve_replaces_the_default() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout { root: dir.path().to_owned() };
+        let with = |size: &str| Env::from([("DRIGS_STORAGE_RESERVE".into(), size.into())]);
+        assert!(room(&layout, &with("0")) > Bytes(0));
+        assert_eq!(room(&layout, &with("100000T")), Bytes(0));
+    }
 }
