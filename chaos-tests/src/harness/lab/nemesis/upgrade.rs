@@ -4,6 +4,8 @@ use std::{
     fs::File,
     path::{Path, PathBuf},
     process::Child,
+    thread,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -28,6 +30,8 @@ struct Upgrade {
 }
 
 const UPGRADE_SECONDS: u32 = 600;
+/// The order of an interrupted command holds for 15 s, during which another upgrade is refused.
+const ORDER_LIFETIME: Duration = Duration::from_secs(20);
 
 pub fn plain(injection: &mut Injection) -> anyhow::Result<()> {
     let release = begin(injection, None)?;
@@ -47,11 +51,13 @@ pub fn with_power_cut(injection: &mut Injection) -> anyhow::Result<()> {
     injection.pause(1.0..120.0);
     injection.lab.power_off(&names)?;
     let was_running = upgrade.interrupt()?;
+    let interrupted = Instant::now();
     let moment = if was_running { "during" } else { "after" };
     injection.observed(format!("the power was cut {moment} the upgrade"));
     injection.pause(0.0..10.0);
     injection.lab.heal()?;
     health::wait_until_settled(injection.lab)?;
+    thread::sleep(ORDER_LIFETIME.saturating_sub(interrupted.elapsed()));
     Upgrade::start(injection.lab, &release)?.wait()?;
     wait_for_release(injection.lab, &release)
 }
