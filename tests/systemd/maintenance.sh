@@ -46,6 +46,24 @@ broken_programs_are_rolled_back() {
     done
 }
 
+crashes_on_probation_are_rolled_back() {
+    old=$(program)
+    prints 'rolled back' drigs cluster upgrade /mnt/crashing
+    wait_until all_units_run "$old"
+    data_is_intact
+}
+
+program_is_replaced_without_a_quorum() {
+    old=$(program)
+    { cat /usr/bin/drigs; echo 1; } >repaired
+    systemctl stop drigs-machine
+    systemctl stop drigs-controller
+    drigs join --program repaired
+    rm repaired
+    [ "$(program)" != "$old" ]
+    wait_until all_units_run "$(program)"
+}
+
 upgrade_restarts_all_units() {
     old=$(program)
     { cat /usr/bin/drigs; echo 2; } >new
@@ -88,11 +106,19 @@ backup_is_restored_on_an_empty_machine() {
     job_reads_no_secret run_as_ann
 }
 
+machine_takes_a_new_address() {
+    drigs join --moved second=127.0.0.2
+    wait_until prints 127.0.0.2:7070 drigs cluster status
+    data_is_intact
+}
+
 first_boot() {
     run_test packaged_services_run_with_tls
     run_test init_adopts_them
     [ ! -e failures ] || exit 1
     run_test broken_programs_are_rolled_back
+    run_test crashes_on_probation_are_rolled_back
+    run_test program_is_replaced_without_a_quorum
     run_test upgrade_restarts_all_units
     run_test job_was_never_restarted
 }
@@ -101,4 +127,5 @@ second_boot() {
     run_test upgrade_survives_the_reboot
     run_test backup_is_restored_in_place
     run_test backup_is_restored_on_an_empty_machine
+    run_test machine_takes_a_new_address
 }
