@@ -1,7 +1,8 @@
 """`drigs cluster upgrade` from the last release, with power cuts and with programs that crash.
 
 Builds the release from git, unless DRIGS_OLD_BIN names its program, with {release} for its commit. DRIGS_TEST_CUTS selects seeds, as
-`FIRST-LAST`. DRIGS_TEST_LABS labs run at once.
+`FIRST-LAST`, and DRIGS_TEST_MACHINES the labs, `a` or `abc`. DRIGS_TEST_LABS labs run at once. A development build of the release
+loses its leader on a busy CPU, so run nothing else beside labs of three.
 """
 
 import contextlib
@@ -20,6 +21,7 @@ from drigs_testing.machines import Network
 
 RELEASE, RELEASED_LEVEL = "9a5ebef8", 16
 FIRST, LAST = map(int, os.environ.get("DRIGS_TEST_CUTS", "1-20").split("-"))
+LABS = os.environ.get("DRIGS_TEST_MACHINES", "a abc").split()
 NEW = "/var/tmp/new"
 # What the machines log as an upgrade proceeds. A cut follows one of these by a few seconds.
 STEPS = ["controller started", "upgrade finished", "restarting with the new program", "committed the program", "raised the cluster's"]
@@ -167,10 +169,10 @@ class UpgradeFaults(unittest.TestCase):
             laptop.check_data(job)
 
     def test_power_cuts(self):
-        self.each(self.cut, [(names, seed) for seed in range(FIRST, LAST + 1) for names in ("a", "abc")])
+        self.each(self.cut, [(names, seed) for seed in range(FIRST, LAST + 1) for names in LABS])
 
     def test_a_program_that_crashes_after_ten_seconds(self):
-        self.each(self.crash_early, [("a",), ("abc",)])
+        self.each(self.crash_early, [(names,) for names in LABS])
 
     def test_a_program_that_crashes_after_ten_minutes(self):
-        self.each(self.crash_late, [("a",), ("abc",)])
+        self.each(self.crash_late, [(names,) for names in LABS])
