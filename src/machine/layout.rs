@@ -132,7 +132,7 @@ impl Layout {
         if self.secret().exists() { Readers::Controller } else { Readers::Owner }
     }
 
-    /// Only a candidate has anything in `controller-config`.
+    /// Returns `path` on a machine that may run a controller. Other machines keep the file in the worker's directory.
     fn shared_file(&self, path: &str) -> PathBuf {
         match self.secret().exists() {
             true => self.root.join(path),

@@ -17,7 +17,7 @@ use drigs_worker::connection::identity::Identity;
 
 /// The file in a directory of `set-aside` that says what is there.
 const NOTE: &str = "README";
-/// Time for which data that was set aside is listed as a problem.
+/// How long `drigs status` lists a problem after a controller's data was moved to `set-aside`.
 const LISTED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// A machine without the file counts as part of the oldest lineage.

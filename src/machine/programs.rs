@@ -29,7 +29,7 @@ pub fn is_on_probation(layout: &Layout, state: &State) -> bool {
     committed(layout).is_none_or(|it| it != state.program || it != state.controller_program)
 }
 
-/// Commits the program of an agent that does not do so itself, before another program replaces it.
+/// Records the current program as the rollback target if the agent is from 0.4.0, which records none. Call it before an upgrade.
 pub fn commit_for_old_agent(layout: &Layout, state: &State) -> anyhow::Result<()> {
     if state.commits_programs { Ok(()) } else { commit(layout, &state.program) }
 }

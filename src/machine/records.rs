@@ -68,7 +68,7 @@ pub struct State {
     /// The cluster's feature level, or 0 if that is unknown.
     #[serde(default)]
     pub feature_level: u32,
-    /// The candidates' addresses by name.
+    /// The address of each machine that may run a controller, by machine name.
     #[serde(default)]
     pub names: BTreeMap<String, String>,
     /// The members' addresses by id.

@@ -17,9 +17,9 @@ pub enum Service {
 pub enum Found {
     Running,
     Stopped,
-    /// It has exited with an error since the last request.
+    /// The service has exited with an error since it was last checked.
     Failed,
-    /// systemd is about to restart it, and a later request finds that it has failed.
+    /// systemd is about to restart the service. A later check reports the exit as `Failed`.
     Restarting,
 }
 

@@ -10,7 +10,7 @@ use crate::history::{HistoryEvent, LABS_FILE, Labs};
 /// The minimums apply to the sum of all labs.
 const NO_MINIMUMS: Minimums = Minimums { submissions: 0, reads: 0, acts: 0 };
 
-/// Prints the violations of each lab and a summary. Returns whether all checkers hold.
+/// Prints the violations of each lab and a summary. Returns whether no checker found a violation.
 ///
 /// # Errors
 /// Fails if the list of labs cannot be read.

@@ -150,7 +150,7 @@ pub struct MachineOrders {
     pub view: Option<MachineView>,
     /// `None` from a controller of 0.4.0.
     pub contender: Option<Contender>,
-    /// The candidates' addresses by name.
+    /// The address of each machine that may run a controller, by machine name.
     pub names: BTreeMap<String, String>,
     pub feature_level: u32,
     pub fresh_ids: Option<FreshIds>,

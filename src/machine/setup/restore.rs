@@ -145,7 +145,7 @@ fn age(time: &str) -> String {
     }
 }
 
-/// Returns the other controllers that do not answer, with their machines' names.
+/// Probes the other controllers, and returns the unreachable ones as `NAME (ADDRESS)`, or as the address if the name is unknown.
 async fn silent(layout: &Layout, settings: &Settings, state: &State) -> Vec<String> {
     let probe = async |address: &String| {
         let api = Cluster::new(layout, settings, std::slice::from_ref(address)).ok()?.api;

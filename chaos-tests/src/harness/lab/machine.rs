@@ -61,7 +61,7 @@ ip address add "$4/24" dev lan
 ip link set lan address 02:77:00:00:00:fe up
 "#;
 
-/// Arguments: the machine's name and its disk.
+/// The shell script that runs as a machine's init process. Its arguments are the host name and the directory that is its disk.
 const BOOT: &str = r#"
 hostname "$1"
 cd "$2"
