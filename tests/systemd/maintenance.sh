@@ -107,7 +107,8 @@ backup_is_restored_on_an_empty_machine() {
 }
 
 machine_takes_a_new_address() {
-    drigs join --moved second=127.0.0.2
+    prints 'renews your login' drigs join --moved second=127.0.0.2
+    drigs join
     wait_until prints 127.0.0.2:7070 drigs cluster status
     data_is_intact
 }
