@@ -232,7 +232,7 @@ impl Worker {
                         }
                         ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } | ControllerMessage::DeletedJobs(_) => {}
                         ControllerMessage::CheckPaths(query) => {
-                            let report = drigs_client::rpc::session::PathReport { id: query.id, missing: Some(Default::default()) };
+                            let report = drigs_client::rpc::session::PathReport { has_account: false, id: query.id, missing: Some(Default::default()) };
                             ensure!(outbound.send(WorkerMessage::Paths(report)).await.is_ok(), "the connection to the controller was closed");
                         }
                         ControllerMessage::Welcome(update) => self.controllers = update.controllers,
@@ -312,6 +312,8 @@ impl Worker {
         };
         let machine = self.hello.registration.uuid.to_string();
         Report {
+            problems: Vec::new(),
+            without_room: Vec::new(),
             number,
             attempts: self.attempts.iter().map(report).collect(),
             gpus: None,
@@ -400,6 +402,7 @@ fn hello(number: usize) -> Hello {
         capabilities: Capabilities::ALL,
     };
     Hello {
+        reserved_memory: Default::default(),
         is_pinned: false,
         registration,
         incarnation: Uuid::new_v4(),

@@ -81,7 +81,12 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     }
     let (port, http) = (Port::bind(config.listen).await?, Port::bind(config.http).await?);
     let clock = Clock::start();
+    store::reserve::install();
     let raft = Raft::open(raft_config(&config, clock.clone())).await?;
+    let _reserve =
+        store::reserve::hold(&config.data_dir, &Default::default()).inspect_err(|error| {
+            warn!(%error, "cannot reserve disk space, so a full disk will stop this controller");
+        });
     let authentication = Authentication::prepare(&config)?;
     let look_up_uids = authentication.uses_uids();
     let (listener, http) = (port.listen()?, http.listen()?);

@@ -29,7 +29,8 @@
 /// - 15: datasets, environments, setup commands, a minimum CUDA version, a job's Git commit, and the results of tasks.
 /// - 16: services that sleep, model names, and pack files in the blob store.
 /// - 17: a lab's machines, program and lineage, and alerts about its problems.
-pub const FEATURE_LEVEL: u32 = 17;
+/// - 18: the [protection](crate::model::Settings::protection) setting, the removal of users, and service names for each user.
+pub const FEATURE_LEVEL: u32 = 18;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -115,3 +116,5 @@ pub const SERVING_LEVEL: u32 = 16;
 pub const PACK_FILES: u32 = 16;
 /// First feature level with the records of a [`Lab`](crate::model::Lab).
 pub const LAB_LEVEL: u32 = 17;
+/// First feature level with the rules for users who share a cluster that [`FEATURE_LEVEL`] lists.
+pub const PROTECTION_LEVEL: u32 = 18;

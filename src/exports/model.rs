@@ -15,7 +15,7 @@ pub use drigs_core::model::{
     Mode, NodeRequirements, Note, Notice, Notification, NotificationEvent, Notified, Notify,
     NotifyChange, NotifyEvent, OutboxKey, ParseIdError, ParseIndexSetError, ParsePolicyError,
     ParseUnitError, Part, PartStatus, PastUsage, Phase, Placement, PlacementRule, Policy, Pull,
-    Queue, QueueLimits, QueueName, QueueOrder, Recipient, Refusals, Remote, RenewalGrant,
+    Queue, QueueLimits, QueueName, QueueOrder, Recipient, Refusals, Remote, Removal, RenewalGrant,
     RenewalReport, Renewers, Request, Reservation, ResourceTime, ResourceUpdate, Retry, RetryCause,
     Role, RuleChange, Rules, RunLease, Sample, Secret, SecretChange, SecretId, Series, Service,
     Setting, Settings, ShareKey, Silence, Slice, SpecError, Standing, Standings, StartBasis,

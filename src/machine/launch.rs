@@ -28,6 +28,9 @@ pub struct Launch {
     pub tools: Vec<String>,
 }
 
+/// Busy jobs must not delay the controller's heartbeats.
+const CONTROLLER_NICE: i32 = -10;
+
 /// The variables that the agent controls.
 pub const RESERVED: [&str; 13] = [
     "DRIGS_DATA_DIR",
@@ -109,6 +112,8 @@ pub fn exec(layout: &Layout, service: Service, parent: Option<u32>) -> anyhow::R
     };
     if service == Service::Controller && is_root() {
         let account = account()?;
+        // As `Nice=` of the unit does. A container may forbid it.
+        let _ = rustix::process::setpriority_process(None, CONTROLLER_NICE);
         setgroups(&[])?;
         setgid(account.gid)?;
         setuid(account.uid)?;

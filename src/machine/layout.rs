@@ -269,7 +269,7 @@ pub fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
 pub fn remove(path: &Path) -> anyhow::Result<()> {
     let removed = match path.symlink_metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        Ok(found) if found.is_dir() => drigs_worker::remove_tree(path),
         Ok(_) | Err(_) => fs::remove_file(path),
     };
     removed.with_context(|| cannot("delete", path))

@@ -65,7 +65,7 @@ pub struct WorkerArgs {
     /// CPU cores available to jobs [default: all]
     #[arg(long, env = "DRIGS_CPUS", value_name = "N", help_heading = RESOURCES)]
     pub cpus: Option<u32>,
-    /// Memory available to jobs, such as 60G [default: all]
+    /// Memory available to jobs, such as 60G [default: all but a reserve for the system]
     #[arg(long, env = "DRIGS_MEMORY", value_name = "SIZE", help_heading = RESOURCES)]
     pub memory: Option<String>,
     /// GPU source: auto (detect with the NVIDIA driver), none, simulated:SPEC (such as simulated:2xT4 or simulated:8xA100-80GB),
@@ -177,6 +177,8 @@ pub struct Config {
     pub ways: Connector,
     pub cpus: MilliCpus,
     pub memory: Bytes,
+    /// The part of `memory` that jobs do not get under [protection](drigs_core::model::Settings::protection). Zero with `--memory`.
+    pub reserved_memory: Bytes,
     pub gpus: Inventory,
     pub gpu_ids: GpuIds,
     pub vram_guard: guard::Mode,
@@ -241,6 +243,11 @@ impl WorkerArgs {
             address: self.address,
             cpus: MilliCpus::from_cores(cpus),
             memory,
+            reserved_memory: if self.memory.is_some() {
+                Bytes(0)
+            } else {
+                crate::cgroup::reserved_memory(memory)
+            },
             gpus: self.gpus.parse::<Inventory>().context("--gpus")?,
             gpu_ids: self.gpu_ids,
             vram_guard: self.vram_guard,

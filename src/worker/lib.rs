@@ -16,6 +16,7 @@ pub mod gpu;
 pub mod launcher;
 mod metrics;
 pub mod output;
+mod pressure;
 pub mod project;
 pub mod shim;
 mod staging;
@@ -29,6 +30,7 @@ pub use self::config::{Config, WorkerArgs, check_name, read_stdin};
 pub use self::doctor::MachineDoctor;
 pub(crate) use self::system::machine::host_name;
 pub use self::system::machine::outer_address;
+pub use self::system::tree::remove as remove_tree;
 use self::{
     cleanup::{stop_all, sweep},
     launcher::standby,

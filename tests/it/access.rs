@@ -283,6 +283,7 @@ fn a_controller_that_is_behind_asks_for_a_retry_instead_of_refusing() {
 
 pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
     WorkerMessage::Hello(Box::new(Hello {
+        reserved_memory: Default::default(),
         is_pinned: false,
         registration: RegisterWorker {
             uuid: worker,

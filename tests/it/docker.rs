@@ -270,6 +270,37 @@ fn a_container_of_a_uid_without_an_account_has_a_name_and_a_home() {
 }
 
 #[test]
+fn a_volume_needs_the_rights_of_the_jobs_account() {
+    let Some(daemon) = Daemon::start() else { return };
+    let env = [("DOCKER_HOST", &*daemon.host()), ("DRIGS_RUN_AS", "nobody")];
+    let lab = Lab::start_with(&["--workers", "1"], &env);
+    let top = tempfile::tempdir().unwrap();
+    let (home, link) = (top.path().join("home"), top.path().join("link"));
+    fs::create_dir_all(home.join("results")).unwrap();
+    fs::write(home.join("results/table"), "plum").unwrap();
+    symlink(home.join("results"), &link).unwrap();
+    let read = |volume: &Path| {
+        let volume = format!("{}:/x", volume.display());
+        let words =
+            ["run", "--container", IMAGE, "--volume", &volume, "--", "busybox", "cat", "/x/table"];
+        crate::lab::text(&lab.drigs(&words))
+    };
+    fs::set_permissions(top.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    assert!(read(&link).contains("plum"));
+    fs::set_permissions(&home, fs::Permissions::from_mode(0o700)).unwrap();
+    for volume in
+        [home.join("results"), link, top.path().join("none/../home/results"), home.join("new")]
+    {
+        let printed = read(&volume);
+        assert!(
+            printed.contains("that nobody can reach") && !printed.contains("plum"),
+            "{printed}"
+        );
+    }
+    assert!(!home.join("new").exists());
+}
+
+#[test]
 fn a_slow_docker_that_is_installed_later_is_used() {
     let tools = tempfile::tempdir().unwrap();
     let lab = Lab::start_with(&["--workers", "1"], &[("PATH", tools.path().to_str().unwrap())]);

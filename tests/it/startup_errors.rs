@@ -335,6 +335,7 @@ fn a_controller_exits_on_a_full_disk_and_recovers_with_free_space() {
         !crate::lab::alive(pid)
     });
     let log = fs::read_to_string(lab.lab_dir().join(format!("{victim}.log"))).unwrap();
+    assert!(log.contains("using the controller's reserve"), "{log}");
     let last = log.lines().rfind(|line| line.starts_with("drigs")).unwrap_or_default();
     assert!(last.contains("full") || last.contains("space"), "{last}");
     fs::remove_file(&filler).unwrap();
@@ -353,6 +354,8 @@ fn jobs_avoid_a_worker_while_its_disk_is_full() {
         return test_support::skip("needs root");
     }
     let mut lab = Lab::start(&["--workers", "2", "--cpus", "2"]);
+    // With protection, the worker does not wait for a failed write; `tests/machines/test_disks.py` has that case.
+    assert!(lab.drigs(&["settings", "set", "--protection", "false"]).status.success());
     let Some(mount) = move_worker_onto_tmpfs(&mut lab, "worker-1") else { return };
     let filler = mount.fill();
 
@@ -442,6 +445,7 @@ fn a_worker_with_clock_skew_is_ready_with_a_warning() {
     let token = lab.token.clone();
     let hour = 3_600_000;
     let hello = Hello {
+        reserved_memory: Default::default(),
         is_pinned: false,
         registration: RegisterWorker {
             uuid: Uuid::new_v4(),

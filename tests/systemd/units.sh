@@ -151,6 +151,8 @@ job_opens_only_its_own_gpus() {
 }
 
 logout_deletes_shared_memory_until_the_doctors_fix_is_applied() {
+    # With protection, a root worker's jobs have a /dev/shm that logind does not see.
+    drigs settings set --protection false
     start_shared_memory_job default
     log_in_and_out
     wait_until test ! -e /dev/shm/default

@@ -1,4 +1,4 @@
-//! `drigs settings`: cluster-wide privacy and failover settings.
+//! `drigs settings`: cluster-wide privacy, failover and protection settings.
 
 use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 
@@ -29,12 +29,27 @@ struct Changes {
     /// contact with any controller. Applies to jobs that start from now on
     #[arg(long, value_name = "TIME|off", value_parser = failover)]
     failover: Option<Setting>,
+    /// Reserve memory, processes, disk space and storage for the machines and for other users, and give each attempt its own TMPDIR
+    /// and /dev/shm
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
+    protection: Option<bool>,
+    /// Let another user take the name of a model that has ended. Tell its callers first
+    #[arg(long, value_name = "NAME")]
+    release_model: Option<String>,
 }
 
 pub async fn run(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    if let Some(SettingsAction::Set(Changes { private_jobs, failover })) = args.action {
-        for setting in failover.into_iter().chain(private_jobs.map(Setting::PrivateJobs)) {
-            match session.api.change_rules(RuleChange::Set(setting)).await {
+    if let Some(SettingsAction::Set(changes)) = args.action {
+        let settings = [
+            changes.failover,
+            changes.private_jobs.map(Setting::PrivateJobs),
+            changes.protection.map(Setting::Protection),
+            changes.release_model.map(Setting::ReleaseModel),
+        ];
+        for setting in settings.into_iter().flatten() {
+            let change = RuleChange::Set(setting);
+            change.check().map_err(|error| Failure::usage(error.to_string()))?;
+            match session.api.change_rules(change).await {
                 // An older controller cannot decode the request.
                 Err(error) if error.kind == ErrorKind::Invalid => {
                     return Err(Failure::failed(
@@ -47,11 +62,12 @@ pub async fn run(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), Fa
     }
     let settings = session.api.rules(session.consistency).await?.settings;
     let failover = settings.failover.map_or(String::from("off"), |timeout| timeout.to_string());
-    let shown = serde_json::json!({ "private_jobs": settings.private_jobs, "failover": failover });
+    let shown = serde_json::json!({ "private_jobs": settings.private_jobs, "failover": failover, "protection": settings.protection });
     session.screen.show(&shown, |screen| {
         Table::new(&[settings.private_jobs])
             .column("PRIVATE JOBS", |it| it.to_string())
             .column("FAILOVER", |_| failover.clone())
+            .column("PROTECTION", |_| settings.protection.to_string())
             .draw(screen)
     })
 }

@@ -12,9 +12,11 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::token::{self, PublicAddresses};
+use crate::job::job_actions::cancel_in_batches;
 use crate::{Cell, Failure, Session, Table, setup::whoami};
 use drigs_client::api::{
-    Api, Consistency::Linearizable, JobAction, JobFilter, SecretOwner, TargetRef,
+    Api, Consistency::Linearizable, ErrorKind, ErrorReason, JobAction, JobFilter, SecretOwner,
+    TargetRef,
 };
 use drigs_client::rpc::join::Audience;
 use drigs_core::model::{
@@ -38,7 +40,7 @@ enum Action {
     Add(AddArgs),
     /// List the users who have tokens or stored data
     List,
-    /// Revoke a user's tokens, cancel their jobs, and delete their secrets and stored data
+    /// Revoke a user's tokens, cancel their jobs, and delete all that they own, also on the workers
     Remove {
         /// User name
         #[arg(value_parser = name)]
@@ -112,12 +114,20 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let owner = Owner { api: session.api, name: &name };
     let earlier = owner.tokens().await?;
     let is_reused = earlier.is_empty() && owner.has_jobs().await?;
+    let accounts = match session.api.find_accounts(name.clone()).await {
+        // An older controller does not know the call.
+        Err(error) if error.kind == ErrorKind::Invalid => Vec::new(),
+        found => found?,
+    };
     let grant = Grant::Person { user: name.clone(), role };
     let (token_name, token) = token::issue(grant, None, expires, session).await?;
     let line = token::join_line(Audience::User, public, token, session)?;
     if !earlier.is_empty() {
         let names = earlier.iter().map(TokenName::as_str).collect::<Vec<_>>().join(" ");
         session.screen.note(format!("note: {name} already exists; to end the earlier logins, run `drigs token revoke {names}`"));
+    }
+    if !accounts.is_empty() && role > Role::Viewer {
+        session.screen.note(format!("note: the jobs of {name} run under the existing account `{name}` on {}, and can read its files; if that is another person, run `drigs token revoke {token_name}` and choose another name", accounts.join(", ")));
     }
     if is_reused {
         session.screen.note(format!("note: {name} has submitted jobs before. This login gets their records, and {name}'s home on each worker; give another person another name"));
@@ -181,14 +191,22 @@ async fn confirm_removal(
     }
     let (secrets, jobs) = (owner.secrets().await?.len(), owner.jobs(true).await?.len());
     let stored = owner.stored().await?;
-    if tokens + secrets + jobs == 0 && stored == Bytes(0) {
+    let datasets = owner.datasets().await?;
+    if tokens + secrets + jobs + datasets.len() == 0 && stored == Bytes(0) {
         return Err(Failure::not_found(format!("no user `{name}`; see `drigs user list`")));
     }
+    let shared = Vec::from_iter(datasets.iter().filter(|(_, it)| **it).map(|(it, _)| it.as_str()));
+    let shared = match shared.join(", ") {
+        none if none.is_empty() => none,
+        names => {
+            format!(", including the shared {names}; jobs that need those can no longer start")
+        }
+    };
     session.screen.note(format!(
-        "Removing {name} will:\n  revoke {}\n  cancel {}\n  delete {}\n  delete the files, artifacts, checkpoints and logs of {} ({stored} stored)\nJob records and {name}'s home on each worker remain.",
+        "Removing {name} will:\n  revoke {}\n  cancel {}\n  delete {}\n  delete {}{shared}\n  delete the commands, files, results, checkpoints and logs of {} ({stored} stored)\n  delete {name}'s quotas, reservations, caches, and the home that DRIGS made on each worker\nUsage, events, and the names and outcomes of the jobs remain.",
         counted(tokens, "token"),
         counted(owner.jobs(false).await?.len(), "unfinished job"),
-        counted(secrets, "secret"),
+        counted(secrets, "secret"), counted(datasets.len(), "dataset"),
         counted(jobs, "job"),
     ));
     if !yes && !io::stdin().is_terminal() {
@@ -206,6 +224,23 @@ async fn remove(owner: &Owner<'_>, session: &mut Session<'_>) -> Result<(), Fail
         owner.api.change_tokens(TokenChange::Revoke { name }).await?;
     }
     cancel_jobs(owner, session).await?;
+    match owner.api.remove_user(owner.name.clone()).await {
+        Err(error)
+            if error.kind == ErrorKind::Invalid
+                || error.reason == Some(ErrorReason::UpgradeNeeded) =>
+        {
+            session.screen.note("warning: this cluster is too old to delete the user's job records, quotas, caches and homes; upgrade it, and repeat this command");
+            remove_one_by_one(owner).await
+        }
+        result => Ok(result?),
+    }
+}
+
+/// Deletes what a cluster below feature level 18 can delete.
+async fn remove_one_by_one(owner: &Owner<'_>) -> Result<(), Failure> {
+    for name in owner.datasets().await?.into_keys() {
+        owner.api.delete_dataset(owner.of_secrets(), name, None).await?;
+    }
     for name in owner.secrets().await? {
         owner.api.delete_secret(owner.of_secrets(), name).await?;
     }
@@ -226,6 +261,9 @@ async fn cancel_jobs(owner: &Owner<'_>, session: &mut Session<'_>) -> Result<(),
         if jobs.is_empty() {
             return Ok(());
         }
+        let new = jobs.iter().filter(|job| !cancelled.contains(*job));
+        let done = cancel_in_batches(new.map(|job| (owner.name, *job)).collect(), session).await;
+        cancelled.extend(done);
         for job in jobs.iter().filter(|job| cancelled.insert(**job)) {
             let result =
                 owner.api.act(TargetRef::Job(*job), JobAction::Cancel, session.user.clone()).await;
@@ -277,6 +315,20 @@ impl Owner<'_> {
     async fn secrets(&self) -> Result<Vec<String>, Failure> {
         let secrets = self.api.secrets(self.of_secrets(), Linearizable).await?;
         Ok(secrets.into_iter().map(|it| it.name).collect())
+    }
+
+    /// Returns the names of the datasets, each with whether a version is shared.
+    async fn datasets(&self) -> Result<BTreeMap<String, bool>, Failure> {
+        let all = match self.api.datasets(self.of_secrets(), Linearizable).await {
+            // A controller that does not know the call has no datasets.
+            Err(error) if error.kind == ErrorKind::Invalid => Vec::new(),
+            listed => listed?,
+        };
+        let mut own = BTreeMap::new();
+        for dataset in all.into_iter().filter(|it| it.id.owner == *self.name) {
+            *own.entry(dataset.id.name).or_default() |= dataset.shared;
+        }
+        Ok(own)
     }
 
     async fn stored(&self) -> Result<Bytes, Failure> {

@@ -1,13 +1,15 @@
 //! Job actions: `drigs cancel`, `hold`, `release` and `requeue`.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use serde::Serialize;
 
 use crate::{Failure, Session};
 use drigs_client::api::{
-    ApiError, ErrorKind, JobAction, JobFilter, JobView, TargetRef, TaskFilter,
+    ApiError, ErrorKind, JobAction, JobFilter, JobView, MAX_CANCELLED, TargetRef, TaskFilter,
 };
-use drigs_core::model::{StateSet, TaskId, TaskState};
+use drigs_core::model::{JobId, StateSet, TaskId, TaskState, UserName};
 
 #[derive(Args, Clone, Debug)]
 pub struct RequeueArgs {
@@ -48,6 +50,8 @@ pub struct CancelArgs {
 
 /// Page size for listing the jobs or tasks that match a filter.
 const PAGE_SIZE: u32 = 1000;
+/// From this many jobs on, they are cancelled in batches.
+const MIN_BATCH: usize = 20;
 
 pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let by_filter = args.user.is_some()
@@ -80,8 +84,36 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
         return Ok(());
     }
     let states = if states.is_empty() { StateSet::ALL } else { states.into() };
+    let whole = jobs.iter().filter(|job| cancel_action(job, states) == JobAction::Cancel);
+    let cancelled =
+        cancel_in_batches(whole.map(|job| (&job.user, job.job_id)).collect(), session).await;
     let actions = jobs.iter().map(|job| (TargetRef::Job(job.job_id), cancel_action(job, states)));
-    perform_all("cancelled", actions.collect(), session).await
+    let send = async |target: TargetRef, action, session: &mut Session<'_>| match cancelled
+        .contains(&target.job())
+    {
+        true => Ok(target.to_string()),
+        false => perform_and_describe(target, action, session).await,
+    };
+    send_all("cancelled", actions.collect(), send, session).await
+}
+
+/// Cancels many jobs, each given with its owner, and returns those that it has cancelled. The caller cancels the others one by one,
+/// which reports their errors, and also works with older controllers.
+pub(crate) async fn cancel_in_batches(
+    mut jobs: Vec<(&UserName, JobId)>,
+    session: &Session<'_>,
+) -> BTreeSet<JobId> {
+    let mut cancelled = BTreeSet::new();
+    jobs.sort_by_key(|(owner, _)| *owner);
+    let owners = jobs.chunk_by(|one, other| one.0 == other.0).filter(|it| it.len() >= MIN_BATCH);
+    for batch in Vec::from_iter(owners.flat_map(|it| it.chunks(MAX_CANCELLED))) {
+        let (owner, ids) = (batch[0].0.clone(), batch.iter().map(|(_, id)| *id).collect());
+        let Ok(done) = session.api.cancel_jobs(owner, ids, session.user.clone()).await else {
+            break;
+        };
+        cancelled.extend(done);
+    }
+    cancelled
 }
 
 /// Chooses the request that `drigs cancel --state` sends for one job. If all of the job's unfinished tasks are in the selected
@@ -180,28 +212,26 @@ pub(crate) async fn apply_to_all(
     action: JobAction,
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
-    perform_all(done, targets.into_iter().map(|target| (target, action)).collect(), session).await
+    let actions = targets.into_iter().map(|target| (target, action)).collect();
+    send_all(done, actions, perform_and_describe, session).await
 }
 
-async fn perform_all(
-    done: &str,
-    actions: Vec<(TargetRef, JobAction)>,
+async fn perform_and_describe(
+    target: TargetRef,
+    action: JobAction,
     session: &mut Session<'_>,
-) -> Result<(), Failure> {
-    let send = async |target: TargetRef, action, session: &mut Session<'_>| {
-        perform(target, action, session).await?;
-        Ok(match action {
-            JobAction::CancelInStates(states) | JobAction::RequeueInStates(states) => {
-                format!("the {states} tasks of {target}")
-            }
-            JobAction::Cancel
-            | JobAction::Hold
-            | JobAction::Release
-            | JobAction::Requeue
-            | JobAction::SetPriority(_) => target.to_string(),
-        })
-    };
-    send_all(done, actions, send, session).await
+) -> Result<String, ApiError> {
+    perform(target, action, session).await?;
+    Ok(match action {
+        JobAction::CancelInStates(states) | JobAction::RequeueInStates(states) => {
+            format!("the {states} tasks of {target}")
+        }
+        JobAction::Cancel
+        | JobAction::Hold
+        | JobAction::Release
+        | JobAction::Requeue
+        | JobAction::SetPriority(_) => target.to_string(),
+    })
 }
 
 /// Sends one request for each job or task, and reports the results. `send` returns a description of what it changed. An error that

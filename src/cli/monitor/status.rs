@@ -4,6 +4,7 @@ use std::{path::Path, time::Duration};
 
 use crate::{Failure, Session, Watch};
 use drigs_client::api::{Api, MemberView, StatusView, TaskCountsView};
+use drigs_core::level::PROTECTION_LEVEL;
 use drigs_core::model::{Problem, counted};
 
 /// Timeout for checking whether any controller responds. `drigs status` uses that check to tell a cluster without a leader from
@@ -11,6 +12,9 @@ use drigs_core::model::{Problem, counted};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Exists on a machine that root has set up for a lab.
 const LAB_MACHINE: &str = "/var/lib/drigs/machine.json";
+const HOW_TO_PROTECT: &str = "\
+Protection   off, so one job can take all of a machine's memory, processes or disk
+             to turn it on: drigs settings set --protection true\n";
 const HOW_TO_SET_UP: &str = "To set up a cluster for a lab:       sudo drigs init";
 const HOW_TO_START: &str = "\
 To start a cluster on this machine:  drigs server
@@ -25,8 +29,14 @@ pub async fn run(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure>
             if !session.screen.is_table() {
                 return session.screen.report(&status);
             }
-            let members = session.api.cluster().await?.members;
-            session.screen.print(&text(&status, &members))
+            let cluster = session.api.cluster().await?;
+            let mut text = text(&status, &cluster.members);
+            if cluster.feature_level >= PROTECTION_LEVEL
+                && !session.api.rules(session.consistency).await?.settings.protection
+            {
+                text += HOW_TO_PROTECT;
+            }
+            session.screen.print(&text)
         })
         .await;
     if session.screen.is_table()

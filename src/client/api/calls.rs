@@ -213,6 +213,21 @@ declare_calls! {
         CallInfo::write("delete datasets", format!("{}/{name}", owner.user))
     }
 
+    /// Cancels those of up to [`MAX_CANCELLED`] jobs that belong to `owner`, and returns the ones that were unfinished.
+    Unary CancelJobs for User: fn cancel_jobs(owner: UserName, jobs: Vec<JobId>, by: UserName) -> Vec<JobId> {
+        CallInfo::write(JobAction::Cancel.description(), format!("{} jobs of {owner}", jobs.len()))
+    }
+
+    /// Deletes everything that a user without unfinished jobs owns.
+    Unary RemoveUser for Admin: fn remove_user(user: UserName) -> () {
+        CallInfo::write("remove users", user)
+    }
+
+    /// Returns the names of the connected workers on which the jobs of `user` would run under a person's account.
+    Unary FindAccounts for Admin: fn find_accounts(user: UserName) -> Vec<String> {
+        CallInfo::read("look up accounts", &Consistency::Linearizable)
+    }
+
     /// Returns the peak memory, CPU time, peak VRAM and GPU utilization of a job's attempts.
     Unary GetMetrics for Viewer: fn metrics(filter: MetricsFilter, consistency: Consistency) -> MetricsReport {
         CallInfo::read("read job metrics", consistency)
@@ -352,6 +367,8 @@ pub type LogStream = BoxStream<'static, Result<LogChunk, ApiError>>;
 
 /// Maximum number of items, such as jobs or events, in one page of a response.
 pub const MAX_PAGE_SIZE: u32 = 10_000;
+/// Maximum number of jobs that one request cancels.
+pub const MAX_CANCELLED: usize = 1000;
 /// Maximum timeout of a long poll. Callers repeat the call to wait longer.
 pub const MAX_LONG_POLL: Duration = Duration::from_secs(60);
 

@@ -7,8 +7,9 @@ use uuid::Uuid;
 
 use crate::api::LogRequest;
 use drigs_core::model::{
-    Assignments, AttemptId, AttemptReport, Epoch, Gpu, GpuUsage, HostPaths, HostStatus, IndexSet,
-    Isolation, LostAfter, Metrics, Millis, MissingPaths, RenewalReport, UserName, WorkerId,
+    Assignments, AttemptId, AttemptReport, Bytes, Epoch, Gpu, GpuUsage, HostPaths, HostStatus,
+    IndexSet, Isolation, LostAfter, Metrics, Millis, MissingPaths, Problem, Removal, RenewalReport,
+    UserName, WorkerId,
 };
 /// A worker's registration, as stored in the Raft log.
 pub use drigs_core::state::RegisterWorker;
@@ -40,6 +41,8 @@ pub struct PathReport {
     pub id: u64,
     /// `None` if the worker cannot tell, for example because it lacks the user's account.
     pub missing: Option<MissingPaths>,
+    /// In the answer to a query without paths: whether the user's jobs would run under a person's account.
+    pub has_account: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,6 +62,8 @@ pub struct Hello {
     pub owed: Vec<AttemptReport>,
     /// Milliseconds since the Unix epoch by the worker's clock: used to convert reported end times, and to warn of a wrong clock.
     pub clock: u64,
+    /// The part of the registered memory that jobs do not get under [protection](drigs_core::model::Settings::protection).
+    pub reserved_memory: Bytes,
 }
 
 /// A worker's heartbeat, with the status of all its attempts. Sent at every change, and several times per lease period.
@@ -93,12 +98,16 @@ pub struct Report {
     pub metrics: BTreeMap<AttemptId, Metrics>,
     /// `None` if the worker is too old to report it.
     pub host: Option<HostStatus>,
+    /// At most one of each kind.
+    pub problems: Vec<Problem>,
+    /// The attempts whose results wait for room in the store.
+    pub without_room: Vec<AttemptId>,
 }
 
 /// A message from a controller to a worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControllerMessage {
-    /// Tells the worker that its session is accepted, and lists the controllers. Sent again whenever that list changes.
+    /// Tells the worker that its session is accepted, and lists the controllers. Sent again whenever its contents change.
     Welcome(Welcome),
     /// This controller is not the leader. Gives the leader's address, or `None` if there is no leader.
     Redirect { leader: Option<String> },
@@ -127,4 +136,9 @@ pub struct Welcome {
     pub lease: Millis,
     /// How long jobs keep running after the worker loses contact with the leader, unless a job sets its own `lost_after`.
     pub lost_after: LostAfter,
+    /// See [`Settings::protection`](drigs_core::model::Settings::protection).
+    #[serde(default)]
+    pub protection: bool,
+    #[serde(default)]
+    pub removed_users: BTreeMap<UserName, Removal>,
 }

@@ -115,6 +115,10 @@ impl Access {
         }
         let mut reply = result?;
         self.redact(&mut reply);
+        if let Reply::ListServices(list) = &mut reply {
+            // A client that looks for a service by its name takes the first.
+            list.services.sort_by_key(|it| (it.name.clone(), Some(&it.user) != self.caller.user()));
+        }
         Ok(reply.interrupted_by(until_invalid(self.check)))
     }
 
@@ -150,6 +154,10 @@ impl Access {
             (Call::ListRecords { filter, .. }, _) if filter.own => {
                 let caller = self.caller.restricted_to().map(UserName::to_string);
                 filter.user = caller.or(filter.user.take());
+            }
+            (Call::CancelJobs { owner, by, .. }, user) => {
+                self.owner(owner, true, info.action)?;
+                *by = user.unwrap_or(by).clone();
             }
             (Call::ActOnJob { request }, Some(user)) => request.by = user.clone(),
             (Call::UpdateJob { request }, Some(user)) => request.by = user.clone(),

@@ -6,9 +6,7 @@ use drigs_client::api::{
     Api, ApiError, Call, Consistency, EndingView, ErrorKind, JobDetail, JobPage, JobView, Reply,
     TaskView, WaitAnswer,
 };
-use drigs_core::model::{
-    Explanation, JobSpec, StdioFiles, TaskState, UserName, WaitReason, submit_context::REDACTED,
-};
+use drigs_core::model::{Explanation, TaskState, UserName, WaitReason};
 
 /// The start of the line that shows a job's warning in an [`Explanation`].
 pub(crate) const WARNING_PREFIX: &str = "warning: ";
@@ -60,7 +58,7 @@ fn redact(reply: &mut Reply, user: &UserName) {
         }
         Reply::ListRecords(page) => {
             for job in page.jobs.iter_mut().filter(|job| job.user != *user) {
-                redact_spec(&mut job.spec);
+                job.spec.redact();
                 // A record's working directory can come from the environment.
                 job.spec.working_dir = None;
             }
@@ -79,7 +77,7 @@ fn redact(reply: &mut Reply, user: &UserName) {
 }
 
 fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
-    redact_spec(spec);
+    spec.redact();
     redact_summary(job);
     task_list.iter_mut().for_each(redact_task);
 }
@@ -93,23 +91,6 @@ fn redact_task(task: &mut TaskView) {
 fn redact_summary(job: &mut JobView) {
     redact_outcome(&mut job.ended);
     job.warnings.clear();
-}
-
-fn redact_spec(spec: &mut JobSpec) {
-    spec.env.values_mut().for_each(|value| REDACTED.clone_into(value));
-    // A script's text, with the variables that it sets, is part of the command.
-    spec.command = vec![REDACTED.to_owned()];
-    spec.files = None;
-    spec.sweep = None;
-    spec.notify = None;
-    spec.project = None;
-    if let Some(batch) = &mut spec.batch {
-        batch.stdio = StdioFiles::default();
-        batch.annotations.clear();
-    }
-    if let Some(remote) = &mut spec.remote {
-        remote.files = None;
-    }
 }
 
 fn redact_outcome(outcome: &mut Option<EndingView>) {

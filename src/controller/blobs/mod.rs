@@ -24,6 +24,7 @@ mod node;
 mod pack;
 mod peers;
 mod quorum;
+mod refusals;
 mod repository;
 mod search;
 mod service;

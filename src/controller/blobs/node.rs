@@ -15,6 +15,7 @@ use super::{
     config::{Bucket, StorageConfig},
     metrics::StorageMetrics,
     peers::Peers,
+    refusals::{self, Refusals},
     repository::{Options, Purpose, Repository},
     search::PackSearch,
 };
@@ -22,7 +23,7 @@ use crate::calls::replica::unavailable;
 use crate::store::backup_blobs::{self, Namespace};
 use drigs_client::api::{
     Answer, ApiError, ErrorKind,
-    blob::{ChunkHold, Operation, Response, is_full, no_such_chunk},
+    blob::{ChunkHold, Operation, Response, is_full, lacks_room, no_such_chunk},
 };
 use drigs_core::model::{BlobHash, UserName};
 
@@ -35,6 +36,7 @@ pub struct Node {
     /// When the latest successful garbage collection began and ended.
     pub collected: watch::Sender<Option<(Instant, Instant)>>,
     pub search: PackSearch,
+    pub refusals: Refusals,
     disk: LazyRepository,
     bucket: LazyRepository,
 }
@@ -64,6 +66,7 @@ impl Node {
             space_needed: Notify::new(),
             collected: watch::Sender::new(None),
             search: PackSearch::default(),
+            refusals: Refusals::default(),
             disk: LazyRepository::default(),
             bucket: LazyRepository::default(),
         }
@@ -122,9 +125,10 @@ impl Node {
         self.options.writes_packs.fetch_or(self.peers.supports_packs(), Ordering::Relaxed);
         let purpose = || match is_repair {
             true => Purpose::Repair,
-            false => Purpose::Upload {
-                quota: self.peers.replica.raft.read(|it| it.settings().quota_of(owner)),
-            },
+            false => self.peers.replica.raft.read(|it| Purpose::Upload {
+                quota: it.settings().quota_of(owner),
+                leaves_room: it.settings().protection,
+            }),
         };
         let mut result = repository.put(owner, chunks.clone(), purpose()).await;
         if result.as_ref().is_err_and(is_full) {
@@ -132,12 +136,18 @@ impl Node {
             result = repository.put(owner, chunks, purpose()).await;
         }
         if !is_repair
-            && let Err(error) = &result
+            && let Err(error) = &mut result
             && is_full(error)
         {
+            self.peers.replica.raft.read(|state| {
+                if lacks_room(error) {
+                    self.refusals.record(state, owner);
+                }
+                error.message += &format!(". {}", refusals::remedy(state, owner));
+            });
             if self.collected.borrow().is_none_or(|(_, ended)| ended.elapsed() > RECENT_COLLECTION)
             {
-                let message = format!("{error}, or retry when garbage collection has finished");
+                let message = format!("{error}. Or retry when garbage collection has finished");
                 return Err(ApiError::new(ErrorKind::Overloaded, message));
             }
             repository.index().record_refusal(Namespace::of(owner), Instant::now());

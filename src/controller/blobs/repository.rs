@@ -24,7 +24,7 @@ use crate::calls::replica::unavailable;
 use crate::store::backup_blobs::Namespace;
 use drigs_client::api::{
     ApiError,
-    blob::{ChunkHold, full},
+    blob::{ChunkHold, full, over_quota},
 };
 use drigs_core::model::{BlobHash, Bytes, UserName};
 
@@ -55,10 +55,17 @@ pub struct Options {
 /// The reason for writing chunks: a user's upload, which is subject to a quota, or a repair.
 #[derive(Clone, Copy)]
 pub enum Purpose {
-    Upload { quota: Option<Bytes> },
+    /// With `leaves_room`, the upload must leave [room](HEADROOM_DIVISOR) for other users.
+    Upload {
+        quota: Option<Bytes>,
+        leaves_room: bool,
+    },
     Repair,
 }
 
+/// An upload must leave 1/N of what its user then stores free. So those who store the most are refused first, and nobody gets the
+/// last part.
+const HEADROOM_DIVISOR: u64 = 4;
 const CONCURRENT_BATCHES: usize = 4;
 /// Without packs, the number of chunks of one batch that are written concurrently, which lets the file system combine their syncs.
 const CONCURRENT_WRITES: usize = 8;
@@ -333,28 +340,36 @@ impl Repository {
         let replaced = chunks.keys().filter_map(|hash| index.size_of((namespace, *hash)));
         let growth = needed.saturating_sub(replaced.map(footprint).sum());
         let in_flight = self.admitted.load(Ordering::SeqCst) - ended;
-        let cause = if let Purpose::Upload { quota: Some(quota) } = purpose
-            && index.used_by(namespace) + growth > quota.0
+        let own = index.used_by(namespace);
+        let (headroom, but) = match purpose {
+            Purpose::Upload { leaves_room: true, .. } if growth > 0 => {
+                let bytes = (own + growth) / HEADROOM_DIVISOR;
+                (bytes, format!(", and {owner} must leave {} for other users", Bytes(bytes)))
+            }
+            Purpose::Upload { .. } | Purpose::Repair => (0, String::new()),
+        };
+        let error = if let Purpose::Upload { quota: Some(quota), .. } = purpose
+            && own + growth > quota.0
         {
-            let used = Bytes(index.used_by(namespace));
-            format!(
-                "the upload exceeds {owner}'s quota of {quota}, of which {used} is used, including unfinished uploads"
-            )
+            over_quota(owner, quota, Bytes(own))
         } else if let Some(max) =
-            self.max_size(space).filter(|max| growth > 0 && index.used() + growth > *max)
+            self.max_size(space).filter(|max| growth > 0 && index.used() + growth + headroom > *max)
         {
-            format!("the upload exceeds the cluster's limit of {} (--storage-max-size)", Bytes(max))
-        } else if space.is_some_and(|space| in_flight + needed > space.usable) {
-            String::from(
-                "there is no space for the upload: the controller's remaining disk space is reserved for the Raft log (--storage-reserve)",
-            )
+            full(format!(
+                "the upload exceeds the cluster's limit of {} (--storage-max-size){but}",
+                Bytes(max)
+            ))
+        } else if space.is_some_and(|space| in_flight + needed + headroom > space.usable) {
+            full(format!(
+                "there is no space for the upload: the controller's remaining disk space is reserved for the Raft log (--storage-reserve){but}"
+            ))
         } else {
             self.admitted.fetch_add(needed, Ordering::SeqCst);
             index.add_usage(namespace, needed);
             return Ok(());
         };
         self.options.metrics.refused_writes.inc();
-        Err(full(cause))
+        Err(error)
     }
 
     fn max_size(&self, space: Option<Space>) -> Option<u64> {

@@ -34,7 +34,7 @@ use drigs_client::rpc::{
     account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer,
 };
 use drigs_core::model::{
-    AttemptId, BlobChange, BlobCommit, Epoch, Role, TreeRef, UserName, WorkerId,
+    AttemptId, BlobChange, BlobCommit, Epoch, Problem, Role, TreeRef, UserName, WorkerId,
 };
 use drigs_core::state::{Command, State};
 
@@ -147,6 +147,12 @@ impl Storage {
             Response::Status { controllers } => controllers,
             _ => Vec::new(),
         }
+    }
+
+    /// Returns a problem for each user whose upload recently had no room on this controller.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let Some(Service { node, .. }) = self.0.as_deref() else { return Vec::new() };
+        node.peers.replica.raft.read(|state| node.refusals.problems(state))
     }
 
     /// Handles a request from another controller.

@@ -48,7 +48,7 @@ async fn upload(
     text: &'static str,
     quota: Option<Bytes>,
 ) -> Result<(), ApiError> {
-    to.put(&"ann".into(), vec![text.into()], Purpose::Upload { quota }).await
+    to.put(&"ann".into(), vec![text.into()], Purpose::Upload { quota, leaves_room: false }).await
 }
 
 async fn holds(repository: &Repository, text: &str, hold: ChunkHold) -> bool {
@@ -72,7 +72,9 @@ async fn sweep(repository: &Repository, marks: &Marks, after: Duration) {
 /// Writes the chunks in one request, and so in one pack.
 async fn upload_all(to: &Arc<Repository>, texts: &[&'static str]) {
     let chunks = texts.iter().map(|it| (*it).into()).collect();
-    to.put(&"ann".into(), chunks, Purpose::Upload { quota: None }).await.unwrap();
+    to.put(&"ann".into(), chunks, Purpose::Upload { quota: None, leaves_room: false })
+        .await
+        .unwrap();
 }
 
 /// Deletes everything but `texts`.
@@ -152,7 +154,10 @@ async fn concurrent_uploads_share_the_quota_and_a_refused_upload_expires_early()
     let results =
         join_all(["a", "b", "c", "d", "e"].map(|it| upload(&repository, it, quota))).await;
     assert_eq!(results.iter().filter(|it| it.as_ref().is_err_and(is_full)).count(), 3);
-    repository.put(&"bob".into(), vec!["a".into()], Purpose::Upload { quota }).await.unwrap();
+    repository
+        .put(&"bob".into(), vec!["a".into()], Purpose::Upload { quota, leaves_room: false })
+        .await
+        .unwrap();
 
     repository.index().record_refusal(key("a").0, Instant::now());
     collect(&repository, REFUSED_GRACE).await;
@@ -326,4 +331,23 @@ async fn chunks_that_a_deposed_leader_moves_are_found_by_a_search() {
     assert_eq!(search.read(&backend, key("a")).await.unwrap(), None);
     assert_eq!(search.search(&backend, key("a")).await.unwrap().unwrap(), "a");
     assert!(has(&*bucket(&store, "one").await, "b").await);
+}
+
+#[tokio::test]
+async fn users_who_upload_until_they_are_refused_leave_room_for_the_next() {
+    let backend = Backend::bucket(Arc::new(InMemory::new()), &"prefix".into(), "cluster");
+    let options = Options { max_size: Some(Bytes(126 << 16)), ..options() };
+    let repository = Repository::open(backend, options).await.unwrap();
+    let purpose = Purpose::Upload { quota: None, leaves_room: true };
+    for (user, expected) in [("ann", 100), ("bob", 20), ("eve", 4)] {
+        let mut stored = 0;
+        while repository
+            .put(&user.into(), vec![vec![stored; 1 << 16].into()], purpose)
+            .await
+            .is_ok()
+        {
+            stored += 1;
+        }
+        assert_eq!(stored, expected, "{user}");
+    }
 }

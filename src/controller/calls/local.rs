@@ -31,7 +31,7 @@ use crate::{
     leadership::leader::SharedPlanner,
     logs::output::OutputReader,
     machines::Autopilot,
-    monitoring::problems,
+    monitoring::{problems, resource_problems},
     notify::Notifications,
     secrets::Secrets,
     workers::hub::Sessions,
@@ -128,6 +128,16 @@ impl LocalApi {
             }
             Call::Explain { target, .. } => Reply::Explain(jobs.explain(target).await?),
             Call::ActOnJob { request } => Reply::ActOnJob(changes.act_on_job(request).await?),
+            Call::CancelJobs { owner, jobs, by } => {
+                Reply::CancelJobs(Box::pin(changes.cancel_jobs(owner, jobs, by)).await?)
+            }
+            Call::RemoveUser { user } => {
+                Reply::RemoveUser(Box::pin(changes.remove_user(user)).await?)
+            }
+            Call::FindAccounts { user } => {
+                let send = |worker, message| sessions.send(worker, message);
+                Reply::FindAccounts(Box::pin(sessions.paths.accounts(raft, &user, &send)).await)
+            }
             Call::UpdateJob { request } => {
                 Reply::UpdateJob(Box::pin(updates::update_job(replica, request)).await?)
             }
@@ -257,7 +267,8 @@ impl LocalApi {
     /// Returns the cluster's problems, given the controllers that do not answer.
     pub fn problems(&self, down: &BTreeSet<u64>, gpus: &[GpuView]) -> Vec<Problem> {
         let (members, lab) = (self.replica.raft.status().members, self.autopilot.get());
-        problems::list((&members, down), &self.list_workers(), gpus, lab.map(Arc::as_ref))
+        let of_jobs = resource_problems::list(&self.replica, &self.changes.storage);
+        problems::list((&members, down), &self.list_workers(), gpus, lab.map(Arc::as_ref), of_jobs)
     }
 
     fn start_backup(&self) -> Result<BackupStream, ApiError> {

@@ -33,6 +33,7 @@ pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> Vie
             leading_since: now,
             lease: Millis(0),
             unwell: BTreeMap::new(),
+            low_disk: BTreeMap::new(),
             vram: Arc::default(),
             countdowns: BTreeMap::new(),
             idle: BTreeMap::new(),
@@ -199,7 +200,10 @@ pub fn worker(
     let running = state.attempts_on(id).count() as u64;
     let lease = leases.map_or(Millis(0), |leases| leases.lease().length);
     let (mut status, mut reason) = worker_status(row, running, now, lease);
-    let unwell = leases.and_then(|leases| leases.readings.unhealthy().get(&id));
+    let unwell = leases.and_then(|Leases { readings, .. }| {
+        let low_disk = || readings.low_disk().find_map(|(other, it)| (other == id).then_some(it));
+        readings.unhealthy().get(&id).or_else(low_disk)
+    });
     let live = sessions.live(id);
     // A worker whose disk hangs stays connected, but stops its heartbeats.
     let is_connected = status == "READY" || (status == "SILENT" && live.is_some());

@@ -7,9 +7,9 @@ use super::autoscaler;
 use crate::workers::lease::{Lease, Leases};
 use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{
-    AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange,
-    Capabilities, EndReason, Job, JobSpec, LostAfter, Master, Millis, Part, PartStatus, Phase,
-    RenewalGrant, RunLease, Timestamp, Worker, WorkerId, submit_context,
+    AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange, BlobKind,
+    Capabilities, EndReason, Hold, Job, JobSpec, LostAfter, Master, Millis, Part, PartStatus,
+    Phase, RenewalGrant, RunLease, Timestamp, Worker, WorkerId, submit_context,
 };
 use drigs_core::scheduler::{Destinations, Planner, View, may_try_elsewhere};
 use drigs_core::state::{Command, State};
@@ -92,6 +92,7 @@ pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
         now,
         in_touch: state.workers.keys().copied().filter(in_touch).collect(),
         unwell: leases.readings.unhealthy().clone(),
+        low_disk: leases.readings.low_disk().map(|(id, cause)| (id, cause.clone())).collect(),
         leading_since: leases.leading_since(),
         lease: leases.lease().length,
         vram: leases.readings.vram().clone(),
@@ -152,6 +153,24 @@ pub(crate) fn warning_commands(
         Command::RecordWarning { attempt: *attempt, worker, text }
     });
     commands.filter(|command| state.counters.feature_level >= command.level()).collect()
+}
+
+/// Returns the commands that [hold](Hold::FOR_ROOM) the arrays whose results wait for room, so that their other tasks do not occupy
+/// further GPUs.
+pub(crate) fn room_commands(
+    state: &State,
+    worker: WorkerId,
+    waiting: &[AttemptId],
+) -> Vec<Command> {
+    let jobs = waiting.iter().filter_map(|attempt| {
+        let (_, job) = state.assigned_node(*attempt, worker)?;
+        // The report can be older than the upload that ended an earlier hold.
+        let mut stored = state.task_blobs(attempt.task, BlobKind::Artifacts);
+        let waits = stored.all(|(key, _)| key.attempt != attempt.number);
+        (waits && job.hold.is_none() && !job.queued.is_empty()).then_some(attempt.task.job)
+    });
+    let hold = |job| Command::HoldJob { job, by: Hold::FOR_ROOM.into() };
+    BTreeSet::from_iter(jobs).into_iter().map(hold).collect()
 }
 
 /// Returns the command that lets a worker receive tasks again after the cluster was restored from a backup. Until then, the worker

@@ -130,6 +130,7 @@ impl Term {
     pub fn record_health(&self, worker: WorkerId, report: &Report) {
         self.change_leases(|leases| {
             leases.readings.record_health(worker, report.unwell.clone());
+            leases.readings.record_problems(worker, &report.problems);
             leases.readings.record_gpus(worker, &report.usage, report.gpu_trouble.as_ref());
             leases.readings.record_isolation(worker, report.confinement.as_ref());
             leases.failover.record_report(worker, report.renewal.clone());

@@ -24,6 +24,7 @@ use crate::{
     blobs::Storage,
     calls::replica::{Replica, unavailable},
     host::Host,
+    monitoring::resource_problems,
     raft::{self, NodeId},
     secrets::Secrets,
 };
@@ -294,7 +295,8 @@ impl Autopilot {
                 continue;
             };
             let status = raft.status();
-            let problems = self.problems(&status.unreachable());
+            let mut problems = self.problems(&status.unreachable());
+            problems.extend(resource_problems::list(&self.replica, &self.storage));
             let lineage = self.lineages().own(raft, &self.host).lineage;
             let mut changes = {
                 let registry = self.registry();

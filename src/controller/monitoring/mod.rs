@@ -2,4 +2,5 @@
 
 pub(crate) mod metrics;
 pub(crate) mod problems;
+pub(crate) mod resource_problems;
 pub(crate) mod spans;

@@ -7,12 +7,13 @@ use crate::raft::{Member, NodeId};
 use drigs_client::api::{GpuView, WorkerView};
 use drigs_core::model::{Problem, ProblemKind};
 
-/// `down` are the controllers that do not answer.
+/// `down` are the controllers that do not answer. `of_jobs` comes from [`resource_problems`](super::resource_problems).
 pub fn list(
     (members, down): (&[Member], &BTreeSet<NodeId>),
     workers: &[WorkerView],
     gpus: &[GpuView],
     lab: Option<&Autopilot>,
+    of_jobs: Vec<Problem>,
 ) -> Vec<Problem> {
     let mut problems = lab.map_or_else(Vec::new, |it| it.problems(down));
     for member in members.iter().filter(|it| down.contains(&it.id)) {
@@ -20,9 +21,12 @@ pub fn list(
             problems.push(of_controller(member));
         }
     }
-    let offline = problems.iter().filter(|it| it.is(ProblemKind::Offline));
-    let offline: BTreeSet<String> = offline.filter_map(|it| it.machine.clone()).collect();
-    problems.extend(workers.iter().filter(|it| !offline.contains(&it.name)).filter_map(of_worker));
+    problems.extend(of_jobs);
+    let explained =
+        problems.iter().filter(|it| it.is(ProblemKind::Offline) || it.is(ProblemKind::Disk));
+    let explained: BTreeSet<String> = explained.filter_map(|it| it.machine.clone()).collect();
+    problems
+        .extend(workers.iter().filter(|it| !explained.contains(&it.name)).filter_map(of_worker));
     problems.extend(gpus.iter().filter(|it| it.state == "QUARANTINED").map(of_gpu));
     problems
 }

@@ -52,10 +52,7 @@ pub use self::problem::Problem;
 pub(crate) use self::services::{GatewaySignIn, ServiceSession};
 pub use self::state::{AppState, Backend, Origin, RaftStatus};
 use drigs_client::api::ErrorKind;
-use drigs_core::model::JobSpec;
 
-/// Maximum request body size: a job file plus room for its JSON encoding.
-const MAX_BODY_BYTES: usize = 2 * JobSpec::MAX_SIZE;
 /// Maximum time that a request waits for its turn when the limit on concurrent requests is reached.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -107,7 +104,7 @@ pub fn router(app: AppState) -> Router {
         .merge(dashboard::router())
         .fallback(not_found)
         .method_not_allowed_fallback(wrong_method)
-        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+        .layer(DefaultBodyLimit::max(problem::MAX_BODY_BYTES))
         .layer(middleware::from_fn_with_state(app, limit_and_secure))
         .layer(CompressionLayer::new().compress_when(compressible))
 }

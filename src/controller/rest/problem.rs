@@ -118,15 +118,28 @@ impl From<PathRejection> for Problem {
 
 impl From<JsonRejection> for Problem {
     fn from(rejection: JsonRejection) -> Problem {
+        if let JsonRejection::BytesRejection(unread) = rejection {
+            return unread.into();
+        }
         let text = rejection.body_text();
         let error = text.strip_prefix("Failed to deserialize the JSON body into the target type: ");
         Problem::with(rejection.status(), format!("body: {}", error.unwrap_or(&text)))
     }
 }
 
+/// Maximum request body size: a job file plus room for its JSON encoding.
+pub(super) const MAX_BODY_BYTES: usize = 2 * drigs_core::model::JobSpec::MAX_SIZE;
+
 impl From<BytesRejection> for Problem {
     fn from(rejection: BytesRejection) -> Problem {
-        Problem::with(rejection.status(), rejection.body_text())
+        let detail = match rejection.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => format!(
+                "the request's body exceeds the limit of {} MiB; send less at a time",
+                MAX_BODY_BYTES >> 20
+            ),
+            _ => rejection.body_text(),
+        };
+        Problem::with(rejection.status(), detail)
     }
 }
 

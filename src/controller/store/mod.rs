@@ -18,6 +18,8 @@ mod load;
 mod log_db;
 mod log_size;
 mod name_index;
+mod removal;
+pub(crate) mod reserve;
 mod rows;
 mod snapshot;
 mod sqlite;

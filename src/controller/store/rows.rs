@@ -9,7 +9,7 @@ use crate::store::{attempt_usage, body::Body, usage};
 use drigs_core::model::{
     Account, AttemptUsage, BlobKey, DatasetId, IdempotencyKey, Job, JobId, Link, Mode, OutboxKey,
     Queue, QueueName, SecretId, ShareKey, Task, TaskId, TaskState, TaskStatus, Timestamp, Token,
-    TokenName, Usage, Worker, WorkerId,
+    TokenName, Usage, UserName, Worker, WorkerId,
 };
 use drigs_core::state::{Change, Changes, KeyUse, State, Table};
 
@@ -42,6 +42,8 @@ pub struct Rows {
     /// Per-attempt resource usage records to insert, for attempts that have finished. The hash that detects diverged replicas skips
     /// them.
     attempt_usage: Vec<AttemptUsage>,
+    /// See [`Changes::removed_users`].
+    removed_users: Vec<(UserName, JobId)>,
     /// Approximate size of the rows in bytes. A row that changed several times counts each time.
     bytes: usize,
 }
@@ -129,6 +131,7 @@ impl Rows {
             files,
             usage: changes.usage,
             attempt_usage: changes.attempt_usage,
+            removed_users: changes.removed_users,
             bytes: 0,
         };
         let files = changed.files.values().flatten().map(bytes::Bytes::len).sum::<usize>();
@@ -165,6 +168,7 @@ impl Rows {
         self.machines.extend(later.machines);
         self.files.extend(later.files);
         self.attempt_usage.extend(later.attempt_usage);
+        self.removed_users.extend(later.removed_users);
         for (account, usage) in later.usage {
             *self.usage.entry(account).or_default() += usage;
         }
@@ -192,6 +196,9 @@ impl Rows {
     pub(super) fn write(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
         self.write_jobs(connection)?;
         self.write_tasks(connection)?;
+        for (user, last) in &self.removed_users {
+            super::removal::erase_jobs(connection, user, *last)?;
+        }
         self.write_workers(connection)?;
         self.write_queues(connection)?;
         self.write_keys(connection)?;

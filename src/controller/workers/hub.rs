@@ -111,6 +111,7 @@ impl Sessions {
             let leader = self.raft.leadership().borrow().leader_address.clone();
             return Err(ControllerMessage::Redirect { leader });
         };
+        #[expect(clippy::result_large_err, reason = "it runs once for each session")]
         let refuse = |reason| Err(ControllerMessage::Refused { reason, retry: false });
         let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.next()).await;
         let hello = match first {
@@ -200,7 +201,11 @@ impl Sessions {
         clock.correct_end_times(&mut commands);
         let level = self.raft.read(|state| state.counters.feature_level);
         let lease = self.raft.read(records_leases).then_some(term.lease.length);
-        let registration = hello.registration.clone().for_level(level);
+        let mut registration = hello.registration.clone().for_level(level);
+        let protection = self.raft.read(|state| state.settings().protection);
+        if protection {
+            registration.memory = registration.memory - hello.reserved_memory;
+        }
         commands.push(Command::RegisterWorker(RegisterWorker { lease, ..registration }));
         let outcomes = term.propose(commands).await.map_err(|error| {
             refuse(format!("cannot commit the worker registration: {error}"), true)
@@ -227,10 +232,13 @@ impl Sessions {
             controllers: self.raft.members().borrow().values().cloned().collect(),
             lease: term.lease.worker_part(),
             lost_after: lost_after.unwrap_or(drigs_core::model::Worker::STANDING_LOST_AFTER),
+            protection,
+            removed_users: self.raft.read(|state| state.counters.removed_users.clone()),
         })
     }
 
     /// Checks that a worker may join this cluster, given the id of the cluster that it last belonged to.
+    #[expect(clippy::result_large_err, reason = "it runs once for each session")]
     fn check_cluster(&self, own: &str, worker_cluster: &str) -> Result<(), ControllerMessage> {
         let refuse = |reason: String| ControllerMessage::Refused { reason, retry: false };
         match relation(own, worker_cluster) {
@@ -402,7 +410,7 @@ impl Session {
 
     /// Handles a worker's periodic status report: renews its lease, commits the reported changes through Raft, and replies with the
     /// tasks that it should run. Returns false if the session should end.
-    async fn handle_report(&self, report: &Report, sent: &mut Sent) -> bool {
+    async fn handle_report(&mut self, report: &Report, sent: &mut Sent) -> bool {
         if !self.term.renew(self.worker) {
             // Without a quorum this leader's state may be stale, so it must not reply.
             return true;
@@ -419,6 +427,7 @@ impl Session {
             commands.extend(reconcile::warning_commands(state, self.worker, &report.warnings));
             commands.extend(reconcile::commands_for(state, self.worker, &report.attempts));
             commands.extend(reconcile::unpausable_commands(state, self.worker, &report.unpausable));
+            commands.extend(reconcile::room_commands(state, self.worker, &report.without_room));
             commands.extend(reconcile::settle_command(state, self.worker, report.settled));
             commands.extend(reconcile::capabilities_command(state, self.worker, self.capabilities));
             commands
@@ -438,7 +447,7 @@ impl Session {
             return true;
         }
         let is_open = self.send_assignments(sent).await;
-        raft.read(|state| self.hub.metrics.record(state, self.worker, &report.metrics));
+        self.hub.raft.read(|state| self.hub.metrics.record(state, self.worker, &report.metrics));
         if !report.usage.is_empty() {
             self.record_usage(&report.usage).await;
         }
@@ -452,7 +461,7 @@ impl Session {
         meter.flush_if_due(now).await;
     }
 
-    async fn send_changes(&self, sent: &mut Sent) -> bool {
+    async fn send_changes(&mut self, sent: &mut Sent) -> bool {
         let version = self.hub.raft.read(|state| state.assignment_version(self.worker));
         if sent.version == Some(version) {
             return true;
@@ -460,7 +469,7 @@ impl Session {
         self.send_assignments(sent).await
     }
 
-    async fn send_assignments(&self, sent: &mut Sent) -> bool {
+    async fn send_assignments(&mut self, sent: &mut Sent) -> bool {
         if !self.term.may_act() {
             return true;
         }
@@ -483,12 +492,30 @@ impl Session {
         // length is not recorded and a later leader could not respect it.
         let Some((orders, renewal, version)) = read else { return false };
         let Some(orders) = orders else { return true };
+        // The settings are read after the assignments, so the worker knows all that preceded those.
+        if !self.send_settings().await {
+            return false;
+        }
         sent.version = Some(version);
         sent.attempts = orders.iter().map(|order| order.attempt).collect();
         let stamp = AssignmentStamp { term: self.term.number, index };
         let orders = Assignments { stamp, orders, lease: lease.worker_part(), renewal };
         let message = ControllerMessage::Orders { answers: sent.report_number, orders };
         self.outbound.send(message).await.is_ok()
+    }
+
+    async fn send_settings(&mut self) -> bool {
+        let Welcome { protection, removed_users, .. } = &mut self.welcome;
+        let has_changed = self.hub.raft.read(|state| {
+            let current = (state.settings().protection, &state.counters.removed_users);
+            let has_changed = current != (*protection, removed_users);
+            if has_changed {
+                (*protection, *removed_users) = (current.0, current.1.clone());
+            }
+            has_changed
+        });
+        !has_changed
+            || self.outbound.send(ControllerMessage::Welcome(self.welcome.clone())).await.is_ok()
     }
 
     async fn send_deleted_jobs(&self, sent: &mut Sent) -> bool {

@@ -45,6 +45,7 @@ struct Answers {
     missing: BTreeMap<WorkerId, MissingPaths>,
     /// Whether any two values of `missing` differ.
     differ: bool,
+    with_account: BTreeSet<WorkerId>,
 }
 
 /// A function that queues a message for a worker, and returns whether it could.
@@ -55,6 +56,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the answers to a query are reused.
 const MAX_AGE: Duration = Duration::from_secs(5);
 const MAX_QUERIES: usize = 256;
+const ACCOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl PathQueries {
     /// Returns the [preferred workers](drigs_core::model::Job::preferred) of a job that `user` submits, and its
@@ -91,12 +93,25 @@ impl PathQueries {
         (preferred, fallback)
     }
 
+    /// Returns the names of the workers that [have an account](PathReport::has_account) for `user`.
+    pub async fn accounts(&self, raft: &Raft, user: &UserName, send: SendFn<'_>) -> Vec<String> {
+        let (_, mut answers) =
+            self.start(user, HostPaths::default(), raft.read(capable_workers), send);
+        let complete = async { answers.wait_for(|it| it.awaited.is_empty()).await.is_ok() };
+        let _ = tokio::time::timeout(ACCOUNT_TIMEOUT, complete).await;
+        let found = answers.borrow().with_account.clone();
+        raft.read(|state| {
+            found.iter().filter_map(|id| Some(state.workers.get(id)?.name.to_string())).collect()
+        })
+    }
+
     /// Records a worker's answer, unless the worker was not asked or has answered before.
     pub fn record(&self, worker: WorkerId, report: PathReport) {
         let recent = self.lock();
         let Some(query) = recent.queries.get(&report.id) else { return };
         query.answers.send_if_modified(|answers| {
             let is_awaited = answers.awaited.remove(&worker);
+            answers.with_account.extend((is_awaited && report.has_account).then_some(worker));
             if let Some(missing) = report.missing.filter(|_| is_awaited) {
                 answers.differ |= answers.missing.values().next().is_some_and(|it| *it != missing);
                 answers.missing.insert(worker, missing);
@@ -192,7 +207,10 @@ mod tests {
         let ask = queries.ask(&user, HostPaths::default(), &workers, &send);
         let answer = async {
             for (worker, missing) in answers {
-                queries.record(WorkerId(*worker), PathReport { id, missing: *missing });
+                queries.record(
+                    WorkerId(*worker),
+                    PathReport { has_account: false, id, missing: *missing },
+                );
             }
         };
         let (missing, ()) = futures::future::join(ask, answer).await;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use drigs_core::model::{Bytes, GpuUsage, GpuUuid, Isolation, WorkerId};
+use drigs_core::model::{Bytes, GpuUsage, GpuUuid, Isolation, Problem, ProblemKind, WorkerId};
 use drigs_core::scheduler::MeasuredVram;
 
 /// The latest report of each worker during one term.
@@ -13,6 +13,7 @@ pub struct Readings {
     /// Latest GPU usage reported by each worker.
     usage: BTreeMap<WorkerId, Arc<[GpuUsage]>>,
     gpu_trouble: BTreeMap<WorkerId, String>,
+    problems: BTreeMap<WorkerId, Arc<[Problem]>>,
     /// Rarely changed, and therefore shared between the snapshots of the leases.
     isolation: Arc<BTreeMap<WorkerId, Isolation>>,
     /// The measured VRAM use of each GPU, as input for the scheduler. It is rounded, so that small changes do not trigger
@@ -34,6 +35,22 @@ impl Readings {
 
     pub fn unhealthy(&self) -> &BTreeMap<WorkerId, String> {
         &self.unhealthy
+    }
+
+    pub(crate) fn record_problems(&mut self, worker: WorkerId, problems: &[Problem]) {
+        match problems {
+            [] => self.problems.remove(&worker),
+            _ => self.problems.insert(worker, problems.into()),
+        };
+    }
+
+    pub(crate) fn problems(&self) -> impl Iterator<Item = (WorkerId, &Problem)> {
+        self.problems.iter().flat_map(|(id, all)| all.iter().map(|it| (*id, it)))
+    }
+
+    /// Returns [`View::low_disk`](drigs_core::scheduler::View::low_disk).
+    pub(crate) fn low_disk(&self) -> impl Iterator<Item = (WorkerId, &String)> {
+        self.problems().filter(|(_, it)| it.is(ProblemKind::Disk)).map(|(id, it)| (id, &it.cause))
     }
 
     /// Records which resource limits `worker` enforces on its jobs.

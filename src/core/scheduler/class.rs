@@ -132,6 +132,10 @@ impl JobClass {
             && self.excluded == spec.constraints().exclude
     }
 
+    pub fn is_cleanup(&self) -> bool {
+        self.labels.contains_key(JobSpec::CLEANUP_LABEL)
+    }
+
     /// Returns the minimum number of workers that one task runs on at once.
     pub fn nodes(&self) -> usize {
         match self.layout {
@@ -211,7 +215,8 @@ impl JobClass {
     pub fn missing_label(&self, worker: &Worker) -> Option<(&String, &String)> {
         let mut wanted = self.labels.iter().filter(|(key, _)| *key != TAINT);
         wanted.find(|(key, value)| {
-            let implicit = || (*key == WORKER).then_some(worker.name.as_str());
+            let is_name = [WORKER, JobSpec::CLEANUP_LABEL].contains(&key.as_str());
+            let implicit = || is_name.then_some(worker.name.as_str());
             let actual = worker.labels.get(*key).map(String::as_str).or_else(implicit);
             actual != Some(value.as_str())
         })

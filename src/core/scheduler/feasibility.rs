@@ -66,7 +66,9 @@ impl<'a> Destinations<'a> {
             let (class, window) =
                 (job_class(state, id, job), TimeWindow { state, job, now: view.now });
             let host = |id: &WorkerId| {
-                let worker = state.workers.get(id).filter(|it| view.accepts_tasks(*id, it))?;
+                let has_room = !view.low_disk.contains_key(id);
+                let worker =
+                    state.workers.get(id).filter(|it| has_room && view.accepts_tasks(*id, it))?;
                 let gpus =
                     eligible_gpus(&class, worker).filter(|_| window.may_start(*id, view.now))?;
                 Some((Capacity::new(state, view, *id)?, gpus))

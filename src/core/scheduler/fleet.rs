@@ -53,6 +53,8 @@ pub(super) struct Node {
     pub capacity: Capacity,
     /// Whether the worker accepts new tasks.
     pub schedulable: bool,
+    /// Whether the worker is in [`View::low_disk`].
+    pub only_cleanup: bool,
     /// Incremented whenever the worker's free capacity or configuration changes.
     pub version: u32,
     /// The worker's current allocations, loaded on first use.
@@ -152,7 +154,9 @@ impl Fleet {
             self.reload(state, view, self.nodes[slot].capacity.id, Change::Capacity);
         }
         let last = &self.last_view;
-        let same_workers = last.in_touch == view.in_touch && last.unwell == view.unwell;
+        let same_workers = last.in_touch == view.in_touch
+            && last.unwell == view.unwell
+            && last.low_disk == view.low_disk;
         if same_workers && Arc::ptr_eq(&last.vram, &view.vram) {
             return;
         }
@@ -162,6 +166,7 @@ impl Fleet {
             let flipped =
                 |id: &&WorkerId| last.unwell.contains_key(id) != view.unwell.contains_key(id);
             stale.extend(last.unwell.keys().chain(view.unwell.keys()).filter(flipped));
+            stale.extend(last.low_disk.keys().chain(view.low_disk.keys()));
         }
         if !Arc::ptr_eq(&last.vram, &view.vram) {
             for gpu in changed_gpus(&last.vram, &view.vram) {
@@ -199,6 +204,7 @@ impl Fleet {
         };
         let row = state.workers.get(&id).expect("a worker with capacity is registered");
         let schedulable = view.in_touch.contains(&id) && view.accepts_tasks(id, row);
+        let only_cleanup = view.low_disk.contains_key(&id);
         if change == Change::Config {
             let has_label = [NETWORK, RACK].iter().any(|key| row.labels.contains_key(*key));
             self.has_network_constraints |= row.ephemeral || has_label;
@@ -214,6 +220,7 @@ impl Fleet {
             self.nodes.push(Node {
                 capacity,
                 schedulable,
+                only_cleanup,
                 version: 0,
                 allocations: OnceLock::new(),
                 rings,
@@ -225,10 +232,12 @@ impl Fleet {
         (node.allocations, node.rings) = (OnceLock::new(), rings);
         let changed = match () {
             () if change == Change::Config || node.schedulable != schedulable => Change::Config,
+            () if node.only_cleanup != only_cleanup => Change::Config,
             () if node.capacity != capacity => Change::Capacity,
             () => Change::Allocations,
         };
-        (node.capacity, node.schedulable) = (capacity, schedulable);
+        (node.capacity, node.schedulable, node.only_cleanup) =
+            (capacity, schedulable, only_cleanup);
         self.log_change(slot, changed);
     }
 

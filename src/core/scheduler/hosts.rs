@@ -130,7 +130,8 @@ impl Hosts {
 
     fn update_eligibility(&mut self, state: &State, fleet: &Fleet, slot: Slot) {
         let node = fleet.node(slot);
-        let worker = state.workers.get(&node.capacity.id).filter(|_| node.schedulable);
+        let is_open = node.schedulable && (!node.only_cleanup || self.class.is_cleanup());
+        let worker = state.workers.get(&node.capacity.id).filter(|_| is_open);
         self.eligible[slot] = worker.and_then(|worker| eligible_gpus(&self.class, worker));
     }
 

@@ -17,6 +17,8 @@ pub struct View {
     pub in_touch: BTreeSet<WorkerId>,
     /// Unhealthy workers, each with the reason. They receive no placements.
     pub unwell: BTreeMap<WorkerId, String>,
+    /// Workers that take only [cleanup jobs](crate::model::JobSpec::CLEANUP_LABEL), each with the reason.
+    pub low_disk: BTreeMap<WorkerId, String>,
     /// Time at which this controller became the leader. `drigs explain` uses it to predict when an attempt on an unreachable
     /// worker will be marked lost.
     pub leading_since: Timestamp,

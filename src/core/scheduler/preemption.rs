@@ -426,8 +426,13 @@ impl Search<'_> {
         let guarantee = state.queues.get(&other.spec.queue).map_or(0, |it| it.guaranteed_gpus);
         let is_borrowed = used > u64::from(guarantee);
         let is_protected = used > 0 && !is_borrowed;
+        // Anyone can choose a job's priority, so under fair share only that of its queue counts against another user.
+        let is_fair = state.policy().order == QueueOrder::FairShare && state.settings().protection;
+        let (own, others) = (priority(state, job), priority(state, other));
+        let outranks =
+            if is_fair && other.user != job.user { others.0 < own.0 } else { others < own };
         // A victim that is scheduled first after requeueing would retake the capacity and be preempted again.
-        let is_lower = priority(state, other) < priority(state, job)
+        let is_lower = outranks
             && requeued_key(cx, held.attempt)
                 .is_some_and(|it| cx.priority_key(self.candidate) < it);
         let reclaims = is_borrowed && cx.fits_guarantee(self.candidate.subqueue.group());

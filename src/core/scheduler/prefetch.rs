@@ -42,7 +42,7 @@ pub(super) fn prefetch(
     let Candidate { id, job, subqueue, .. } = *candidate;
     let class = cx.classes.class(subqueue.class).clone();
     let request = &class.request;
-    let takes_worker = request.exclusive || request.all_memory;
+    let takes_worker = request.exclusive || request.all_memory || class.is_cleanup();
     if request.gpus.count > 0 || takes_worker || class.nodes() > 1 || job.spec.array.is_none() {
         return;
     }
@@ -116,7 +116,8 @@ fn fresh_slots(cx: &Context, id: JobId, worker: WorkerId, enough: usize) -> usiz
 pub(super) fn recall_stalled(cx: &mut Context) {
     for id in cx.state.with_prefetched().filter(|id| cx.view.in_touch.contains(id)) {
         let row = cx.state.workers.get(&id);
-        let unschedulable = row.is_some_and(|row| !cx.view.accepts_tasks(id, row));
+        let unschedulable = row.is_some_and(|row| !cx.view.accepts_tasks(id, row))
+            || cx.view.low_disk.contains_key(&id);
         // Prefetched attempts are in placement order, so none after the first recent one is stalled.
         let waiting = cx.state.prefetched(id).map_while(|attempt| {
             let row = cx.state.live_attempt(attempt)?;

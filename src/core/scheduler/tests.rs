@@ -1,5 +1,5 @@
 //! Scripted scheduler tests. Scripts use the commands of `state::testing`, plus `plan [BUDGET]` (print the plan), `follow` (print
-//! and apply it), `explain 1`, `starts`, `reasons`, `infeasible 1`, `disconnect a`, `reconnect a`, `unhealthy a REASON`, and `foreign-use a
+//! and apply it), `explain 1`, `starts`, `reasons`, `infeasible 1`, `disconnect a`, `reconnect a`, `unhealthy a REASON`, `low-disk a`, and `foreign-use a
 //! 0 20G` or `jobs-use a 0 20G` (set the measured VRAM usage of worker a's GPU 0).
 
 mod backfill;
@@ -15,6 +15,7 @@ mod placing;
 mod policies;
 mod prefetch;
 mod projects;
+mod protection;
 mod skipping;
 mod updates;
 mod vram;
@@ -58,6 +59,7 @@ struct Fixture {
     world: World,
     disconnected: Vec<WorkerId>,
     unhealthy: BTreeMap<WorkerId, String>,
+    low_disk: BTreeMap<WorkerId, String>,
     vram: BTreeMap<GpuUuid, MeasuredVram>,
     planner: RefCell<Planner>,
 }
@@ -86,6 +88,7 @@ impl Fixture {
         let (id, worker) = self.world.state.worker_named(words.get(1)?)?;
         let bytes = |text| Bytes::parse(text, Bytes(1)).unwrap();
         match *words {
+            ["low-disk", _] => drop(self.low_disk.insert(id, String::from("the disk is low"))),
             ["disconnect", _] => self.disconnected.push(id),
             ["reconnect", _] => self.disconnected.retain(|other| *other != id),
             ["unhealthy", _, ref reason @ ..] => drop(self.unhealthy.insert(id, reason.join(" "))),
@@ -111,6 +114,7 @@ impl Fixture {
             now: self.world.now,
             in_touch: workers.filter(|id| !self.disconnected.contains(id)).collect(),
             unwell: self.unhealthy.clone(),
+            low_disk: self.low_disk.clone(),
             leading_since: crate::state::testing::NOON,
             lease: Millis::from_secs(20),
             vram: self.vram.clone().into(),

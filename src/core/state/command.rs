@@ -7,8 +7,9 @@ use uuid::Uuid;
 
 use crate::level::{
     BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CONTAINER_OPTIONS, EXACT_RESULTS_LEVEL,
-    GANGS, LAB_LEVEL, OOM_CAUSES, PROJECTS_LEVEL, REMOTE_LEVEL, RESTRICTED_QUEUES, RULES,
-    SERVING_LEVEL, SHARED_CLUSTER_LEVEL, TOKENS, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
+    GANGS, LAB_LEVEL, OOM_CAUSES, PROJECTS_LEVEL, PROTECTION_LEVEL, REMOTE_LEVEL,
+    RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, TOKENS, WEBHOOK_FORMATS,
+    WORKER_FAULTS_LEVEL,
 };
 use crate::model::{
     AttemptId, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending, Epoch, Gpu,
@@ -201,6 +202,10 @@ pub enum Command {
     ChangeNotifications(NotifyChange),
     ChangeDatasets(DatasetChange),
     ChangeLab(LabChange),
+    /// Deletes everything that a user owns. The user's jobs must have finished.
+    RemoveUser {
+        user: UserName,
+    },
     /// Lets a job run on workers that lack its datasets; see [`Job::fallback`](crate::model::Job::fallback).
     EndDataWait {
         job: JobId,
@@ -297,6 +302,10 @@ impl Command {
         match self {
             Command::Once { command, .. } => command.level(),
             Command::ChangeLab(_) => LAB_LEVEL,
+            Command::RemoveUser { .. }
+            | Command::ChangeRules(RuleChange::Set(
+                Setting::Protection(_) | Setting::ReleaseModel(_),
+            )) => PROTECTION_LEVEL,
             Command::RecordWarning { .. } => EXACT_RESULTS_LEVEL,
             Command::ChangeDatasets(_) | Command::EndDataWait { .. } => PROJECTS_LEVEL,
             Command::SetAsleep { .. } | Command::StopAsleep { .. } => SERVING_LEVEL,

@@ -7,9 +7,12 @@ use uuid::Uuid;
 
 use crate::model::{
     AttemptId, Bytes, GpuUuid, IdempotencyKey, Job, JobId, MilliCpus, Slice, Task, TaskId,
-    TaskStatus, Timestamp, Worker, WorkerId, WorkerName,
+    TaskStatus, Timestamp, UserName, Worker, WorkerId, WorkerName,
 };
 use crate::state::{JobMap, KeyUse, Table};
+
+/// Each time that its command and environment have this many bytes, a job counts once more towards its user's limit.
+const BYTES_PER_JOB: usize = 10 << 10;
 
 /// The allocated resources of one worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,6 +81,8 @@ pub(super) struct Indexes {
     pub data_waits: BTreeSet<(Timestamp, JobId)>,
     /// Unfinished jobs by service name.
     pub services: BTreeMap<String, BTreeSet<JobId>>,
+    /// The number of each user's unfinished jobs, weighted by [`BYTES_PER_JOB`].
+    pub unfinished: BTreeMap<UserName, u64>,
     /// Finished jobs still in memory, oldest end first.
     pub finished: BTreeSet<(Timestamp, JobId)>,
     /// Idempotency keys, sorted by creation time and then by key.
@@ -173,6 +178,7 @@ impl Indexes {
         self.files += upload_size(job);
         self.update_kept_files(id, job, true);
         self.update_remote(id, job, true);
+        self.update_unfinished(job, true);
         self.update_waiters(id, job, true);
         if job.unwarned_time_limit().is_some() {
             self.time_limit_watched.insert(id);
@@ -184,6 +190,20 @@ impl Indexes {
             self.finished.insert((at, id));
         } else if job.spec.preemptible {
             self.preemptible.insert(id);
+        }
+    }
+
+    fn update_unfinished(&mut self, job: &Job, add: bool) {
+        if job.is_finished() {
+            return;
+        }
+        let texts = job.spec.env.iter().flat_map(|(name, value)| [name, value]);
+        let bytes: usize = texts.chain(&job.spec.command).map(String::len).sum();
+        let weight = 1 + (bytes / BYTES_PER_JOB) as u64;
+        let total = self.unfinished.entry(job.user.clone()).or_default();
+        *total = if add { *total + weight } else { *total - weight };
+        if *total == 0 {
+            self.unfinished.remove(&job.user);
         }
     }
 
@@ -226,6 +246,7 @@ impl Indexes {
         self.files = self.files - upload_size(job);
         self.update_kept_files(id, job, false);
         self.update_remote(id, job, false);
+        self.update_unfinished(job, false);
         self.update_waiters(id, job, false);
         self.time_limit_watched.remove(&id);
         self.pending.remove(id);

@@ -22,7 +22,8 @@ impl State {
         self.check_gpus_have_one_user();
         self.check_blobs();
         self.check_outbox();
-        for name in self.service_names() {
+        let has_global_names = self.counters.feature_level < crate::level::PROTECTION_LEVEL;
+        for name in self.service_names().filter(|_| has_global_names) {
             let owners: BTreeSet<_> = self.service_jobs(name).map(|(_, job)| &job.user).collect();
             assert_eq!(owners.len(), 1, "service {name} has several owners");
         }

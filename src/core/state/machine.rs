@@ -9,8 +9,8 @@ use crate::level::FIRST_LEVEL;
 use crate::model::{
     Account, AttemptUsage, BlobKey, BlobRef, ClusterEvent, DatasetId, DatasetRecord, Destination,
     IdempotencyKey, IndexSet, Job, JobId, Lab, MachineRecord, Notification, OutboxKey, PastUsage,
-    Queue, QueueName, Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token, TokenName,
-    Usage, Worker, WorkerId, is_default,
+    Queue, QueueName, Removal, Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token,
+    TokenName, Usage, UserName, Worker, WorkerId, is_default,
 };
 use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
 
@@ -54,6 +54,8 @@ pub struct State {
     /// The usage of finished attempts that has not been written to disk yet.
     pub(super) new_attempt_usage: Vec<AttemptUsage>,
     pub(super) new_events: Vec<ClusterEvent>,
+    /// See [`Changes::removed_users`].
+    pub(super) new_removals: Vec<(UserName, JobId)>,
 }
 
 /// Cluster-wide counters, settings and the state's clock.
@@ -122,6 +124,11 @@ pub struct Counters {
     pub deleted_jobs: IndexSet,
     #[serde(default, skip_serializing_if = "is_default")]
     pub lab: Lab,
+    /// The model names that stay with their users, each with its last job.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub model_owners: BTreeMap<String, (UserName, JobId)>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub removed_users: BTreeMap<UserName, Removal>,
 }
 
 impl Counters {
@@ -154,6 +161,8 @@ pub struct Changes {
     pub attempt_usage: Vec<AttemptUsage>,
     /// New cluster events for `drigs events`.
     pub told: Vec<ClusterEvent>,
+    /// The users whose archived jobs lose their contents, up to the given job.
+    pub removed_users: Vec<(UserName, JobId)>,
 }
 
 impl State {
@@ -176,6 +185,7 @@ impl State {
             usage: std::mem::take(&mut self.new_usage),
             attempt_usage: std::mem::take(&mut self.new_attempt_usage),
             told: std::mem::take(&mut self.new_events),
+            removed_users: std::mem::take(&mut self.new_removals),
         }
     }
 
@@ -232,6 +242,7 @@ impl State {
             new_usage: BTreeMap::new(),
             new_attempt_usage: Vec::new(),
             new_events: Vec::new(),
+            new_removals: Vec::new(),
         }
     }
 }

@@ -20,7 +20,7 @@ mod shares;
 mod table;
 mod usage;
 
-pub use self::apply::{MAX_KEYS_IN_MEMORY, MAX_PREFETCHED};
+pub use self::apply::{MAX_KEYS_IN_MEMORY, MAX_PREFETCHED, MAX_UNFINISHED_JOBS};
 pub use self::command::spec_level;
 pub use self::command::{Batch, Command, RegisterWorker, SubmitJob, Target};
 pub use self::digest::{Digest, KeyUse};

@@ -128,6 +128,7 @@ impl State {
             Command::PutQueue { name, .. } => Note::new("QUEUE", format!("queue {name}")),
             Command::ChangeRules(change) => Note::new("RULES", rule(change)),
             Command::ChangeTokens(change) => Note::new("TOKEN", token(change)),
+            Command::RemoveUser { user } => Note::new("RULES", format!("user {user} removed")),
             Command::BeginGeneration { .. } => {
                 Note::new("RECOVERED", "the cluster was recovered, or restored from a backup")
             }

@@ -1,6 +1,6 @@
 //! The reasons for rejecting job updates, queue changes and dependencies on tasks.
 
-use crate::model::{Condition, JobId, Millis, QueueName, SpecError, TaskId, WorkerName};
+use crate::model::{Condition, JobId, Millis, QueueName, SpecError, TaskId, UserName, WorkerName};
 
 /// The reason for rejecting a request that contains an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,6 +40,16 @@ pub enum InvalidValue {
 pub enum Conflict {
     #[error("the model `{name}` belongs to job {job} of another user; choose another name")]
     ModelTaken { name: String, job: JobId },
+    #[error(
+        "the model `{name}` was served by {owner}, and clients may still send their requests to it; choose another name, or tell them and have an admin run `drigs settings set --release-model {name}`"
+    )]
+    ModelKept { name: String, owner: UserName },
+    #[error(
+        "{user} has reached the limit of {max} unfinished jobs, in which each 10 KiB of a job's command and environment count as one more; submit an --array instead, or cancel jobs with `drigs cancel -u {user}`"
+    )]
+    TooManyJobs { user: UserName, max: u64 },
+    #[error("{0} has unfinished jobs; cancel them with `drigs cancel -u {0}`")]
+    UserHasJobs(UserName),
     #[error(
         "job {job} has started, so its {setting} cannot be changed; to restart it with other settings, run `drigs hold {job}` and `drigs requeue {job}`, then update and release it"
     )]

@@ -22,4 +22,5 @@ mod sleep;
 mod tokens;
 mod updates;
 mod usage;
+mod users;
 mod workers;

@@ -9,11 +9,12 @@ use std::{
 use super::{
     batch::{self, StepPreparer},
     health::Health,
+    scratch::ScratchPlanner,
     startup::find_cgroups,
 };
 use crate::{
     attempt_dir::{DataDir, Launch, outcome_now},
-    cgroup::Groups,
+    cgroup::{Groups, reserved_memory},
     config::Config,
     driver::{
         Limits, Work,
@@ -28,12 +29,15 @@ use crate::{
     gpu::{Gpus, guard::Mode},
     project::{self, datasets},
     staging::Staged,
-    system::account::{Account, Accounts, Refusal, RunAs},
+    system::{
+        account::{Account, Accounts, Refusal, RunAs},
+        machine,
+    },
 };
 use drigs_client::api::services::path_prefix;
 use drigs_core::model::{
-    Assignment, Backend, Capabilities, DatasetSource, EndReason, Ending, Files, LostAfter, Millis,
-    UserName,
+    Assignment, Backend, Bytes, Capabilities, DatasetSource, EndReason, Ending, Files, LostAfter,
+    Millis, UserName,
 };
 
 pub struct LaunchBuilder {
@@ -44,6 +48,10 @@ pub struct LaunchBuilder {
     dir: DataDir,
     accounts: Accounts,
     steps: StepPreparer,
+    scratch: ScratchPlanner,
+    cluster: String,
+    /// The cluster's [protection](drigs_core::model::Settings::protection) setting, once a leader has sent it.
+    protection: Option<bool>,
     /// The address that this worker advertises to other workers.
     own_address: Option<IpAddr>,
     /// Maximum time between the stop signal and SIGKILL when a job is stopped because the worker lost contact with the leader.
@@ -59,9 +67,12 @@ impl LaunchBuilder {
             groups: find_cgroups(&dir, config.limits).await,
             accounts: Accounts::new(config.name.clone(), config.run_as.clone()),
             steps: StepPreparer::new(dir.clone(), config.ways.clone()),
+            scratch: ScratchPlanner::probe(&dir),
             config,
             dir,
             own_address: None,
+            cluster: String::new(),
+            protection: None,
             max_lost_grace: Millis(0),
         }
     }
@@ -74,6 +85,37 @@ impl LaunchBuilder {
     pub fn begin_session(&mut self, own_address: IpAddr, lease: Millis) {
         self.own_address = Some(own_address);
         self.max_lost_grace = Millis(lease.0 / 2);
+    }
+
+    pub async fn set_cluster(&mut self, cluster: &str, protection: bool) {
+        cluster.clone_into(&mut self.cluster);
+        if self.protection.replace(protection) != Some(protection) {
+            self.limit_all_jobs().await;
+        }
+    }
+
+    /// Returns the memory on offer to jobs.
+    pub fn memory(&self) -> Bytes {
+        self.config.memory
+            - if self.protection == Some(true) { self.config.reserved_memory } else { Bytes(0) }
+    }
+
+    pub async fn find_cgroups_again(&mut self) {
+        self.groups = find_cgroups(&self.dir, self.config.limits).await;
+        self.limit_all_jobs().await;
+    }
+
+    async fn limit_all_jobs(&mut self) {
+        // Jobs without a request may use what a low `--memory` does not offer.
+        let unreserved = machine::memory().map_or(Bytes(0), |it| it - reserved_memory(it));
+        let limits = (self.protection == Some(true) && self.config.limits)
+            .then(|| (self.memory().max(unreserved), self.config.cpus));
+        let (groups, dir) = (Groups::clone(&self.groups), self.dir.clone());
+        if let Ok(groups) =
+            tokio::task::spawn_blocking(move || groups.limit_all(dir.root(), limits)).await
+        {
+            self.groups = Arc::new(groups);
+        }
     }
 
     pub fn backends(&self) -> BTreeSet<Backend> {
@@ -155,7 +197,9 @@ impl LaunchBuilder {
                     .volumes
                     .extend(staged.iter().flat_map(|it| it.directories.volumes.clone()));
                 match (docker, apptainer) {
-                    (Some(docker), _) => docker.launch(&work, &container),
+                    (Some(docker), _) => docker
+                        .with_process_limit(self.groups.process_limit(work.cpus))
+                        .launch(&work, &container),
                     (None, Some(settings)) => apptainer::launch(settings, &work, container),
                     (None, None) if container.is_path() => {
                         let message = "the image is a path, and the worker has no usable Apptainer";
@@ -189,6 +233,9 @@ impl LaunchBuilder {
             launch.env.insert(INTERACTIVE.to_owned(), String::from("1"));
         }
         launch.run_lease = assignment.run_lease;
+        if self.protection == Some(true) {
+            launch.scratch = self.scratch.plan(&self.cluster, spec, &launch);
+        }
         Ok(self.groups.confine(Launch { hooks: self.config.hooks.clone(), ..launch }))
     }
 

@@ -10,8 +10,11 @@ mod launch;
 mod membership;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod reconcile;
+mod removals;
 mod renewal;
 mod runner;
+mod scratch;
+mod shortages;
 mod startup;
 mod tails;
 mod termination;
@@ -231,6 +234,7 @@ impl Agent {
             is_pinned: self.membership.is_pinned,
             owed: self.runner.attempts.owed(identity.epoch),
             clock: clock::wall_clock().0,
+            reserved_memory: config.reserved_memory,
         }
     }
 
@@ -245,6 +249,7 @@ impl Agent {
         // Accept no assignments until the cluster id is on disk. A failed write is retried in the next session.
         let is_new_cluster = self.membership.join(&welcome.cluster_id)?;
         self.renewal.update(self.membership.identity());
+        self.runner.follow(&welcome).await;
         self.set_controllers(welcome.controllers);
         self.runner.begin_session(is_new_cluster);
         let uuid = self.membership.identity().uuid;
@@ -292,7 +297,12 @@ impl Agent {
                         ControllerMessage::CheckPaths(query) => path_check::answer(&self.config, query, outbound.clone()),
                         ControllerMessage::Redirect { leader } => return Ok(SessionEnd::Redirect(leader)),
                         ControllerMessage::Refused { reason, retry } => return Ok(SessionEnd::Refused { reason, retry }),
-                        ControllerMessage::Welcome(update) => self.set_controllers(update.controllers),
+                        // The setting changes the memory that the worker registers.
+                        ControllerMessage::Welcome(update) if update.protection != welcome.protection => return Ok(SessionEnd::Outdated),
+                        ControllerMessage::Welcome(update) => {
+                            runner.follow(&update).await;
+                            self.set_controllers(update.controllers);
+                        }
                     }
                 }
                 Some(event) = runner.events.next() => {
@@ -303,6 +313,7 @@ impl Agent {
                     runner.on_transfer(attempt, event);
                     runner.start_waiting().await;
                 }
+                event = runner.pressure.next() => runner.on_pressure(event).await,
                 left = runner.termination.next_notice() => runner.vacate(left).await,
                 () = runner.gpus.changed() => {
                     if gpus.is_outdated(&runner.offered_gpus()) {

@@ -14,6 +14,8 @@ use super::{
     disk::Disk,
     health::Health,
     launch::LaunchBuilder,
+    removals::{Removals, UserData},
+    shortages::Shortages,
     startup,
     termination::Termination,
     time_limits,
@@ -21,7 +23,8 @@ use super::{
 use crate::{
     agent::reconcile::{Action, Capacity, StopCause},
     attempt_dir::{
-        DataDir, Ended, Exit, Found, FoundState, Intent, Launch, outcome_now, remove_tree,
+        DataDir, Ended, Exit, Found, FoundState, Intent, Launch, outcome_now, remove_tmp,
+        remove_tree,
     },
     cgroup,
     config::Config,
@@ -36,15 +39,16 @@ use crate::{
         idle::{IdleGuard, Observation},
     },
     metrics::Recorder,
+    pressure::{self, Pressure},
     project,
     staging::{self, Failure, Staged, Transfers, needs_staging},
     supervisor::{Event, Events, Supervisor},
     system::{clock::BootTime, logind, machine},
 };
-use drigs_client::rpc::session::Report;
+use drigs_client::rpc::session::{Report, Welcome};
 use drigs_core::model::{
-    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, LostAfter,
-    Millis, StopReason,
+    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, JobSpec,
+    LostAfter, Millis, StopReason,
 };
 
 pub struct Runner {
@@ -53,6 +57,7 @@ pub struct Runner {
     pub disk: Disk,
     pub events: Events,
     pub gpus: Gpus,
+    pub pressure: Pressure,
     pub termination: Termination,
     pub transfers: Transfers,
     /// The attempts that have finished downloading their input data and are waiting to start.
@@ -63,13 +68,15 @@ pub struct Runner {
     contact: Contact,
     health: Health,
     cleaner: Cleaner,
+    removals: Removals,
+    shortages: Shortages,
     metrics: Recorder,
     idle_guard: IdleGuard,
     host: HostStatus,
 }
 
-/// Maximum time between the stop signal and SIGKILL for a job that uses more VRAM than it was allocated. It is short because other
-/// jobs need that memory.
+/// Maximum time between the stop signal and SIGKILL for a job that exceeds its VRAM or fills a disk. It is short because other
+/// jobs need what it takes.
 const EVICTION_GRACE: Millis = Millis::from_secs(5);
 
 impl Runner {
@@ -94,8 +101,13 @@ impl Runner {
         startup::restore_limits(found);
         let run_as = config.run_as.clone();
         spawn_blocking(move || logind::warn_about_remove_ipc(&run_as)).await?;
+        let transfers = Transfers::new(config, dir.clone());
+        let (chunks, has_private_accounts) = (transfers.cache.clone(), config.run_as.is_per_user());
         let mut runner = Runner {
-            transfers: Transfers::new(config, dir.clone()),
+            transfers,
+            pressure: Pressure::start(config.clone(), dir.clone(), chunks.clone())?,
+            removals: Removals::start(UserData { dir: dir.clone(), chunks, has_private_accounts }),
+            shortages: Shortages::default(),
             metrics: Recorder::start(dir, found),
             idle_guard: IdleGuard::default(),
             host: machine::host_status(),
@@ -154,6 +166,14 @@ impl Runner {
         self.attempts.remove(&outdated);
     }
 
+    /// Applies the cluster's settings.
+    pub async fn follow(&mut self, welcome: &Welcome) {
+        self.removals.update(welcome.worker, &welcome.removed_users);
+        self.pressure.enable(welcome.protection);
+        self.transfers.room.enable(welcome.protection);
+        self.builder.set_cluster(&welcome.cluster_id, welcome.protection).await;
+    }
+
     /// Shuts the runner down and leaves all jobs running. Removes the worker's cgroups if no job needs them.
     pub async fn close(self) {
         if self.attempts.live().next().is_none() {
@@ -176,6 +196,7 @@ impl Runner {
                 Some(event) = self.events.next() => self.on_event(event),
                 (attempt, event) = self.transfers.next() => self.on_transfer(attempt, event),
                 () = self.gpus.changed() => self.guard_vram().await,
+                event = self.pressure.next() => self.on_pressure(event).await,
                 left = self.termination.next_notice() => self.vacate(left).await,
             }
         }
@@ -186,8 +207,14 @@ impl Runner {
         self.attempts.mark_reported();
         let snapshot = self.offered_gpus();
         let attempts: Vec<_> = self.attempts.reports().collect();
+        let waits = self.transfers.room.current();
+        waits.iter().for_each(|(attempt, reason)| self.attempts.add_warning(*attempt, reason));
+        let problems =
+            self.shortages.problems().chain(self.pressure.problem()).chain(self.removals.problem());
         Report {
             number,
+            problems: problems.collect(),
+            without_room: waits.into_iter().map(|(attempt, _)| attempt).collect(),
             host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),
             attempts,
             gpus: reported.update(&snapshot.gpus),
@@ -264,8 +291,7 @@ impl Runner {
             match self.supervisor.probe().await {
                 Ok(()) => {
                     // The failure may have been caused by deleted cgroups.
-                    self.builder.groups =
-                        startup::find_cgroups(self.dir(), self.config.limits).await;
+                    self.builder.find_cgroups_again().await;
                     self.health.probe_succeeded();
                 }
                 Err(reason) => {
@@ -303,12 +329,13 @@ impl Runner {
                     self.transfers.cancel(attempt);
                 }
                 let assignment = self.attempts.assignment(attempt);
+                assignment.inspect(|it| self.shortages.on_exit(it, &exit));
                 let outcome = match assignment.and_then(|it| self.attempts.tenant(it)) {
                     Some(tenant) => self.gpus.release(tenant, &exit),
                     None => Some(exit.to_ending()),
                 };
                 if let Some(outcome) = outcome {
-                    self.finish(attempt, outcome);
+                    self.judge(attempt, outcome);
                 }
             }
             Event::Unpausable { attempt } => {
@@ -334,6 +361,23 @@ impl Runner {
                 }
                 self.attempts.finish(attempt, outcome);
             }
+        }
+    }
+
+    pub async fn on_pressure(&mut self, event: pressure::Event) {
+        match event {
+            pressure::Event::Changed => self.attempts.needs_report = true,
+            pressure::Event::Stop(attempt, why) => {
+                self.enforce(attempt, Verdict::End(why), EndReason::DiskFull, EVICTION_GRACE).await
+            }
+            pressure::Event::Judged(attempt, outcome) => self.finish(attempt, outcome),
+        }
+    }
+
+    /// Finishes an attempt that has exited, unless it must first be known who has filled the disk.
+    fn judge(&mut self, attempt: AttemptId, outcome: Ending) {
+        if let Some(outcome) = self.pressure.judge(attempt, outcome) {
+            self.finish(attempt, outcome);
         }
     }
 
@@ -368,7 +412,7 @@ impl Runner {
     pub async fn collect_gpu_outcomes(&mut self) {
         let outcomes = self.gpus.take_outcomes();
         if !outcomes.is_empty() {
-            outcomes.into_iter().for_each(|(id, outcome)| self.finish(id, outcome));
+            outcomes.into_iter().for_each(|(id, outcome)| self.judge(id, outcome));
             self.start_waiting().await;
         }
     }
@@ -386,7 +430,7 @@ impl Runner {
     /// Starts and stops attempts so that the worker runs what the leader has assigned. Once the cluster has recorded an attempt's
     /// result, moves its directory to `finished/`.
     pub async fn reconcile(&mut self) {
-        let capacity = Capacity { cpus: self.config.cpus, memory: self.config.memory };
+        let capacity = Capacity { cpus: self.config.cpus, memory: self.builder.memory() };
         let (mut launches, mut committed) = (Vec::new(), Vec::new());
         let blocker = self.start_blocker();
         for action in self.attempts.plan(capacity) {
@@ -430,6 +474,19 @@ impl Runner {
     /// needs input data, begins the download.
     async fn prepare(&mut self, attempt: AttemptId) -> Option<Launch> {
         let assignment = self.attempts.assignment(attempt).filter(|it| self.is_leased(it))?;
+        let admitted = match self.pressure.problem() {
+            Some(low) if !assignment.spec.labels.contains_key(JobSpec::CLEANUP_LABEL) => {
+                Err(outcome_now(EndReason::NodeLost, &low.cause))
+            }
+            Some(_) | None => self
+                .removals
+                .admit(assignment)
+                .map_err(|it| outcome_now(EndReason::StartFailed, &it)),
+        };
+        if admitted != Ok(true) {
+            admitted.err().into_iter().for_each(|outcome| self.attempts.skip(attempt, outcome));
+            return None;
+        }
         if needs_staging(&assignment.spec) {
             let assignment = assignment.clone();
             let account = self.builder.account(&assignment, &mut self.health).await;
@@ -509,10 +566,10 @@ impl Runner {
             spawn_blocking(move || {
                 groups.remove(&attempts);
                 for attempt in attempts {
+                    let path = dir.finished().join(attempt.to_string());
+                    remove_tmp(&path);
                     // If this fails, the environment is deleted with the attempt's output.
-                    let _ = remove_tree(
-                        &dir.finished().join(attempt.to_string()).join(project::ENV_DIR),
-                    );
+                    let _ = remove_tree(&path.join(project::ENV_DIR));
                 }
             });
         });
@@ -616,7 +673,7 @@ impl Runner {
         }
     }
 
-    /// Warns or stops a job that uses too much VRAM or leaves its GPUs idle, as `verdict` says. In both cases, writes an
+    /// Warns or stops a job that uses too much VRAM or disk, or leaves its GPUs idle, as `verdict` says. In both cases, writes an
     /// explanation to the job's output.
     async fn enforce(
         &mut self,

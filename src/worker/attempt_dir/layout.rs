@@ -163,7 +163,7 @@ impl DataDir {
         match fs::rename(&from, &to) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
-                fs::remove_dir_all(&to)?;
+                crate::system::tree::remove(&to)?;
                 fs::rename(&from, &to)
             }
             other => other,
@@ -259,7 +259,7 @@ impl AttemptDir {
         match written {
             Ok(()) => Ok(true),
             Err(error) => {
-                fs::remove_dir_all(&self.path)?;
+                crate::system::tree::remove(&self.path)?;
                 Err(error)
             }
         }

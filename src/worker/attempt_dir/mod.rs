@@ -27,6 +27,7 @@
 //!     staging.json          by the agent, before the start: what to upload
 //!     uploaded, keep        by the agent: empty markers for a successful and a failed upload of results
 //!     env/, setup-done      by the job's process: its environment; by the shim: an empty marker for the end of the setup
+//!     tmp                   by the shim: a link to the attempt's TMPDIR, until that is deleted
 //!     results.json          by the job, possibly in results/
 //!     image-KEY             by the job's process: the version of an image that the attempt uses
 //!     output.head           by the shim: the beginning of an output that exceeded its limit
@@ -58,12 +59,10 @@ pub use self::{
 };
 pub(crate) use self::{
     files::{allow_traversal, create_owned_dir},
-    record::outcome_now,
-    retention::{
-        KEEP, delete_jobs, free_space, remove as remove_tree, retry_with_space, shortfall,
-        size_on_disk,
-    },
+    record::{Scratch, TMP_LINK, outcome_now},
+    retention::{KEEP, delete_jobs, free_space, remove_tmp, retry_with_space},
 };
+pub(crate) use crate::system::tree::remove as remove_tree;
 
 #[cfg(test)]
 mod tests;

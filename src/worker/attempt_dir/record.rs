@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt::{self, Write as _},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
@@ -28,6 +28,9 @@ use drigs_core::model::{
 /// Maximum number of ranks whose exit status a distributed job's failure message lists, besides the rank that failed.
 const MAX_RANKS_LISTED: usize = 16;
 const OOM_KILLED: &str = "the kernel's OOM killer killed a process of the job";
+const OOM_BY_OTHERS: &str = "the job was within its memory request, but others used up the machine's memory; this uses no retry";
+/// The link from an attempt's directory to its [`Scratch::tmp`].
+pub(crate) const TMP_LINK: &str = "tmp";
 
 /// The command, environment and limits of one attempt: everything that its shim needs to run it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,9 +99,19 @@ pub struct Launch {
     pub dirs: Option<Box<JobDirs>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub setup: Option<Box<Setup>>,
+    #[serde(default, skip_serializing_if = "drigs_core::model::is_default")]
+    pub scratch: Scratch,
     /// Submitted files to unpack into the working directory. Not stored in `launch.json`.
     #[serde(skip)]
     pub files: Option<JobFiles>,
+}
+
+/// The temporary directories that an attempt has for itself, and that are deleted with it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scratch {
+    /// The path for `TMPDIR`. If it exists, the shim adds a suffix.
+    pub tmp: Option<PathBuf>,
+    pub shared_memory: bool,
 }
 
 /// The files on the worker for a job's standard streams.
@@ -209,6 +222,12 @@ pub struct Exit {
     /// The kernel's OOM killer killed one of the job's processes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub oom_killed: bool,
+    /// That process was killed although the job was within its memory request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub oom_by_others: bool,
+    /// The limit on processes and threads, if the job failed after it was refused one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process_limit: Option<u64>,
     /// The likely cause of the failure, if a known error message was found in the job's output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finding: Option<Finding>,
@@ -359,6 +378,8 @@ impl Exit {
             ranks: Vec::new(),
             port_taken: false,
             oom_killed: false,
+            oom_by_others: false,
+            process_limit: None,
             finding: None,
             epilog: None,
             tail: None,
@@ -387,6 +408,7 @@ impl Exit {
         let mut outcome = Ending::new(self.reason(), self.ended_at);
         outcome.ran_for = Some(self.ran_for).filter(|it| it.0 > 0);
         outcome.tail = self.tail.clone();
+        outcome.blameless = self.oom_by_others && outcome.reason == EndReason::OutOfMemoryHost;
         outcome.results = self.results.clone();
         outcome.message = match &self.ended {
             Ended::Exit(code) => {
@@ -414,7 +436,10 @@ impl Exit {
         if let Some(Stopped { cause, by }) = &self.stopped
             && matches!(
                 cause,
-                StopCause::Stall | StopCause::Intent(EndReason::VramLimit | EndReason::Timeout)
+                StopCause::Stall
+                    | StopCause::Intent(
+                        EndReason::VramLimit | EndReason::Timeout | EndReason::DiskFull
+                    )
             )
         {
             return Some(by.clone());
@@ -424,7 +449,9 @@ impl Exit {
         }
         let killed = self.oom_killed.then(|| OOM_KILLED.to_owned());
         let finding = self.finding.as_ref().filter(|_| killed.is_none()).map(Finding::explain);
-        let parts = [self.describe_ranks(), killed, finding];
+        let by_others = self.oom_by_others.then(|| OOM_BY_OTHERS.to_owned());
+        let processes = self.process_limit.map(|limit| format!("the job was refused a process or thread, and can have {limit}; start fewer, or request more CPUs"));
+        let parts = [self.describe_ranks(), killed, by_others, processes, finding];
         let parts: Vec<String> = parts.into_iter().flatten().collect();
         (!parts.is_empty()).then(|| parts.join("; "))
     }

@@ -2,15 +2,18 @@
 
 use std::{
     fs, io,
-    os::unix::fs::{MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
-use rustix::fs::statvfs;
 use tracing::{info, warn};
 
+use super::record::TMP_LINK;
 use super::{DataDir, files::FILES, is_full};
+use crate::system::{
+    space::{Amount, Space},
+    tree,
+};
 use drigs_core::model::{AttemptId, IndexSet};
 
 /// Limits on the number, size and age of the finished attempts whose output a worker keeps. The newest are kept.
@@ -31,10 +34,6 @@ impl Default for Retention {
 /// Name of an empty file that marks an attempt whose results could not be uploaded. Such an attempt is exempt from the limits on
 /// number and size, and is the last to be deleted when new work needs the space.
 pub const KEEP: &str = "keep";
-/// The worker tries to keep 1/N of its disk free, where N is this value, but no more than `MAX_RESERVED_BYTES`. When less is free,
-/// it deletes old job output.
-const RESERVE_DIVISOR: u64 = 20;
-const MAX_RESERVED_BYTES: u64 = 1 << 30;
 /// Space that [`retry_with_space`] frees before each retry.
 const RETRY_BYTES: u64 = 1 << 20;
 
@@ -46,26 +45,29 @@ pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
     let now = SystemTime::now();
     let (mut kept, mut bytes, mut removed) = (Vec::new(), 0, 0);
     for archived in archived {
+        remove_tmp(&archived.path);
         let age = now.duration_since(archived.at).unwrap_or_default();
         if age <= retention.age && archived.path.join(KEEP).exists() {
             continue;
         }
-        let too_many = kept.len() >= retention.count || bytes + archived.bytes > retention.bytes;
+        let too_many =
+            kept.len() >= retention.count || bytes + archived.size.bytes > retention.bytes;
         if too_many || age > retention.age {
-            remove(&archived.path)?;
-            removed += 1;
+            removed += usize::from(try_remove(&archived.path));
         } else {
-            bytes += archived.bytes;
+            bytes += archived.size.bytes;
             kept.push(archived);
         }
     }
-    let mut shortfall = shortfall(&dir.finished())?;
-    while shortfall > 0
-        && let Some(oldest) = kept.pop()
+    let mut shortfall = Space::of(&dir.finished())?.shortfall();
+    // The largest go first, so that one careless job does not cost all others their output.
+    kept.sort_by_key(|it| if shortfall.bytes > 0 { it.size.bytes } else { it.size.inodes });
+    while !shortfall.is_zero()
+        && let Some(largest) = kept.pop()
     {
-        remove(&oldest.path)?;
-        removed += 1;
-        shortfall = shortfall.saturating_sub(oldest.bytes);
+        if try_remove(&largest.path) {
+            (removed, shortfall) = (removed + 1, shortfall.less(largest.size));
+        }
     }
     Ok(removed)
 }
@@ -79,14 +81,14 @@ pub(crate) fn free_space(dir: &DataDir, needed: u64, margin: u64) -> bool {
         warn!(%error, "cannot list the directories of finished attempts");
         Vec::new()
     });
-    if archived.iter().map(|it| it.bytes).sum::<u64>() < needed {
+    if archived.iter().map(|it| it.size.bytes).sum::<u64>() < needed {
         return false;
     }
     archived.sort_by_cached_key(|Archived { path, at, .. }| {
         (path.join(KEEP).exists(), !path.join(FILES).exists(), *at)
     });
     let (mut bytes, mut removed) = (0, 0);
-    for Archived { path, bytes: size, .. } in archived {
+    for Archived { path, size, .. } in archived {
         if bytes >= needed.saturating_add(margin) {
             break;
         }
@@ -94,7 +96,7 @@ pub(crate) fn free_space(dir: &DataDir, needed: u64, margin: u64) -> bool {
             warn!(path = %path.display(), "the disk is full; deleting results that were not uploaded");
         }
         if try_remove(&path) {
-            (bytes, removed) = (bytes + size, removed + 1);
+            (bytes, removed) = (bytes + size.bytes, removed + 1);
         }
     }
     if removed > 0 {
@@ -131,17 +133,19 @@ pub(crate) fn delete_jobs(dir: &DataDir, jobs: &IndexSet) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns how many bytes must be deleted so that the file system of `path` has the minimum free space that the worker keeps.
-pub(crate) fn shortfall(path: &Path) -> io::Result<u64> {
-    let disk = statvfs(path)?;
-    let wanted = (disk.f_blocks * disk.f_frsize / RESERVE_DIVISOR).min(MAX_RESERVED_BYTES);
-    Ok(wanted.saturating_sub(disk.f_bavail * disk.f_frsize))
+/// Deletes the `TMPDIR` of the ended attempt that has the directory `attempt`. Blocks. After a failure, [`prune`] tries again.
+pub(crate) fn remove_tmp(attempt: &Path) {
+    let link = attempt.join(TMP_LINK);
+    let Ok(path) = link.read_link() else { return };
+    if let Err(error) = tree::remove(&path).and_then(|()| tree::remove(&link)) {
+        warn!(path = %path.display(), %error, "cannot delete the TMPDIR of a finished attempt");
+    }
 }
 
 struct Archived {
     path: PathBuf,
     at: SystemTime,
-    bytes: u64,
+    size: Amount,
 }
 
 impl Archived {
@@ -152,58 +156,23 @@ impl Archived {
     }
 
     fn read(path: PathBuf) -> io::Result<Self> {
-        // Archiving does not change the directory's mtime, so this is when the exit record was written.
+        // The directory last changes when the attempt ends, or just after that.
         let at = fs::metadata(&path)?.modified()?;
-        let bytes = size_on_disk(&path)?;
-        Ok(Archived { path, at, bytes })
+        // A directory that cannot be measured must not keep the others from being deleted.
+        let size = tree::usage(&path).unwrap_or_default();
+        Ok(Archived { path, at, size })
     }
-}
-
-/// Returns the disk usage of `directory` recursively, including files that the job created.
-pub(crate) fn size_on_disk(directory: &Path) -> io::Result<u64> {
-    let mut bytes = 0;
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let metadata = entry.metadata()?;
-        bytes += metadata.blocks() * 512;
-        if metadata.is_dir() {
-            // An unreadable directory counts as empty.
-            bytes += size_on_disk(&entry.path()).unwrap_or(0);
-        }
-    }
-    Ok(bytes)
 }
 
 fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound
 }
 
-/// Like [`remove`], but only logs an error, so that one directory does not protect the others. Returns whether it succeeded.
+/// Deletes an attempt's directory. Only logs an error, so that one directory does not protect the others. Returns whether it succeeded.
 fn try_remove(path: &Path) -> bool {
     let log = |error: &io::Error| {
         warn!(path = %path.display(), %error, "cannot delete the directory of a finished attempt");
     };
-    remove(path).inspect_err(log).is_ok()
-}
-
-/// Removes a directory tree, including the read-only directories that some tools create.
-pub(crate) fn remove(directory: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(directory) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            make_writable(directory);
-            fs::remove_dir_all(directory)
-        }
-        Err(error) if is_gone(&error) => Ok(()),
-        other => other,
-    }
-}
-
-fn make_writable(directory: &Path) {
-    // If this fails, the removal reports the error.
-    let _ = fs::set_permissions(directory, fs::Permissions::from_mode(0o700));
-    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            make_writable(&entry.path());
-        }
-    }
+    remove_tmp(path);
+    tree::remove(path).inspect_err(log).is_ok()
 }

@@ -19,6 +19,7 @@ fn attempt(job: u64) -> AttemptId {
 
 fn launch(job: u64) -> Launch {
     Launch {
+        scratch: Default::default(),
         dirs: None,
         setup: None,
         attempt: attempt(job),

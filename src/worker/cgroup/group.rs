@@ -32,6 +32,9 @@ pub const PROBE: &str = "probe";
 /// The swap limit files of cgroup v2 and v1. They exist only if the kernel accounts for swap.
 pub const SWAP_MAX: &str = "memory.swap.max";
 pub const MEMORY_AND_SWAP_LIMIT: &str = "memory.memsw.limit_in_bytes";
+pub const PIDS_MAX: &str = "pids.max";
+/// The largest charge that can fail while a v1 cgroup's usage stays below its limit: a huge page, and the kernel's batch.
+const MAX_CHARGE: u64 = 4 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -60,6 +63,13 @@ const MAX_POLLS: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Kind {
+    pub(super) fn memory_file(self) -> &'static str {
+        match self {
+            Kind::Unified => "memory.max",
+            Kind::Freezer | Kind::Limits => "memory.limit_in_bytes",
+        }
+    }
+
     /// Whether this kind of cgroup can list and kill all its processes.
     pub fn can_kill(self) -> bool {
         match self {
@@ -119,6 +129,37 @@ impl Group {
 
     fn with_path(&self, error: &io::Error) -> io::Error {
         io::Error::new(error.kind(), format!("cgroup {}: {error}", self.path.display()))
+    }
+
+    pub(crate) fn memory_limit(&self) -> Option<u64> {
+        self.settings.get(self.kind.memory_file())?.parse().ok()
+    }
+
+    /// Whether the cgroup has a memory limit that certainly caused no OOM kill.
+    pub(crate) fn stayed_below_memory_limit(&self) -> bool {
+        self.memory_limit().is_some_and(|limit| match self.kind {
+            Kind::Unified => self.counter("memory.events", "oom ") == Some(0),
+            Kind::Freezer | Kind::Limits => {
+                let peaks = ["memory.memsw.max_usage_in_bytes", "memory.max_usage_in_bytes"];
+                peaks
+                    .iter()
+                    .find_map(|it| self.counter(it, ""))
+                    .is_some_and(|it| it + MAX_CHARGE < limit)
+            }
+        })
+    }
+
+    /// Returns the limit on processes and threads, if the cgroup was refused one.
+    pub(crate) fn reached_process_limit(&self) -> Option<u64> {
+        let limit = self.settings.get(PIDS_MAX)?.parse().ok()?;
+        (self.counter("pids.events", "max ")? > 0).then_some(limit)
+    }
+
+    fn counter(&self, file: &str, prefix: &str) -> Option<u64> {
+        fs::read_to_string(self.path.join(file))
+            .ok()?
+            .lines()
+            .find_map(|it| it.strip_prefix(prefix)?.parse().ok())
     }
 
     /// Returns the pids in the cgroup and all its descendants.

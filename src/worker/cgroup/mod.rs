@@ -10,9 +10,11 @@
 //! Without cgroups, the shim finds an attempt's processes as its descendants, and by a marker in their environment.
 
 mod bpf;
+mod budget;
 mod devices;
 mod group;
 mod parent;
+mod unit;
 
 use std::{
     fs, io,
@@ -28,6 +30,8 @@ use rustix::{
 };
 use tracing::{info, warn};
 
+use self::budget::Budget;
+pub(crate) use self::budget::reserved_memory;
 pub use self::{
     bpf::drop_ambient_capabilities,
     devices::NVIDIA_MAJOR,
@@ -48,6 +52,8 @@ pub struct Groups {
     /// A message for each cgroup hierarchy that the worker cannot use, with the reason.
     problems: Vec<String>,
     device_filter: Option<DeviceFilter>,
+    /// Set under [protection](drigs_core::model::Settings::protection).
+    budget: Option<Budget>,
     /// The error that kept the worker from setting up a cgroup device filter, which restricts jobs to their own GPUs. If several
     /// cgroup hierarchies were tried, this is the error from the first.
     device_filter_error: Option<String>,
@@ -128,6 +134,39 @@ impl Groups {
         groups
     }
 
+    /// Limits all jobs together to the given memory, and shares the processes among the given CPUs. `None` removes those limits.
+    /// Blocks.
+    pub(crate) fn limit_all(mut self, data: &Path, limits: Option<(Bytes, MilliCpus)>) -> Groups {
+        if limits.is_some() && unit::is_available() && !self.parents.is_empty() {
+            match unit::start(&cgroup_name(data))
+                .map(|dir| Groups::among(parent::unified_at(&dir, true), data))
+            {
+                Ok(groups) if groups.confinement().memory => self = groups,
+                failed => {
+                    let cause =
+                        failed.map_or_else(|it| it.to_string(), |it| it.problems.join("; "));
+                    warn!(
+                        cause,
+                        "cannot give the jobs a systemd service with limits; they stay in the worker's"
+                    );
+                }
+            }
+        }
+        self.budget = limits.map(|(memory, cpus)| Budget::new(memory, cpus, &self.parents));
+        for parent in &mut self.parents {
+            if let Err(error) = budget::apply(self.budget, parent) {
+                warn!(cgroup = %parent.dir.display(), %error, "cannot limit the jobs together; they can use up the machine");
+                parent.pids = false;
+            }
+        }
+        self
+    }
+
+    /// Returns the limit on the processes and threads of a job with `cpus`.
+    pub(crate) fn process_limit(&self, cpus: MilliCpus) -> Option<u64> {
+        self.budget.map(|it| it.processes_of(cpus))
+    }
+
     pub fn support(&self) -> Support {
         let error =
             self.device_filter_error.as_deref().unwrap_or("no cgroup is delegated to the worker");
@@ -163,6 +202,7 @@ impl Groups {
         (parent.can_kill() && !has(ParentCgroup::can_kill))
             || (parent.memory && !has(|it| it.memory))
             || (parent.cpus && !has(|it| it.cpus))
+            || (parent.pids && !has(|it| it.pids))
     }
 
     /// Describes, for display to users, how this worker tracks jobs' processes and which resource limits it enforces.
@@ -189,8 +229,13 @@ impl Groups {
         }
         let name = launch.attempt.to_string();
         let Held { cpus, memory, .. } = launch.held;
-        let mut groups: Vec<Group> =
-            self.parents.iter().map(|parent| parent.group(&name, cpus, memory)).collect();
+        let group = |parent: &ParentCgroup| {
+            let mut group = parent.group(&name, cpus, memory);
+            let limit = self.process_limit(cpus).filter(|_| parent.pids);
+            group.settings.extend(limit.map(|it| (group::PIDS_MAX.to_owned(), it.to_string())));
+            (parent.can_kill() || parent.memory || !group.settings.is_empty()).then_some(group)
+        };
+        let mut groups: Vec<Group> = self.parents.iter().filter_map(group).collect();
         if let Some(filtered) = self.filtered_group(launch.attempt) {
             match groups.iter_mut().find(|group| group.path == filtered.path) {
                 Some(group) => group.has_device_filter = true,
@@ -249,6 +294,7 @@ impl Groups {
 
 /// Removes all empty cgroups of the worker whose data directory is `data`.
 pub fn clear(data: &Path) {
+    unit::stop(&cgroup_name(data));
     for parent in candidate_parents() {
         let _ = group::remove(&parent.dir.join(cgroup_name(data)));
     }

@@ -19,6 +19,7 @@ pub struct ParentCgroup {
     pub kind: Kind,
     pub memory: bool,
     pub cpus: bool,
+    pub pids: bool,
     /// Whether this cgroup is in the `devices` hierarchy of cgroup v1.
     pub devices: bool,
     /// Whether the cgroup is delegated to the worker, so that systemd or a similar manager creates no cgroups in it.
@@ -50,7 +51,7 @@ impl ParentCgroup {
     }
 
     pub fn bare(self) -> ParentCgroup {
-        ParentCgroup { memory: false, cpus: false, ..self }
+        ParentCgroup { memory: false, cpus: false, pids: false, ..self }
     }
 
     /// Enables the memory and CPU controllers for the children of `dir`. Does nothing on cgroup v1, which does not need it.
@@ -66,14 +67,14 @@ impl ParentCgroup {
 
     /// Computes the settings of a child cgroup called `name` for a job that requests `cpus` and `memory`. Does not create it.
     pub fn group(&self, name: &str, cpus: MilliCpus, memory: Bytes) -> Group {
-        let (memory_file, cpus_file, cpus) = match self.kind {
+        let (cpus_file, cpus) = match self.kind {
             Kind::Unified => {
                 let weight = (cpus.0 * WEIGHT_PER_CORE / 1000).clamp(1, 10_000);
-                ("memory.max", "cpu.weight", weight)
+                ("cpu.weight", weight)
             }
             Kind::Freezer | Kind::Limits => {
                 let shares = (cpus.0 * SHARES_PER_CORE / 1000).clamp(2, 262_144);
-                ("memory.limit_in_bytes", "cpu.shares", shares)
+                ("cpu.shares", shares)
             }
         };
         let limit = memory + Bytes(memory.0 / HEADROOM_DIVISOR).max(MIN_HEADROOM);
@@ -83,7 +84,7 @@ impl ParentCgroup {
         };
         let limits_memory = self.memory && memory > Bytes(0);
         let settings = [
-            (limits_memory, memory_file, limit.0),
+            (limits_memory, self.kind.memory_file(), limit.0),
             (limits_memory, swap_file, swap_limit),
             (self.cpus, cpus_file, cpus),
         ];
@@ -112,13 +113,14 @@ pub fn find(mounts: &str, own: &str, is_delegated: &dyn Fn(&Path) -> bool) -> Ve
         tracking
             .any(|it| it.relative_path() == group.relative_path() && it.is_delegated(is_delegated))
     };
-    let v1 = ["freezer", "memory", "cpu", "devices"].into_iter().filter_map(|controller| {
+    let v1 = ["freezer", "memory", "cpu", "pids", "devices"].into_iter().filter_map(|controller| {
         let it = v1.iter().find(|it| it.controllers.iter().any(|it| it == controller))?;
         Some(ParentCgroup {
             dir: it.own.clone(),
             kind: if controller == "freezer" { Kind::Freezer } else { Kind::Limits },
             memory: controller == "memory",
             cpus: controller == "cpu",
+            pids: controller == "pids",
             devices: controller == "devices",
             is_ours: it.is_delegated(is_delegated) || is_marked(it),
         })
@@ -184,35 +186,35 @@ impl Hierarchy {
     /// therefore usually require the worker itself to run in a sibling of the jobs' cgroups.
     fn unified(&self, is_delegated: &dyn Fn(&Path) -> bool) -> Vec<ParentCgroup> {
         let own = (self.own.as_path(), self.is_delegated(is_delegated));
-        let mut parents = Vec::new();
-        for (dir, is_ours) in
-            self.service(is_delegated).map(|dir| (dir, true)).into_iter().chain([own])
-        {
-            let read = |file: &str| fs::read_to_string(dir.join(file));
-            let controllers = read("cgroup.controllers").unwrap_or_default();
-            let has = |name: &str| controllers.split_whitespace().any(|it| it == name);
-            let is_free = read("cgroup.type").is_err()
-                || read("cgroup.procs").is_ok_and(|processes| processes.is_empty());
-            let bare = ParentCgroup {
-                dir: dir.to_owned(),
-                kind: Kind::Unified,
-                memory: false,
-                cpus: false,
-                devices: false,
-                is_ours,
-            };
-            if is_free && (has("memory") || has("cpu")) {
-                parents.push(ParentCgroup {
-                    memory: has("memory"),
-                    cpus: has("cpu"),
-                    ..bare.clone()
-                });
-            }
-            parents.push(bare);
-        }
+        let dirs = self.service(is_delegated).map(|dir| (dir, true)).into_iter().chain([own]);
+        let mut parents = Vec::from_iter(dirs.flat_map(|(dir, is_ours)| unified_at(dir, is_ours)));
         parents.sort_by_key(|parent| !(parent.memory || parent.cpus));
         parents
     }
+}
+
+/// Returns the v2 cgroup `dir` as a parent with limits, if it allows those, and as one without.
+pub fn unified_at(dir: &Path, is_ours: bool) -> Vec<ParentCgroup> {
+    let read = |file: &str| fs::read_to_string(dir.join(file));
+    let controllers = read("cgroup.controllers").unwrap_or_default();
+    let [memory, cpus, pids] =
+        ["memory", "cpu", "pids"].map(|name| controllers.split_whitespace().any(|it| it == name));
+    let is_free = read("cgroup.type").is_err()
+        || read("cgroup.procs").is_ok_and(|processes| processes.is_empty());
+    let parent = ParentCgroup {
+        dir: dir.to_owned(),
+        kind: Kind::Unified,
+        memory,
+        cpus,
+        pids,
+        devices: false,
+        is_ours,
+    };
+    (is_free && (memory || cpus))
+        .then(|| parent.clone())
+        .into_iter()
+        .chain([parent.bare()])
+        .collect()
 }
 
 #[cfg(test)]
@@ -341,6 +343,7 @@ mod tests {
             kind,
             memory: true,
             cpus: true,
+            pids: false,
             devices: false,
             is_ours: true,
         };

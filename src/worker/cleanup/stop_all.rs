@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use tracing::{info, warn};
 
 use crate::{
-    attempt_dir::{DataDir, FoundState, Intent},
+    attempt_dir::{DataDir, FoundState, Intent, remove_tmp},
     cgroup,
     supervisor::{Event, Supervisor},
 };
@@ -61,6 +61,7 @@ pub async fn stop_all(data_dir: &Path) -> anyhow::Result<()> {
         let names: Vec<String> = live.iter().map(AttemptId::to_string).collect();
         bail!("timed out stopping attempts {}; check `ps` for hung processes", names.join(", "));
     }
+    found.iter().for_each(|it| remove_tmp(supervisor.dir().attempt(it.attempt).path()));
     // The launcher exits once its socket is removed.
     let socket = supervisor.dir().root().join("launcher.sock");
     cgroup::clear(data_dir);

@@ -12,7 +12,8 @@ use drigs_core::model::{Bytes, Isolation};
 const MIN_OPEN_FILES: u64 = 16_384;
 const MIN_SHARED_MEMORY: Bytes = Bytes::from_mib(512);
 pub const DOCKER_SOCKET: &str = "/var/run/docker.sock";
-const USE_THE_UNIT: &str = "run the worker from deploy/systemd/drigs-worker.service (systemd 254 or newer, cgroup v2), without `--limits false`";
+const USE_THE_UNIT: &str = "run the worker from deploy/systemd/drigs-worker.service with cgroup v2, without `--limits false`";
+const CHECK_THE_SERVICE: &str = "run `drigs settings set --protection true`; the service also needs root and cgroup v2, and no `--limits false`";
 
 pub fn checks(worker: Option<&WorkerView>, has_gpus: bool) -> Vec<Check> {
     let service = Service::find();
@@ -30,7 +31,8 @@ pub fn checks(worker: Option<&WorkerView>, has_gpus: bool) -> Vec<Check> {
 
 fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: bool) -> Vec<Check> {
     if let Some(reported) = worker.and_then(|worker| worker.confinement.as_ref()) {
-        return vec![isolation("the running worker", reported)];
+        let fix = if service.is_some() { CHECK_THE_SERVICE } else { USE_THE_UNIT };
+        return vec![isolation("the running worker", reported, fix)];
     }
     if service.is_some() {
         return vec![Check::skipped(
@@ -39,7 +41,8 @@ fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: boo
         )];
     }
     let support = cgroup::probe();
-    let mut checks = vec![isolation("a worker started from this shell", &support.confinement)];
+    let mut checks =
+        vec![isolation("a worker started from this shell", &support.confinement, USE_THE_UNIT)];
     checks.extend(has_gpus.then(|| match support.device_filter {
         Ok(()) => Check::ok("devices", "the kernel can deny jobs access to other jobs' GPUs"),
         Err(error) => {
@@ -51,7 +54,7 @@ fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: boo
     checks
 }
 
-fn isolation(subject: &str, isolation: &Isolation) -> Check {
+fn isolation(subject: &str, isolation: &Isolation, fix: &str) -> Check {
     let missing = match (isolation.memory, isolation.cpus) {
         (true, true) => {
             return Check::ok(
@@ -63,7 +66,7 @@ fn isolation(subject: &str, isolation: &Isolation) -> Check {
         (false, true) => "memory limits",
         (false, false) => "memory limits or CPU shares",
     };
-    Check::warning("cgroups", format!("{subject} does not enforce {missing}"), USE_THE_UNIT)
+    Check::warning("cgroups", format!("{subject} does not enforce {missing}"), fix)
 }
 
 fn docker(service: Option<&Service>, has_gpus: bool) -> Check {

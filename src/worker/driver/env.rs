@@ -10,6 +10,7 @@ pub const SERVICE_PORT: &str = "DRIGS_SERVICE_PORT";
 pub(crate) const SERVICE_PREFIX: &str = "DRIGS_SERVICE_PREFIX";
 /// The environment variable that names the job's owner.
 pub const JOB_USER: &str = "DRIGS_JOB_USER";
+pub const TMPDIR: &str = "TMPDIR";
 /// The search path of a job that has no `PATH`.
 pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// The agent's environment variables that jobs inherit, in addition to `LC_*`. The allowlist keeps out secrets, loader settings
@@ -22,7 +23,7 @@ pub const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 /// Proxy variables, which jobs inherit from the agent in lower or upper case.
 const PROXIES: [&str; 5] = ["http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy"];
 /// The environment variable through which jobs find an NVIDIA Multi-Process Service (MPS) daemon that the administrator started.
-const MPS: &str = "CUDA_MPS_PIPE_DIRECTORY";
+pub const MPS: &str = "CUDA_MPS_PIPE_DIRECTORY";
 /// Prefixes of environment variables that affect the Docker client or its dynamic loader. The client runs with the worker's
 /// privileges, so a job must not be able to set these variables for it.
 const CLIENT_VARIABLES: [&str; 28] = [

@@ -85,6 +85,7 @@ fn launch_with(
         stdio: None,
         dirs: None,
         setup: None,
+        scratch: Default::default(),
     }
 }
 

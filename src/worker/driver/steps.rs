@@ -126,10 +126,7 @@ impl RuntimeDir {
     /// # Errors
     /// A file cannot be removed. A missing directory is not an error.
     pub fn remove(&self) -> io::Result<()> {
-        match fs::remove_dir_all(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result,
-        }
+        crate::system::tree::remove(&self.path)
     }
 
     fn write(&self, name: &str, text: &str, mode: u32) -> io::Result<()> {

@@ -47,6 +47,7 @@ impl PendingFailures {
             | EndReason::StartFailed
             | EndReason::SupervisorLost
             | EndReason::Rendezvous
+            | EndReason::DiskFull
             | EndReason::GangFailed
             | EndReason::User
             | EndReason::DependencyFailed => false,

@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
+pub use self::processes::container_root;
 use self::recording::{FIRST_STEP, Recording};
 use crate::{
     attempt_dir::{DataDir, Exit, Found, FoundState, Launch},

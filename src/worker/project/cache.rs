@@ -1,12 +1,12 @@
 //! The directories that a worker keeps between jobs: each user's cache, datasets and images.
 //!
 //! Beside each directory `NAME` is `NAME.lock`, on which every attempt that uses the directory holds a shared lock. Its modification
-//! time is that of the last use. `NAME.size` has the last measured size.
+//! time is that of the last use. `NAME.size` has the last measured size, and `NAME.owner` the name of its user.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
     io,
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -14,7 +14,8 @@ use std::{
 use tracing::{info, warn};
 
 use super::Entry;
-use crate::attempt_dir::{DataDir, allow_traversal, remove_tree, shortfall, size_on_disk};
+use crate::attempt_dir::{DataDir, allow_traversal, remove_tree};
+use crate::system::{space::Space, tree};
 use drigs_core::model::{Bytes, UserName};
 
 const USERS: &str = "caches";
@@ -23,6 +24,11 @@ const IMAGES: &str = "images";
 const COMPLETE: &str = "complete";
 const LOCK: &str = ".lock";
 const SIZE: &str = ".size";
+const OWNER: &str = ".owner";
+/// The contents of a dataset or an image.
+pub(super) const DATA: &str = "data";
+/// An empty file in an entry that is evicted as soon as no job uses it.
+const DELETED: &str = "deleted";
 /// The start of the name of a directory that is being deleted.
 const TRASH: &str = ".trash-";
 /// An entry is kept for this long after its use began, which covers the time between an attempt's download and its start.
@@ -38,8 +44,12 @@ pub struct Limits {
 
 impl Entry {
     pub fn of_user(data: &DataDir, user: &UserName) -> Entry {
-        // A user's name may end in `.lock`.
-        Entry(data.root().join(USERS).join(format!("{user}.d")))
+        // A user's name may end in `.lock`, or look like a path or like trash.
+        let name = match user.as_str().contains(['/', ':']) || user.as_str().starts_with('.') {
+            true => format!("{}.hashed", blake3::hash(user.as_str().as_bytes())),
+            false => format!("{user}.d"),
+        };
+        Entry(data.root().join(USERS).join(name))
     }
 
     pub fn of_dataset(data: &DataDir, name: &str) -> Entry {
@@ -85,6 +95,19 @@ impl Entry {
         path.into()
     }
 
+    /// Records whose removal deletes the entry. Call it after [`Self::hold`].
+    pub fn set_owner(&self, user: &str) -> io::Result<()> {
+        if self.has_owner(user) {
+            Ok(())
+        } else {
+            io::Write::write_all(&mut open(&self.sibling(OWNER))?, user.as_bytes())
+        }
+    }
+
+    fn has_owner(&self, user: &str) -> bool {
+        fs::read(self.sibling(OWNER)).is_ok_and(|it| it == user.as_bytes())
+    }
+
     /// Returns when the contents were marked as complete.
     pub fn completed_at(&self) -> Option<SystemTime> {
         modified(&self.0.join(COMPLETE))
@@ -105,7 +128,8 @@ impl Entry {
         let file = open(&self.sibling(LOCK)).ok()?;
         file.try_lock().ok()?;
         // A time in the future means that the clock was set back.
-        self.used_at().elapsed().map_or(true, |age| age >= MIN_AGE).then_some(file)
+        let is_old = self.used_at().elapsed().map_or(true, |age| age >= MIN_AGE);
+        (is_old || self.0.join(DELETED).exists()).then_some(file)
     }
 
     /// Returns the disk usage. It is measured again only if the last measurement is older than `changed_at`.
@@ -114,7 +138,7 @@ impl Entry {
         let is_current = modified(&record).is_some_and(|at| at >= changed_at);
         let known = fs::read_to_string(&record).ok().and_then(|text| text.parse().ok());
         known.filter(|_| is_current).unwrap_or_else(|| {
-            let size = size_on_disk(&self.0).unwrap_or(0);
+            let size = tree::usage(&self.0).map_or(0, |it| it.bytes);
             let _ = fs::write(record, size.to_string());
             size
         })
@@ -163,8 +187,22 @@ pub fn trim(data: &DataDir, limits: Limits) {
     });
     users.extend(trim_to(images, limits.all_images));
     users.sort_by_cached_key(Entry::used_at);
-    let is_low = |_: &&Entry| shortfall(data.root()).is_ok_and(|bytes| bytes > 0);
+    let is_low = |_: &&Entry| Space::of(data.root()).is_ok_and(|it| !it.shortfall().is_zero());
     users.iter().take_while(is_low).for_each(|entry| _ = entry.evict());
+}
+
+/// Deletes the cache, datasets and images of `user`. A dataset that another user's job is reading goes after that job. Entries of
+/// earlier versions name no owner, so `uid` of the user's private account identifies them. Blocks.
+pub fn remove_user(data: &DataDir, user: &UserName, uid: Option<u32>) -> io::Result<()> {
+    for entry in [DATASETS, IMAGES].into_iter().flat_map(|it| list(&data.root().join(it))) {
+        let has_uid = entry.0.join(DATA).symlink_metadata().is_ok_and(|it| Some(it.uid()) == uid);
+        if has_uid || entry.has_owner(user.as_str()) {
+            File::create(entry.0.join(DELETED))?;
+            entry.evict();
+            remove_tree(&entry.sibling(OWNER))?;
+        }
+    }
+    remove_tree(Entry::of_user(data, user).path())
 }
 
 /// Returns the version of the image `key` that was completed last.
@@ -181,7 +219,7 @@ pub fn newest_image(data: &DataDir, key: &str) -> Option<String> {
 fn trim_to(entries: Vec<Entry>, limit: Bytes) -> Vec<Entry> {
     let mut complete = Vec::new();
     for entry in entries {
-        match entry.completed_at() {
+        match entry.completed_at().filter(|_| !entry.0.join(DELETED).exists()) {
             Some(at) => complete.push((entry.size(at), entry)),
             None => _ = entry.evict(),
         }

@@ -6,9 +6,11 @@
 use std::{
     fs::{self, Permissions},
     io,
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown},
     path::{Path, PathBuf},
 };
+
+use rustix::fs::{AtFlags, FileType, Uid, chownat};
 
 use super::{
     Entry, cache,
@@ -21,11 +23,11 @@ use crate::{
     system::{
         account::Account,
         sys::{self, SingleThreaded, error_text},
+        tree::{self, Next},
     },
 };
 use drigs_core::model::{Dataset, DatasetSource};
 
-const DATA: &str = "data";
 pub const FILL_LOCK: &str = ".fill";
 
 /// Returns the dataset's entry, unless it is a directory that the worker already has.
@@ -45,7 +47,7 @@ pub fn path(data: &DataDir, dataset: &Dataset) -> PathBuf {
 }
 
 pub fn contents(entry: &Entry) -> PathBuf {
-    entry.path().join(DATA)
+    entry.path().join(cache::DATA)
 }
 
 /// Replaces what an earlier fill left by an empty entry.
@@ -78,6 +80,23 @@ fn seal_below(dir: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Gives the files of a shared dataset to root, so that its owner's other jobs cannot change it for everyone.
+fn disown(dir: &Path, owner: &Account) -> io::Result<()> {
+    lchown(dir, Some(0), Some(0))?;
+    let mut result = Ok(());
+    tree::walk(dir, &mut |parent, name, stat| {
+        // A hard link may also have a name outside the dataset.
+        if stat.st_uid == owner.uid
+            && (stat.st_nlink == 1 || FileType::from_raw_mode(stat.st_mode).is_dir())
+        {
+            result =
+                result.and(chownat(parent, name, Some(Uid::ROOT), None, AtFlags::SYMLINK_NOFOLLOW));
+        }
+        Next::Enter
+    })?;
+    Ok(result?)
 }
 
 /// Fills the datasets that are not complete, and checks that the job's `account` can read all of them. For a job outside a
@@ -152,7 +171,11 @@ impl LocalDataset {
             run(command.current_dir(&self.path), "its command")?;
             seal(&self.path, self.dataset.shared).map_err(|it| cannot("protect", &self.path, &it))
         });
-        let filled = filled.and_then(|()| entry.mark_complete().map_err(unwritable));
+        let sharer = owner.filter(|_| self.dataset.shared);
+        let publish = || {
+            sharer.map_or(Ok(()), |it| disown(&self.path, it)).and_then(|()| entry.mark_complete())
+        };
+        let filled = filled.and_then(|()| publish().map_err(unwritable));
         // The periodic cleanup tries again.
         filled.inspect_err(|_| _ = remove_tree(entry.path()))
     }

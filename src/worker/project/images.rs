@@ -79,6 +79,7 @@ fn provide_entry(
     let unwritable = |error| cannot("write to", entry.path(), &error);
     // The descriptor stays open until the processes that inherit it exit.
     let _ = entry.hold_across_exec().map_err(unwritable)?.into_raw_fd();
+    launch.env.get(JOB_USER).map_or(Ok(()), |user| entry.set_owner(user)).map_err(unwritable)?;
     if entry.completed_at().is_some() {
         return Ok(Some(entry));
     }

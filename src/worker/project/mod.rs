@@ -12,6 +12,7 @@ mod plan;
 pub mod programs;
 pub mod results;
 mod settings;
+pub mod volumes;
 
 use std::{
     fs::{self, File},
@@ -31,7 +32,7 @@ const OUTCOME: &str = "outcome.json";
 
 /// Creates the directories of a starting attempt. Returns the locks that keep its caches from being evicted.
 pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
-    let Some(JobDirs { account, results_file, cache }) = launch.dirs.as_deref() else {
+    let Some(JobDirs { account, results_file, cache, .. }) = launch.dirs.as_deref() else {
         return Ok(Vec::new());
     };
     let account = account.as_ref();
@@ -47,8 +48,10 @@ pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
     }
     if let Some(setup) = &launch.setup {
         create_owned_dir(&setup.dir, account)?;
-        for entry in setup.datasets.iter().filter_map(|it| it.entry.as_ref()) {
+        for local in &setup.datasets {
+            let Some(entry) = &local.entry else { continue };
             locks.push(entry.hold()?);
+            entry.set_owner(local.dataset.id.owner.as_str())?;
         }
     }
     Ok(locks)

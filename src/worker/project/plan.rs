@@ -48,7 +48,8 @@ pub fn plan(
         programs: programs::all().map(|(it, path)| (it.program().to_owned(), path)).collect(),
         command: project.setup.clone(),
     });
-    (JobDirs { account: work.account.clone(), results_file, cache }, setup.map(Box::new))
+    let volumes = spec.container.iter().flat_map(|it| it.volumes.keys().cloned()).collect();
+    (JobDirs { account: work.account.clone(), results_file, cache, volumes }, setup.map(Box::new))
 }
 
 fn text(path: &Path) -> String {

@@ -130,7 +130,12 @@ mod tests {
     #[test]
     fn a_link_is_not_followed() {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = JobDirs { account: None, results_file: dir.path().join(FILE), cache: None };
+        let dirs = JobDirs {
+            volumes: Default::default(),
+            account: None,
+            results_file: dir.path().join(FILE),
+            cache: None,
+        };
         assert_eq!(read(&dirs), None);
         fs::write(dir.path().join("other"), r#"{"a": 1}"#).unwrap();
         std::os::unix::fs::symlink("other", &dirs.results_file).unwrap();

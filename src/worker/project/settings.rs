@@ -22,6 +22,9 @@ pub struct JobDirs {
     pub results_file: PathBuf,
     /// The cache of the job's user.
     pub cache: Option<Entry>,
+    /// The host paths that the user wants mounted in the container.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
 }
 
 /// The work to do before a job's command starts.

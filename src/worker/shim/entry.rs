@@ -99,7 +99,11 @@ fn run_attempt(
         |got_signal| cancellation(Inbox::new(data, &dir, boot_id), &launch, began, got_signal);
     let started = match hook::prolog(proof, &dir, &launch, cancellation) {
         Ok(()) => {
-            Shim::start(context, &dir, launch, secrets, record).map_err(StartError::into_exit)
+            let mounted = reuse.shared_memory.set_private(launch.scratch.shared_memory);
+            mounted
+                .map_err(StartError::runtime_dir)
+                .and_then(|()| Shim::start(context, &dir, launch, secrets, record))
+                .map_err(StartError::into_exit)
         }
         Err(error) => Err(error.into_exit()),
     };
@@ -108,6 +112,7 @@ fn run_attempt(
         Err(mut exit) => {
             reuse.disable();
             watchdog.send(None)?;
+            reuse.shared_memory.set_private(false)?;
             // Run the epilog even after a failed start, to undo the prolog's setup.
             let prepared = dir.prepared().ok();
             exit.epilog = prepared.and_then(|it| hook::epilog(proof, &dir, &it.launch, &exit));

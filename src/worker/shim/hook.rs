@@ -170,6 +170,7 @@ fn as_launch(launch: &Launch, program: &str, extra_env: BTreeMap<String, String>
         groups: Vec::new(),
         account: None,
         setup: None,
+        dirs: None,
         ..launch.clone()
     }
 }

@@ -18,6 +18,7 @@ pub mod output;
 pub(super) mod pipe;
 mod reuse;
 mod scope;
+mod scratch;
 pub(super) mod script;
 mod shutdown;
 pub(crate) mod start;

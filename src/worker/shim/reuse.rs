@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use super::scratch::SharedMemory;
 use crate::{
     attempt_dir::Launch,
     launcher::pool::Membership,
@@ -25,11 +26,12 @@ pub struct Reuse {
     membership: Option<Membership>,
     /// The CPU time of the shim's earlier attempts.
     pub prior_cpu: Duration,
+    pub shared_memory: SharedMemory,
 }
 
 impl Reuse {
     pub fn new(membership: Option<Membership>) -> Reuse {
-        Reuse { membership, prior_cpu: Duration::ZERO }
+        Reuse { membership, prior_cpu: Duration::ZERO, shared_memory: SharedMemory::default() }
     }
 
     pub fn is_possible(&self) -> bool {

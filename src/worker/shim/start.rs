@@ -29,7 +29,7 @@ use crate::{
         checkpoints::{self, Checkpoints},
         env::SHELL_PATH,
     },
-    project::{datasets, images},
+    project::{datasets, images, volumes},
     system::{
         account::{Account, switch_user},
         clock::wall_clock,
@@ -425,6 +425,9 @@ fn begin_setup(
     shim: Pid,
     keep: [BorrowedFd<'_>; 2],
 ) -> Result<Option<Image>, StepError> {
+    if let Some(dirs) = launch.dirs.as_ref().filter(|_| launch.container.is_some()) {
+        volumes::check(proof, dirs).map_err(setup_error)?;
+    }
     let has_setup = launch.setup.is_some() || launch.instance().is_some();
     let Some(dirs) = launch.dirs.as_ref().filter(|_| has_setup) else { return Ok(None) };
     // `exec` may be hours away, so do now what it would do. Nothing in this process is dropped afterwards.
@@ -559,8 +562,17 @@ fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
     }
 }
 
-/// The `oom_score_adj` of a job's processes. The OOM killer should choose the job before its shim.
+/// The `oom_score_adj` of a process that may exceed its job's memory request. The OOM killer should choose it before its shim.
 pub const JOB_OOM_SCORE: i16 = 500;
+
+/// Returns the `oom_score_adj` of a job. A difference of 1000 outweighs any difference in size, so all jobs without a request are
+/// killed before one that a limit keeps within its request.
+fn oom_score(launch: &Launch) -> i16 {
+    if launch.container.is_some() || launch.groups.iter().any(|it| it.memory_limit().is_some()) {
+        return 0;
+    }
+    if launch.held.memory.0 == 0 { 1000 } else { JOB_OOM_SCORE }
+}
 
 /// A failed setup step in the forked child, and its error.
 type StepError = (Step, io::Error);
@@ -572,7 +584,7 @@ fn prepare(launch: &Launch, stdio: &Stdio<'_>) -> io::Result<()> {
     } else {
         setpgid(None, None)?;
     }
-    sys::set_oom_score(JOB_OOM_SCORE);
+    sys::set_oom_score(oom_score(launch));
     set_limits();
     for (number, stream) in (0..).zip(stdio.streams) {
         sys::duplicate_onto(stream, number)?;

@@ -23,7 +23,7 @@ use super::{
     oom_kills::OomKills,
     output::CHECK_INTERVAL,
     reuse::{ANNOUNCE_DELAY, Reuse},
-    shutdown,
+    scratch, shutdown,
     start::{self, StartError},
     stop::{Escalation, StopStep},
     stop_message, time_limit,
@@ -142,6 +142,7 @@ impl Shim {
         let env_file = secrets::add_to(&mut launch, secrets).map_err(StartError::secrets)?;
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
         let cache_locks = project::open(dir, &launch)?;
+        scratch::create_tmp(dir, &mut launch).map_err(StartError::runtime_dir)?;
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;
         let steps = StepListener::bind(data, boot_id, &mut launch);
@@ -373,6 +374,10 @@ impl Shim {
         let is_large = self.usage.max_rss_bytes > MIN_OOM_VICTIM;
         let suggests_oom = is_large && (is_kill || exit.shows(Symptom::Killed));
         exit.oom_killed = self.oom_kills.any(suggests_oom);
+        let mut groups = self.launch.groups.iter().filter(|_| has_failed);
+        exit.oom_by_others =
+            exit.oom_killed && groups.clone().any(Group::stayed_below_memory_limit);
+        exit.process_limit = groups.find_map(Group::reached_process_limit);
     }
 
     fn new_exit(&self, ended: Ended) -> Exit {
@@ -458,6 +463,13 @@ impl Shim {
             .finish_output(&self.stop_message().unwrap_or_default(), self.stopped.is_some());
         start::remove_temporary_files(proof, &self.launch);
         self.read_results();
+        if let Err(error) = reuse.shared_memory.finish(&self.launch) {
+            print_stderr(format_args!(
+                "cannot leave the mounts of {}: {error}",
+                self.launch.attempt
+            ));
+            reuse.disable();
+        }
         if self.launch.hooks.epilog.is_some() {
             // The record is provisional, so a write error is harmless.
             let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);

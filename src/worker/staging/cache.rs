@@ -101,6 +101,13 @@ impl Cache {
         let _ = self.reserve(0);
     }
 
+    /// Deletes the chunks and files of `owner`. Blocks.
+    pub fn remove_owner(&self, owner: &str) -> io::Result<()> {
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        *used = None;
+        crate::system::tree::remove(&self.dir_of(owner))
+    }
+
     /// Empties the cache. Blocks.
     pub fn clear(&self) {
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);

@@ -333,7 +333,7 @@ impl Draft {
         let ((_in_use, dropped), unused) = (oneshot::channel(), path.clone());
         let removal = tokio::spawn(async move {
             let _ = dropped.await;
-            let _ = tokio::fs::remove_dir_all(unused).await;
+            let _ = spawn_blocking(move || crate::system::tree::remove(&unused)).await;
         });
         (Draft { path, target, account, shortfall, _in_use }, removal)
     }

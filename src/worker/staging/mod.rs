@@ -14,6 +14,7 @@ mod log;
 mod merge;
 pub mod path_check;
 mod plan;
+mod room;
 mod space;
 mod transfers;
 mod upload;
@@ -21,6 +22,7 @@ pub mod user;
 mod working_dir;
 
 pub use self::{
+    cache::Cache,
     client::Connection,
     download::{Failure, Staged},
     plan::{host_path, needs_staging},

@@ -14,8 +14,14 @@ use tokio::{
 
 use super::user;
 use crate::{
-    attempt_dir::DataDir, config::Config, project::Entry, shim::activate::check_usable,
-    system::account::Accounts,
+    attempt_dir::DataDir,
+    config::Config,
+    project::Entry,
+    shim::activate::check_usable,
+    system::{
+        account::{Accounts, RunAs},
+        private_account::has_regular_account,
+    },
 };
 use drigs_client::rpc::session::{PathQuery, PathReport, WorkerMessage};
 use drigs_core::model::{HostPaths, MissingPaths, UserName};
@@ -29,13 +35,22 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub fn answer(config: &Config, query: PathQuery, leader: mpsc::Sender<WorkerMessage>) {
     let accounts = Accounts::new(config.name.clone(), config.run_as.clone());
     let data = DataDir::at(&config.data_dir);
+    let uses_names = config.run_as == RunAs::SameName || config.run_as.is_per_user();
     tokio::spawn(timeout(TIMEOUT, async move {
+        if query.paths == HostPaths::default() {
+            let find =
+                move || uses_names && has_regular_account(query.user.as_str()).unwrap_or(false);
+            let has_account = spawn_blocking(find).await.unwrap_or(false);
+            let report = PathReport { id: query.id, missing: None, has_account };
+            return drop(leader.send(WorkerMessage::Paths(report)).await);
+        }
         let names = query.paths.cached_datasets.clone();
         let cached_datasets =
             spawn_blocking(move || count_uncached(&data, &names)).await.unwrap_or(0);
         let missing = check(accounts, &query.user, query.paths).await;
         let missing = missing.map(|it| MissingPaths { cached_datasets, ..it });
-        let _ = leader.send(WorkerMessage::Paths(PathReport { id: query.id, missing })).await;
+        let report = PathReport { id: query.id, missing, has_account: false };
+        let _ = leader.send(WorkerMessage::Paths(report)).await;
     }));
 }
 

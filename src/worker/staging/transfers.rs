@@ -21,10 +21,11 @@ use super::{
     download::{Download, Failure, Staged},
     log,
     plan::Plan,
+    room::RoomWaits,
     upload::{UPLOADED, Upload},
 };
 use crate::{
-    attempt_dir::{DataDir, KEEP, create_private},
+    attempt_dir::{DataDir, KEEP, create_private, remove_tree},
     config::Config,
     system::account::Account,
 };
@@ -45,7 +46,8 @@ const STOPPING_RETRY: Duration = Duration::from_secs(30);
 pub struct Transfers {
     dir: DataDir,
     worker: String,
-    cache: Arc<Cache>,
+    pub cache: Arc<Cache>,
+    pub room: Arc<RoomWaits>,
     budget: Arc<log::Budget>,
     checkpoint_budget: u64,
     connection: watch::Sender<Option<Arc<Connection>>>,
@@ -80,7 +82,7 @@ impl Transfers {
     pub fn new(config: &Config, dir: DataDir) -> Transfers {
         // An earlier agent's downloads have other names than the new ones, so their removal can run in the background.
         let drafts: Vec<_> = fs::read_dir(dir.staging()).into_iter().flatten().flatten().collect();
-        spawn_blocking(move || drafts.iter().for_each(|it| _ = fs::remove_dir_all(it.path())));
+        spawn_blocking(move || drafts.iter().for_each(|it| _ = remove_tree(&it.path())));
         Transfers {
             worker: config.name.to_string(),
             cache: Cache::new(dir.root(), config.cache_size.0),
@@ -88,6 +90,7 @@ impl Transfers {
             checkpoint_budget: config.checkpoint_budget.0,
             connection: watch::Sender::new(None),
             tasks: JoinSet::new(),
+            room: Arc::default(),
             active: BTreeMap::new(),
             turns: BTreeMap::new(),
             dir,
@@ -135,6 +138,7 @@ impl Transfers {
             worker: self.worker.clone(),
             client: self.client(attempt, retry_for.subscribe()),
             budget: self.budget.clone(),
+            room: self.room.clone(),
             has_results,
         };
         let (exit, exited) = oneshot::channel();

@@ -11,6 +11,7 @@ use super::{
     client::Client,
     log,
     plan::Plan,
+    room::RoomWaits,
 };
 use crate::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
 use drigs_client::api::blob::is_incomplete;
@@ -22,12 +23,15 @@ pub const UPLOADED: &str = "uploaded";
 /// Maximum number of tries to upload artifacts. An upload is repeated if files change during it, or if the cluster's file store
 /// loses part of the data before the upload is recorded.
 const MAX_TRIES: u32 = 3;
+/// The shortest pause between two tries while the store has no room. A try that took longer pauses for as long again.
+const ROOM_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 pub struct Upload {
     pub data_dir: DataDir,
     pub worker: String,
     pub client: Client,
     pub budget: Arc<log::Budget>,
+    pub room: Arc<RoomWaits>,
     /// Whether the attempt has artifacts or checkpoints to upload.
     pub has_results: bool,
 }
@@ -103,7 +107,10 @@ impl Upload {
         if plan.artifacts.is_empty() || dir.path().join(UPLOADED).exists() {
             return Vec::new();
         }
-        let result = self.store_artifacts(&plan).await;
+        let result = match outcome.reason == EndReason::Success && self.room.is_enabled() {
+            true => self.store_when_room(dir, &plan).await,
+            false => self.store_artifacts(&plan).await,
+        };
         // Usually only the first node of a gang writes results, and a job that did not succeed may not have got that far.
         let expects_all = plan.node == 0 && outcome.reason == EndReason::Success;
         let (problem, notes) = match result {
@@ -143,6 +150,32 @@ impl Upload {
             archived.unwrap_or(path).display(),
             attempt.task
         ));
+    }
+
+    /// Waits for room as long as for a store that fails. The wait has a limit, because the attempt keeps its GPUs.
+    async fn store_when_room(&self, dir: &AttemptDir, plan: &Plan) -> blob::Result<Walked> {
+        let (began, mut wait) = (tokio::time::Instant::now(), None);
+        loop {
+            let before = began.elapsed();
+            let result = self.store_artifacts(plan).await;
+            let has_time = began.elapsed() < *self.client.retry_for.borrow();
+            match result {
+                Err(blob::Error::Store(error))
+                    if drigs_client::api::blob::lacks_room(&error) && has_time =>
+                {
+                    if wait.is_none() {
+                        let reason = format!(
+                            "task {} had to wait for room for its results: {error}",
+                            self.client.attempt.task
+                        );
+                        wait = Some(self.room.begin(self.client.attempt, &reason));
+                        append_notes(dir, vec![format!("waiting for room: {error}")]).await;
+                    }
+                }
+                result => return result,
+            }
+            tokio::time::sleep(ROOM_INTERVAL.max(began.elapsed() - before)).await;
+        }
     }
 
     async fn store_artifacts(&self, plan: &Plan) -> blob::Result<Walked> {

@@ -28,7 +28,7 @@ pub const CONTROLLER: &str = "drigs-controller";
 pub const IDS: Range<u32> = 2_010_000_000..2_140_000_000;
 
 /// Holds the homes. It is outside the worker's data directory, because the accounts outlive that.
-const ROOT: &str = "/var/lib/drigs-users";
+pub const ROOT: &str = "/var/lib/drigs-users";
 /// Has a file for each uid that was ever given out, which contains the DRIGS user's name.
 const RECORDS: &str = "/var/lib/drigs-users/.uids";
 /// Starts the comment in the passwd entry of a private account.
@@ -73,6 +73,20 @@ pub fn ensure(user: &str) -> anyhow::Result<String> {
     );
     create_home(&entry).with_context(|| format!("cannot use {}", entry.dir.display()))?;
     Ok(entry.name)
+}
+
+/// Empties the home of the private account of `user`. Returns the account's uid, or `None` if there is no such account.
+pub fn empty_home(user: &str) -> anyhow::Result<Option<u32>> {
+    for id in (0..CANDIDATE_IDS).map(|index| candidate_id(user, index)) {
+        if let Some(entry) = User::from_uid(id.into())?.filter(|it| belongs_to(it, user)) {
+            if entry.dir.parent() == Some(Path::new(ROOT)) {
+                super::tree::remove(&entry.dir)
+                    .with_context(|| format!("cannot delete {}", entry.dir.display()))?;
+            }
+            return create_home(&entry).map(|()| Some(id));
+        }
+    }
+    Ok(None)
 }
 
 /// Excludes other threads and other workers of this machine.

@@ -194,6 +194,15 @@ pub(crate) fn mount_read_only(path: &std::path::Path) -> io::Result<()> {
     mount(&path, libc::MS_BIND | libc::MS_REMOUNT | libc::MS_RDONLY | kept)
 }
 
+/// Mounts an empty tmpfs of `size` bytes, to which everyone can write. Call it only after [`unshare_mounts`].
+pub(crate) fn mount_tmpfs(path: &CStr, size: u64) -> io::Result<()> {
+    let (kind, flags) = (c"tmpfs".as_ptr(), libc::MS_NOSUID | libc::MS_NODEV);
+    let options = CString::new(format!("mode=1777,size={size}"))?;
+    // SAFETY: all strings outlive the call.
+    check(unsafe { libc::mount(kind, path.as_ptr(), kind, flags, options.as_ptr().cast()) })
+        .map(drop)
+}
+
 fn mount(path: &CStr, flags: libc::c_ulong) -> io::Result<()> {
     // SAFETY: the path outlives the call, and these operations take no file system type or data.
     match unsafe { libc::mount(path.as_ptr(), path.as_ptr(), ptr::null(), flags, ptr::null()) } {

@@ -263,6 +263,8 @@ fn ended(attempt: AttemptId, epoch: Epoch) -> AttemptReport {
 
 fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
     Report {
+        problems: Vec::new(),
+        without_room: Vec::new(),
         number,
         attempts,
         gpus: None,

@@ -107,6 +107,7 @@ async fn report_25_an_unkillable_process_blocks_no_other_job() {
 async fn report_57_without_usable_control_groups_jobs_run_all_the_same() {
     let [root, plain] = [(); 2].map(|()| TempDir::new().unwrap());
     let place = |dir: &Path, is_ours| ParentCgroup {
+        pids: false,
         dir: dir.to_owned(),
         kind: Kind::Unified,
         memory: false,
@@ -159,6 +160,7 @@ impl MemoryParent {
 
     fn cgroup(&self) -> ParentCgroup {
         ParentCgroup {
+            pids: false,
             dir: self.0.clone(),
             kind: Kind::Limits,
             memory: true,

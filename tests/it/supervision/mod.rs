@@ -42,6 +42,7 @@ fn launch(job: u64, argv: &[&str]) -> Launch {
         ("DRIGS_ATTEMPT_NONCE".to_owned(), nonce.clone()),
     ]);
     Launch {
+        scratch: Default::default(),
         dirs: None,
         setup: None,
         attempt: attempt(job),

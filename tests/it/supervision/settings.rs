@@ -264,6 +264,6 @@ async fn a_job_gets_default_rlimits_and_oom_score() {
     agent.run(shell(1, "ulimit -Sc; cat /proc/self/oom_score_adj; ulimit -Hn; ulimit -Sn")).await;
     let output = agent.output(1);
     let numbers: Vec<u64> = output.lines().map(|line| line.parse().unwrap_or(u64::MAX)).collect();
-    assert_eq!(numbers[..2], [0, 500], "{output}");
+    assert_eq!(numbers[..2], [0, 1000], "{output}");
     assert!(numbers[3] >= numbers[2].min(65_536), "{output}");
 }

@@ -33,7 +33,6 @@ mount -t tmpfs -o ro none /sys/fs/cgroup
 for client in $(type -ap docker); do mount --bind /dev/null "$client"; done
 hostname "$0"
 [ -d /var/lib/home/pat ] || useradd -l -u 41000 -m -d /var/lib/home/pat pat
-echo ready; cat; exit
 """
 RELEASE = """
 #include <stdlib.h>
@@ -57,6 +56,8 @@ class Machine(Client):
     """Commands run as the ordinary user `pat`, who may use `sudo`."""
 
     program = "drigs"
+    # A subclass can change the worker's flags, the shell commands at boot, and the namespaces.
+    resources, boot_script, namespaces = RESOURCES, BOOT, ("--net", "--mount", "--uts", "--pid")
 
     def __init__(self, network, number, name, binary=DRIGS):
         """`binary` is the installed `drigs` command."""
@@ -69,13 +70,14 @@ class Machine(Client):
         self.boot()
         self.callback(self.cut_power)
 
-    def boot(self):
-        command = ["unshare", "--net", "--mount", "--uts", "--pid", "--kill-child", "--mount-proc", "bash", "-ec", BOOT]
-        command += [self.name, self.binary]
+    def boot(self, wrapper=()):
+        """`wrapper` is a command that starts all of the machine's processes."""
+        command = [*wrapper, "unshare", *self.namespaces, "--kill-child", "--mount-proc", "bash", "-ec"]
+        command += [self.boot_script + "echo ready; cat; exit", self.name, self.binary]
         self.holder = subprocess.Popen(command, cwd=self.disk, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         assert (line := self.holder.stdout.readline()) == b"ready\n", line
         self.pid = int(subprocess.check_output(["pgrep", "-P", str(self.holder.pid)]))
-        self.prefix = ["nsenter", "--target", str(self.pid), "--net", "--mount", "--uts", "--pid"]
+        self.prefix = [*wrapper, "nsenter", "--target", str(self.pid), *self.namespaces]
         self.link = f"m{self.pid}"
         mac = f"02:00:00:00:00:{int(self.host.split('.')[3]):02x}"
         self.network.shell(f"ip link add {self.link} up master lan type veth peer name eth0 address {mac} netns {self.pid}")
@@ -96,7 +98,7 @@ class Machine(Client):
         args, line = hide_line(args)
         with self.log.open("ab") as log, tempfile.TemporaryFile(buffering=0) as stdin:
             os.pwrite(stdin.fileno(), line.encode(), 0)
-            command, offset = [*self._as(root), "drigs", *args, "--foreground", *RESOURCES], log.tell()
+            command, offset = [*self._as(root), "drigs", *args, "--foreground", *self.resources], log.tell()
             self.services.append(subprocess.Popen(command, env=self.env, stdin=stdin, stdout=log, stderr=log))
 
         def output():
@@ -113,6 +115,12 @@ class Machine(Client):
 
     def invite(self, *args):
         return self.json("cluster", "invite", *args)["line"]
+
+    def add_user(self, name):
+        """Returns the client of a new user, who works on a laptop."""
+        laptop = self.network.add(f"laptop-{name}", binary=self.binary)
+        laptop.drigs("login", self.json("user", "add", name)["login"].split()[-1])
+        return laptop
 
     def cut_power(self):
         """Unplugs the machine, and kills all its processes. The others get no notice."""
@@ -207,8 +215,8 @@ class Network(contextlib.ExitStack):
     def shell(self, script):
         subprocess.run(["nsenter", "--target", str(self.switch.pid), "--net", "sh", "-ec", script], check=True)
 
-    def add(self, name, number=None, binary=DRIGS):
-        self.machines.append(self.enter_context(Machine(self, number or len(self.machines) + 1, name, binary)))
+    def add(self, name, number=None, binary=DRIGS, kind=Machine):
+        self.machines.append(self.enter_context(kind(self, number or len(self.machines) + 1, name, binary)))
         return self.machines[-1]
 
     def print_logs(self):
@@ -227,9 +235,9 @@ class MachinesTest(unittest.TestCase):
         self.network, before = self.enterContext(Network()), self.failures()
         self.addCleanup(lambda: self.failures() > before and self.network.print_logs())
 
-    def lab(self, names, *args):
+    def lab(self, names, *args, kind=Machine):
         """Returns one machine for each letter, in a cluster that the first creates."""
-        first, *others = machines = [self.network.add(name) for name in names]
+        first, *others = machines = [self.network.add(name, kind=kind) for name in names]
         self.line = first.init(*args)
         for machine in others:
             machine.start("join", self.line)

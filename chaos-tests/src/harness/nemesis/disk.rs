@@ -21,7 +21,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The controller's log messages for the disk errors that it may survive: a failed snapshot, and a failed write of a blob chunk.
 const SURVIVABLE: [&str; 2] = ["no snapshot was taken", "chunk storage I/O failed"];
 
-/// Fills the tmpfs of one controller. The controller must exit, and recover once there is space again.
+/// Its log message when it repeats a write that found the disk full.
+const RESERVE_USED: &str = "using the controller's reserve";
+
+/// Fills the tmpfs of one controller. The controller must use its reserve. If that runs out, it must exit, and recover once there is
+/// space again.
 pub async fn full(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let victim = tmpfs::HOST;
     let cluster = &injection.world.cluster;
@@ -47,10 +51,14 @@ pub async fn full(injection: &mut Injection<'_>) -> anyhow::Result<()> {
         injection.observed(format!("{}: {last}", describe(*status)));
         injection.wait().await;
     }
+    let survived = ended.is_err() && log_since(&log, before).contains(RESERVE_USED);
+    if survived {
+        injection.observed(String::from("the controller used its reserve"));
+    }
     tmpfs::free(&disk)?;
     cluster.recover(victim)?;
     injection.healed();
-    ended.map(drop)
+    if survived { Ok(()) } else { ended.map(drop) }
 }
 
 /// Delays a controller's writes and syncs through the preload library.
@@ -71,7 +79,8 @@ pub async fn slow(injection: &mut Injection<'_>) -> anyhow::Result<()> {
 }
 
 /// Fails one or all of a controller's writes or syncs. The controller must exit, because its data may not be durable. It may
-/// continue only if the single failed call belonged to a snapshot or an unacknowledged blob chunk, on which nothing depends.
+/// continue only if the single failed call belonged to a snapshot or an unacknowledged blob chunk, on which nothing depends, or was a
+/// write that it repeated with space from its reserve.
 pub async fn failing(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let call = injection.one_of(vec![Call::Write, Call::Sync]);
     let errno = injection.one_of(vec![Errno::IO, Errno::NOSPC]);
@@ -83,8 +92,11 @@ pub async fn failing(injection: &mut Injection<'_>) -> anyhow::Result<()> {
     let before = injector.counters()?.failed;
     let log = cluster.log(victim);
     let log_offset = std::fs::metadata(&log).map_or(0, |file| file.len());
-    let may_survive =
-        || failure.once && SURVIVABLE.iter().any(|text| log_since(&log, log_offset).contains(text));
+    let is_repeated = matches!(call, Call::Write) && errno == Errno::NOSPC;
+    let may_survive = || {
+        let mut excuses = SURVIVABLE.into_iter().chain(is_repeated.then_some(RESERVE_USED));
+        failure.once && excuses.any(|text| log_since(&log, log_offset).contains(text))
+    };
     cluster.expect_exit(victim);
     injector.fail(failure)?;
     let deadline = Instant::now() + DETECTION_TIMEOUT;
@@ -100,7 +112,9 @@ pub async fn failing(injection: &mut Injection<'_>) -> anyhow::Result<()> {
         Ok(Some(status)) => {
             injection.observed(format!("{failed} calls failed; {}", describe(*status)))
         }
-        Err(_) if survived => injection.observed(String::from("a snapshot or chunk was abandoned")),
+        Err(_) if survived => {
+            injection.observed(String::from("the write was abandoned or repeated"))
+        }
         Ok(None) | Err(_) => {}
     }
     if ended.is_ok() {

@@ -21,6 +21,7 @@ pub const MAX_PAUSE: Duration = Duration::from_secs(600);
 
 // Release 0.3.0 has no reason codes, and recognizes these errors by their phrases.
 pub(crate) const FULL: &str = "storage is full";
+const OVER_QUOTA: &str = "'s quota of ";
 pub(crate) const INCOMPLETE: &str = "the upload is incomplete";
 pub(crate) const COPYING: &str = "stored job data is still being copied";
 
@@ -176,9 +177,19 @@ pub fn is_copying(error: &ApiError) -> bool {
     error.reason == Some(ErrorReason::StillCopying)
 }
 
+/// Whether `error` means that the store has no room now. A quota does not count, because an upload may never fit into it.
+pub fn lacks_room(error: &ApiError) -> bool {
+    is_full(error) && !error.message.contains(OVER_QUOTA)
+}
+
+pub fn over_quota(owner: &UserName, quota: impl Display, used: impl Display) -> ApiError {
+    full(format!(
+        "the upload exceeds {owner}{OVER_QUOTA}{quota}, of which {used} is used, including unfinished uploads"
+    ))
+}
+
 pub fn full(cause: impl Display) -> ApiError {
-    let remedy = "To free space, run `drigs storage delete JOB`";
-    ApiError::new(ErrorKind::Conflict, format!("{FULL}: {cause}. {remedy}"))
+    ApiError::new(ErrorKind::Conflict, format!("{FULL}: {cause}"))
         .with_reason(ErrorReason::StorageFull)
 }
 

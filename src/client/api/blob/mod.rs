@@ -15,5 +15,5 @@ pub use self::messages::{
 };
 pub use self::messages::{
     Commit, MAX_BATCH_BYTES, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE, Scope, StorageStatus, is_full,
-    is_incomplete,
+    is_incomplete, lacks_room, over_quota,
 };

@@ -22,8 +22,8 @@ use crate::api::{
 use crate::rpc::proto;
 use drigs_core::level::SERVING_LEVEL;
 use drigs_core::model::{
-    BlobKind, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, StartBasis, TaskId,
-    Usage, UsageBy, UserName, WaitReason,
+    BlobKind, EndReason, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, StartBasis,
+    TaskId, Usage, UsageBy, UserName, WaitReason,
 };
 use drigs_core::state::{Target, spec_level};
 
@@ -122,6 +122,9 @@ bind! {
     ListDatasets(owner, consistency): ListDatasetsRequest -> one DatasetList;
     CreateDataset(owner, dataset): CreateDatasetRequest -> one Dataset;
     DeleteDataset(owner, name, version): DeleteDatasetRequest -> one Nothing;
+    CancelJobs(owner, jobs, by): CancelJobsRequest -> one JobIds;
+    RemoveUser(user): UserRequest -> one Nothing;
+    FindAccounts(user): UserRequest -> one AccountWorkers;
     GetMetrics(filter, consistency): MetricsRequest -> one MetricsReport;
     GetJobUsage(filter, consistency): JobUsageRequest -> one JobUsageReport;
     GetShares(consistency): ListRequest -> one Standings;
@@ -285,10 +288,41 @@ message!(TaskRecord <=> TaskRecord {
     ended_at: ended_at_ms,
 });
 message!((TargetRef, Consistency) <=> ExplainRequest { target, stale });
-message!(Explanation <=> Explanation {
-    target, state, reason, ended, lines, ahead, start_basis,
-    earliest_start: earliest_start_ms,
-});
+convert!(
+    Explanation,
+    proto::Explanation,
+    |Explanation { target, state, reason, ended, lines, ahead, earliest_start, start_basis }| {
+        proto::Explanation {
+            target: target.clone(),
+            state: state.to_proto(),
+            reason: reason.to_proto(),
+            ended: ended.map(EndReason::for_any_client).to_proto(),
+            disk_full: *ended == Some(EndReason::DiskFull),
+            lines: lines.clone(),
+            ahead: *ahead,
+            earliest_start_ms: earliest_start.to_proto(),
+            start_basis: start_basis.to_proto(),
+        }
+    },
+    |it, _| Ok(Explanation {
+        target: it.target,
+        state: Wire::from_proto(it.state, "state")?,
+        reason: Wire::from_proto(it.reason, "reason")?,
+        ended: if it.disk_full {
+            Some(EndReason::DiskFull)
+        } else {
+            Wire::from_proto(it.ended, "ended")?
+        },
+        lines: it.lines,
+        ahead: it.ahead,
+        earliest_start: Wire::from_proto(it.earliest_start_ms, "earliest_start_ms")?,
+        start_basis: Wire::from_proto(it.start_basis, "start_basis")?,
+    })
+);
+message!((UserName, Vec<JobId>, UserName) <=> CancelJobsRequest { owner, jobs where some_job_ids, by });
+wrapper!(UserName => UserRequest.user);
+wrapper!(Vec<String> => AccountWorkers.names);
+wrapper!(Vec<JobId> => JobIds.jobs);
 message!((Vec<JobId>, Duration) <=> WaitRequest {
     jobs where some_job_ids,
     patience_ms where within(..=MAX_LONG_POLL, "above a minute"),

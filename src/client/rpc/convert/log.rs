@@ -86,6 +86,7 @@ oneof!(Command <=> command::Kind {
     ChangeNotifications(change),
     ChangeDatasets(change),
     ChangeLab(change),
+    RemoveUser { user },
     EndDataWait { job },
     SetAsleep { job, tasks, asleep },
     StopAsleep { attempt },

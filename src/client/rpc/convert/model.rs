@@ -80,6 +80,7 @@ enumeration!(EndReason {
     GangFailed,
     User,
     DependencyFailed,
+    DiskFull,
 });
 enumeration!(StopReason { User, Preempted, Requeue, GangFailed });
 

@@ -54,6 +54,8 @@ oneof!(Setting <=> setting::Kind {
     MaxFilesSize(size),
     PrivateJobs(enabled),
     Failover { timeout: timeout_ms },
+    Protection(enabled),
+    ReleaseModel(name),
 });
 message!((Bytes, UserName) <=> UserStorageQuota { quota_bytes, user });
 // An absent message means the default settings, because older controllers send none.
@@ -66,6 +68,7 @@ convert!(
         retention_ms: settings.retention.0,
         max_files_bytes: settings.max_files_size.0,
         private_jobs: settings.private_jobs,
+        protection: settings.protection,
         failover_ms: settings.failover.to_proto(),
     }),
     |settings, field| {
@@ -76,6 +79,7 @@ convert!(
             retention: Wire::from_proto(settings.retention_ms, field)?,
             max_files_size: Bytes(settings.max_files_bytes),
             private_jobs: settings.private_jobs,
+            protection: settings.protection,
             failover: Wire::from_proto(settings.failover_ms, field)?,
         })
     }

@@ -11,7 +11,7 @@ use crate::rpc::{
 };
 use drigs_core::model::{
     AttemptId, AttemptReport, Bytes, Ending, Gpu, GpuHealth, GpuUsage, HostPaths, HostStatus,
-    MilliCpus, MissingPaths, Phase, TokenHash, VramGuard,
+    MilliCpus, MissingPaths, Phase, Problem, Removal, TokenHash, UserName, VramGuard,
 };
 use drigs_core::state::RegisterWorker;
 
@@ -20,6 +20,7 @@ const MAX_CPUS: MilliCpus = MilliCpus::from_cores(1_000_000);
 const MAX_MEMORY: Bytes = Bytes(1 << 60);
 const MAX_GPUS: usize = 4096;
 const MAX_LABELS: usize = 1000;
+const MAX_PROBLEMS: usize = 8;
 /// Maximum length in bytes of an error or status text from a worker. Such texts are shown to users and may be stored.
 const MAX_REASON_BYTES: usize = 8192;
 
@@ -27,16 +28,18 @@ wrapper!(WorkerMessage => WorkerMessage.kind);
 oneof!(WorkerMessage <=> worker_message::Kind { Hello(hello), Report(report), Paths(report) });
 message!(PathQuery <=> PathQuery in "check_paths." { id, user, paths });
 message!(HostPaths <=> HostPaths { directory, environments, dataset_paths, cached_datasets });
-message!(PathReport <=> PathReport { id, missing });
+message!(PathReport <=> PathReport { id, missing, has_account });
 message!(MissingPaths <=> MissingPaths { directory, environments, dataset_paths, cached_datasets });
 message!((AttemptId, String) <=> AttemptWarning { attempt, text });
 message!(Hello <=> Hello in "hello." {
     registration where plausible_worker,
     incarnation, cluster_id, is_pinned, owed,
     clock: clock_ms,
+    reserved_memory: reserved_memory_bytes,
 });
 message!(Report <=> Report {
-    number, attempts, settled, leaving, confinement, renewal, metrics, unpausable, warnings,
+    number, attempts, settled, leaving, confinement, renewal, metrics, unpausable, warnings, without_room,
+    problems where bounded_problems,
     host where printable_host,
     gpus where plausible_update,
     usage where one_per_gpu,
@@ -97,10 +100,11 @@ convert!(
 );
 
 message!(Welcome <=> Welcome in "welcome." {
-    worker, epoch, cluster_id, term, controllers, lost_after,
+    worker, epoch, cluster_id, term, controllers, lost_after, protection, removed_users,
     // A lease of zero would stop every job at once.
     lease: lease_ms where is_set,
 });
+message!(Removal + UserName <=> RemovedUser { at: at_ms, last_worker } + user);
 message!((u64, LogRequest) <=> OpenLog { stream, request });
 message!((Uuid, TokenHash) <=> EnrolRequest { worker, hash });
 
@@ -147,6 +151,19 @@ fn check_gpus(gpus: &[Gpu]) -> Checked<()> {
 /// Drops a description that cannot be shown. It is no reason to reject a heartbeat.
 fn printable_host(host: Option<HostStatus>, field: &'static str) -> Checked<Option<HostStatus>> {
     Ok(host.filter(|it| printable(&it.arch, field).and(printable(&it.os, field)).is_ok()))
+}
+
+fn bounded_problems(problems: Vec<Problem>, field: &'static str) -> Checked<Vec<Problem>> {
+    let cut = |text| truncated(Some(text), field).map(Option::unwrap_or_default);
+    let bounded = |Problem { kind, cause, remedy, .. }| {
+        Ok(Problem {
+            kind: cut(kind)?,
+            cause: cut(cause)?,
+            remedy: cut(remedy)?,
+            ..Problem::default()
+        })
+    };
+    problems.into_iter().take(MAX_PROBLEMS).map(bounded).collect()
 }
 
 fn truncated(mut reason: Option<String>, _: &'static str) -> Checked<Option<String>> {

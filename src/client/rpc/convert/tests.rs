@@ -36,6 +36,7 @@ fn golden(message: &impl Message, expected: &Expect) {
 fn settings_round_trip() {
     let rules = Rules {
         settings: Settings {
+            protection: true,
             storage_quota: Some(Bytes(7)),
             user_storage_quotas: [(UserName::from("bob"), Bytes(8))].into(),
             retention: Millis(9),
@@ -95,6 +96,8 @@ fn wire_bytes_are_stable() {
     };
     let attempts = vec![ended];
     let report = Report {
+        problems: Vec::new(),
+        without_room: Vec::new(),
         number: 3,
         attempts,
         gpus: Some(Vec::new()),

@@ -135,6 +135,7 @@ async fn start_hub() -> HubServer {
 
 fn hello() -> WorkerMessage {
     WorkerMessage::Hello(Box::new(Hello {
+        reserved_memory: Default::default(),
         is_pinned: true,
         registration: samples::registration(),
         incarnation: Uuid::from_u128(7),
@@ -159,6 +160,8 @@ async fn session_messages_round_trip() {
     let reports = [
         hello(),
         WorkerMessage::Report(Report {
+            problems: Vec::new(),
+            without_room: Vec::new(),
             number: 1,
             attempts: Vec::new(),
             gpus: None,
@@ -175,6 +178,8 @@ async fn session_messages_round_trip() {
             metrics: Default::default(),
         }),
         WorkerMessage::Report(Report {
+            problems: Vec::new(),
+            without_room: Vec::new(),
             number: 2,
             attempts: vec![AttemptReport {
                 attempt: samples::attempt(),
@@ -202,6 +207,8 @@ async fn session_messages_round_trip() {
 
     let answers = [
         ControllerMessage::Welcome(Welcome {
+            protection: true,
+            removed_users: Default::default(),
             worker: WorkerId(3),
             epoch: Epoch(2),
             cluster_id: "c".into(),

@@ -11,8 +11,8 @@ use crate::{
     workers::hub::Sessions,
 };
 use drigs_client::api::{
-    ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MemberAction, SubmitRequest,
-    Submitted, TargetRef, WorkerAction,
+    ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MAX_CANCELLED, MemberAction,
+    SubmitRequest, Submitted, TargetRef, WorkerAction,
 };
 use drigs_core::level::{BATCH_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL};
 use drigs_core::model::{
@@ -173,6 +173,39 @@ impl Changes {
         }
         let (_, at) = self.replica.propose(command).await?;
         Ok(Acted { at: Some(at) })
+    }
+
+    /// Cancels those of `jobs` that belong to `owner` in one log entry, and returns the ones that were unfinished.
+    pub async fn cancel_jobs(
+        &self,
+        owner: UserName,
+        mut jobs: Vec<JobId>,
+        by: UserName,
+    ) -> Result<Vec<JobId>, ApiError> {
+        if jobs.len() > MAX_CANCELLED {
+            return Err(invalid(format!("one request can cancel at most {MAX_CANCELLED} jobs")));
+        }
+        check_user(by.as_str()).map_err(invalid)?;
+        self.replica.read_barrier().await?;
+        self.replica.raft.read(|state| {
+            jobs.retain(|id| state.jobs.get(id).is_some_and(|job| job.user == owner))
+        });
+        if jobs.is_empty() {
+            return Ok(jobs);
+        }
+        let cancel = |job: &JobId| command_for(TargetRef::Job(*job), JobAction::Cancel, by.clone());
+        let outcomes =
+            self.replica.propose_all(jobs.iter().map(cancel).collect::<Result<_, _>>()?).await?;
+        Ok(jobs
+            .into_iter()
+            .zip(outcomes)
+            .filter_map(|(job, it)| it.is_ok().then_some(job))
+            .collect())
+    }
+
+    pub async fn remove_user(&self, user: UserName) -> Result<(), ApiError> {
+        check_user(user.as_str()).map_err(invalid)?;
+        self.replica.propose(Command::RemoveUser { user }).await.map(drop)
     }
 
     pub async fn act_on_worker(&self, name: String, action: WorkerAction) -> Result<(), ApiError> {

@@ -165,6 +165,8 @@ named_enum! {
         User = "USER",
         /// A dependency of the job can no longer be satisfied.
         DependencyFailed = "DEPENDENCY_FAILED",
+        /// The worker stopped the job, because it wrote the most to a nearly full disk.
+        DiskFull = "DISK_FULL",
     }
 }
 
@@ -308,6 +310,12 @@ impl Ending {
 }
 
 impl EndReason {
+    /// Returns the closest reason that every released client can decode.
+    #[doc(hidden)]
+    pub fn for_any_client(self) -> EndReason {
+        if self == EndReason::DiskFull { EndReason::Signal } else { self }
+    }
+
     /// Whether this kind of failure, such as a lost node or a preemption, is always the cluster's fault and never the job's.
     pub fn is_clusters_fault(self) -> bool {
         match self {
@@ -323,6 +331,7 @@ impl EndReason {
             | EndReason::OutOfMemoryHost
             | EndReason::OutOfMemoryGpu
             | EndReason::VramLimit
+            | EndReason::DiskFull
             | EndReason::StartFailed
             | EndReason::Rendezvous
             | EndReason::User
@@ -341,6 +350,7 @@ impl EndReason {
             | EndReason::OutOfMemoryHost
             | EndReason::OutOfMemoryGpu
             | EndReason::VramLimit
+            | EndReason::DiskFull
             | EndReason::GpuFault
             | EndReason::NodeLost
             | EndReason::Preempted

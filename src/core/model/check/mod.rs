@@ -540,8 +540,10 @@ fn check_setting(setting: &Setting) -> Check {
                 ),
             )
         }
+        Setting::ReleaseModel(name) => check_name("model", "the model's name", name),
         Setting::Retention(_)
         | Setting::MaxFilesSize(_)
+        | Setting::Protection(_)
         | Setting::PrivateJobs(_)
         | Setting::Failover { .. } => Ok(()),
     }

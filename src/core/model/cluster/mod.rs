@@ -11,6 +11,7 @@ pub(super) mod outbox;
 pub(super) mod policy;
 pub(super) mod problem;
 pub(super) mod queue;
+pub(super) mod removal;
 pub(super) mod rules;
 pub(super) mod secret;
 pub(super) mod settings;

@@ -27,6 +27,18 @@ named_enum! {
         Lineage = "lineage",
         /// Any other error of a machine agent.
         Agent = "agent",
+        /// A file system that jobs use is nearly full. The worker takes only cleanup jobs.
+        Disk = "disk",
+        /// The jobs of a worker together ran out of memory.
+        Memory = "memory",
+        /// A job was refused a process or thread.
+        Processes = "processes",
+        /// The store has no room for a user's uploads.
+        Store = "store",
+        /// A user has the maximum number of unfinished jobs.
+        Queue = "queue",
+        /// A worker cannot delete the data of a removed user.
+        Removal = "removal",
     }
 }
 

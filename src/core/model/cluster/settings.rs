@@ -21,6 +21,10 @@ pub struct Settings {
     /// and tasks are then rescheduled only after their job's `lost_after` timeout for unreachable workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Millis>,
+    /// Whether the limits apply that protect machines and users from a careless job, but can change what a working job sees. New
+    /// clusters have them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protection: bool,
 }
 
 /// A new value for one cluster setting.
@@ -39,6 +43,9 @@ pub enum Setting {
     Failover {
         timeout: Option<Millis>,
     },
+    Protection(bool),
+    /// Lets any user take the name of a model that has ended.
+    ReleaseModel(String),
 }
 
 /// The default settings must never change. They are not stored in the replicated state, so controllers of different versions would
@@ -52,6 +59,7 @@ impl Default for Settings {
             max_files_size: Bytes::from_gib(2),
             private_jobs: false,
             failover: None,
+            protection: false,
         }
     }
 }
@@ -75,6 +83,9 @@ impl Settings {
             Setting::MaxFilesSize(size) => self.max_files_size = size,
             Setting::PrivateJobs(enabled) => self.private_jobs = enabled,
             Setting::Failover { timeout } => self.failover = timeout,
+            Setting::Protection(enabled) => self.protection = enabled,
+            // The owners of model names are not among the settings.
+            Setting::ReleaseModel(_) => {}
         }
     }
 }
@@ -92,6 +103,8 @@ impl fmt::Display for Setting {
             Setting::PrivateJobs(enabled) => write!(f, "private jobs: {enabled}"),
             Setting::Failover { timeout: Some(timeout) } => write!(f, "failover: {timeout}"),
             Setting::Failover { timeout: None } => f.write_str("failover: off"),
+            Setting::Protection(enabled) => write!(f, "protection: {enabled}"),
+            Setting::ReleaseModel(name) => write!(f, "released the model name {name}"),
         }
     }
 }

@@ -102,6 +102,13 @@ pub struct FirstFailure {
     pub ending: Ending,
 }
 
+impl Hold {
+    /// The value of `by` for a job that the leader holds, because the store has no room for its results. The hold ends when a task
+    /// has stored its artifacts.
+    #[doc(hidden)]
+    pub const FOR_ROOM: &str = "DRIGS (no room for its results)";
+}
+
 impl Job {
     /// How long after its submission a job waits for a worker that has its datasets.
     #[doc(hidden)]

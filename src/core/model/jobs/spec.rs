@@ -320,6 +320,10 @@ impl LostAfter {
 }
 
 impl JobSpec {
+    /// The label of a *cleanup job*. It names one worker, which takes the job even while its disk is nearly full.
+    #[doc(hidden)]
+    pub const CLEANUP_LABEL: &str = "cleanup";
+
     /// Maximum number of tasks in a job array.
     pub const MAX_TASKS: u64 = 1_000_000;
     /// Maximum number of separate index ranges in a job array. Limited because every update of the job rewrites all its ranges.

@@ -186,6 +186,24 @@ pub fn explicit(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ 
         .map(|(name, value)| (name.clone(), value.clone()))
 }
 
+impl JobSpec {
+    /// Removes all that is private: the command, the environment, the files and the parameters.
+    #[doc(hidden)]
+    pub fn redact(&mut self) {
+        self.env.values_mut().for_each(|value| REDACTED.clone_into(value));
+        // A script's text, with the variables that it sets, is part of the command.
+        self.command = vec![REDACTED.to_owned()];
+        (self.files, self.sweep, self.notify, self.project) = (None, None, None, None);
+        if let Some(batch) = &mut self.batch {
+            batch.stdio = Default::default();
+            batch.annotations.clear();
+        }
+        if let Some(remote) = &mut self.remote {
+            remote.files = None;
+        }
+    }
+}
+
 pub fn umask(env: &Variables) -> Option<u32> {
     u32::from_str_radix(env.get(UMASK)?, 8).ok().filter(|mask| *mask <= 0o777)
 }

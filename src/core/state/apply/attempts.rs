@@ -669,7 +669,8 @@ fn is_retried(ending: &Ending, retry: &Retry, level: u32) -> bool {
         RetryCause::VramLimit => ending.reason == EndReason::VramLimit,
     };
     if retry.on.is_empty() {
-        return level < OOM_CAUSES || ending.reason != EndReason::VramLimit;
+        return level < OOM_CAUSES
+            || !matches!(ending.reason, EndReason::VramLimit | EndReason::DiskFull);
     }
     retry.on.iter().any(matches)
 }

@@ -1,8 +1,8 @@
 //! Commands that record and delete uploads in the blob store.
 
-use crate::level::WORKER_FAULTS_LEVEL;
+use crate::level::{PROTECTION_LEVEL, WORKER_FAULTS_LEVEL};
 use crate::model::{
-    BlobChange, BlobCommit, BlobKey, BlobKind, BlobRef, Bytes, JobId, TreeRef, UserName,
+    BlobChange, BlobCommit, BlobKey, BlobKind, BlobRef, Bytes, Hold, JobId, TreeRef, UserName,
 };
 use crate::state::{Outcome, Rejection, State};
 
@@ -76,6 +76,13 @@ impl State {
             self.delete_blob(old);
         }
         self.insert_blob(key, BlobRef { owner, tree, at: self.now(), sequence, complete, array });
+        let hold = self.job(key.job)?.hold.as_ref();
+        if kind == BlobKind::Artifacts
+            && self.counters.feature_level >= PROTECTION_LEVEL
+            && hold.is_some_and(|it| it.by.as_str() == Hold::FOR_ROOM)
+        {
+            self.release_job(key.job)?;
+        }
         Ok(())
     }
 
@@ -144,7 +151,7 @@ impl State {
         self.blobs.insert(key, blob);
     }
 
-    fn delete_blob(&mut self, key: BlobKey) {
+    pub(super) fn delete_blob(&mut self, key: BlobKey) {
         self.blob_index.update(key, self.blobs.get(&key).expect("listed by the caller"), false);
         self.blobs.delete(&key);
         if self.blobs_of(key.job, None).next().is_none() {

@@ -8,8 +8,8 @@ use std::{
 
 use crate::level::NAMED_DEPENDENCIES;
 use crate::level::{
-    FIRST_LEVEL, PER_USER_KEYS, REQUEUE_DEPENDENCIES, REQUEUE_FILES, RULES, SHARED_CLUSTER_LEVEL,
-    WORKER_TIMES,
+    FIRST_LEVEL, PER_USER_KEYS, PROTECTION_LEVEL, REQUEUE_DEPENDENCIES, REQUEUE_FILES, RULES,
+    SHARED_CLUSTER_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
     Attempt, AttemptId, DEFAULT_FAILOVER, DependencyKind, EndReason, Ending, FirstFailure,
@@ -449,6 +449,7 @@ impl State {
         if job.spec.files.is_some() && self.counters.feature_level < REQUEUE_FILES {
             job.spec = Arc::new(job.spec.without_file_contents());
         }
+        self.keep_model_name(id, &job);
         self.put_job(id, job);
         self.evict_inline_files();
         self.start_retention(id);
@@ -497,6 +498,7 @@ impl State {
     /// Returns the rejection that the submission would get.
     pub fn check_job(&self, spec: &JobSpec, user: &UserName) -> Result<(), Rejection> {
         self.check_queue(&spec.queue, user)?;
+        self.check_job_limit(user)?;
         self.check_queue_limits(spec)?;
         self.check_conditions(spec)?;
         spec.dependencies
@@ -570,6 +572,9 @@ impl State {
         // Only a new cluster rises directly from the first level. An upgraded one keeps its behaviour until an admin changes it.
         if self.counters.feature_level == FIRST_LEVEL && level >= SHARED_CLUSTER_LEVEL {
             self.counters.rules.settings.failover = Some(DEFAULT_FAILOVER);
+        }
+        if self.counters.feature_level == FIRST_LEVEL && level >= PROTECTION_LEVEL {
+            self.counters.rules.settings.protection = true;
         }
         self.counters.feature_level = level;
         Ok(vec![Event::FeatureLevelRaised(level)])

@@ -21,10 +21,11 @@ mod secrets;
 mod sleep;
 mod tokens;
 mod update;
+mod users;
 mod vram;
 mod workers;
 
-pub use self::{attempts::MAX_PREFETCHED, keys::MAX_KEYS_IN_MEMORY};
+pub use self::{attempts::MAX_PREFETCHED, keys::MAX_KEYS_IN_MEMORY, users::MAX_UNFINISHED_JOBS};
 use crate::model::{Job, JobId, StateSet, Task, TaskId, TaskStatus, Timestamp, Worker, WorkerId};
 use crate::state::{Batch, Command, Outcome, Rejection, State, Touched};
 
@@ -106,6 +107,7 @@ impl State {
             Command::ChangeSecrets(change) => self.change_secrets(change),
             Command::ChangeDatasets(change) => self.change_datasets(change),
             Command::ChangeLab(change) => self.change_lab(change),
+            Command::RemoveUser { user } => self.remove_user(user),
             Command::EndDataWait { job } => self.end_data_wait(job),
             Command::SetAsleep { job, tasks, asleep } => self.set_asleep(job, &tasks, asleep),
             Command::StopAsleep { attempt } => self.stop_asleep(attempt),

@@ -1,7 +1,11 @@
 //! Checks that a job's inputs, secrets, service name and model name are available when it is submitted or requeued.
 
-use crate::model::{Input, Remote, SecretId, UserName};
+use crate::level::PROTECTION_LEVEL;
+use crate::model::{Input, Job, JobId, Remote, SecretId, UserName};
 use crate::state::{Conflict, Rejection, State};
+
+/// Number of model names that stay with one user. Beyond it, the name of the oldest job becomes free.
+const MAX_KEPT_MODELS: usize = 100;
 
 impl State {
     pub(super) fn check_remote(&self, remote: &Remote, user: &UserName) -> Result<(), Rejection> {
@@ -19,6 +23,7 @@ impl State {
             }
         }
         if let Some(service) = &remote.service
+            && self.counters.feature_level < PROTECTION_LEVEL
             && let Some((job, other)) = self.service_jobs(&service.name).next()
             && other.user != *user
         {
@@ -31,7 +36,30 @@ impl State {
         {
             return Err(Conflict::ModelTaken { name: name.clone(), job }.into());
         }
+        if let Some(name) = remote.service.as_ref().and_then(|it| it.model.as_ref())
+            && let Some((owner, _)) = self.counters.model_owners.get(name)
+            && owner != user
+            && self.settings().protection
+        {
+            return Err(Conflict::ModelKept { name: name.clone(), owner: owner.clone() }.into());
+        }
         Ok(())
+    }
+
+    /// Keeps the model name of a job that has just finished for its user, because clients may still send requests to it.
+    pub(super) fn keep_model_name(&mut self, id: JobId, job: &Job) {
+        let name = job.spec.remote().service.as_ref().and_then(|it| it.model.as_ref());
+        let Some(name) = name.filter(|_| self.counters.feature_level >= PROTECTION_LEVEL) else {
+            return;
+        };
+        let owners = &mut self.counters.model_owners;
+        owners.insert(name.clone(), (job.user.clone(), id));
+        let own = owners.iter().filter(|(other, (owner, _))| *owner == job.user && *other != name);
+        if own.clone().count() >= MAX_KEPT_MODELS
+            && let Some(oldest) = own.min_by_key(|(_, (_, job))| *job).map(|(name, _)| name.clone())
+        {
+            owners.remove(&oldest);
+        }
     }
 
     /// Checks a request to use another job's artifacts (output files) as input. That job must belong to `user`, and must have or be

@@ -1,7 +1,7 @@
 //! Commands that change the policy, user quotas and reservations.
 
 use crate::level::ATOMIC_UNBOOK;
-use crate::model::RuleChange;
+use crate::model::{RuleChange, Setting};
 use crate::state::{Event, Outcome, Rejection, State};
 
 impl State {
@@ -35,6 +35,9 @@ impl State {
                 return Err(Rejection::UnknownBooking(name));
             }
             RuleChange::Unbook { .. } => {}
+            RuleChange::Set(Setting::ReleaseModel(name)) => {
+                drop(self.counters.model_owners.remove(&name))
+            }
             RuleChange::Set(setting) => rules.settings.set(setting),
         }
         Ok(vec![Event::RulesChanged])

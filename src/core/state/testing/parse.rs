@@ -223,6 +223,7 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
         }
         "blob" => Command::ChangeBlobs(blob_change(&mut words, state)),
         "dataset" => Command::ChangeDatasets(dataset_change(&mut words, state)),
+        "remove-user" => Command::RemoveUser { user: words.next().into() },
         "end-data-wait" => Command::EndDataWait { job: words.parse() },
         verb @ ("sleep" | "wake") => {
             Command::SetAsleep { job: words.parse(), tasks: words.parse(), asleep: verb == "sleep" }
@@ -744,6 +745,8 @@ fn setting(words: &mut Words) -> Setting {
         "retention" => Setting::Retention(words.millis()),
         "files" => Setting::MaxFilesSize(words.bytes()),
         "private" => Setting::PrivateJobs(words.parse()),
+        "protection" => Setting::Protection(words.parse()),
+        "release-model" => Setting::ReleaseModel(words.next().to_owned()),
         word => panic!("unknown setting `{word}`"),
     }
 }

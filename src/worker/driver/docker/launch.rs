@@ -34,6 +34,8 @@ pub struct Docker {
     is_rootless: bool,
     /// Whether Podman runs the containers: as the program `docker`, or behind Docker's client.
     is_podman: bool,
+    /// The limit on a container's processes and threads.
+    process_limit: Option<u64>,
 }
 
 /// The mechanism that passes GPUs to containers.
@@ -99,13 +101,28 @@ impl Docker {
             let agent_ids = (geteuid().as_raw(), getegid().as_raw());
             let user = User::from_uid(Uid::effective()).ok().flatten();
             let agent_user = user.map_or_else(|| String::from("drigs"), |user| user.name);
-            (Docker { client, gpus, agent_user, agent_ids, is_rootless, is_podman }, version)
+            (
+                Docker {
+                    client,
+                    gpus,
+                    agent_user,
+                    agent_ids,
+                    is_rootless,
+                    is_podman,
+                    process_limit: None,
+                },
+                version,
+            )
         }))
     }
 
     /// Whether the machine has GPUs that Docker cannot pass to containers.
     pub(crate) fn lacks_gpu_toolkit(&self) -> bool {
         self.gpus == GpuAccess::Hook && on_path(HOOK).is_none()
+    }
+
+    pub(crate) fn with_process_limit(&self, process_limit: Option<u64>) -> Docker {
+        Docker { process_limit, ..self.clone() }
     }
 
     /// Builds the `docker run` command and the other launch settings that run a job in its container.
@@ -129,6 +146,12 @@ impl Docker {
             flag("memory", work.memory.0.to_string());
             // The sum of memory and swap: no swap, as for native jobs.
             flag("memory-swap", work.memory.0.to_string());
+        } else {
+            // As for native jobs, those without a request are killed first.
+            flag("oom-score-adj", String::from("1000"));
+        }
+        if let Some(limit) = self.process_limit.filter(|_| !self.is_rootless) {
+            flag("pids-limit", limit.to_string());
         }
         // Older Docker versions lack `--pull`, so omit the flag for the default policy.
         if container.pull != Pull::Missing {
@@ -330,6 +353,7 @@ mod tests {
             agent_ids: (0, 0),
             is_rootless: false,
             is_podman: false,
+            process_limit: None,
         }
     }
 

@@ -202,6 +202,9 @@ fn remote_samples(
         ("change_rules_retention", set(Setting::Retention(Millis(10)))),
         ("change_rules_max_files_size", set(Setting::MaxFilesSize(Bytes(11)))),
         ("change_rules_private_jobs", set(Setting::PrivateJobs(true))),
+        ("change_rules_protection", set(Setting::Protection(true))),
+        ("change_rules_release_model", set(Setting::ReleaseModel("smol".into()))),
+        ("remove_user", Command::RemoveUser { user: "ann".into() }),
     ]
 }
 
@@ -398,6 +401,7 @@ pub(super) fn name_of(command: &Command) -> &'static str {
         Command::RequeueInStates { .. } => "requeue_in_states",
         Command::ChangeDatasets(_) => "change_datasets",
         Command::ChangeLab(_) => "change_lab",
+        Command::RemoveUser { .. } => "remove_user",
         Command::EndDataWait { .. } => "end_data_wait",
         Command::SetAsleep { .. } => "set_asleep",
         Command::StopAsleep { .. } => "stop_asleep",

@@ -1,0 +1,25 @@
+//! Lists the [problems](Problem) of the resources that users share: those of the workers, the store and the queue.
+
+use crate::{blobs::Storage, calls::replica::Replica};
+use drigs_core::model::{Problem, ProblemKind};
+use drigs_core::state::MAX_UNFINISHED_JOBS;
+
+pub fn list(replica: &Replica, storage: &Storage) -> Vec<Problem> {
+    let (mut problems, leases) = (storage.problems(), replica.term().map(|term| term.leases()));
+    replica.raft.read(|state| {
+        for (worker, problem) in leases.iter().flat_map(|it| it.readings.problems()) {
+            let worker = state.workers.get(&worker).filter(|it| it.is_connected());
+            problems.extend(worker.map(|it| problem.clone().on(it.name.as_str())));
+        }
+        problems.extend(state.users_at_job_limit().map(|user| {
+            let cause =
+                format!("{user} has reached the limit of {MAX_UNFINISHED_JOBS} unfinished jobs");
+            Problem::new(
+                ProblemKind::Queue,
+                cause,
+                format!("wait, or run `drigs cancel -u {user}`"),
+            )
+        }));
+    });
+    problems
+}

@@ -1,0 +1,121 @@
+//! Tests of what belongs to a user: names, limits and removal.
+
+use super::remote::{accept, reject};
+use crate::model::{Hold, JobId};
+use crate::state::{
+    Command, MAX_UNFINISHED_JOBS, State,
+    testing::{World, parse_command},
+};
+
+/// Each script gives the user `$` one kind of data. `#` is the next job.
+const OWNED: [&str; 8] = [
+    "token $ secret-#-$",
+    "secret put $ KEY k",
+    "dataset create $ study k1 stored tree 1M; dataset create $ web k2 command curl shared",
+    "job j user $ artifacts gpus 1 files code 1M; place #.0 on a gpu 0; start #.0.1; +1h; blob artifacts #.0.1 x 1M; end #.0.1 ok",
+    "job j user $ artifacts; place #.0 on a; blob log #.0.1 x 1M; end #.0.1 exit 1; retire #",
+    "user $ max-gpus 1; set quota 1G $",
+    "queue queue-# for $",
+    "job j user $ service chat serves model-#; cancel #",
+];
+
+fn cluster() -> World {
+    let mut world = World::default();
+    accept(&mut world, "level 18; worker a capable gpus 1xT4:16G; secret key k");
+    world
+}
+
+/// Counts the user's name in all of the state, except in the records that remain by design.
+fn mentions(state: &State, user: &str) -> usize {
+    let mut state = state.clone();
+    state.counters.removed_users.clear();
+    (state.keys, state.feed) = Default::default();
+    state.rebuild();
+    format!("{state:?}").matches(&format!("\"{user}\"")).count()
+}
+
+#[test]
+fn a_removal_leaves_nothing_of_its_user_and_all_of_the_others() {
+    let pairs = (0..OWNED.len()).map(|it| [OWNED[it], OWNED[(it + 3) % OWNED.len()]].to_vec());
+    for scripts in pairs.chain([OWNED.to_vec()]) {
+        let mut world = cluster();
+        for user in ["bob", "zoe"] {
+            for script in &scripts {
+                let next = (world.state.counters.jobs_submitted + 1).to_string();
+                accept(&mut world, &script.replace('$', user).replace('#', &next));
+            }
+        }
+        let others = mentions(&world.state, "bob");
+        assert!(mentions(&world.state, "zoe") > 0 && others > 0, "{scripts:?}");
+        accept(&mut world, "book demo a for zoe; remove-user zoe");
+        assert_eq!(mentions(&world.state, "zoe"), 0, "{:?}", world.state);
+        assert_eq!(mentions(&world.state, "bob"), others, "{scripts:?}");
+    }
+}
+
+#[test]
+fn a_removal_waits_for_the_jobs_and_opens_no_queue() {
+    let mut world = cluster();
+    accept(&mut world, "queue own for ann; job j queue own");
+    reject(&mut world, "remove-user ann", "has unfinished jobs");
+    accept(&mut world, "cancel 1; remove-user ann; remove-user ann");
+    reject(&mut world, "job j queue own", "own");
+    reject(&mut world, "job j queue own user bob", "own");
+}
+
+#[test]
+fn only_a_new_cluster_starts_with_protection() {
+    assert!(cluster().state.settings().protection);
+    let mut world = World::default();
+    accept(&mut world, "level 16; level 18");
+    assert!(!world.state.settings().protection);
+    accept(&mut world, "set protection true");
+    assert!(world.state.settings().protection);
+}
+
+#[test]
+fn service_names_are_per_user_and_model_names_stay_with_theirs() {
+    let mut world = cluster();
+    accept(&mut world, "job j service lab serves smol; job j service lab user bob; cancel 1");
+    reject(&mut world, "job j service s serves smol user bob", "was served by ann");
+    accept(&mut world, "requeue 1; cancel 1; remove-user ann");
+    reject(&mut world, "job j service s serves smol", "was served by ann (removed)");
+    accept(&mut world, "set release-model smol; job j service s serves smol user bob");
+}
+
+#[test]
+fn large_jobs_reach_the_limit_of_only_their_user() {
+    let mut state = cluster().state;
+    let mut apply = |line: &str| {
+        let mut command = parse_command(line, &state);
+        if let Command::SubmitJob(job) = &mut command {
+            job.spec.command = vec!["x".repeat(99 * 10_240)];
+        }
+        state.apply(command).is_ok()
+    };
+    assert!((0..MAX_UNFINISHED_JOBS / 100).all(|_| apply("job j")));
+    assert!(!apply("job j") && apply("job j user bob"));
+    assert!(apply("cancel 1") && apply("job j") && !apply("job j") && !apply("requeue 1"));
+    assert!(apply("set protection false") && apply("job j"));
+}
+
+#[test]
+fn stored_artifacts_end_only_the_hold_for_room() {
+    for (by, stays) in [(Hold::FOR_ROOM, false), ("ann", true)] {
+        let mut world = cluster();
+        accept(&mut world, "job j artifacts array 0-9; place 1.0 on a");
+        world.apply(Command::HoldJob { job: JobId(1), by: by.into() }).unwrap();
+        let is_held = |world: &World| world.state.jobs.get(&JobId(1)).unwrap().hold.is_some();
+        accept(&mut world, "blob log 1.0.1 x 1M");
+        assert!(is_held(&world));
+        accept(&mut world, "blob artifacts 1.0.1 y 1M");
+        assert_eq!(is_held(&world), stays);
+    }
+}
+
+#[test]
+fn a_job_that_filled_a_disk_is_not_retried() {
+    let mut world = cluster();
+    accept(&mut world, "job j retry 3; place 1.0 on a; end 1.0.1 DISK_FULL");
+    assert!(world.state.jobs.get(&JobId(1)).unwrap().is_finished());
+}

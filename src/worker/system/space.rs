@@ -1,0 +1,72 @@
+//! The space and inodes that a file system has left for jobs.
+
+use std::{io, ops::AddAssign, path::Path};
+
+use rustix::fs::statvfs;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Amount {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Space {
+    /// What ordinary users can still take. Root may have more.
+    pub free: Amount,
+    /// With less free than this, the file system is *low*. Zero where it reports no size, as Btrfs does for inodes.
+    pub minimum: Amount,
+}
+
+/// The minimum is 1/N of the file system, and at most [`MAX_MINIMUM`].
+const MINIMUM_DIVISOR: u64 = 20;
+const MAX_MINIMUM: Amount = Amount { bytes: 2 << 30, inodes: 100_000 };
+
+impl Space {
+    pub fn of(path: &Path) -> io::Result<Space> {
+        let disk = statvfs(path)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        let size = Amount { bytes: bytes(disk.f_blocks), inodes: disk.f_files };
+        Ok(Space {
+            free: Amount { bytes: bytes(disk.f_bavail), inodes: disk.f_favail },
+            minimum: size.zip(MAX_MINIMUM, |size, max| max.min(size / MINIMUM_DIVISOR)),
+        })
+    }
+
+    pub fn is_low(self) -> bool {
+        !self.minimum.less(self.free).is_zero()
+    }
+
+    /// Returns how much to evict. Eviction begins a quarter above the minimum, so that caches alone never make a disk low.
+    pub fn shortfall(self) -> Amount {
+        self.minimum.zip(self.free, |minimum, free| (minimum + minimum / 4).saturating_sub(free))
+    }
+}
+
+impl Amount {
+    /// `blocks` have 512 bytes each.
+    pub fn of_file(blocks: u64) -> Amount {
+        Amount { bytes: blocks * 512, inodes: 1 }
+    }
+
+    pub fn is_zero(self) -> bool {
+        self == Amount::default()
+    }
+
+    pub fn less(self, other: Amount) -> Amount {
+        self.zip(other, u64::saturating_sub)
+    }
+
+    fn zip(self, other: Amount, combine: fn(u64, u64) -> u64) -> Amount {
+        Amount {
+            bytes: combine(self.bytes, other.bytes),
+            inodes: combine(self.inodes, other.inodes),
+        }
+    }
+}
+
+impl AddAssign for Amount {
+    fn add_assign(&mut self, other: Amount) {
+        *self = self.zip(other, u64::saturating_add);
+    }
+}

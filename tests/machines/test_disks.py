@@ -1,0 +1,51 @@
+"""A job that fills a disk stops neither the controller nor another user's work, and nobody needs root afterwards."""
+
+import re
+
+from drigs_testing import careless, wait_for
+from drigs_testing.machines import MachinesTest
+from drigs_testing.small_machines import SmallMachine
+
+
+class Disks(MachinesTest):
+    def setUp(self):
+        super().setUp()
+        (self.a,) = self.lab("a", kind=SmallMachine)
+        self.ann, self.bob = map(self.a.add_user, ("ann", "bob"))
+
+    def stopped(self, script):
+        job = self.bob.submit("--retry", 2, "--artifacts", "out", "--", "sh", "-c", script)
+        self.bob.wait_for_state(job, "FAILED")
+        self.assertEqual(self.bob.json("explain", job)["ended"], "DISK_FULL", script)
+
+    def test_only_the_largest_writer_is_stopped_and_its_user_can_clean_up(self):
+        a, ann, bob = self.a, self.ann, self.bob
+        # It holds more than the careless job can take of /tmp, and its files come and go while the worker measures.
+        script = "head -c 100M /dev/zero >$TMPDIR/old; echo started; while sleep 0.2; do echo >>$TMPDIR/old; rm $(mktemp); done 2>/dev/null"
+        steady = ann.submit("--", "sh", "-c", script)
+        ann.wait_for_output(steady, "started")
+        self.stopped(careless.fill_unnamed("/tmp"))
+        self.stopped(f"{careless.TMP}{careless.FILES}; sleep 600")
+        self.stopped(careless.keep_filling("checkpoint", 600))
+        self.stopped("mkdir -p ~/.cache/huggingface; " + careless.keep_filling("~/.cache/huggingface/model", 600))
+
+        a.wait_for_status(r"drigs-bob has \d+M in /var/lib/drigs-users/drigs-bob/.cache/huggingface")
+        waiting = ann.submit("--", "true")
+        self.assertIn("not accepting jobs: the disk of", ann.drigs("explain", waiting).stdout)
+        self.assertEqual((ann.state(steady), ann.drigs("logs", steady).stdout), ("RUNNING", "started\n"))
+        ann.drigs("cancel", steady)
+        remedy = re.search("`(drigs run .*?)`", a.wait_for_problem("disk", "a")["remedy"])[1]
+        bob.run("sh", "-c", remedy.replace("PATH", "/var/lib/drigs-users/drigs-bob/.cache"))
+        ann.wait_for_state(waiting, "COMPLETED")
+        self.assertEqual(a.log.read_text().count("controller started"), 1)
+
+    def test_a_sweep_waits_for_room_in_the_store(self):
+        bob = self.bob
+        for size in ("60M", "5M"):
+            refusal = bob.run("sh", "-c", f"while head -c {size} /dev/urandom >data && drigs dataset create data data; do :; done").stderr
+        sweep = bob.submit("-G", 1, "--array", "0-3", "--artifacts", "out", "--", "sh", "-c", "head -c 7M /dev/urandom >out")
+        wait_for("the sweep to wait", lambda: "no room for its results" in bob.drigs("explain", sweep).stdout, interval=1)
+        self.assertIn("bob stores the most", self.a.wait_for_problem("store", None)["cause"])
+        self.ann.wait_for_state(self.ann.submit("--artifacts", "out", "--", "sh", "-c", "head -c 20M /dev/urandom >out"), "COMPLETED")
+        bob.run("sh", "-c", re.search("`(drigs dataset delete .*?)`", refusal)[1])
+        bob.wait_for_state(sweep, "COMPLETED")

@@ -1,0 +1,73 @@
+# shellcheck shell=bash disable=SC2016
+# Careless jobs on a machine from `drigs init` and the Debian package. The guest has systemd 252, which lacks DelegateSubgroup=.
+export HOME=/root
+
+# Prints a command that holds $1 of memory for $2 seconds.
+hold() { echo "dd if=/dev/zero bs=$1 count=1 2>/dev/null | { head -c 1 >/dev/null; echo loaded; sleep $2; }"; }
+has_ended() { prints 'COMPLETED|FAILED' drigs explain "$1"; }
+careful_job_is_unharmed() { pgrep -f '^dd .*bs=500M' && prints RUNNING drigs explain "$(<careful)" && [ "$(drigs logs "$(<careful)")" = loaded ]; }
+
+init_gives_the_jobs_limits() {
+    echo 1500 >/proc/sys/kernel/threads-max
+    dpkg --install /mnt/drigs_*.deb
+    drigs init --address 127.0.0.1 --worker-env DRIGS_CPUS=8
+    submit --mem 600M -- sh -ec "$(hold 500M 9000) & while :; do sleep 1; done" >careful
+    wait_until careful_job_is_unharmed
+    [ "$(ps -o ni= "$(systemctl show --value -p MainPID drigs-controller)")" -eq -10 ]
+}
+
+limits_and_jobs_outlast_restarts_of_the_agent() {
+    rm -f memory.go
+    job=$(submit --mem 64M -- sh -c 'echo started; until [ -e memory.go ]; do sleep 1; done; dd if=/dev/zero of=/dev/null bs=200M count=1')
+    wait_until prints started drigs logs "$job"
+    restart_worker
+    pid=$(worker_pid)
+    kill -KILL "$pid"
+    wait_until worker_is_new "$pid"
+    touch memory.go
+    wait_until prints OUT_OF_MEMORY_HOST drigs inspect "$job" -o json
+}
+
+job_without_a_request_loses_its_memory_first() {
+    before=$(grep oom_kill /proc/vmstat)
+    wait_until has_ended "$(submit -- sh -c "for n in \$(seq 10); do $(hold 150M 10) & done; wait")"
+    [ "$(grep oom_kill /proc/vmstat)" != "$before" ]
+    careful_job_is_unharmed
+}
+
+job_cannot_take_all_processes() {
+    job=$(submit -- sh -c 'for n in $(seq 2000); do sleep 600 & done')
+    wait_until prints 'refused a process or thread, and can have 281' drigs explain "$job"
+    careful_job_is_unharmed
+}
+
+job_leaves_no_shared_memory() {
+    completes "$(submit -- sh -ec 'touch $TMPDIR/left /dev/shm/left')"
+    wait_until eval '[ -z "$(find /tmp /dev/shm -name left)" ]'
+}
+
+job_runs_again_after_the_reboot() {
+    wait_until worker_has_joined
+    wait_until pgrep -f '^dd .*bs=500M'
+    drigs cancel "$(<careful)"
+}
+
+leaving_stops_the_service_of_the_jobs() {
+    prints 'DRIGS jobs' systemctl list-units
+    drigs leave --force
+    [ "$(systemctl list-units | grep -c 'DRIGS jobs')" = 0 ]
+}
+
+first_boot() {
+    run_test init_gives_the_jobs_limits
+    run_test limits_and_jobs_outlast_restarts_of_the_agent
+    run_test job_without_a_request_loses_its_memory_first
+    run_test job_cannot_take_all_processes
+    run_test job_leaves_no_shared_memory
+}
+
+second_boot() {
+    run_test job_runs_again_after_the_reboot
+    run_test limits_and_jobs_outlast_restarts_of_the_agent
+    run_test leaving_stops_the_service_of_the_jobs
+}
