@@ -6,6 +6,8 @@ from drigs_testing import careless, wait_for
 from drigs_testing.machines import MachinesTest
 from drigs_testing.small_machines import SmallMachine
 
+WITH_RESULTS = ("--files", "code", "--artifacts", "out")
+
 
 class Disks(MachinesTest):
     def setUp(self):
@@ -14,9 +16,10 @@ class Disks(MachinesTest):
         self.ann, self.bob = map(self.a.add_user, ("ann", "bob"))
 
     def stopped(self, script):
-        job = self.bob.submit("--retry", 2, "--artifacts", "out", "--", "sh", "-c", script)
+        job = self.bob.submit("--retry", 2, *WITH_RESULTS, "--", "sh", "-c", script)
         self.bob.wait_for_state(job, "FAILED")
         self.assertEqual(self.bob.json("explain", job)["ended"], "DISK_FULL", script)
+        self.assertIn("this job was its largest writer", self.bob.drigs("logs", job).stdout)
 
     def test_only_the_largest_writer_is_stopped_and_its_user_can_clean_up(self):
         a, ann, bob = self.a, self.ann, self.bob
@@ -25,8 +28,9 @@ class Disks(MachinesTest):
         steady = ann.submit("--", "sh", "-c", script)
         ann.wait_for_output(steady, "started")
         self.stopped(careless.fill_unnamed("/tmp"))
+        self.stopped(careless.JOBS["preallocate"] + "; sleep 600")
         self.stopped(f"{careless.TMP}{careless.FILES}; sleep 600")
-        self.stopped(careless.keep_filling("checkpoint", 600))
+        self.stopped("mkdir out; " + careless.JOBS["fill-artifacts"].replace("60", "600"))
         self.stopped("mkdir -p ~/.cache/huggingface; " + careless.keep_filling("~/.cache/huggingface/model", 600))
 
         a.wait_for_status(r"drigs-bob has \d+M in /var/lib/drigs-users/drigs-bob/.cache/huggingface")
@@ -43,9 +47,9 @@ class Disks(MachinesTest):
         bob = self.bob
         for size in ("60M", "5M"):
             refusal = bob.run("sh", "-c", f"while head -c {size} /dev/urandom >data && drigs dataset create data data; do :; done").stderr
-        sweep = bob.submit("-G", 1, "--array", "0-3", "--artifacts", "out", "--", "sh", "-c", "head -c 7M /dev/urandom >out")
+        sweep = bob.submit("-G", 1, "--array", "0-3", *WITH_RESULTS, "--", "sh", "-c", "head -c 7M /dev/urandom >out")
         wait_for("the sweep to wait", lambda: "no room for its results" in bob.drigs("explain", sweep).stdout, interval=1)
         self.assertIn("bob stores the most", self.a.wait_for_problem("store", None)["cause"])
-        self.ann.wait_for_state(self.ann.submit("--artifacts", "out", "--", "sh", "-c", "head -c 20M /dev/urandom >out"), "COMPLETED")
+        self.ann.wait_for_state(self.ann.submit(*WITH_RESULTS, "--", "sh", "-c", "head -c 20M /dev/urandom >out"), "COMPLETED")
         bob.run("sh", "-c", re.search("`(drigs dataset delete .*?)`", refusal)[1])
         bob.wait_for_state(sweep, "COMPLETED")

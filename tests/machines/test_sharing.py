@@ -55,9 +55,9 @@ class Sharing(MachinesTest):
         a, ann, bob = self.a, self.ann, self.bob
         self.assertIn("existing account `pat` on a", a.drigs("user", "add", "pat").stderr)
         for client, word in ((ann, "plum-pie"), (bob, "pear-pie")):
-            client.run("sh", "-ec", f"echo {word} | tee code >data; drigs dataset create study data; drigs secret set KEY <data")
+            client.run("sh", "-ec", f"echo {word} | tee code >data; drigs dataset create study data; echo hidden | drigs secret set KEY")
             client.drigs("dataset", "create", "web", "--shared", "--command", f"echo {word} >page")
-            uses = "--files code --dataset study --dataset web --secret KEY --artifacts out".split()
+            uses = "--files code --dataset study --dataset web --secret KEY --artifacts out --checkpoint-sync".split()
             shell(client, f"mkdir ~/.cache; echo {word} | tee out ~/notes ~/.cache/x $DRIGS_CHECKPOINT_DIR/x $TMPDIR/x", *uses)
         shared = shell(ann, "echo $DRIGS_DATASET_WEB", "--dataset", "web").strip()
         shell(ann, f"test -e {shared}/page; ! chmod u+w {shared}/page")

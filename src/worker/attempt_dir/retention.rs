@@ -34,6 +34,8 @@ impl Default for Retention {
 /// Name of an empty file that marks an attempt whose results could not be uploaded. Such an attempt is exempt from the limits on
 /// number and size, and is the last to be deleted when new work needs the space.
 pub const KEEP: &str = "keep";
+/// Attempts are not evicted if together they have less than 1/N of what is needed.
+const USEFUL_DIVISOR: u64 = 16;
 /// Space that [`retry_with_space`] frees before each retry.
 const RETRY_BYTES: u64 = 1 << 20;
 
@@ -59,17 +61,32 @@ pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
             kept.push(archived);
         }
     }
-    let mut shortfall = Space::of(&dir.finished())?.shortfall();
-    // The largest go first, so that one careless job does not cost all others their output.
-    kept.sort_by_key(|it| if shortfall.bytes > 0 { it.size.bytes } else { it.size.inodes });
-    while !shortfall.is_zero()
-        && let Some(largest) = kept.pop()
+    Ok(removed + evict(kept, Space::of(&dir.finished())?.shortfall()))
+}
+
+/// Frees `shortfall`, and returns the number of removed attempts. The largest go first, so that one careless job does not cost all
+/// others their output.
+fn evict(mut archived: Vec<Archived>, shortfall: Amount) -> usize {
+    let scarce = |it: Amount| if shortfall.bytes > 0 { it.bytes } else { it.inodes };
+    archived.sort_by_key(|it| scarce(it.size));
+    let mut left: u64 = archived.iter().map(|it| scarce(it.size)).sum();
+    let (mut needed, mut removed) = (scarce(shortfall), 0);
+    while needed > 0
+        && left >= needed / USEFUL_DIVISOR
+        && let Some(Archived { path, size, .. }) = archived.pop()
     {
-        if try_remove(&largest.path) {
-            (removed, shortfall) = (removed + 1, shortfall.less(largest.size));
+        left -= scarce(size);
+        // If the working directory is enough, the output stays.
+        let files = path.join(FILES);
+        if tree::usage(&files).is_ok_and(|it| scarce(it) >= needed) && tree::remove(&files).is_ok()
+        {
+            break;
+        }
+        if try_remove(&path) {
+            (needed, removed) = (needed.saturating_sub(scarce(size)), removed + 1);
         }
     }
-    Ok(removed)
+    removed
 }
 
 /// Deletes directories of finished attempts until `needed` bytes are freed, and up to `margin` more. Deletes nothing if all of them

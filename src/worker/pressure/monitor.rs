@@ -82,8 +82,8 @@ const PAUSE_FACTOR: u32 = 20;
 const EXCUSED_FOR: Duration = Duration::from_secs(60);
 /// The times of files come from a clock that lags by up to one tick.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
-/// The attempts' counters are read only below this many times the minimum.
-const NEAR_FACTOR: u64 = 4;
+/// The longest period of a file system that is not low.
+const MAX_PERIOD: Duration = Duration::from_secs(10);
 const RESERVE_FILES: usize = 24;
 const MAX_RESERVE_FILE_BYTES: u64 = 512 << 10;
 
@@ -163,6 +163,7 @@ impl Monitor {
     fn evict(&mut self) {
         let began = Instant::now();
         self.chunks.clear();
+        crate::staging::sweep_checkpoints(&self.dir);
         if let Err(error) = attempt_dir::prune(&self.dir, &self.config.retention) {
             warn!(%error, "cannot remove old job output");
         }
@@ -248,12 +249,15 @@ impl Watch {
         if free < minimum / 2 {
             self.full_at = Some(Instant::now());
         }
-        let is_near = free < NEAR_FACTOR * minimum;
+
         // Reading the counters is not worth it for a small change.
         let has_moved = free.abs_diff(self.gauge.before) > minimum / 16;
-        if !is_near || (has_moved && (!self.gauge.is_low() || free > self.gauge.before)) {
-            let writers = if is_near { Writer::all(data) } else { Vec::new() };
-            self.begin_period(now, counters(&writers));
+        let is_due = match self.gauge.is_low() {
+            true => has_moved && free > self.gauge.before,
+            false => has_moved || now.abs_diff(self.since) > MAX_PERIOD,
+        };
+        if is_due {
+            self.begin_period(now, counters(&Writer::all(data)));
         }
     }
 
@@ -270,12 +274,13 @@ impl Watch {
         }
         let writers = Writer::all(data);
         let wrote = counters(&writers);
-        let survey = Survey::take(data, &self.path, self.resource, self.since, &writers);
+        let mut survey = Survey::take(data, &self.path, self.resource, self.since, &writers);
         (self.holders, self.next_survey) =
             (survey.holders(self.resource, gauge.minimum / 16), after_pause(began));
         if !gauge.has_halved() {
             return None;
         }
+        survey.limit_changes(gauge.lost());
         self.suspects.extend(gauge.suspects(&survey.accounts));
         let taken = |Writer { launch, .. }: &Writer| {
             let id = launch.attempt;

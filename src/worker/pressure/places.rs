@@ -11,6 +11,7 @@ use crate::{
     attempt_dir::DataDir,
     system::{account::RunAs, private_account},
 };
+use drigs_core::model::AttemptId;
 
 /// The mount points, each with whether it is local and writable. A network file system can hang, and is not one worker's problem.
 pub struct Mounts(Vec<(PathBuf, bool)>);
@@ -36,7 +37,6 @@ pub fn watched(data: &DataDir, run_as: &RunAs) -> Vec<PathBuf> {
 
 /// Returns the directories that belong to no attempt, each before those that contain it.
 pub fn shared(data: &DataDir, mounts: &Mounts) -> Vec<PathBuf> {
-    let list = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path());
     let homes = HOMES
         .iter()
         .filter_map(|it| mounts.local(Path::new(it)))
@@ -44,11 +44,19 @@ pub fn shared(data: &DataDir, mounts: &Mounts) -> Vec<PathBuf> {
         .chain(env::home_dir());
     let homes = homes.flat_map(|home| [home.join(".cache/huggingface"), home]);
     let temporary = [env::temp_dir(), "/tmp".into(), "/var/tmp".into()];
-    list(data.finished())
-        .chain(list(data.root().to_owned()))
-        .chain(homes)
-        .chain(temporary)
-        .collect()
+    list(data.root().to_owned()).chain(homes).chain(temporary).collect()
+}
+
+/// Returns the directories of the attempts, also of those that have ended.
+pub fn attempts(data: &DataDir) -> impl Iterator<Item = (PathBuf, AttemptId)> {
+    list(data.attempts()).chain(list(data.finished())).filter_map(|dir| {
+        let attempt = dir.file_name()?.to_str()?.parse().ok()?;
+        Some((dir, attempt))
+    })
+}
+
+fn list(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path())
 }
 
 impl Mounts {

@@ -115,6 +115,9 @@ impl Survey {
         let (mut survey, mounts) = (Survey::default(), Mounts::read());
         let Ok(device) = path.metadata().map(|it| it.dev()) else { return survey };
         let (mut open, mut dirs) = (BTreeSet::new(), Vec::new());
+        for (dir, attempt) in places::attempts(data) {
+            dirs.extend([dir.join(TMP_LINK), dir].map(|it| (it, Some(attempt))));
+        }
         for writer @ Writer { launch, .. } in writers {
             for file in writer.open_files() {
                 if makedev(file.stx_dev_major, file.stx_dev_minor) == device
@@ -123,16 +126,16 @@ impl Survey {
                     survey.add(Some(launch.attempt), &file, resource, since);
                 }
             }
-            let own = data.attempt(launch.attempt).path().to_owned();
-            dirs.extend([own.join(TMP_LINK), own].map(|it| (it, Some(launch.attempt))));
         }
+        let root = mounts.local(data.root());
+        let is_outside = |dir: &PathBuf| root.as_ref().is_none_or(|it| !dir.starts_with(it));
         let working = writers
             .iter()
             .flat_map(|it| it.launch.preferred_dir.iter().chain([&it.launch.working_dir]));
         dirs.extend(
             places::shared(data, &mounts)
                 .into_iter()
-                .chain(working.map(PathBuf::from))
+                .chain(working.filter_map(|it| mounts.local(Path::new(it))).filter(is_outside))
                 .map(|it| (it, None)),
         );
         let mut roots = BTreeSet::new();
@@ -166,6 +169,16 @@ impl Survey {
             survey.held.extend(held.into_iter().map(|(uid, amount)| ((uid, dir.clone()), amount)));
         }
         survey
+    }
+
+    /// Lets older files count only for the part of `lost` that new files do not explain.
+    pub fn limit_changes(&mut self, lost: u64) {
+        let rest = lost.saturating_sub(self.accounts.values().map(|it| it.created).sum());
+        for written in
+            self.own.values_mut().chain(self.shared.values_mut()).chain(self.accounts.values_mut())
+        {
+            written.changed = written.changed.min(rest);
+        }
     }
 
     /// Describes the largest holdings of at least `least`.

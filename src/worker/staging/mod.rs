@@ -23,6 +23,7 @@ mod working_dir;
 
 pub use self::{
     cache::Cache,
+    checkpoint::sweep as sweep_checkpoints,
     client::Connection,
     download::{Failure, Staged},
     plan::{host_path, needs_staging},

@@ -14,6 +14,7 @@ use super::{
     room::RoomWaits,
 };
 use crate::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
+use crate::system::space::Space;
 use drigs_client::api::blob::is_incomplete;
 use drigs_client::blob::{self, Progress, Sink, Walked};
 use drigs_core::model::{BlobKind, EndReason, Ending};
@@ -72,8 +73,14 @@ impl Upload {
                 log.finish().await;
             }
         };
+        let has_failed = outcome.reason != EndReason::Success;
         let results = Box::pin(self.store_results(&dir, plan, checkpoints, &mut outcome));
         let ((), notes) = futures::future::join(last_batch, results).await;
+        if has_failed && self.has_results && self.room.is_enabled() && allow_eviction(&dir).await {
+            outcome.append_message(
+                "the worker's disk is nearly full, so it may delete these files at any time",
+            );
+        }
         if !notes.is_empty() {
             append_notes(&dir, notes).await;
             if stores_log {
@@ -212,6 +219,14 @@ async fn append_notes(dir: &AttemptDir, notes: Vec<String>) {
 }
 
 /// Creates the empty marker file `name` in the attempt's directory. Being empty, it can usually be created even on a full disk.
+/// Removes [`KEEP`] if the disk is low, so that a job which has filled it does not block the worker. Returns whether it did.
+async fn allow_eviction(dir: &AttemptDir) -> bool {
+    let keep = dir.path().join(KEEP);
+    let remove =
+        move || Space::of(&keep).is_ok_and(Space::is_low) && fs::remove_file(&keep).is_ok();
+    spawn_blocking(remove).await.unwrap_or(false)
+}
+
 async fn mark(dir: &AttemptDir, name: &str) {
     let path = dir.path().join(name);
     if let Ok(Err(error)) = spawn_blocking(move || create_private(&path)).await {

@@ -117,9 +117,10 @@ class Machine(Client):
         return self.json("cluster", "invite", *args)["line"]
 
     def add_user(self, name):
-        """Returns the client of a new user, who works on a laptop."""
+        """Returns the client of a new user, who works on a laptop, and has a file `code` to upload."""
         laptop = self.network.add(f"laptop-{name}", binary=self.binary)
         laptop.drigs("login", self.json("user", "add", name)["login"].split()[-1])
+        laptop.run("touch", "code")
         return laptop
 
     def cut_power(self):

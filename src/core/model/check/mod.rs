@@ -540,7 +540,7 @@ fn check_setting(setting: &Setting) -> Check {
                 ),
             )
         }
-        Setting::ReleaseModel(name) => check_name("model", "the model's name", name),
+        Setting::ReleaseModel(name) => remote::check_model(name),
         Setting::Retention(_)
         | Setting::MaxFilesSize(_)
         | Setting::Protection(_)

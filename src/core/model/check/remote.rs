@@ -147,7 +147,7 @@ pub(super) fn check_relative_path(field: &'static str, path: &str) -> Check {
     invalid(field, problem)
 }
 
-fn check_model(name: &str) -> Check {
+pub(super) fn check_model(name: &str) -> Check {
     if (1..=MAX_MODEL_LEN).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic()) {
         return Ok(());
     }
