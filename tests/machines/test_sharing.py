@@ -51,6 +51,13 @@ class Sharing(MachinesTest):
         self.assertEqual(shell(ann, "echo plum >/dev/shm/x; echo ${TMPDIR-none}", "--mem", "2G"), "none\n")
         self.assertEqual(shell(bob, "cat /dev/shm/x"), "plum\n")
 
+        large = ann.submit("--mem", "1700M", "--", "sh", "-c", f"{careless.HOLD_MEMORY} 1550 900")
+        ann.wait_for_output(large, "loaded")
+        a.drigs("settings", "set", "--protection", "true")
+        wait_for("the worker to try the limit", lambda: "cannot limit the jobs together" in a.log.read_text())
+        ann.drigs("cancel", large)
+        wait_for("the limit", lambda: int(a.shell("cat /sys/fs/cgroup/memory/drigs-*/memory.limit_in_bytes")) == 1536 << 20, interval=2)
+
     def test_the_next_person_with_a_name_gets_nothing(self):
         a, ann, bob = self.a, self.ann, self.bob
         self.assertIn("existing account `pat` on a", a.drigs("user", "add", "pat").stderr)
@@ -78,6 +85,9 @@ class Sharing(MachinesTest):
             self.assertNotIn("plum", printed.stdout + printed.stderr, command)
         for command in ("rerun 1", "requeue 1", "cp 1:out .", "run --dataset study -- true", "run --secret KEY -- true"):
             ann.error(*command.split())
+        for command in ("rerun", "logs"):
+            self.assertIn("deleted with its user", a.error(command, 1))
+        self.assertIn("no model `typo`", a.error("settings", "set", "--release-model", "typo"))
         a.shell("sync -f /var/lib")
         a.cut_power()
         a.power_on()

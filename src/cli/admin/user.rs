@@ -130,7 +130,7 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
         session.screen.note(format!("note: the jobs of {name} run under the existing account `{name}` on {}, and can read its files; if that is another person, run `drigs token revoke {token_name}` and choose another name", accounts.join(", ")));
     }
     if is_reused {
-        session.screen.note(format!("note: {name} has submitted jobs before. This login gets their records, and {name}'s home on each worker; give another person another name"));
+        session.screen.note(format!("note: {name} has submitted jobs before. This login gets their records, and {name}'s home on each worker; for another person, first run `drigs user remove {name}`"));
     }
     let until = token::validity(expires);
     session.screen.note(format!("added {name} with the role {role}, {until}. Send this line privately; it will not be shown again:"));
@@ -274,7 +274,7 @@ async fn cancel_jobs(owner: &Owner<'_>, session: &mut Session<'_>) -> Result<(),
             }
         }
         if std::mem::replace(&mut shown, jobs.len()) != jobs.len() {
-            session.screen.note(format!("waiting for {} to stop", counted(shown, "job")));
+            session.screen.note(format!("waiting for {} to stop; `drigs explain {}` says why. Nothing is deleted until then, so repeat this command if you interrupt it", counted(shown, "job"), jobs[0]));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -46,16 +46,17 @@ pub fn remedy(state: &State, user: &UserName) -> String {
     for (key, blob) in state.blobs.iter().filter(|(_, it)| it.owner == *user) {
         *jobs.entry(key.job).or_default() += blob.tree.size;
     }
-    let job = jobs.into_iter().max_by_key(|(id, size)| (state.retained_jobs.contains(id), *size));
-    let job = job.map(|(id, size)| match state.retained_jobs.contains(&id) {
-        true => format!("`drigs storage delete {id}` ({size})"),
-        false => format!("`drigs storage delete {id}` ({size}) when that job has finished"),
+    let jobs = jobs.iter().map(|(id, size)| (*size, *id));
+    let finished = jobs.clone().filter(|(_, id)| state.retained_jobs.contains(id)).max();
+    let unfinished = jobs.max().filter(|it| Some(*it) != finished);
+    let jobs = [(unfinished, " when that job has finished"), (finished, "")].map(|(job, when)| {
+        job.map(|(size, id)| format!("`drigs storage delete {id}` ({size}){when}"))
     });
     let datasets = state.all_datasets().filter(|it| it.id.owner == *user);
     let dataset = datasets.filter_map(|it| Some((it.tree()?.size, &it.id))).max();
     let dataset = dataset
         .map(|(size, id)| format!("`drigs dataset delete {}@{}` ({size})", id.name, id.version));
-    match Vec::from_iter(job.into_iter().chain(dataset)).join(" or ") {
+    match Vec::from_iter(jobs.into_iter().flatten().chain(dataset)).join(" or ") {
         none if none.is_empty() => format!(
             "You have no stored data to delete, so upload less or ask an admin{}",
             largest_user(state)

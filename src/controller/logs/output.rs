@@ -288,6 +288,12 @@ impl OutputReader {
         if !job.spec.indices().contains(task.index) {
             return Rejection::UnknownTask(task.job, task.index).into();
         }
+        if job.spec.command == [drigs_core::model::submit_context::REDACTED] {
+            return ApiError::new(
+                ErrorKind::Conflict,
+                format!("the output of task {task} was deleted with its user"),
+            );
+        }
         let finished = [&job.completed, &job.failed, &job.cancelled];
         match finished.iter().any(|tasks| tasks.contains(task.index)) {
             true => ApiError::new(

@@ -105,7 +105,7 @@ impl LaunchBuilder {
         self.limit_all_jobs().await;
     }
 
-    async fn limit_all_jobs(&mut self) {
+    pub async fn limit_all_jobs(&mut self) {
         // Jobs without a request may use what a low `--memory` does not offer.
         let unreserved = machine::memory().map_or(Bytes(0), |it| it - reserved_memory(it));
         let limits = (self.protection == Some(true) && self.config.limits)

@@ -338,7 +338,10 @@ impl Agent {
                 () = tokio::time::sleep_until(next_report), if may_report => {}
                 () = tokio::time::sleep_until(due_at), if is_idle => runner.attempts.needs_report = true,
                 () = runner.disk.changed() => runner.attempts.needs_report = true,
-                _ = prune.tick() => runner.prune(),
+                _ = prune.tick() => {
+                    runner.prune();
+                    runner.retry_limits().await;
+                }
             }
         }
         Ok(SessionEnd::Shutdown)

@@ -284,6 +284,13 @@ impl Runner {
         self.cleaner.delete_jobs(self.supervisor.dir(), jobs);
     }
 
+    /// Applies the limits of all jobs together, if the running jobs were above them.
+    pub async fn retry_limits(&mut self) {
+        if self.builder.groups.is_over_budget {
+            self.builder.limit_all_jobs().await;
+        }
+    }
+
     pub async fn on_heartbeat(&mut self) {
         // Probe the disk, so that no job has to fail to show that it is still full.
         if self.health.is_probe_due() {

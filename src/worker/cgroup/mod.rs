@@ -54,6 +54,8 @@ pub struct Groups {
     device_filter: Option<DeviceFilter>,
     /// Set under [protection](drigs_core::model::Settings::protection).
     budget: Option<Budget>,
+    /// Whether the running jobs used too much memory for the budget to be applied.
+    pub(crate) is_over_budget: bool,
     /// The error that kept the worker from setting up a cgroup device filter, which restricts jobs to their own GPUs. If several
     /// cgroup hierarchies were tried, this is the error from the first.
     device_filter_error: Option<String>,
@@ -153,9 +155,12 @@ impl Groups {
             }
         }
         self.budget = limits.map(|(memory, cpus)| Budget::new(memory, cpus, &self.parents));
+        self.is_over_budget = false;
         for parent in &mut self.parents {
             if let Err(error) = budget::apply(self.budget, parent) {
                 warn!(cgroup = %parent.dir.display(), %error, "cannot limit the jobs together; they can use up the machine");
+                self.is_over_budget |=
+                    error.kind() == std::io::ErrorKind::ResourceBusy && parent.memory;
                 parent.pids = false;
             }
         }

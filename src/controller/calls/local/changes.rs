@@ -16,9 +16,9 @@ use drigs_client::api::{
 };
 use drigs_core::level::{BATCH_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL};
 use drigs_core::model::{
-    JobId, JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, TaskId, TokenChange,
-    TreeRef, UserName, Worker, WorkerId, check_queue, check_token, check_user, submit_context,
-    typos,
+    JobId, JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, Setting, TaskId,
+    TokenChange, TreeRef, UserName, Worker, WorkerId, check_queue, check_token, check_user,
+    submit_context, typos,
 };
 use drigs_core::scheduler;
 use drigs_core::state::{Command, Event, State, SubmitJob};
@@ -78,6 +78,11 @@ impl Changes {
     }
 
     async fn check(&self, request: SubmitRequest) -> Result<Checked, ApiError> {
+        if request.spec.command == [submit_context::REDACTED] {
+            return Err(invalid(
+                "the original job's command is private, or was deleted with its user; submit a new job",
+            ));
+        }
         let SubmitRequest { mut spec, user, key, strict, dry_run, user_is_meant: _ } = request;
         check_user(user.as_str()).map_err(invalid)?;
         spec.depend_on_inputs();
@@ -254,6 +259,15 @@ impl Changes {
         if let RuleChange::Book { name, booking } = &change {
             self.replica.read_barrier().await?;
             self.replica.raft.read(|state| check_overlap(state, name, booking))?;
+        }
+        if let RuleChange::Set(Setting::ReleaseModel(name)) = &change {
+            self.replica.read_barrier().await?;
+            if !self.replica.raft.read(|state| state.counters.model_owners.contains_key(name)) {
+                let message = format!(
+                    "no model `{name}` has ended and kept its name; check the name, or cancel its job first"
+                );
+                return Err(ApiError::new(ErrorKind::NotFound, message));
+            }
         }
         self.replica.propose(Command::ChangeRules(change)).await.map(drop)
     }

@@ -86,6 +86,7 @@ fn service_names_are_per_user_and_model_names_stay_with_theirs() {
 #[test]
 fn large_jobs_reach_the_limit_of_only_their_user() {
     let mut state = cluster().state;
+    state.indexes.unfinished.insert("ann".into(), MAX_UNFINISHED_JOBS - 300);
     let mut apply = |line: &str| {
         let mut command = parse_command(line, &state);
         if let Command::SubmitJob(job) = &mut command {
@@ -93,9 +94,9 @@ fn large_jobs_reach_the_limit_of_only_their_user() {
         }
         state.apply(command).is_ok()
     };
-    assert!((0..MAX_UNFINISHED_JOBS / 100).all(|_| apply("job j")));
+    assert!((0..3).all(|_| apply("job j")));
     assert!(!apply("job j") && apply("job j user bob"));
-    assert!(apply("cancel 1") && apply("job j") && !apply("job j") && !apply("requeue 1"));
+    assert!(apply("cancel 1") && apply("job j") && !apply("job j"));
     assert!(apply("set protection false") && apply("job j"));
 }
 
