@@ -50,8 +50,13 @@ def pyproject(*dependencies, more=""):
     return f"[project]\nname = 'app'\nversion = '1'\nrequires-python = '>=3.8'\ndependencies = {list(dependencies)}\n{more}"
 
 
-def leave_free(disk, size):
-    """Fills a disk until users other than root have `size` bytes left. Returns the file that fills it."""
+def leave_free(test, size):
+    """Fills a test's disk until users other than root have `size` bytes left. Returns the file that fills it."""
+    # With protection, the worker would take no jobs.
+    disk = test.disk
+    test.cluster.drigs("settings", "set", "--protection", "false")
+    test.addCleanup(test.cluster.drigs, "settings", "set", "--protection", "true")
+    test.cluster.drigs("run", "--", "true")
     with (disk / "filler").open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(disk).free - size)
     return disk / "filler"

@@ -71,7 +71,7 @@ class BrokenWorkers(ClusterTest):
         self.addCleanup(worker.destroy)
         self.cluster.wait_for_worker(worker)
         worker.shell(f"cat /dev/zero >{worker.data}/filler 2>/dev/null || true")
-        self.assertIn("No space left", self.wait_for_status(worker, "UNWELL")["reason"])
+        self.assertRegex(self.wait_for_status(worker, "UNWELL")["reason"], "No space left|free, and jobs need")
         worker.shell(f"rm {worker.data}/filler")
         self.wait_for_status(worker, "READY")
 

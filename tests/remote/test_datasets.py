@@ -244,7 +244,7 @@ class Accounts(DatasetTest):
         (self.dir / "large").write_bytes(os.urandom(1 << 20) * 8)
         self.create("large", ".")
         self.create("large", "--command", "head -c 8M /dev/zero >large; echo filled >rows")
-        filler = leave_free(self.disk, 2 << 20)
+        filler = leave_free(self, 2 << 20)
         self.addCleanup(filler.unlink, missing_ok=True)
         # A download that does not fit is the worker's fault, so the job is tried again.
         stored = self.read("large@1")

@@ -356,7 +356,7 @@ class Accounts(ProjectTest):
         other = self.cluster.submit(*sh(f"echo started; {until_exists('freed')}; echo got done"))
         self.wait_for_log(other, "started")
         command = sh("python main.py; echo got $(cat $VIRTUAL_ENV/lib/*/site-packages/large/data | wc -c)")
-        filler = leave_free(self.disk, 8 << 20)
+        filler = leave_free(self, 8 << 20)
         self.addCleanup(filler.unlink, missing_ok=True)
         job = self.cluster.submit("--project", *UV_SETTINGS, *command)
         self.assertIn("cannot build the environment from requirements.txt", self.start_failure(job))

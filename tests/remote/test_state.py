@@ -25,9 +25,9 @@ class State(ClusterTest):
         cluster = self.cluster
         ann, bob = cluster.token("ann"), cluster.token("bob")
         cluster.drigs("secret", "set", "HF_TOKEN", input="made-up-value", token=ann)
-        job = cluster.submit("--service", "chat", "--artifacts", "out", "--", "true", token=ann)
+        job = cluster.submit("--model", "chat", "--artifacts", "out", "--", "true", token=ann)
         self.restart_controller()
-        cases = [("--service", "chat", f"in use by job {job}"), ("--input", job, "another user"), ("--secret", "HF_TOKEN", "secret set")]
+        cases = [("--model", "chat", f"belongs to job {job}"), ("--input", job, "another user"), ("--secret", "HF_TOKEN", "secret set")]
         for flag, value, error in cases:
             for mode in ("--dry-run", "--hold"):
                 self.assertIn(error, cluster.error("submit", mode, flag, value, "--", "true", token=bob))

@@ -156,12 +156,19 @@ pub(crate) fn warning_commands(
 }
 
 /// Returns the commands that [hold](Hold::FOR_ROOM) the arrays whose results wait for room, so that their other tasks do not occupy
-/// further GPUs.
+/// further GPUs. A hold can be committed just after the upload that would have ended it, so a task's success ends it too.
 pub(crate) fn room_commands(
     state: &State,
     worker: WorkerId,
     waiting: &[AttemptId],
+    reports: &[AttemptReport],
 ) -> Vec<Command> {
+    let releases = reports.iter().filter_map(|AttemptReport { attempt, phase, .. }| {
+        let Phase::Ended(ending) = phase else { return None };
+        let hold = state.assigned_node(*attempt, worker)?.1.hold.as_ref()?;
+        (ending.reason == EndReason::Success && hold.by.as_str() == Hold::FOR_ROOM)
+            .then_some(Command::ReleaseJob { job: attempt.task.job })
+    });
     let jobs = waiting.iter().filter_map(|attempt| {
         let (_, job) = state.assigned_node(*attempt, worker)?;
         // The report can be older than the upload that ended an earlier hold.
@@ -170,7 +177,7 @@ pub(crate) fn room_commands(
         (waits && job.hold.is_none() && !job.queued.is_empty()).then_some(attempt.task.job)
     });
     let hold = |job| Command::HoldJob { job, by: Hold::FOR_ROOM.into() };
-    BTreeSet::from_iter(jobs).into_iter().map(hold).collect()
+    BTreeSet::from_iter(jobs).into_iter().map(hold).chain(releases).collect()
 }
 
 /// Returns the command that lets a worker receive tasks again after the cluster was restored from a backup. Until then, the worker
@@ -457,6 +464,26 @@ mod tests {
             commands.iter().any(|command| matches!(command, Command::GiveUpAttempt { .. }))
         };
         (0..600).map(Millis::from_secs).find(gives_up).expect("given up within 10 minutes")
+    }
+
+    #[test]
+    fn a_hold_for_room_ends_even_if_it_follows_the_upload() {
+        let mut world = World::default();
+        run(
+            &mut world,
+            &["level 18", "worker a capable", "job j artifacts array 0-9", "place 1.0 on a"],
+        );
+        let attempt = "1.0.1".parse().unwrap();
+        let hold = room_commands(&world.state, WorkerId(1), &[attempt], &[]).remove(0);
+        run(&mut world, &["blob artifacts 1.0.1 x 1M"]);
+        world.apply(hold).unwrap();
+        for (reason, releases) in [(EndReason::Exit, false), (EndReason::Success, true)] {
+            let phase = Phase::Ended(drigs_core::model::Ending::new(reason, world.now));
+            let report = AttemptReport { attempt, epoch: drigs_core::model::Epoch(1), phase };
+            let expected =
+                Vec::from_iter(releases.then_some(Command::ReleaseJob { job: attempt.task.job }));
+            assert_eq!(room_commands(&world.state, WorkerId(1), &[], &[report]), expected);
+        }
     }
 
     #[test]

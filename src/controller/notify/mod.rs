@@ -30,7 +30,7 @@ use drigs_core::state::Command;
 
 /// Time allowed for sending a test notification. It must be shorter than the timeout of an API call that a follower forwards to the
 /// leader.
-const TEST_TIMEOUT: Duration = Duration::from_secs(5);
+const TEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Handles the client calls that manage notification destinations.
 #[derive(Clone, Debug)]

@@ -427,7 +427,12 @@ impl Session {
             commands.extend(reconcile::warning_commands(state, self.worker, &report.warnings));
             commands.extend(reconcile::commands_for(state, self.worker, &report.attempts));
             commands.extend(reconcile::unpausable_commands(state, self.worker, &report.unpausable));
-            commands.extend(reconcile::room_commands(state, self.worker, &report.without_room));
+            commands.extend(reconcile::room_commands(
+                state,
+                self.worker,
+                &report.without_room,
+                &report.attempts,
+            ));
             commands.extend(reconcile::settle_command(state, self.worker, report.settled));
             commands.extend(reconcile::capabilities_command(state, self.worker, self.capabilities));
             commands

@@ -84,6 +84,8 @@ const EXCUSED_FOR: Duration = Duration::from_secs(60);
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// The longest period of a file system that is not low.
 const MAX_PERIOD: Duration = Duration::from_secs(10);
+/// How long a busy worker's data directory stays low before results that were not uploaded are evicted.
+const KEEP_RESULTS_FOR: Duration = Duration::from_secs(600);
 const RESERVE_FILES: usize = 24;
 const MAX_RESERVE_FILE_BYTES: u64 = 512 << 10;
 
@@ -168,7 +170,19 @@ impl Monitor {
             warn!(%error, "cannot remove old job output");
         }
         project::cache::trim(&self.dir, self.config.cache_limits);
+        self.evict_kept_results();
         self.next_eviction = after_pause(began);
+    }
+
+    /// Results that could not be uploaded give way to new work, but not to a job that is filling the disk.
+    fn evict_kept_results(&self) {
+        let needed = Space::of(self.dir.root()).map_or(0, |it| it.minimum.less(it.free).bytes);
+        let is_idle = || self.dir.attempts().read_dir().is_ok_and(|mut it| it.next().is_none());
+        let has_lasted =
+            |it: &Watch| it.gauge.is_low() && unix_time().abs_diff(it.since) > KEEP_RESULTS_FOR;
+        if needed > 0 && (is_idle() || self.watches.first().is_some_and(has_lasted)) {
+            attempt_dir::free_space(&self.dir, needed, 0);
+        }
     }
 
     fn fill_reserve(&mut self, space: Space) {

@@ -540,7 +540,7 @@ fn check_setting(setting: &Setting) -> Check {
                 ),
             )
         }
-        Setting::ReleaseModel(name) => remote::check_model(name),
+        Setting::ReleaseModel(name) => check_model(name),
         Setting::Retention(_)
         | Setting::MaxFilesSize(_)
         | Setting::Protection(_)
@@ -626,3 +626,14 @@ pub(super) fn invalid(field: &'static str, message: impl Into<String>) -> Check 
 
 #[cfg(test)]
 mod tests;
+
+fn check_model(name: &str) -> Check {
+    const MAX_MODEL_LEN: usize = 256;
+    if (1..=MAX_MODEL_LEN).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic()) {
+        return Ok(());
+    }
+    let message = format!(
+        "{name:?} is not a model name; use up to {MAX_MODEL_LEN} ASCII characters without spaces, such as Qwen/Qwen3-8B"
+    );
+    invalid("model", message)
+}

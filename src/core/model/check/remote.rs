@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use crate::model::{
     Input, JobId, JobSpec, Millis, Secret, Service,
-    check::{Check, FILES_WITH_WORKING_DIR, find_control, invalid},
+    check::{Check, FILES_WITH_WORKING_DIR, check_model, find_control, invalid},
 };
 
 /// Maximum number of artifact paths, of inputs and of ports in one job.
@@ -12,7 +12,6 @@ const MAX_ENTRIES: usize = 64;
 const MAX_PATH_LEN: usize = 1024;
 const MAX_SECRET_NAME_LEN: usize = 128;
 const MAX_SERVICE_NAME_LEN: usize = Service::MAX_NAME_LEN;
-const MAX_MODEL_LEN: usize = 256;
 const MIN_SLEEP_AFTER: Millis = Millis::from_secs(1);
 const MAX_SLEEP_AFTER: Millis = Millis::from_secs(365 * 24 * 3600);
 
@@ -145,16 +144,6 @@ pub(super) fn check_relative_path(field: &'static str, path: &str) -> Check {
         return Ok(());
     };
     invalid(field, problem)
-}
-
-pub(super) fn check_model(name: &str) -> Check {
-    if (1..=MAX_MODEL_LEN).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic()) {
-        return Ok(());
-    }
-    let message = format!(
-        "{name:?} is not a model name; use up to {MAX_MODEL_LEN} ASCII characters without spaces, such as Qwen/Qwen3-8B"
-    );
-    invalid("model", message)
 }
 
 fn check_service(Service { name, ready_path, .. }: &Service) -> Check {
