@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares the rate of short tasks with that of an older program, and times `drigs cancel -u` against the submission of the same jobs.
 
-Run it as root, so that each task gets its cgroups and its own /dev/shm. DRIGS_BIN names the new program.
+Run it as root, so that each task gets its cgroups and its own /dev/shm. DRIGS_BIN names the new program. All files go to TMPDIR.
 """
 
 import argparse
@@ -25,7 +25,8 @@ BATCH = 500
 
 def rate(program: Path, tasks: int, directory: Path) -> float:
     os.sync()
-    with Lab(*SIZE, program=program, env={"PATH": os.environ["PATH"], "DRIGS_LIMITS": "true"}, directory=directory) as lab:
+    env = {"PATH": os.environ["PATH"], "DRIGS_LIMITS": "true", "TMPDIR": tempfile.gettempdir()}
+    with Lab(*SIZE, program=program, env=env, directory=directory) as lab:
         lab.drigs("run", "--", "true")
         start = time.perf_counter()
         lab.drigs("submit", "--wait", "--array", f"1-{tasks}", "--", "true")
