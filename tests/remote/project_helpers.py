@@ -54,8 +54,8 @@ def leave_free(test, size):
     """Fills a test's disk until users other than root have `size` bytes left. Returns the file that fills it."""
     # With protection, the worker would take no jobs.
     disk = test.disk
-    test.cluster.drigs("settings", "set", "--protection", "false")
-    test.addCleanup(test.cluster.drigs, "settings", "set", "--protection", "true")
+    test.cluster.drigs("settings", "set", "--protection", "false", token=test.cluster.secret)
+    test.addCleanup(test.cluster.drigs, "settings", "set", "--protection", "true", token=test.cluster.secret)
     test.cluster.drigs("run", "--", "true")
     with (disk / "filler").open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(disk).free - size)
