@@ -81,7 +81,7 @@ impl Pressure {
         let is_low = |path: &PathBuf| Space::of(path).is_ok_and(Space::is_low);
         if !self.is_enabled
             || !has_failed
-            || !(self.status.borrow().was_full || self.watched.iter().any(is_low))
+            || !(*self.status.borrow() != Status::default() || self.watched.iter().any(is_low))
         {
             return Some(outcome);
         }

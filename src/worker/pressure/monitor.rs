@@ -80,6 +80,8 @@ const MIN_PAUSE: Duration = Duration::from_secs(2);
 const PAUSE_FACTOR: u32 = 20;
 /// How long a job can take to exit after a failed write.
 const EXCUSED_FOR: Duration = Duration::from_secs(60);
+/// A failure is judged in this many checks, because an eviction can hide for a moment that a job is filling the disk.
+const JUDGE_CHECKS: u32 = 12;
 /// The times of files come from a clock that lags by up to one tick.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// The longest period of a file system that is not low.
@@ -114,23 +116,31 @@ impl Monitor {
     }
 
     pub fn run(mut self, requests: &Receiver<Request>) {
-        let mut is_enabled = false;
+        let (mut is_enabled, mut failures) = (false, Vec::new());
         loop {
             let request = requests.recv_timeout(INTERVAL);
             match request {
                 Err(RecvTimeoutError::Disconnected) => return,
                 Ok(Request::Enable(wanted)) => is_enabled = wanted,
-                Ok(Request::Judge { .. }) | Err(RecvTimeoutError::Timeout) => {}
+                Ok(Request::Judge { attempt, failed_at, ran_for, reply }) => {
+                    failures.push((attempt, failed_at, ran_for, reply, JUDGE_CHECKS))
+                }
+                Err(RecvTimeoutError::Timeout) => {}
             }
             match is_enabled {
                 true => self.check(),
                 false => self.publish(Status::default()),
             }
-            if let Ok(Request::Judge { attempt, failed_at, ran_for, reply }) = request
-                && let Some(excuse) =
-                    self.excuse(attempt, failed_at.elapsed() + ran_for.min(EXCUSED_FOR) + INTERVAL)
-            {
-                let _ = reply.send(excuse);
+            for (attempt, failed_at, ran_for, reply, checks) in std::mem::take(&mut failures) {
+                match self
+                    .excuse(attempt, failed_at.elapsed() + ran_for.min(EXCUSED_FOR) + INTERVAL)
+                {
+                    Some(excuse) => _ = reply.send(excuse),
+                    None if checks > 1 => {
+                        failures.push((attempt, failed_at, ran_for, reply, checks - 1))
+                    }
+                    None => {}
+                }
             }
         }
     }
