@@ -64,6 +64,8 @@ pub struct Pipes {
     input_ended: bool,
     /// Number of bytes written to the command's stdin that have not yet been acknowledged to the client.
     consumed: usize,
+    /// Whether stdout must never overtake stderr. `ssh` exits as soon as it reads a refusal, and the reason is on stderr.
+    stderr_first: bool,
 }
 
 impl Command {
@@ -96,7 +98,8 @@ impl Command {
         launch: &Launch,
         main: impl FnOnce() -> u8,
     ) -> Result<Command, StartError> {
-        let (pipes, streams) = Pipes::new()?;
+        let (mut pipes, streams) = Pipes::new()?;
+        pipes.stderr_first = true;
         let request = ExecRequest { stdin: true, ..ExecRequest::default() };
         Command::start_on(proof, launch, &request, pipes, streams, || {
             // This closes the pipe on which the parent waits for `exec`.
@@ -316,11 +319,15 @@ impl Pipes {
     /// of stdout and stderr.
     pub fn read_frames(&mut self) -> Vec<Frame> {
         let (consumed, [stdout, stderr]) = (self.take_consumed(), self.read_output());
-        let frames = [
+        let mut frames = [
             (consumed > 0).then_some(Frame::StdinAck(consumed as u32)),
             stdout.map(Frame::Stdout),
             stderr.map(Frame::Stderr),
         ];
+        // Stderr was read last, so it has all that was written before the data from stdout.
+        if self.stderr_first {
+            frames.reverse();
+        }
         frames.into_iter().flatten().collect()
     }
 
@@ -375,5 +382,22 @@ fn read(stream: &mut Option<File>) -> Option<Bytes> {
             None
         }
         Ok(count) => Some(Bytes::copy_from_slice(&bytes[..count?])),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reason_for_a_refusal_is_sent_before_the_refusal() {
+        let (mut pipes, [_, stdout, stderr]) = Pipes::new().unwrap();
+        pipes.stderr_first = true;
+        File::from(stderr).write_all(b"reason").unwrap();
+        File::from(stdout).write_all(b"refusal").unwrap();
+        assert_eq!(
+            pipes.read_frames(),
+            [Frame::Stderr("reason".into()), Frame::Stdout("refusal".into())]
+        );
     }
 }
