@@ -43,6 +43,13 @@ class Disks(MachinesTest):
         ann.wait_for_state(waiting, "COMPLETED")
         self.assertEqual(a.log.read_text().count("controller started"), 1)
 
+    def test_output_does_not_take_the_blocks_that_are_kept_for_root(self):
+        self.a.drigs("settings", "set", "--protection", "false")
+        script = "cat /dev/zero >full; before=$(stat -fc %f .); yes | head -c 30M; [ $(stat -fc %f .) -gt $((before - 256)) ]; exit"
+        job = self.bob.submit("--files", "code", "--", "sh", "-c", f"trap 'rm full' EXIT; {script}")
+        self.bob.drigs("wait", job)
+        self.assertIn("of output lost", self.bob.drigs("logs", job).stdout[-1000:])
+
     def test_a_sweep_waits_for_room_in_the_store(self):
         bob = self.bob
         for size in ("60M", "5M"):

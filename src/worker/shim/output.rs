@@ -23,7 +23,7 @@ use rustix::{
 use super::{capture::Capture, mask::Masker, pipe, stdio::OutputFile, times::Times};
 use crate::{
     attempt_dir::{AttemptDir, Exit, create_private},
-    system::clock::BootTime,
+    system::{clock::BootTime, space::Allowance},
 };
 use drigs_core::model::Bytes;
 
@@ -38,6 +38,8 @@ const HEAD: &str = "head";
 const MAX_SAVED_BYTES: u64 = 8 << 20;
 /// Maximum output buffered in memory while the disk is full.
 const MAX_UNWRITTEN_BYTES: usize = 4 << 20;
+/// Root writes this much at the start and at the end of the output even on a full disk, so that the job's error can be read.
+const EXEMPT_BYTES: usize = 64 << 10;
 /// Maximum number of tries to read a chunk of a job's log. A read is repeated if the log's writer erased that part meanwhile to
 /// enforce `--log-limit`, because the data read may be zeroes. The result of the last try is used regardless.
 const READ_TRIES: usize = 3;
@@ -70,6 +72,7 @@ pub struct Output {
     unwritten: Vec<u8>,
     /// Bytes of job output that were discarded because the file could not be written and the memory buffer was full.
     lost: u64,
+    allowance: Allowance,
     limit: u64,
     has_holes: bool,
     /// Bytes of old output that were dropped by punching a hole at the start of the file.
@@ -99,6 +102,7 @@ impl Output {
             captures: vec![Capture::new(pipe)],
             unwritten: Vec::new(),
             lost: 0,
+            allowance: Allowance(EXEMPT_BYTES as u64),
             limit,
             has_holes: true,
             dropped: 0,
@@ -177,11 +181,17 @@ impl Output {
             capture.finish(&mut self.unwritten, last_lines, deadline);
         }
         self.flush();
+        let excess = self.unwritten.len().saturating_sub(EXEMPT_BYTES);
+        self.lost += self.unwritten.drain(..excess).len() as u64;
+        self.allowance = Allowance(u64::MAX);
+        self.flush();
     }
 
     fn flush(&mut self) {
         while !self.unwritten.is_empty() {
-            let Ok(written @ 1..) = self.file.write(&self.unwritten) else { return };
+            let piece = &self.unwritten[..self.unwritten.len().min(EXEMPT_BYTES)];
+            let allowed = self.allowance.take(&self.file, piece.len() as u64);
+            let Ok(written @ 1..) = allowed.and_then(|()| self.file.write(piece)) else { return };
             self.unwritten.drain(..written);
             if self.unwritten.is_empty() && self.lost > 0 {
                 let lost = Bytes(std::mem::take(&mut self.lost));
@@ -222,6 +232,7 @@ impl Output {
     }
 
     fn save_head(&self) -> io::Result<()> {
+        Allowance::default().take(&self.file, self.max_head_bytes())?;
         let mut head = vec![0; self.max_head_bytes() as usize];
         self.file.read_exact_at(&mut head, 0)?;
         let last_line_end = head.iter().rposition(|byte| *byte == b'\n');

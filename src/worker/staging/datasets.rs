@@ -12,7 +12,7 @@ use std::{
 use tokio::task::spawn_blocking;
 
 use super::{
-    space::Shortfall,
+    space::{Limited, Shortfall},
     user::{self, io_error},
 };
 use crate::{
@@ -83,7 +83,7 @@ impl DatasetDownload {
         let dir = user::open_dir(&partial)?;
         self.shortfall.ensure_space(&dir, size)?;
         let mut extractor = Extractor::new(&dir, Limits::with_size(self.tree.size.0))?;
-        download.copy_to(&mut extractor)?;
+        download.copy_to(&mut Limited(&mut extractor))?;
         extractor.finish()?;
         let publish = || {
             let selected = partial.join(part);

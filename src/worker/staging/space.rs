@@ -1,14 +1,15 @@
-//! Tells whether deleting files in the worker's data directory can help a download that ran out of space.
+//! Keeps a download within the free space, and tells whether deleting files in the worker's data directory can help it.
 
 use std::{
-    io,
+    io::{self, Read, Write as _},
     path::Path,
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
 use rustix::fs::{Dev, fstat, fstatvfs, stat};
 
-use drigs_client::blob::{self, Dir};
+use crate::system::space::Allowance;
+use drigs_client::blob::{self, Dir, Entry, Extractor, Kind, Sink, copy_contents};
 use drigs_core::model::Bytes;
 
 /// Records where a download is writing, and how much space it lacked there.
@@ -20,6 +21,21 @@ struct Progress {
     own_disk: Option<Dev>,
     is_elsewhere: bool,
     missing: Bytes,
+}
+
+/// Extracts with the worker's own rights, within an [`Allowance`].
+pub struct Limited<'a>(pub &'a mut Extractor);
+
+impl Sink for Limited<'_> {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
+        let Kind::File { .. } = entry.kind else { return self.0.add(entry, contents) };
+        let (mut file, mut allowance) = (self.0.create_file(entry)?, Allowance::default());
+        copy_contents(entry, contents, &mut |data| {
+            let written =
+                allowance.take(&file, data.len() as u64).and_then(|()| file.write_all(data));
+            written.map_err(|error| super::user::io_error("write", &entry.path)(error))
+        })
+    }
 }
 
 impl Shortfall {

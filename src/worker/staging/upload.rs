@@ -218,7 +218,6 @@ async fn append_notes(dir: &AttemptDir, notes: Vec<String>) {
     }
 }
 
-/// Creates the empty marker file `name` in the attempt's directory. Being empty, it can usually be created even on a full disk.
 /// Removes [`KEEP`] if the disk is low, so that a job which has filled it does not block the worker. Returns whether it did.
 async fn allow_eviction(dir: &AttemptDir) -> bool {
     let keep = dir.path().join(KEEP);
@@ -227,6 +226,7 @@ async fn allow_eviction(dir: &AttemptDir) -> bool {
     spawn_blocking(remove).await.unwrap_or(false)
 }
 
+/// Creates the empty marker file `name` in the attempt's directory. Being empty, it can usually be created even on a full disk.
 async fn mark(dir: &AttemptDir, name: &str) {
     let path = dir.path().join(name);
     if let Ok(Err(error)) = spawn_blocking(move || create_private(&path)).await {

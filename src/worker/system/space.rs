@@ -1,8 +1,11 @@
 //! The space and inodes that a file system has left for jobs.
 
-use std::{io, ops::AddAssign, path::Path};
+use std::{io, ops::AddAssign, os::fd::AsFd, path::Path};
 
-use rustix::fs::statvfs;
+use rustix::{
+    fs::{fstatvfs, statvfs},
+    io::Errno,
+};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
@@ -18,6 +21,14 @@ pub struct Space {
     pub minimum: Amount,
 }
 
+/// The bytes that root may write for a job before it checks the free space again.
+///
+/// Such writes must not take the blocks that ext4 keeps for root. Until those are free again, they get all that a controller
+/// releases from its reserve.
+#[derive(Debug, Default)]
+pub struct Allowance(pub u64);
+
+const MAX_ALLOWANCE: u64 = 256 << 10;
 /// The minimum is 1/N of the file system, and at most [`MAX_MINIMUM`].
 const MINIMUM_DIVISOR: u64 = 20;
 const MAX_MINIMUM: Amount = Amount { bytes: 2 << 30, inodes: 100_000 };
@@ -40,6 +51,20 @@ impl Space {
     /// Returns how much to evict. Eviction begins a quarter above the minimum, so that caches alone never make a disk low.
     pub fn shortfall(self) -> Amount {
         self.minimum.zip(self.free, |minimum, free| (minimum + minimum / 4).saturating_sub(free))
+    }
+}
+
+impl Allowance {
+    /// Fails with `ENOSPC` if an ordinary user could not write `bytes` to the file system of `file`.
+    pub fn take(&mut self, file: impl AsFd, bytes: u64) -> io::Result<()> {
+        if bytes > self.0 {
+            // Some file systems report no size at all.
+            let disk = fstatvfs(file).ok().filter(|it| it.f_blocks > 0);
+            let free = disk.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize));
+            self.0 = self.0.max(free.min(bytes + MAX_ALLOWANCE));
+        }
+        self.0 = self.0.checked_sub(bytes).ok_or(Errno::NOSPC)?;
+        Ok(())
     }
 }
 
