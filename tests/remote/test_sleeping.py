@@ -164,6 +164,18 @@ class Sleeping(SleepTest):
 
 
 class Models(SleepTest):
+    def test_a_version_that_cannot_start_does_not_keep_the_last_one_asleep(self):
+        flags = ["--model", "updated", "--sleep-after", "1s"]
+        old = self.submit("-G", 1, *flags, *APP)
+        self.wait_until_asleep(old)
+        self.submit("-G", "H100:1", *flags, *APP)
+        self.submit(*flags, "--", "sleep", 600)
+        self.assertEqual(self.ask("updated"), old)
+        new = self.submit("-G", 1, *flags, *APP)
+        self.wait_until_asleep(new)
+        self.wait_until_asleep(old)
+        self.assertEqual(self.ask("updated"), new)
+
     def test_requests_go_by_their_model(self):
         mine = self.submit("--model", "Org/Small-1.5B:q4", *APP)
         shared = self.submit("--model", "shared", "--service-shared", *APP, token=self.bob)

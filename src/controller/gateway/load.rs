@@ -36,6 +36,8 @@ pub struct JobState {
     pub live: BTreeSet<AttemptId>,
     /// The live attempts whose tasks are awake.
     pub awake: BTreeSet<AttemptId>,
+    /// Whether a task's last attempt went to sleep, which only one that was ready does.
+    pub has_slept: bool,
 }
 
 /// Counts one request as waiting or as in progress, until it is dropped.
@@ -51,6 +53,7 @@ struct JobLoad {
     state: JobState,
     waiting: u32,
     used: Option<Instant>,
+    was_ready: bool,
     /// The number of requests and the last use of each attempt that has been ready.
     attempts: BTreeMap<AttemptId, (u32, Instant)>,
 }
@@ -70,9 +73,10 @@ impl Load {
                 None => {
                     // Before its restart, this gateway may have served the job until just now.
                     let used = (!state.live.is_empty()).then(Instant::now);
-                    JobLoad { state, waiting: 0, used, attempts: BTreeMap::new() }
+                    JobLoad { state, waiting: 0, used, was_ready: false, attempts: BTreeMap::new() }
                 }
             };
+            job.was_ready |= job.state.has_slept || !job.attempts.is_empty();
             job.attempts.retain(|id, _| job.state.live.contains(id));
             jobs.insert(id, job);
         }
@@ -89,6 +93,11 @@ impl Load {
             self.changed.notify_one();
         }
         self.available.notify_waiters();
+    }
+
+    /// Whether a task of the job is known to have been ready, as of the last [`follow`](Self::follow).
+    pub fn was_ready(&self, id: JobId) -> bool {
+        self.jobs().get(&id).is_some_and(|job| job.was_ready)
     }
 
     pub fn has_waiting(&self) -> bool {

@@ -81,8 +81,10 @@ impl Registry {
         let mut applied = raft.applied();
         let mut monitors = BTreeMap::new();
         loop {
-            let (found, sleepers) = raft.read(|state| (discover(state), sleepers(state)));
-            self.load.follow(sleepers);
+            let found = raft.read(|state| {
+                self.load.follow(sleepers(state));
+                discover(state, &self.load)
+            });
             let mut previous = std::mem::take(&mut monitors);
             let mut endpoint = |target: Target| {
                 let monitor = monitors.entry(target.attempt).or_insert_with_key(|attempt| {
@@ -145,7 +147,7 @@ impl Registry {
     /// Lists the services with their readiness as seen from this controller, and this controller's gateway.
     pub fn list(&self, raft: &Raft) -> ServiceList {
         let view = |state: &State, jobs: Vec<Member>| {
-            let (found, targets) = describe(state, &jobs);
+            let (found, targets) = describe(state, &jobs, &self.load);
             let checked = self.get(&Key::Path(found.prefix.clone()));
             let checked = checked.as_deref().unwrap_or(&found);
             let mut models = Vec::from_iter(jobs.iter().filter_map(|it| it.2.model.clone()));
@@ -222,10 +224,11 @@ impl Service {
 }
 
 /// Returns each service and model without its endpoints, and its running tasks.
-fn discover(state: &State) -> Vec<(Key, Service, Vec<Target>)> {
+fn discover(state: &State, load: &Load) -> Vec<(Key, Service, Vec<Target>)> {
     let paths = group(state, |(_, job, it)| Some(Key::Path(path_prefix(&job.user, &it.name))));
     let models = group(state, |(.., it)| it.model.clone().map(Key::Model));
-    let found = paths.into_iter().chain(models).map(|(key, jobs)| (key, describe(state, &jobs)));
+    let found =
+        paths.into_iter().chain(models).map(|(key, jobs)| (key, describe(state, &jobs, load)));
     found.map(|(key, (service, targets))| (key, service, targets)).collect()
 }
 
@@ -239,12 +242,17 @@ fn group<K: Ord>(state: &State, key: fn(&Member) -> Option<K>) -> BTreeMap<K, Ve
     groups
 }
 
-fn describe(state: &State, jobs: &[Member]) -> (Service, Vec<Target>) {
+fn describe(state: &State, jobs: &[Member], load: &Load) -> (Service, Vec<Target>) {
     let (id, oldest, settings) = jobs[0];
-    // During an update, requests wake the new version, unless the old one is awake anyway.
+    // During an update, requests wake the newest version that has been ready, unless an older one is awake anyway.
     let sleepers = jobs.iter().filter(|(_, job, _)| job.sleep.is_some());
     let waker = sleepers.max_by_key(|(id, job, _)| {
-        (state.is_eligible(job, state.counters.now), !job.is_fully_asleep(), *id)
+        (
+            state.is_eligible(job, state.counters.now),
+            load.was_ready(*id),
+            !job.is_fully_asleep(),
+            *id,
+        )
     });
     let service = Service {
         owner: oldest.user.clone(),
@@ -274,7 +282,9 @@ fn sleepers(state: &State) -> BTreeMap<JobId, JobState> {
             })
         };
         let awake = live().filter(|it| !job.is_asleep(it.task.index)).collect();
-        Some((id, JobState { version, live: live().collect(), awake }))
+        let has_slept =
+            state.tasks_of(id).any(|(_, it)| model::Sleep::began(it, state.counters.now).is_some());
+        Some((id, JobState { version, has_slept, live: live().collect(), awake }))
     };
     state.services().filter_map(describe).collect()
 }

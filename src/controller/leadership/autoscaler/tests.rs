@@ -27,6 +27,8 @@ struct Cluster {
     /// The last use of each job.
     used: BTreeMap<JobId, Timestamp>,
     becomes_ready: bool,
+    /// How long the task with each index takes to start, in seconds.
+    start_times: Vec<u64>,
     /// Whether the requests in progress stay on their attempts, as streams do.
     streams: bool,
     second: Second,
@@ -51,6 +53,7 @@ impl Cluster {
             ready: BTreeMap::new(),
             used: BTreeMap::new(),
             becomes_ready: true,
+            start_times: Vec::new(),
             streams: false,
             second: Second::Healthy,
         };
@@ -102,7 +105,11 @@ impl Cluster {
                     commands.push(Command::EndPart { attempt, worker, epoch, ending });
                 } else if part.status == PartStatus::Assigned {
                     commands.push(Command::StartPart { attempt, worker, epoch });
-                } else if self.becomes_ready && !self.ready.contains_key(&attempt) {
+                } else if self.becomes_ready
+                    && now.since(active.placed_at).0 / 1000
+                        >= self.start_times.get(task.index as usize).copied().unwrap_or(0)
+                    && !self.ready.contains_key(&attempt)
+                {
                     self.ready.insert(attempt, (0, now));
                     self.used.insert(task.job, now);
                 }
@@ -362,4 +369,61 @@ fn a_model_whose_worker_was_lost_takes_the_place_of_an_idle_one() {
     assert_eq!(cluster.after(5), "1.0 2.0");
     cluster.script(&["silence v", "forget v"]);
     assert_eq!(cluster.after(5), "1.0");
+}
+
+/// A service in use keeps a ready task, and gets one if any of its tasks can start (kubernetes/kubernetes#40304,
+/// skypilot-org/skypilot#3245, knative/serving#807).
+#[test]
+fn a_service_in_use_keeps_a_ready_task_whatever_the_others_do() {
+    use rand::{SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+    for seed in 0..60 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut pick = |choices: &[u64]| *choices.choose(&mut rng).unwrap();
+        let mut cluster = Cluster::new(&[
+            "worker w gpus 3xT4:16G capable",
+            "job a array 0-2 gpus 1 service a serves a sleeps 10s",
+        ]);
+        cluster.start_times = (0..3).map(|_| pick(&[0, 4, 25, u64::MAX])).collect();
+        cluster.start_times[pick(&[0, 0, 1, 2]) as usize] = pick(&[0, 4, 25]);
+
+        let serves = |cluster: &Cluster| {
+            let job = cluster.world.state.jobs.get(&JobId(1)).unwrap();
+            cluster.ready.keys().any(|it| !job.is_asleep(it.task.index))
+        };
+        // Each task that never starts costs one --wake-timeout at first.
+        let mut bound = 2 * 300 + 35;
+        for _ in 0..12 {
+            let requests = pick(&[0, 1, 1, 6, 12]) as u32;
+            cluster.requests.insert(1, requests);
+            let mut waited = 0;
+            while requests > 0 && !serves(&cluster) {
+                cluster.after(1);
+                waited += 1;
+                assert!(waited < bound, "seed {seed}: no task became ready");
+            }
+            bound = if requests > 0 { 35 } else { bound };
+            for _ in 0..pick(&[1, 11, 12, 30]) {
+                cluster.after(1);
+                assert!(
+                    requests == 0 || serves(&cluster),
+                    "seed {seed}: the last ready task went to sleep"
+                );
+            }
+            if pick(&[0, 0, 0, 1]) == 1 {
+                cluster.change_leader();
+            }
+        }
+    }
+}
+
+#[test]
+fn a_model_in_use_gives_up_no_ready_task_for_one_that_is_starting() {
+    let mut cluster = Cluster::new(&[
+        "worker w gpus 2xT4:16G capable",
+        "job a array 0-1 gpus 1 service a serves a sleeps 10s",
+    ]);
+    cluster.start_times = vec![0, u64::MAX];
+    cluster.with_requests(1, 6, 5);
+    cluster.script(&["job train gpus 1"]);
+    assert_eq!(cluster.with_requests(1, 1, 30), "1.0 1.1");
 }

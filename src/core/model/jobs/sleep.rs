@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{IndexSet, JobSpec, Timestamp};
+use crate::model::{IndexSet, JobSpec, Task, TaskStatus, Timestamp};
 
 /// Which tasks of a service are asleep. A task that is *asleep* is not placed, and gateways send it no new requests. If it still has
 /// an attempt, it is *draining*: the leader stops the attempt once no gateway has a request to it.
@@ -17,6 +17,20 @@ pub struct Sleep {
 }
 
 impl Sleep {
+    /// The message of an attempt that was stopped to sleep.
+    pub(crate) const MESSAGE: &str = "the service went to sleep";
+
+    /// Returns when the last attempt of `task` went to sleep, if it did.
+    pub fn began(task: &Task, now: Timestamp) -> Option<Timestamp> {
+        match &task.status {
+            TaskStatus::Queued { not_before, last: Some(last) } => {
+                (last.message.as_deref() == Some(Sleep::MESSAGE)).then_some(*not_before)
+            }
+            TaskStatus::Active(attempt) => attempt.sleeps.then_some(now),
+            TaskStatus::Queued { .. } | TaskStatus::Ended { .. } => None,
+        }
+    }
+
     /// Returns the state of a new job, or `None` if it never sleeps. The first task starts at once, so that errors show early.
     pub(crate) fn initial(spec: &JobSpec, now: Timestamp) -> Option<Sleep> {
         spec.remote().service.as_ref()?.sleep_after?;

@@ -407,7 +407,7 @@ impl State {
         }
         let sleeps = attempt.sleeps && attempt.stop == Some(StopReason::Requeue);
         if sleeps {
-            let message = Some(String::from("the service went to sleep"));
+            let message = Some(String::from(crate::model::Sleep::MESSAGE));
             ending = Ending { message, ..Ending::new(EndReason::Preempted, ending.at) };
         }
         let tries_elsewhere = self.is_refusal(&ending) && std::mem::take(&mut ending.blameless);
