@@ -170,7 +170,14 @@ enum Command {
     Ssh(ssh::SshArgs),
     /// Print the entry for ~/.ssh/config with which ssh, scp, rsync and editors reach jobs
     #[command(after_help = ssh::CONFIG_EXAMPLES)]
-    SshConfig,
+    SshConfig {
+        /// Write the entry to ~/.ssh/drigs_config, and include that at the top of ~/.ssh/config
+        #[arg(long)]
+        install: bool,
+    },
+    /// Succeed if the calling scp has a path below `~` on this host
+    #[command(hide = true)]
+    ScpNamesHome { host: String },
     /// Connect stdin and stdout to a job's SSH server, as ssh's ProxyCommand
     #[command(hide = true)]
     SshProxy { host: String },
@@ -237,7 +244,8 @@ pub fn main(
         Command::Login(args) => login::run(args, &arguments.global),
         Command::Slurm(args) => slurm::run(args),
         Command::Ssh(args) => ssh::run(args, &arguments.global),
-        Command::SshConfig => ssh::print_config(&arguments.global),
+        Command::SshConfig { install } => ssh::configure(*install, &arguments.global),
+        Command::ScpNamesHome { host } => attach::scp::run(host),
         Command::SshProxy { .. } => run(arguments, offline, doctor).inspect_err(ssh_proxy::report),
         _ => run(arguments, offline, doctor),
     };
@@ -401,7 +409,8 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Login(_)
         | Command::Slurm(_)
         | Command::Ssh(_)
-        | Command::SshConfig
+        | Command::SshConfig { .. }
+        | Command::ScpNamesHome { .. }
         | Command::Completions { .. }
         | Command::Help { .. }
         | Command::Man { .. } => {

@@ -274,6 +274,28 @@ class Native(CommonTests, SshTest):
         self.assertEqual(terminal.wait(), 129)
 
 
+class UsersSettings(SshTest):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.cluster.workers[0].shell("install -d -o daemon /var/tmp/home /var/tmp/work")
+        cls.prepare("-e", "HOME=/var/tmp/home", "--chdir", "/var/tmp/work")
+        cls.config.write_text("Host *\nStrictHostKeyChecking yes\nControlMaster auto\nControlPersist 20\nControlPath ./shared\n")
+        script = "export HOME=$PWD; mkdir .ssh; ln -s ../config .ssh; drigs ssh-config --install; drigs ssh-config --install"
+        cls.cluster.run("sh", "-ec", script)
+
+    def test_the_entry_is_included_once_and_the_rest_stays(self):
+        self.assertRegex(self.config.read_text(), r"\AInclude .*\nHost \*\nStrict")
+
+    def test_all_programs_agree_on_home_and_on_relative_paths(self):
+        script = """ssh $H true; touch a b c d; scp a $H:~/; rsync b $H:~/; scp c $H:; rsync d $H:; scp me@$H:~/b back
+            ssh $H 'echo ~/* *'"""
+        self.assertEqual(self.local(script).stdout, "/var/tmp/home/a /var/tmp/home/b c d\n")
+
+    def test_a_shared_connection_gets_an_exit_code_that_follows_the_end_of_the_output(self):
+        self.assertEqual(self.sh("exec >&- 2>&-; sleep 0.5; exit 3", input="", check=False).returncode, 3)
+
+
 class Container(SshTest):
     """`extended/test_ssh_with_features.py` runs the common tests in a container."""
 

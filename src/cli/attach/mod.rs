@@ -6,6 +6,7 @@ pub(crate) mod local_gateway;
 pub(crate) mod outage;
 pub(crate) mod port_forward;
 pub(crate) mod running;
+pub(crate) mod scp;
 pub(crate) mod services;
 pub(crate) mod shell;
 pub(crate) mod ssh;

@@ -1,9 +1,9 @@
 //! `drigs ssh` and `drigs ssh-config`: the settings with which OpenSSH reaches jobs.
 
 use std::{
-    env, fmt,
+    env, fmt, fs,
     io::{self, Write as _},
-    os::unix::process::CommandExt as _,
+    os::unix::{fs::DirBuilderExt as _, process::CommandExt as _},
     path::PathBuf,
     process::Command,
     str::FromStr,
@@ -12,7 +12,7 @@ use std::{
 use clap::Args;
 
 use crate::{Failure, context::connect::GlobalArgs};
-use drigs_client::api::TargetRef;
+use drigs_client::api::{TargetRef, exec::SFTP_AT_HOME};
 use drigs_client::telemetry::print_stderr;
 
 #[derive(Args, Clone, Debug)]
@@ -47,7 +47,7 @@ Exits with the command's exit code, or 255 if the connection fails. For scp, rsy
 
 pub const CONFIG_EXAMPLES: &str = "\
 Examples:
-  drigs ssh-config >> ~/.ssh/config
+  drigs ssh-config --install
   ssh 12.drigs
   scp -r 12.drigs:results .
   ssh 12.3.node1.drigs      # task 3 of job 12, on its second node";
@@ -70,10 +70,25 @@ pub fn run(args: &SshArgs, global: &GlobalArgs) -> Result<(), Failure> {
     )))
 }
 
-pub fn print_config(global: &GlobalArgs) -> Result<(), Failure> {
+pub fn configure(installs: bool, global: &GlobalArgs) -> Result<(), Failure> {
     let lines = options()?.map(|(name, value)| format!("  {name} {value}\n"));
-    // The first line break ends the last line of a file to which the entry is appended.
-    write!(io::stdout(), "\nHost *{DOMAIN}\n{}", lines.concat())?;
+    let program = quoted_program()?;
+    // In older versions of OpenSSH, `Match` has no way to escape a quote.
+    let for_scp = match program.contains(['"', '\\']) {
+        true => String::from(
+            "# scp takes ~ for the working directory, because the path of drigs has a quote.\n",
+        ),
+        false => format!(
+            "Match host *{DOMAIN} exec \"{program} scp-names-home '%n'\"\n  SetEnv {SFTP_AT_HOME}=1\n"
+        ),
+    };
+    // The first line break ends the last line of a file to which the entry is appended. A shared connection passes on only the variables
+    // in `SendEnv`.
+    let entry = format!("\n{for_scp}Host *{DOMAIN}\n{}  SendEnv {SFTP_AT_HOME}\n", lines.concat());
+    match installs {
+        true => install(&entry).map_err(|error| Failure::failed(format!("cannot change ~/.ssh/config: {error}; put the output of `drigs ssh-config` above its first `Host`")))?,
+        false => io::stdout().write_all(entry.as_bytes())?,
+    }
     let names: Vec<&str> = global.variables()?.into_iter().map(|(name, _)| name).collect();
     if !names.is_empty() {
         print_stderr(format_args!(
@@ -84,16 +99,48 @@ pub fn print_config(global: &GlobalArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns OpenSSH's options for a job. The stream already authenticates both ends, so the host key is new for each connection, and
-/// is neither checked nor stored.
-fn options() -> Result<[(&'static str, String); 5], Failure> {
+/// OpenSSH takes the first value of each option, so the entry must come before any `Host *`.
+fn install(entry: &str) -> io::Result<()> {
+    let dir = env::home_dir().ok_or(io::ErrorKind::NotFound)?.join(".ssh");
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+    let replace = |name: &str, text: &[u8]| -> io::Result<()> {
+        // The file may be a link into a repository of dotfiles.
+        let path = dir.join(name).canonicalize().unwrap_or_else(|_| dir.join(name));
+        let mut file = tempfile::NamedTempFile::new_in(path.with_file_name(""))?;
+        file.write_all(text).and_then(|()| file.as_file().sync_data())?;
+        file.persist(path)?;
+        Ok(())
+    };
+    replace("drigs_config", entry.as_bytes())?;
+    let old = match fs::read(dir.join("config")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        read => read?,
+    };
+    let include = format!("Include \"{}\"\n", dir.join("drigs_config").display()).into_bytes();
+    if !old.starts_with(&include) {
+        replace("config", &[include, old].concat())?;
+    }
+    writeln!(
+        io::stdout(),
+        "{} includes the entry; try `ssh JOB{DOMAIN}`",
+        dir.join("config").display()
+    )
+}
+
+fn quoted_program() -> Result<String, Failure> {
     let program = program()?;
     let text = program.to_str().filter(|text| !text.contains(char::is_control));
     let quoted = text.and_then(|text| shlex::try_quote(text).ok()).ok_or_else(|| {
         Failure::failed(format!("ssh cannot run {program:?}; install drigs under a plainer path"))
     })?;
+    Ok(quoted.replace('%', "%%"))
+}
+
+/// Returns OpenSSH's options for a job. The stream already authenticates both ends, so the host key is new for each connection, and
+/// is neither checked nor stored.
+fn options() -> Result<[(&'static str, String); 5], Failure> {
     Ok([
-        ("ProxyCommand", format!("{} ssh-proxy '%h'", quoted.replace('%', "%%"))),
+        ("ProxyCommand", format!("{} ssh-proxy '%h'", quoted_program()?)),
         ("StrictHostKeyChecking", "no".to_owned()),
         ("UserKnownHostsFile", "/dev/null".to_owned()),
         ("GlobalKnownHostsFile", "/dev/null".to_owned()),

@@ -25,6 +25,8 @@ pub const IN_USE_INTERVAL: Duration = Duration::from_millis(500);
 pub const MIN_IDLE_TIMEOUT: Millis = Millis::from_secs(2);
 /// Exit code when DRIGS itself failed, rather than the user's command. `docker exec` and `timeout` use the same code.
 pub const EXEC_FAILED: u8 = 125;
+/// The variable with which an SSH client asks for SFTP to start at `HOME` instead of the working directory.
+pub const SFTP_AT_HOME: &str = "DRIGS_SFTP_AT_HOME";
 pub(crate) const MAX_PAYLOAD: usize = 1 << 20;
 const HEADER_LEN: usize = 5;
 

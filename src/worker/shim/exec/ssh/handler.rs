@@ -1,6 +1,9 @@
 //! Answers an SSH client's requests, and starts a task for each channel.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use russh::{
     Channel, ChannelId, Error, Pty, Sig,
@@ -14,7 +17,7 @@ use super::{
     session::{self, Control, Program},
 };
 use crate::{attempt_dir::Launch, system::process::Process};
-use drigs_client::api::exec::Terminal;
+use drigs_client::api::exec::{SFTP_AT_HOME, Terminal};
 use drigs_client::telemetry::print_stderr;
 
 pub struct Handler {
@@ -23,6 +26,8 @@ pub struct Handler {
     sessions: TaskTracker,
     /// The session channels that have no program yet, and the terminals that they asked for.
     pending: BTreeMap<ChannelId, (Channel<Msg>, Option<Terminal>)>,
+    /// The channels that have asked for [`SFTP_AT_HOME`].
+    at_home: BTreeSet<ChannelId>,
     /// The sessions that run a program. Dropping a sender disconnects its session.
     running: BTreeMap<ChannelId, mpsc::Sender<Control>>,
 }
@@ -32,8 +37,8 @@ const MAX_CONTROLS: usize = 256;
 
 impl Handler {
     pub fn new(job: Launch, shim: Process, sessions: TaskTracker) -> Handler {
-        let (pending, running) = Default::default();
-        Handler { job: Arc::new(job), shim, sessions, pending, running }
+        let (pending, at_home, running) = Default::default();
+        Handler { job: Arc::new(job), shim, sessions, pending, at_home, running }
     }
 
     fn start(&mut self, id: ChannelId, program: Program, ssh: &mut Session) -> Result<(), Error> {
@@ -148,7 +153,10 @@ impl server::Handler for Handler {
         ssh: &mut Session,
     ) -> Result<(), Error> {
         match name {
-            "sftp" => self.start(id, Program::Sftp, ssh),
+            "sftp" => {
+                let at_home = self.at_home.remove(&id);
+                self.start(id, Program::Sftp { at_home }, ssh)
+            }
             _ => ssh.channel_failure(id),
         }
     }
@@ -179,10 +187,12 @@ impl server::Handler for Handler {
     async fn env_request(
         &mut self,
         id: ChannelId,
-        _name: &str,
+        name: &str,
         _value: &str,
         ssh: &mut Session,
     ) -> Result<(), Error> {
+        self.at_home.extend((name == SFTP_AT_HOME).then_some(id));
+        self.at_home.retain(|id| self.pending.contains_key(id));
         ssh.channel_failure(id)
     }
 

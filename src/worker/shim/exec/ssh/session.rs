@@ -7,6 +7,7 @@ use std::{
     os::fd::AsFd as _,
     pin::pin,
     sync::Arc,
+    time::Duration,
 };
 
 use russh::{Channel, ChannelReadHalf, ChannelWriteHalf, Sig, server::Msg};
@@ -39,7 +40,7 @@ use drigs_client::telemetry::print_stderr;
 pub enum Program {
     Shell,
     CommandLine(Vec<u8>),
-    Sftp,
+    Sftp { at_home: bool },
 }
 
 /// A request that overtakes the session's unread input.
@@ -52,7 +53,8 @@ pub enum Control {
 /// Service accounts have a `SHELL` that runs nothing, and images rarely set one.
 const SHELL: &str = r#""$SHELL" -c : </dev/null >/dev/null 2>&1 || export SHELL="$(command -v bash || echo /bin/sh)"; exec "$SHELL" "$@""#;
 /// Runs an image's own SFTP server, from where Debian, Red Hat, Alpine and SUSE install it.
-const SFTP_IN_CONTAINER: &str = r#"remedy="add the package openssh-sftp-server to the image"
+const SFTP_IN_CONTAINER: &str = r#"[ -z "$1" ] || cd || exit
+remedy="add the package openssh-sftp-server to the image"
 for dir in /usr/lib/openssh /usr/libexec/openssh /usr/lib/ssh /usr/libexec/ssh; do
     [ -x $dir/sftp-server ] || continue
     id -un >/dev/null 2>&1 && exec $dir/sftp-server -e
@@ -60,6 +62,8 @@ for dir in /usr/lib/openssh /usr/libexec/openssh /usr/lib/ssh /usr/libexec/ssh; 
 done
 echo "drigs: the job's container cannot serve scp or sftp; $remedy, or copy with drigs cp, rsync or tar" >&2
 exit 127"#;
+/// How long a command gets to exit after it has closed its output, before a client whose input is still open is told.
+const EOF_DELAY: Duration = Duration::from_secs(2);
 /// More than a pseudo-terminal can hold.
 const MAX_FINAL_OUTPUT: u64 = 1 << 20;
 
@@ -104,6 +108,7 @@ pub async fn run(
     let finish = async {
         output.extended_data_bytes(STDERR, refusal).await?;
         output.exit_status(code.into()).await?;
+        output.eof().await?;
         output.close().await
     };
     tokio::select! {
@@ -126,8 +131,12 @@ fn start(
             })?;
             &["/bin/sh", "-c", SHELL, "sh", "-c", &line]
         }
-        Program::Sftp if job.is_contained() => &["/bin/sh", "-c", SFTP_IN_CONTAINER],
-        Program::Sftp => &["/proc/self/exe", sftp::ARGUMENT],
+        Program::Sftp { at_home } if job.is_contained() => {
+            &["/bin/sh", "-c", SFTP_IN_CONTAINER, "sh", if at_home { "~" } else { "" }]
+        }
+        Program::Sftp { at_home } => {
+            &["/proc/self/exe", sftp::ARGUMENT, if at_home { "~" } else { "." }]
+        }
     };
     let command = words.iter().map(|word| (*word).to_owned()).collect();
     let request = ExecRequest { command, stdin: true, terminal, ..ExecRequest::default() };
@@ -147,9 +156,18 @@ async fn relay(
     let stdin = Sender::from_file_unchecked(stdin.expect("a new command has a stdin"))?;
     let stdout = Receiver::from_file_unchecked(stdout.expect("a new command has a stdout"))?;
     let stderr = stderr.map(Receiver::from_file_unchecked).transpose()?;
-    let has_exited = CancellationToken::new();
+    let (has_exited, input_ended) = (CancellationToken::new(), CancellationToken::new());
+    // A shared connection (`ControlMaster`) closes a channel as soon as both directions have ended, and then misses the exit code. So the
+    // output ends early only for a client that may be waiting for that before it ends the input.
+    let mut early_eof = pin!(async {
+        if tokio::time::timeout(EOF_DELAY, input_ended.cancelled()).await.is_err() {
+            let _ = output.eof().await;
+        }
+        pending::<()>().await;
+    });
     let mut receiving = pin!(async {
         channel::receive(&mut input, stdin).await;
+        input_ended.cancel();
         channel::closed(&mut input).await;
         pending::<()>().await;
     });
@@ -167,23 +185,22 @@ async fn relay(
     let mut is_sent = false;
     while !is_sent || command.status.is_none() {
         tokio::select! {
-            () = &mut receiving => {}
-            sent = &mut sending, if !is_sent => {
-                sent?;
-                is_sent = true;
-                // The client may wait for this before it ends the input.
-                output.eof().await.map_err(io::Error::other)?;
-            }
-            status = &mut exit, if command.status.is_none() => {
-                command.record_exit(pid, status?);
-                has_exited.cancel();
-            }
-            control = controls.recv() => match control {
-                Some(Control::Resize { rows, columns }) => command.pipes.resize(rows, columns),
-                Some(Control::Signal(name)) => _ = signal(&name).map(|it| command.signal(it)),
-                None => return Ok(None),
-            },
-        }
+                    () = &mut receiving => {}
+                    sent = &mut sending, if !is_sent => {
+                        sent?;
+                        is_sent = true;
+                        }
+        () = &mut early_eof, if is_sent => {}
+                    status = &mut exit, if command.status.is_none() => {
+                        command.record_exit(pid, status?);
+                        has_exited.cancel();
+                    }
+                    control = controls.recv() => match control {
+                        Some(Control::Resize { rows, columns }) => command.pipes.resize(rows, columns),
+                        Some(Control::Signal(name)) => _ = signal(&name).map(|it| command.signal(it)),
+                        None => return Ok(None),
+                    },
+                }
     }
     Ok(command.status.clone())
 }

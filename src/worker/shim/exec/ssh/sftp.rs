@@ -55,7 +55,8 @@ pub fn run_if_asked() {
     if env::args_os().nth(1).as_deref() != Some(OsStr::new(ARGUMENT)) {
         return;
     }
-    let result = Server::default().serve();
+    let start = expand_home(Path::new(&env::args_os().nth(2).unwrap_or_else(|| ".".into())));
+    let result = start.and_then(env::set_current_dir).and_then(|()| Server::default().serve());
     let result = result.inspect_err(|it| print_stderr(format_args!("drigs: SFTP failed: {it}")));
     sys::exit_now(result.is_err().into())
 }
