@@ -33,12 +33,14 @@ Examples:
 The new job has the uploaded files, package versions, dataset versions and settings of the original,
 but not its dependencies, begin time or hold.";
 
-pub async fn run(args: RerunArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let (api, job) = (session.api, args.target.job());
     let original = api.job(job, session.consistency).await?;
     let mut changes = args.spec.clone().into_draft(&|name| std::env::var(name).ok(), Span::new)?;
     changes.command = Some(args.words).filter(|words| !words.is_empty());
     let rerun = Rerun { original: &original.spec, task: args.target.index() };
+    let mut warnings = args.spec.warnings();
+    warnings.extend(rerun.separate_checkpoints(&mut changes, args.send.fix_key()));
     let draft = rerun.draft(changes)?;
     if draft.remote.files.is_some() {
         let stored = api.list_blobs(BlobFilter::new(job, BlobKind::Files), session.consistency);
@@ -54,8 +56,14 @@ pub async fn run(args: RerunArgs, session: &mut Session<'_>) -> Result<(), Failu
     }
     let mut prepared = Prepared::repeated(draft, &session.screen)?;
     rerun.complete(&mut prepared.spec)?;
+    if let Some(path) = rerun.script_path(&prepared.spec)
+        && (prepared.has_files() || !original.spec.has_files())
+    {
+        let text = prepared.read_uploaded(&path, Rerun::MAX_SCRIPT_BYTES)?;
+        warnings.extend(Rerun::renew_script(&mut prepared.spec, text)?);
+    }
     // Only the owner's storage has the files, so the new job is the owner's too.
-    let (owner, warnings) = (Some(original.job.user), args.spec.warnings());
+    let owner = Some(original.job.user);
     let submitted = submit::send(&args.send, prepared, owner, warnings, session).await?;
     submit::report(&args.send, submitted, session).await
 }

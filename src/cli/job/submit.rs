@@ -159,6 +159,27 @@ impl Prepared {
         self.upload.is_some()
     }
 
+    /// Reads at most `limit` bytes of the file that the job will have at `path`, if that is to be uploaded.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn read_uploaded(
+        &self,
+        path: &std::path::Path,
+        limit: u64,
+    ) -> Result<Option<Vec<u8>>, Failure> {
+        let Some(file) = self.upload.as_ref().and_then(|it| it.selection.files.get(path)) else {
+            return Ok(None);
+        };
+        let mut bytes = Vec::new();
+        let read =
+            std::fs::File::open(&file.path).and_then(|it| it.take(limit).read_to_end(&mut bytes));
+        read.map_err(|error| {
+            Failure::failed(format!("cannot read `{}`: {error}", path.display()))
+        })?;
+        Ok(Some(bytes))
+    }
+
     /// Uploads the job's files and submits the job. The `build` callback creates the submit request from the job spec.
     ///
     /// # Errors
@@ -265,6 +286,11 @@ impl SubmitArgs {
 }
 
 impl SendArgs {
+    /// Chooses the submission's idempotency key now.
+    pub fn fix_key(&mut self) -> IdempotencyKey {
+        IdempotencyKey::new(self.key.insert(self.key()))
+    }
+
     fn key(&self) -> String {
         self.key.clone().unwrap_or_else(|| Uuid::new_v4().to_string())
     }

@@ -1,7 +1,13 @@
 //! Repeats a job with changes.
 
+use std::path::{Path, PathBuf};
+
 use crate::spec::{Draft, InputError, Span, read_file, to_job_file};
-use drigs_core::model::{Backend, IndexSet, JobSpec, Launcher, submit_context::SCRIPT};
+use drigs_core::model::submit_context::{
+    SCRIPT, SUBMIT_DIR,
+    script::{self, ScriptCommand},
+};
+use drigs_core::model::{Backend, BlobHash, IdempotencyKey, IndexSet, JobSpec, Launcher};
 
 /// A job to repeat: all of it, or one task.
 #[derive(Clone, Copy, Debug)]
@@ -11,12 +17,87 @@ pub struct Rerun<'a> {
 }
 
 impl Rerun<'_> {
+    /// The start of the name of a rerun's checkpoint directory, which is inside that of the original. Neither checkpoint sync nor
+    /// `DRIGS_RESTORE_CHECKPOINT` looks at such names.
+    pub const CHECKPOINT_PREFIX: &'static str = ".drigs-rerun-";
+    /// More than a command can hold.
+    pub const MAX_SCRIPT_BYTES: u64 = 1 << 20;
+
+    /// Adds a new checkpoint directory to `changes`, if the rerun would otherwise share one without being asked to. Returns a note
+    /// about it. The name depends on the submission's idempotency `key`.
+    pub fn separate_checkpoints(self, changes: &mut Draft, key: IdempotencyKey) -> Option<String> {
+        let dir = self.original.checkpoint.as_ref()?.dir.as_ref()?;
+        let is_mounted =
+            |it: &String| it.split(':').next().is_some_and(|it| Path::new(dir).starts_with(it));
+        let is_private = match Path::new(dir).is_relative() {
+            true => self.original.has_files(),
+            false => self
+                .original
+                .container
+                .as_ref()
+                .is_some_and(|it| !it.volumes.values().any(is_mounted)),
+        };
+        if is_private || changes.checkpoint.dir.is_some() {
+            return None;
+        }
+        let parent = dir.split(Self::CHECKPOINT_PREFIX).next()?.trim_end_matches('/');
+        let new = format!(
+            "{parent}/{}{:.8}",
+            Self::CHECKPOINT_PREFIX,
+            BlobHash::of(&serde_json::to_vec(&key).expect("a key has a JSON form")).to_string()
+        );
+        let new = changes.checkpoint.dir.insert(new);
+        Some(format!(
+            "the new job's $DRIGS_CHECKPOINT_DIR is {new}; to continue from the original's checkpoints, add --checkpoint-dir {dir}"
+        ))
+    }
+
+    /// Returns the path that the script of `spec` has among the job's files, if it was submitted as a script.
+    pub fn script_path(self, spec: &JobSpec) -> Option<PathBuf> {
+        ScriptCommand::decode(&spec.command)?;
+        let root = String::from("/");
+        script::original_path(
+            spec.env.get(SCRIPT)?,
+            self.original.env.get(SUBMIT_DIR).or(Some(&root)),
+            Some(""),
+        )
+    }
+
+    /// Replaces the script of `spec` by `text`, which the new files have at [`script_path`](Self::script_path). Returns a warning about
+    /// what stays as it was.
+    ///
+    /// # Errors
+    /// The new script is not text.
+    pub fn renew_script(
+        spec: &mut JobSpec,
+        text: Option<Vec<u8>>,
+    ) -> Result<Option<String>, InputError> {
+        let Some(old) = ScriptCommand::decode(&spec.command) else { return Ok(None) };
+        let name = old.name;
+        let Some(text) = text else {
+            return Ok(Some(format!(
+                "the new job runs `{name}` as it was first submitted; to run a new version, upload it with --files"
+            )));
+        };
+        let text = script::normalize(
+            str::from_utf8(&text)
+                .map_err(|_| Span::new(name).error("the script is not UTF-8 text"))?,
+        );
+        let is_directive =
+            |it: &&str| ["#DRIGS", "#SBATCH"].iter().any(|word| it.trim_start().starts_with(word));
+        let warning = text.lines().filter(is_directive).ne(old.text.lines().filter(is_directive)).then(|| {
+        format!("the directives in `{name}` have changed, but a rerun keeps the original's settings; to apply them, use `drigs submit`")
+    });
+        spec.command = ScriptCommand { text: &text, ..old }.encode();
+        Ok(warning)
+    }
+
     /// Returns the original's settings with `changes`. Its dependencies, begin time and hold are not repeated. If `changes` asks for
     /// an upload, the original's files are dropped.
     ///
     /// # Errors
     /// The original has no such task, or its files cannot be used again.
-    pub fn draft(self, changes: Draft) -> Result<Draft, InputError> {
+    pub fn draft(self, mut changes: Draft) -> Result<Draft, InputError> {
         let Rerun { original, task } = self;
         let place = Span::new("rerun");
         let has_new_files = !changes.files.is_empty()
@@ -33,7 +114,7 @@ impl Rerun<'_> {
         }
         let mut base = read_file("the original job", &to_job_file(original).to_string())?;
         (base.dependencies, base.conditions, base.begin, base.held) = (None, None, None, None);
-        self.select_tasks(&mut base, &changes);
+        self.select_tasks(&mut base, &mut changes);
         forget_derived(&mut base, original);
         if let Some(name) = changes.env.keys().find(|name| base.sweep.contains_key(*name)) {
             let message = format!("`{name}` is a sweep parameter; use --sweep {name}=VALUE");
@@ -65,9 +146,25 @@ impl Rerun<'_> {
         Ok(())
     }
 
-    fn select_tasks(self, base: &mut Draft, changes: &Draft) {
+    fn select_tasks(self, base: &mut Draft, changes: &mut Draft) {
         let Some(array) = &mut base.array else { return };
         match (self.task, &self.original.sweep) {
+            // One task stays one task, and keeps its index.
+            (Some(index), Some(sweep))
+                if changes.array.is_none() && changes.sweep.values().all(|it| it.len() == 1) =>
+            {
+                array.indices = IndexSet::from_range(index, index);
+                for (name, old) in sweep.values(index) {
+                    let Some(values) = changes.sweep.get_mut(&name) else { continue };
+                    let new = values[0].clone();
+                    let swap = |it: &String| match it {
+                        it if *it == old => new.clone(),
+                        it if *it == new => old.clone(),
+                        it => it.clone(),
+                    };
+                    *values = sweep.0[&name].iter().map(swap).collect();
+                }
+            }
             (Some(index), Some(sweep)) => {
                 let values = sweep.values(index).into_iter();
                 base.sweep = values.map(|(name, value)| (name, vec![value])).collect();
@@ -138,7 +235,15 @@ mod tests {
             ("", None, "--container a", "--container a"),
             ("", None, "--checkpoint-dir /c", "--checkpoint-dir /c"),
             ("-a 0-9%2", Some(4), "", "-a 4%2"),
-            ("--sweep a=1,2 --sweep b=x,y", Some(2), "--sweep b=z", "--sweep a=2 --sweep b=z"),
+            (
+                "--sweep a=1,2 --sweep b=x,y",
+                Some(2),
+                "--sweep b=z",
+                "--sweep a=1,2 --sweep b=z,y -a 2",
+            ),
+            ("--sweep a=1,2,3", Some(2), "", "--sweep a=1,2,3 -a 2"),
+            ("--sweep a=1,2,3", Some(2), "--sweep a=1", "--sweep a=3,2,1 -a 2"),
+            ("--sweep a=1,2,3", Some(2), "--sweep b=x,y", "--sweep a=3 --sweep b=x,y"),
             (
                 "--sweep a=1,2 --max-running 1",
                 None,

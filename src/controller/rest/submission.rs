@@ -184,18 +184,27 @@ pub(super) async fn rerun(
     body: Payload,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
     let body: Bytes = body.read(&*api, Method::Submit, SubmitRequest::ACTION, "").await??;
-    let changes = read(&body)?;
+    let mut changes = read(&body)?;
     let original = api.job(target.job(), Consistency::Linearizable).await?;
     let rerun = spec::Rerun { original: &original.spec, task: target.index() };
     query.user.get_or_insert_with(|| original.job.user.to_string());
     let has_new_files = changes.remote.files.is_some();
+    let mut warnings = Vec::from_iter(rerun.separate_checkpoints(&mut changes, key(&headers)?));
     let mut draft = rerun.draft(changes).map_err(invalid)?;
     if has_new_files {
         draft = project::complete(&app, &*api, &query.owner(&app)?, draft).await?;
     }
     let mut spec = draft.finish(&context()).map_err(invalid)?;
     rerun.complete(&mut spec).map_err(invalid)?;
-    send(&app, &*api, query, &headers, spec).await
+    if let Some(path) = rerun.script_path(&spec)
+        && (has_new_files || !spec.has_files())
+    {
+        let text = project::read_script(&*api, query.owner(&app)?, &spec, &path).await?;
+        warnings.extend(spec::Rerun::renew_script(&mut spec, text).map_err(invalid)?);
+    }
+    let (code, mut accepted) = send(&app, &*api, query, &headers, spec).await?;
+    accepted.warnings.extend(warnings);
+    Ok((code, accepted))
 }
 
 async fn send(

@@ -62,8 +62,10 @@ impl Checkpoints {
     pub fn make_dir(&self) {
         let Some(dir) = self.outside.as_ref().map(Path::new) else { return };
         if fs::create_dir(dir).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-            let _ = dir.parent().map(fs::create_dir);
-            let _ = fs::create_dir(dir);
+            let is_rerun =
+                dir.to_string_lossy().contains(drigs_client::spec::Rerun::CHECKPOINT_PREFIX);
+            let missing = Vec::from_iter(dir.ancestors().take(2 + usize::from(is_rerun)));
+            missing.iter().rev().for_each(|it| _ = fs::create_dir(it));
         }
     }
 

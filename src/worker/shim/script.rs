@@ -16,10 +16,11 @@ use std::{
 use rustix::process::geteuid;
 
 use crate::{attempt_dir::Launch, driver::gang};
+pub use drigs_core::model::submit_context::script::original_path;
 use drigs_core::model::{
     JobSpec,
     submit_context::{
-        SCRIPT, STDIN_SCRIPT, SUBMIT_DIR,
+        SCRIPT, SUBMIT_DIR,
         bash::{Bash, bash_env},
         script::{ScriptCommand, normalize},
     },
@@ -275,20 +276,6 @@ impl<'a> Script<'a> {
         }
         Err(last_error)
     }
-}
-
-/// Resolves the script path that the user typed at submission to a path on this worker. For a job submitted with `--files`, the
-/// result is inside the directory of the unpacked files.
-pub fn original_path(
-    typed: &str,
-    submit_dir: Option<&String>,
-    files: Option<&str>,
-) -> Option<PathBuf> {
-    let submit_dir = Path::new(submit_dir.filter(|_| typed != STDIN_SCRIPT)?);
-    let path: PathBuf = submit_dir.join(typed).components().collect();
-    let Some(files) = files else { return Some(path) };
-    let inside = path.strip_prefix(submit_dir).ok().filter(|it| it.iter().all(|part| part != ".."));
-    Some(Path::new(files).join(inside.or(path.file_name().map(Path::new))?))
 }
 
 /// Returns bash commands that make a script see `path` as its own location, in `$0` and `BASH_SOURCE`. They go at the start of the

@@ -25,8 +25,7 @@ pub const CONDA_PREFIX: &str = "DRIGS_CONDA_PREFIX";
 /// Variable that holds the path of a submitted script, absolute or relative to the submitter's directory. A script without a file
 /// has the path `-`.
 pub const SCRIPT: &str = "DRIGS_SCRIPT";
-/// The path recorded for a submitted script that has no file, such as one read from standard input.
-pub const STDIN_SCRIPT: &str = "-";
+pub use self::script::STDIN_SCRIPT;
 /// The environment variables that hold paths on the submitter's machine: the Python environment and the script. The paths may not
 /// exist on the worker, so the worker checks them when the job starts, with the permissions of the job's user.
 pub const RESOLVED_AT_START: [&str; 3] = [VIRTUAL_ENV, CONDA_PREFIX, SCRIPT];

@@ -3,6 +3,11 @@
 //! The command contains the script's text and can be run as it is. If the job also records the script's path
 //! ([`SCRIPT`](super::SCRIPT)), the worker extracts the text and runs it from a file instead.
 
+use std::path::{Path, PathBuf};
+
+/// The path recorded for a submitted script that has no file, such as one read from standard input.
+pub const STDIN_SCRIPT: &str = "-";
+
 /// Shell code that runs a script without leaving a file behind. It writes the script's text (`$1`) to a temporary file, opens
 /// that as descriptor 3, deletes it, and executes the remaining arguments.
 const FROM_DELETED_FILE: &str = r#"f=$(mktemp) && printf %s "$1" >"$f" && exec 3<"$f" && rm -f "$f" && shift && exec "$@" || exit 126"#;
@@ -70,6 +75,20 @@ impl<'a> ScriptCommand<'a> {
     pub fn is_shell(&self) -> bool {
         SHELLS.contains(&self.interpreter_name())
     }
+}
+
+/// Resolves the script path that the user typed at submission to a path on this worker. For a job submitted with `--files`, the
+/// result is inside the directory of the unpacked files.
+pub fn original_path(
+    typed: &str,
+    submit_dir: Option<&String>,
+    files: Option<&str>,
+) -> Option<PathBuf> {
+    let submit_dir = Path::new(submit_dir.filter(|_| typed != STDIN_SCRIPT)?);
+    let path: PathBuf = submit_dir.join(typed).components().collect();
+    let Some(files) = files else { return Some(path) };
+    let inside = path.strip_prefix(submit_dir).ok().filter(|it| it.iter().all(|part| part != ".."));
+    Some(Path::new(files).join(inside.or(path.file_name().map(Path::new))?))
 }
 
 /// Removes a script's byte order mark and converts its line endings to LF. CRLF is always converted. A lone CR is converted only if
