@@ -51,6 +51,12 @@ class JobPage(ClusterTest):
         self.open_job(job, self.ann)
         self.browser.sees(f"Warning: attempt {job}.0.1 on worker-1: the virtual environment `/no/<b>venv` is missing")
 
+    def test_the_age_of_the_stored_checkpoint_is_shown(self):
+        job = self.cluster.submit("--checkpoint-sync", "--", "sh", "-c", "echo >$DRIGS_CHECKPOINT_DIR/step-1", token=self.ann)
+        self.cluster.wait_for_state(job, "COMPLETED")
+        self.open_job(job, self.ann)
+        self.browser.wait(r"/Stored .*\d\d:\d\d.*\(.+\)/.test(document.body.innerText)")
+
     def test_other_user_sees_the_job_but_no_artifacts(self):
         job = self.cluster.submit("--artifacts", "out", "--", "touch", "out", token=self.ann)
         self.cluster.wait_for_state(job, "COMPLETED")

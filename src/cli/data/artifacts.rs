@@ -25,7 +25,7 @@ pub struct ArtifactsArgs {
     stored: StoredArgs,
 }
 
-#[derive(Args, Clone, Copy, Debug)]
+#[derive(Args, Clone, Copy, Debug, Default)]
 pub struct StoredArgs {
     /// Read the synced checkpoint instead of the artifacts
     #[arg(long)]
@@ -45,6 +45,17 @@ impl StoredArgs {
         let filter = StoredFilter { job: target.job(), kind, task: target.index(), attempt, node };
         StoredFiles::find(session.api, filter, session.consistency).await
     }
+}
+
+/// Returns [`StoredFiles::earlier_attempts`], unless the job's artifacts have continued across its attempts.
+pub async fn earlier_attempts(
+    stored: &StoredFiles,
+    target: TargetRef,
+    session: &Session<'_>,
+) -> Option<String> {
+    let note = stored.earlier_attempts()?;
+    let job = session.api.job(target.job(), session.consistency).await;
+    (!job.is_ok_and(|it| it.spec.remote().checkpoint_sync)).then_some(note)
 }
 
 pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), Failure> {

@@ -126,6 +126,9 @@ async fn copy_finished(
         }
         _ => args.stored.find(target, session).await?,
     };
+    if let Some(note) = super::artifacts::earlier_attempts(&stored, target, session).await {
+        session.screen.note(format!("drigs: {note}"));
+    }
     let attempts = match args.may_read_workers() {
         true => Attempts::find(target, session).await?,
         false => Attempts::default(),

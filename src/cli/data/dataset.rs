@@ -9,10 +9,12 @@ use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
 
 use crate::{Failure, Session, Table, screen::progress};
-use drigs_client::api::{SecretOwner, blob::Scope, datasets::from_artifacts, new_key};
+use drigs_client::api::{SecretOwner, TargetRef, blob::Scope, datasets::from_artifacts, new_key};
 use drigs_client::blob::{self, Limits, Progress, Sink, WalkOptions, Walked, Walker};
 use drigs_client::spec;
-use drigs_core::model::{Bytes, DatasetRef, DatasetSource, Input, NewDataset, TreeRef, UserName};
+use drigs_core::model::{
+    Bytes, DatasetRef, DatasetSource, Input, NewDataset, TaskId, TaskState, TreeRef, UserName,
+};
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -94,6 +96,17 @@ async fn create(
         new.source = DatasetSource::Stored { tree, path: String::new() };
     } else if let Some(input) = from_job {
         new.source = from_artifacts(session.api, &input).await?;
+        let target = input.task.map_or(TargetRef::Job(input.job), |index| {
+            TargetRef::Task(TaskId { job: input.job, index })
+        });
+        let state = session.api.explain(target, session.consistency).await.map(|it| it.state);
+        if let Ok(state) = state
+            && state != TaskState::Completed
+        {
+            session.screen.note(format!(
+                "drigs: warning: job {target} is {state}, so its artifacts may be incomplete"
+            ));
+        }
     } else if let Some(dir) = worker_path {
         new.source = DatasetSource::Path(dir);
     }

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use clap::Args;
 
+use crate::data::artifacts::{StoredArgs, earlier_attempts};
 use crate::{Failure, Screen, Session, Watch};
 use drigs_client::api::TargetRef;
 use drigs_core::model::{Explanation, StartBasis};
@@ -20,7 +21,14 @@ pub struct ExplainArgs {
 pub async fn run(args: ExplainArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     args.watch
         .run(session, async |session| {
-            let explanation = session.api.explain(args.target, session.consistency).await?;
+            let mut explanation = session.api.explain(args.target, session.consistency).await?;
+            // Other users cannot list the job's uploads.
+            if explanation.state.is_final()
+                && let Ok(stored) = StoredArgs::default().find(args.target, session).await
+            {
+                let note = earlier_attempts(&stored, args.target, session).await;
+                explanation.lines.extend(note.map(|it| format!("Note: {it}.")));
+            }
             session.screen.show(&explanation, |screen| text(&explanation, screen))
         })
         .await

@@ -6,12 +6,15 @@ use clap::Args;
 
 use crate::{
     Cell, Failure, Screen, Session, Table,
+    data::artifacts::StoredArgs,
     job::{jobs, metrics},
     monitor::workers,
 };
 use drigs_client::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
 use drigs_client::spec::shell_entrypoint;
-use drigs_core::model::{Backend, JobSpec, Layout, LostAfter, Sweep, counted, submit_context};
+use drigs_core::model::{
+    Backend, JobSpec, Layout, LostAfter, Sweep, Timestamp, counted, submit_context,
+};
 
 #[derive(Args, Clone, Debug)]
 pub struct InspectArgs {
@@ -50,7 +53,11 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
         Subject::Jobs(target @ TargetRef::Job(id)) => {
             let detail = session.api.job(id, session.consistency).await?;
             let gpus = gpus_of(&detail.task_list, session).await?;
-            let table = |screen: &Screen<'_>| job(&detail, &gpus, screen);
+            let checkpoint = match detail.spec.remote().checkpoint_sync {
+                true => stored_checkpoint(target, session).await,
+                false => None,
+            };
+            let table = |screen: &Screen<'_>| job(&detail, &gpus, checkpoint, screen);
             metrics::show_with_details(target, &detail, table, session).await
         }
         Subject::Jobs(target @ TargetRef::Task(id)) => {
@@ -60,10 +67,21 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
             let gpus = gpus_of(slice::from_ref(task), session).await?;
             // Do not truncate the row of a single task.
             session.screen.width = None;
-            let table = |screen: &Screen<'_>| tasks(slice::from_ref(task), &gpus, None, screen);
+            let stored_at = stored_checkpoint(target, session).await.flatten();
+            let table = |screen: &Screen<'_>| {
+                let line = stored_at
+                    .map(|at| format!("\nCheckpoint stored {}\n", screen.time_and_age(at)));
+                tasks(slice::from_ref(task), &gpus, None, screen) + &line.unwrap_or_default()
+            };
             metrics::show_with_details(target, task, table, session).await
         }
     }
+}
+
+/// Returns when the target's oldest checkpoint was stored, or `None` if the user may not know.
+async fn stored_checkpoint(target: TargetRef, session: &Session<'_>) -> Option<Option<Timestamp>> {
+    let stored = StoredArgs { checkpoint: true, ..StoredArgs::default() };
+    Some(stored.find(target, session).await.ok()?.stored_at)
 }
 
 /// Fetches the cluster's GPU list, so that a table can show each task's GPUs by name instead of UUID. Skips the request if the
@@ -100,7 +118,12 @@ fn batch_settings(spec: &JobSpec) -> [(&'static str, String); 8] {
     ]
 }
 
-fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
+fn job(
+    detail: &JobDetail,
+    gpus: &[GpuView],
+    checkpoint: Option<Option<Timestamp>>,
+    screen: &Screen<'_>,
+) -> String {
     let (job, spec) = (&detail.job, &detail.spec);
     let mut text = String::new();
     let mut line = |name: &str, value: String| {
@@ -127,7 +150,15 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
     line("Array", array(detail));
     line("Sweep", sweep(spec));
     line("Limits", limits(spec));
-    remote_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
+    let stored = match checkpoint {
+        Some(Some(at)) if spec.array.is_some() => {
+            format!("synced; the oldest was stored {}", screen.time_and_age(at))
+        }
+        Some(Some(at)) => format!("synced; stored {}", screen.time_and_age(at)),
+        Some(None) => String::from("synced; none is stored"),
+        None => String::from("synced"),
+    };
+    remote_settings(spec, stored).into_iter().for_each(|(name, value)| line(name, value));
     project_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
     batch_settings(spec).into_iter().for_each(|(name, value)| line(name, value));
     line("Depends on", joined(spec.dependency_texts()));
@@ -148,7 +179,7 @@ fn job(detail: &JobDetail, gpus: &[GpuView], screen: &Screen<'_>) -> String {
 
 /// Returns the (label, value) rows of `drigs inspect` for a job's files, inputs, artifacts, checkpoints, secrets, ports and
 /// service. The value is empty for a setting that the job does not use.
-fn remote_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
+fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, String); 7] {
     let remote = spec.remote();
     let service = remote.service.iter().map(|service| {
         let callers = if service.shared { "all users" } else { "its owner" };
@@ -163,7 +194,7 @@ fn remote_settings(spec: &JobSpec) -> [(&'static str, String); 7] {
         ("Files", joined(remote.files.iter().map(|tree| tree.size))),
         ("Inputs", joined(remote.inputs.iter())),
         ("Artifacts", joined(remote.artifacts.iter().map(|path| quoted(path)))),
-        ("Checkpoints", String::from(if remote.checkpoint_sync { "synced" } else { "" })),
+        ("Checkpoints", if remote.checkpoint_sync { checkpoints } else { String::new() }),
         ("Secrets", remote.secrets.join(" ")),
         ("Ports", joined(remote.ports.iter())),
         ("Service", joined(service)),

@@ -14,7 +14,7 @@ use super::entry::{Entry, Kind};
 use super::error::{Error, Result};
 use super::tree::{Selection, Store, Tree};
 use crate::api::{Api, BlobFilter, Consistency, blob::Scope};
-use drigs_core::model::{BlobHash, BlobKey, BlobKind, JobId};
+use drigs_core::model::{BlobHash, BlobKey, BlobKind, JobId, Timestamp};
 
 const CONCURRENT_TREES: usize = 8;
 
@@ -36,6 +36,10 @@ pub struct StoredFiles {
     trees: Vec<(BlobKey, BlobHash)>,
     /// Whether the files come from a whole job array, rather than from a single task.
     pub is_array: bool,
+    /// When the oldest of the snapshots was stored.
+    pub stored_at: Option<Timestamp>,
+    /// The uploads that a later attempt of the same task hides.
+    earlier: Vec<(BlobKey, BlobHash)>,
 }
 
 /// A file, directory or symbolic link that a job has stored.
@@ -69,7 +73,7 @@ impl StoredFiles {
         let filter = if is_for_job { whole_job } else { filter };
         let StoredFilter { job, kind, task, attempt, node } = filter;
         let (mut latest, mut latest_attempts) = (BTreeMap::new(), BTreeMap::new());
-        let (mut after, mut is_array) = (None, false);
+        let (mut after, mut is_array, mut all) = (None, false, BTreeMap::new());
         loop {
             let request = BlobFilter { task, after, ..BlobFilter::new(job, Some(kind)) };
             let page = api.list_blobs(request, consistency).await?;
@@ -78,6 +82,7 @@ impl StoredFiles {
                 is_array |= view.blob.array && task.is_none() && !is_for_job;
                 if attempt.is_none_or(|attempt| attempt == key.attempt) {
                     latest_attempts.insert(key.task, key.attempt);
+                    all.insert(key, view.blob.clone());
                     latest.insert((key.task, key.node), (key, view.blob.tree.root));
                 }
             }
@@ -93,7 +98,43 @@ impl StoredFiles {
                 kind == BlobKind::Checkpoint || latest_attempts[&key.task] == key.attempt;
             is_current && node.is_none_or(|node| node == key.node)
         });
-        Ok(StoredFiles { store: api.blobs().chunks(Scope::Job(job)), filter, trees, is_array })
+        let stored_at = trees.iter().map(|(key, _)| all[key].at).min();
+        all.retain(|key, it| {
+            kind == BlobKind::Artifacts
+                && key.attempt < latest_attempts[&key.task]
+                && it.tree.size.0 > 0
+        });
+        let earlier = all.into_iter().map(|(key, it)| (key, it.tree.root)).collect();
+        Ok(StoredFiles {
+            store: api.blobs().chunks(Scope::Job(job)),
+            filter,
+            trees,
+            is_array,
+            stored_at,
+            earlier,
+        })
+    }
+
+    /// Returns a note if an earlier attempt has stored other artifacts than the selected one.
+    pub fn earlier_attempts(&self) -> Option<String> {
+        let differs = |(key, root): &&(BlobKey, BlobHash)| {
+            self.trees_of(key.task).iter().all(|it| it.1 != *root)
+        };
+        let mut others = self.earlier.iter().filter(differs);
+        let (BlobKey { job, task, attempt, .. }, _) = others.next_back()?;
+        let id = if self.is_array || self.filter.task.is_some() {
+            format!("{job}.{task}")
+        } else {
+            job.to_string()
+        };
+        let more = if others.any(|(it, _)| (it.task, it.attempt) != (*task, *attempt)) {
+            ", and so did further attempts"
+        } else {
+            ""
+        };
+        Some(format!(
+            "attempt {attempt} of job {id} stored other artifacts than its last attempt{more}; get them with `drigs cp --attempt {attempt} {id}: DIR`. With --checkpoint-sync, artifacts continue across attempts"
+        ))
     }
 
     /// Checks that the job has stored something.
@@ -148,15 +189,25 @@ impl StoredFiles {
     /// # Errors
     /// No tree has the path, or one cannot be read.
     pub async fn select(&self, path: &Path) -> Result<(Tree, Selection)> {
+        Ok(self.select_all(path, 1).await?.swap_remove(0))
+    }
+
+    /// Like [`select`](Self::select), and returns up to `max` snapshots that have `path`.
+    ///
+    /// # Errors
+    /// No tree has the path, or one cannot be read.
+    pub async fn select_all(&self, path: &Path, max: usize) -> Result<Vec<(Tree, Selection)>> {
         self.require_any()?;
-        let mut trees = self.open();
-        while let Some((_, tree)) = trees.try_next().await? {
+        let (mut trees, mut found) = (self.open(), Vec::new());
+        while found.len() < max
+            && let Some((_, tree)) = trees.try_next().await?
+        {
             match tree.select(path).await {
                 Err(Error::NotFound(_)) => {}
-                selection => return Ok((tree, selection?)),
+                selection => found.push((tree, selection?)),
             }
         }
-        Err(not_stored(self.filter, path))
+        if found.is_empty() { Err(not_stored(self.filter, path)) } else { Ok(found) }
     }
 
     /// Prepares to copy `path` from each directory snapshot that the job has uploaded. The returned stream yields one reader per
@@ -170,7 +221,7 @@ impl StoredFiles {
         let (store, trees) = (self.store.clone(), self.trees_of(task).to_vec());
         let named = self.filter.task.or(self.is_array.then_some(task));
         let filter = StoredFilter { task: named, ..self.filter };
-        let files = StoredFiles { store, filter, trees, is_array: self.is_array };
+        let files = StoredFiles { store, filter, trees, earlier: Vec::new(), ..*self };
         match files.require_any() {
             Ok(()) => files.sources_with(path.to_owned(), 1).collect().await,
             Err(error) => vec![Err(error)],

@@ -4,7 +4,7 @@ use std::{iter::Peekable, str::CharIndices};
 
 /// Command prefix that runs an entrypoint script with bash, or with sh if bash is missing. Either shell stops at the first
 /// failure.
-const SHELL: [&str; 4] = [
+pub const SHELL: [&str; 4] = [
     "/bin/sh",
     "-c",
     r#"command -v bash >/dev/null && exec bash -eo pipefail -c "$@"; (set -o pipefail) 2>/dev/null && exec /bin/sh -eo pipefail -c "$@"; exec /bin/sh -ec "$@""#,

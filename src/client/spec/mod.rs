@@ -32,7 +32,7 @@ pub use self::builder::Kind;
 pub use self::constraints::{dependencies, worker_names};
 pub use self::draft::SubmitContext;
 pub use self::draft::{absolute, image};
-pub use self::entrypoint::shell_entrypoint;
+pub use self::entrypoint::{SHELL as ENTRYPOINT_SHELL, shell_entrypoint};
 pub use self::error::{InputError, Span};
 pub use self::fields::Draft;
 pub use self::file::{changed_keys, keys, read_documents};

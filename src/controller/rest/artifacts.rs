@@ -21,7 +21,7 @@ use super::{
     extract::{Caller, Params, Target, page_size},
     files::Binary,
 };
-use drigs_client::api::{Api, Consistency, TargetRef};
+use drigs_client::api::{Api, Consistency, TargetRef, json::rfc3339};
 use drigs_client::blob::{
     self, Artifact, Placement, Sources, StoredFiles, StoredFilter, TarWriter,
 };
@@ -85,6 +85,9 @@ pub(super) struct ArtifactPage {
     artifacts: Vec<Artifact>,
     /// The `offset` of the next page; `null` on the last.
     next_offset: Option<u64>,
+    /// When the files were stored, in RFC 3339. For several tasks or nodes, the earliest time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stored_at: Option<String>,
 }
 
 /// List the files that a job has stored.
@@ -102,11 +105,11 @@ pub(super) async fn list(
     let end = start + u64::from(page_size(page.limit)?);
     let (stored, path) = query.find(&*api, target).await?;
     let _permit = app.transfer_permit()?;
-    let mut name_bytes = 0;
+    let (mut name_bytes, stored_at) = (0, stored.stored_at.map(|at| rfc3339(at.0)));
     let (mut entries, mut artifacts, mut position) = (stored.list(path), Vec::new(), 0);
     while let Some(artifact) = entries.try_next().await? {
         if position == end || name_bytes > MAX_PAGE_NAME_BYTES {
-            return Ok(Json(ArtifactPage { artifacts, next_offset: Some(position) }));
+            return Ok(Json(ArtifactPage { stored_at, artifacts, next_offset: Some(position) }));
         }
         if position >= start {
             name_bytes +=
@@ -115,7 +118,7 @@ pub(super) async fn list(
         }
         position += 1;
     }
-    Ok(Json(ArtifactPage { artifacts, next_offset: None }))
+    Ok(Json(ArtifactPage { stored_at, artifacts, next_offset: None }))
 }
 
 /// Download a stored file, or a directory as a tar archive.

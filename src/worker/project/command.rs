@@ -21,6 +21,14 @@ pub fn shell(script: &str) -> Command {
     command
 }
 
+/// Like [`shell`], but in the shell of an entrypoint, where a failure anywhere in a pipeline counts.
+pub fn strict_shell(script: &str) -> Command {
+    let [program, args @ ..] = drigs_client::spec::ENTRYPOINT_SHELL;
+    let mut command = Command::new(program);
+    command.args(args).arg(script).env_clear();
+    command
+}
+
 /// Runs `command`, whose output goes to the job's. The error quotes none of it, because only there are secrets masked.
 pub fn run(command: &mut Command, name: &str) -> Result<(), String> {
     let status = command.stdin(Stdio::null()).status();

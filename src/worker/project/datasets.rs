@@ -14,7 +14,7 @@ use rustix::fs::{AtFlags, FileType, Uid, chownat};
 
 use super::{
     Entry, cache,
-    command::{as_user, cannot, notice, run, shell},
+    command::{as_user, cannot, notice, run, strict_shell},
     settings::LocalDataset,
 };
 use crate::{
@@ -166,7 +166,7 @@ impl LocalDataset {
             let inherited = std::env::vars_os().filter(|(name, _)| {
                 name.to_str().is_some_and(|name| is_inherited(name) || is_proxy(name))
             });
-            let mut command = shell(script);
+            let mut command = strict_shell(script);
             command.envs(inherited).envs(owner.into_iter().flat_map(Account::env));
             run(command.current_dir(&self.path), "its command")?;
             seal(&self.path, self.dataset.shared).map_err(|it| cannot("protect", &self.path, &it))

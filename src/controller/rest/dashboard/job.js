@@ -8,7 +8,7 @@ import { listShown } from "./jobs.js";
 import { metricsSection, readMetrics } from "./metrics.js";
 import "./output.js";
 import { badge, hasFailed, howItEnded, isOver, place, rowLink, section, table, whyItWaits } from "./parts.js";
-import { artifactsSection, readArtifacts, readService, serviceSection } from "./remote.js";
+import { artifactsSection, checkpointSection, readArtifacts, readCheckpoint, readService, serviceSection } from "./remote.js";
 import { readResults, resultsSection } from "./results.js";
 import { yaml } from "./yaml.js";
 
@@ -33,17 +33,18 @@ export async function read(visit, signal) {
   // The output shown is that of the task asked for, or of the first that has any; then it stays with that one.
   const chosen = asked[0] ?? [...job.task_list, ...tasks.items].find((it) => it.started_at || it.ended);
   visit.task = chosen?.index;
-  const [artifacts, service, metrics, results] = await Promise.all([
+  const [artifacts, checkpoint, service, metrics, results] = await Promise.all([
     readArtifacts(job, chosen, visit.artifacts, signal),
+    readCheckpoint(job, chosen, signal),
     readService(job, signal),
     readMetrics(job, chosen, query.attempt, signal),
     readResults(job, tasks.items, signal),
   ]);
   visit.artifacts = artifacts;
-  return { job, explanation, tasks: tasks.items, next: tasks.next, chosen, artifacts, service, metrics, results };
+  return { job, explanation, tasks: tasks.items, next: tasks.next, chosen, artifacts, checkpoint, service, metrics, results };
 }
 
-export function draw({ job, explanation, tasks, next, chosen, artifacts, service, metrics, results }, { query }, refresh) {
+export function draw({ job, explanation, tasks, next, chosen, artifacts, checkpoint, service, metrics, results }, { query }, refresh) {
   const hasLeft = chosen || job.is_array;
   const jobFile = section("Job file", h("pre.spec", { tabindex: 0 }, yaml(jobFileOf(job.spec))));
   return [
@@ -55,6 +56,7 @@ export function draw({ job, explanation, tasks, next, chosen, artifacts, service
       h("div", {},
         chosen && outputOf(job, chosen, query),
         metrics && metricsSection(job, metrics),
+        checkpoint && checkpointSection(checkpoint),
         artifacts && artifactsSection(job, artifacts),
         job.is_array && tasksOf(job, tasks, next, chosen, query),
         !hasLeft && jobFile),

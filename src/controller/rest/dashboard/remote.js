@@ -3,10 +3,10 @@
 import { Refusal, ask, get, post } from "./api.js";
 import { say } from "./dialog.js";
 import { h } from "./dom.js";
-import { bytes, capital, many } from "./format.js";
+import { bytes, capital, clockAndAge, many } from "./format.js";
 import { isOver, section, table } from "./parts.js";
 
-/** @typedef {{ job_id: string, status: string, is_array: boolean, nodes: number, spec: { artifacts?: string[], service?: { name: string } } }} Job */
+/** @typedef {{ job_id: string, status: string, is_array: boolean, nodes: number, spec: { artifacts?: string[], checkpoint?: { sync?: boolean }, service?: { name: string } } }} Job */
 /** @typedef {{ index: number, attempt: number, status: string }} Task */
 /** @typedef {{ path: string, type: string, size_bytes: number, attempt: number, node: number }} Artifact */
 /** @typedef {{ key: string, target: string, files: Artifact[], more?: boolean, note?: string }} Listing */
@@ -41,6 +41,28 @@ export async function readArtifacts(job, task, previous, signal) {
     const isTemporary = error.status === 429 || error.status >= 500;
     return { key: isTemporary ? "" : key, target, files: [], note: capital(error.message) };
   }
+}
+
+/**
+ * Returns when the task's synced checkpoint was stored, or null if the job has no sync or the user may not know.
+ * @param {Job} job
+ * @param {Task | undefined} task
+ * @param {AbortSignal} signal
+ * @returns {Promise<{ stored_at?: string } | null>}
+ */
+export async function readCheckpoint(job, task, signal) {
+  if (!job.spec.checkpoint?.sync || !task) return null;
+  try {
+    return await get(`v1/jobs/${job.job_id}.${task.index}/artifacts?kind=checkpoint&limit=1`, signal);
+  } catch (error) {
+    if (!(error instanceof Refusal)) throw error;
+    return null;
+  }
+}
+
+/** @param {{ stored_at?: string }} checkpoint */
+export function checkpointSection({ stored_at: at }) {
+  return section("Checkpoint", at ? h("p", {}, "Stored ", clockAndAge(at)) : h("p.quiet", {}, "None is stored."));
 }
 
 /**
