@@ -38,7 +38,7 @@ class TaskResult:
     status: JobStatus
     parameters: dict[str, str] = field(default_factory=dict)
     results: dict[str, str] = field(default_factory=dict)
-    #: Why the task's results file was rejected.
+    #: Why some or all values of the task's results file are missing.
     results_error: str | None = None
 
 

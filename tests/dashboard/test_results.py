@@ -71,7 +71,7 @@ class Results(unittest.TestCase):
     def test_numbers_sort_by_value_and_the_rest_comes_last(self) -> None:
         values = ["1100", "NaN", None, "150", "1e-05", "9007199254740993", "-2", "9007199254740992", "0x10", "-inf", ""]
         self.open([{"results": {} if value is None else {"loss": value}} for value in values])
-        numbers, others = ["-inf", "-2", "1e-05", "150", "1100", "9007199254740992", "9007199254740993"], ["", "0x10", "NaN"]
+        numbers, others = ["-2", "1e-05", "150", "1100", "9007199254740992", "9007199254740993"], ["", "-inf", "0x10", "NaN"]
         self.sort(2, "ascending")
         self.assertEqual(self.column(2), [*numbers, *others, "–"])
         self.sort(2, "descending")
@@ -88,9 +88,9 @@ class Results(unittest.TestCase):
 
     def test_rejected_files_are_shown(self) -> None:
         self.open([{"results_error": f"not JSON: {fake.HOSTILE}"}] * 7)
-        self.page.sees("7 results files rejected")
+        self.page.sees("7 results files not fully read")
         self.page.sees(f"Task 4: not JSON: {fake.HOSTILE}")
-        self.assertEqual(self.texts(".results td .bad"), ["Results rejected"] * 7)
+        self.assertEqual(self.texts(".results td .bad"), ["Results incomplete"] * 7)
 
     def test_the_axis_fits_the_parameter(self) -> None:
         cases = [

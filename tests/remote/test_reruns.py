@@ -66,17 +66,26 @@ class Reruns(ProjectTest):
         self.assertEqual(self.got(best), ["original 1e-05 a", "original 1e-05 b"])
 
     def test_invalid_results_give_one_warning_and_fail_no_task(self):
-        files = ['{"loss": 1}', "loss: 1", '{"loss": NaN}', '{"loss": [1]}', '{"loss": "%s"}' % ("x" * 5000)]
+        files = ['{"loss": 1}', "loss: 1", '{"loss": NaN}', '{"loss": 2, "f1": ', '{"loss": 3, "text": "%s"}' % ("x" * 5000)]
         self.write({str(index): text for index, text in enumerate(files)})
         job = self.cluster.submit("--files", ".", "-a", "0-5", *sh("cp $DRIGS_TASK_ID $DRIGS_RESULTS_FILE || true"))
         self.finish(job)
-        self.assertEqual([it["loss"] for it in self.results(job, "--sort", "loss", "--reverse")], ["1", "", "", "", "", ""])
+        self.assertEqual([it["loss"] for it in self.results(job, "--sort", "loss", "--reverse")], ["3", "2", "1", "NaN", "", ""])
         warnings = self.cluster.drigs("results", job).stderr.splitlines()
-        causes = ["is not a JSON object", "has NaN at line 1", "has a list or an object", "is larger than the limit of 4K"]
-        for index, (warning, cause) in enumerate(zip(warnings, causes, strict=True), 1):
+        causes = {1: "is not a JSON object", 3: "is not a JSON object", 4: "is larger than the limit of 4K"}
+        for warning, (index, cause) in zip(warnings, causes.items(), strict=True):
             self.assertIn(f"task {job}.{index}: $DRIGS_RESULTS_FILE {cause}", warning)
-        self.assertEqual(self.logs(f"{job}.2").count("has NaN"), 1)
-        self.assertIn("has NaN", self.client.results(str(job))[2].results_error)
+        self.assertEqual(self.logs(f"{job}.4").count("is larger"), 1)
+        self.assertIn("is larger", self.client.results(str(job))[4].results_error)
+
+    def test_new_files_bring_the_new_script(self):
+        self.write({"bin/job.sh": "#!/bin/sh\necho got old $1"})
+        job = self.cluster.submit("--files", ".", "bin/job.sh", "word")
+        self.new_directory()
+        self.write({"bin/job.sh": "#!/bin/bash\necho got new $1", "other": ""})
+        jobs = [self.rerun(job), self.rerun(job, "--files", "."), self.client.rerun(str(job), files=".")]
+        self.assertEqual([self.got(it) for it in jobs], [["old word"], ["new word"], ["new word"]])
+        self.assertIn("as it was first submitted", self.cluster.drigs("rerun", job, "--files", "other").stderr)
 
     def test_results_are_those_of_the_last_attempt_also_if_it_failed(self):
         script = """test ! -e $DRIGS_RESULTS_FILE; echo >>/var/tmp/tries

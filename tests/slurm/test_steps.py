@@ -166,6 +166,13 @@ class InJob(StepTest):
             kill $!; wait $!; echo $?"""
         self.assertEqual(self.batch("-N2", script), ["9"])
 
+    def test_a_program_below_a_tasks_script_gets_the_grace_period(self):
+        program = r"trap \"sleep 3; touch saved.$SLURM_PROCID; exit\" TERM; touch up.$SLURM_PROCID; await never"
+        job = self.submit("-N2", f"""srun bash -c 'bash -c "{program}"; echo done'""")
+        self.wait_for_files("up.0", "up.1")
+        self.cluster.drigs("cancel", job)
+        self.wait_for_files("saved.0", "saved.1")
+
     def test_scancel_kills_a_single_step(self):
         script = """
             srun --overlap bash -c 'touch first; await go' & first=$!; await first

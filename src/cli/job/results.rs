@@ -21,7 +21,7 @@ pub struct ResultsArgs {
     /// A job, or one task of an array, such as 12.3
     #[arg(value_name = "JOB")]
     target: TargetRef,
-    /// Sort by this column of results or parameters, lowest first. Tasks without a number for it come last
+    /// Sort by this column of results or parameters, lowest first. Tasks without a finite number for it come last
     #[arg(long, value_name = "KEY")]
     sort: Option<String>,
     /// Sort highest first
@@ -34,7 +34,7 @@ Examples:
   drigs results 12 --sort loss
   drigs results 12 --sort accuracy --reverse -o csv
 
-A task reports results by writing one JSON object of up to 4K to the file $DRIGS_RESULTS_FILE.";
+A task reports results by writing a JSON object to the file $DRIGS_RESULTS_FILE.";
 
 /// A column of parameters or of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,9 +114,9 @@ fn warn(tasks: &[TaskView], keys: &[Key<'_>], screen: &mut Screen<'_>) {
     }
 }
 
-/// Orders numbers first, then other text, and then missing values, in either direction.
+/// Orders finite numbers first, then other text, and then missing values, in either direction.
 fn compare(a: Option<&str>, b: Option<&str>, reverse: bool) -> Ordering {
-    let number = |text: Option<&str>| text?.parse::<f64>().ok().filter(|it| !it.is_nan());
+    let number = |text: Option<&str>| text?.parse::<f64>().ok().filter(|it| it.is_finite());
     // A float cannot tell large integers apart.
     let integer = |text: Option<&str>| text?.parse::<i128>().ok();
     let within = match (number(a), number(b)) {
@@ -197,13 +197,19 @@ mod tests {
     #[test]
     fn numbers_sort_by_value_and_the_rest_comes_last() {
         let sorted = |reverse| {
-            let texts = "1100 NaN - 150 1e-05 9007199254740993 -2 9007199254740992";
+            let texts = "1100 NaN -Infinity - 150 1e-05 9007199254740993 -2 9007199254740992";
             let mut values =
                 Vec::from_iter(texts.split(' ').map(|it| Some(it).filter(|_| it != "-")));
             values.sort_by(|a, b| compare(*a, *b, reverse));
             Vec::from_iter(values.iter().map(|it| it.unwrap_or("-"))).join(" ")
         };
-        assert_eq!(sorted(false), "-2 1e-05 150 1100 9007199254740992 9007199254740993 NaN -");
-        assert_eq!(sorted(true), "9007199254740993 9007199254740992 1100 150 1e-05 -2 NaN -");
+        assert_eq!(
+            sorted(false),
+            "-2 1e-05 150 1100 9007199254740992 9007199254740993 -Infinity NaN -"
+        );
+        assert_eq!(
+            sorted(true),
+            "9007199254740993 9007199254740992 1100 150 1e-05 -2 NaN -Infinity -"
+        );
     }
 }

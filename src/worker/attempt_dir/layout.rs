@@ -241,6 +241,12 @@ impl AttemptDir {
         file.write_all(format!("drigs: {text}\n").as_bytes())
     }
 
+    /// An empty file that is created just before a job with checkpoints gets its stop signal, and removed if the job must be killed. What
+    /// changed after it was written by a process that handled the signal.
+    pub fn stop_marker(&self) -> PathBuf {
+        self.path.join("signalled")
+    }
+
     /// Creates the attempt's directory, with any uploaded files and with `launch.json`, which says how to start the job. Returns
     /// `false`, and changes nothing, if the directory exists.
     pub fn create(&self, launch: Launch, boot_id: &str) -> io::Result<bool> {

@@ -24,7 +24,7 @@ use crate::{
     config::Config,
     project,
     staging::Cache,
-    system::space::Space,
+    system::{clock::CLOCK_TICK, space::Space},
 };
 use drigs_core::model::{AttemptId, JobSpec, Problem, ProblemKind};
 
@@ -82,8 +82,7 @@ const PAUSE_FACTOR: u32 = 20;
 const EXCUSED_FOR: Duration = Duration::from_secs(60);
 /// A failure is judged in this many checks, because an eviction can hide for a moment that a job is filling the disk.
 const JUDGE_CHECKS: u32 = 12;
-/// The times of files come from a clock that lags by up to one tick.
-const CLOCK_TICK: Duration = Duration::from_millis(10);
+
 /// The longest period of a file system that is not low.
 const MAX_PERIOD: Duration = Duration::from_secs(10);
 /// How long a busy worker's data directory stays low before results that were not uploaded are evicted.

@@ -10,7 +10,8 @@ mod environment;
 pub mod images;
 mod plan;
 pub mod programs;
-pub mod results;
+pub(crate) mod results;
+pub(crate) mod results_format;
 mod settings;
 pub mod volumes;
 

@@ -25,6 +25,7 @@ pub(crate) mod start;
 mod stdio;
 mod stop;
 mod stop_message;
+mod stop_signal;
 mod supervise;
 mod time_limit;
 pub mod times;

@@ -46,6 +46,12 @@ impl Scope {
         found
     }
 
+    /// Returns the first process of the job's container, if that is running and visible.
+    pub fn container_init(mut self) -> Option<Process> {
+        self.container_processes();
+        self.init
+    }
+
     /// Whether the job has a container of which no process has been found.
     pub fn lacks_container(&self) -> bool {
         self.marker.is_some() && self.init.is_none()

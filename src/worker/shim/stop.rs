@@ -3,27 +3,20 @@
 use crate::system::clock::BootTime;
 use drigs_core::model::Millis;
 
-/// Maximum time between the stop signal and SIGKILL for a job's processes that outlive its main process.
-const LEFTOVERS_GRACE: Millis = Millis::from_secs(2);
 const KILL_AGAIN_AFTER: Millis = Millis::from_secs(1);
 const GIVE_UP_AFTER: Millis = Millis::from_secs(60);
 
 #[derive(Debug)]
 pub struct Escalation {
-    /// When to send the stop signal to the job's main process group; `None` if it was already sent or is no longer needed.
-    signal_main_at: Option<BootTime>,
-    /// When to send the stop signal to all of the job's processes; `None` if it was already sent or is no longer needed.
-    signal_tree_at: Option<BootTime>,
+    /// When to send the stop signal; `None` if it was already sent or is no longer needed.
+    signal_at: Option<BootTime>,
     kill_at: BootTime,
     next_kill: BootTime,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopStep {
-    /// Send the stop signal to the main process group.
-    SignalMain,
-    /// Send the stop signal to all of the job's processes.
-    SignalTree,
+    Signal,
     KillTree,
     GiveUp,
 }
@@ -34,35 +27,22 @@ impl Escalation {
     pub fn new(now: BootTime, notice: Millis, grace: Millis) -> Escalation {
         let begin = now + notice;
         let kill_at = begin + grace;
-        Escalation {
-            signal_main_at: Some(begin),
-            signal_tree_at: Some(begin + Millis(grace.0 / 2)),
-            kill_at,
-            next_kill: kill_at,
-        }
-    }
-
-    /// Schedules the stop of processes that outlive the main process.
-    pub fn for_leftovers(now: BootTime) -> Escalation {
-        let kill_at = now + LEFTOVERS_GRACE;
-        Escalation { signal_main_at: None, signal_tree_at: Some(now), kill_at, next_kill: kill_at }
+        Escalation { signal_at: Some(begin), kill_at, next_kill: kill_at }
     }
 
     /// Moves the deadlines earlier for a more urgent stop request. Never postpones them.
     pub fn shorten(&mut self, now: BootTime, notice: Millis, grace: Millis) {
         let begin = now + notice;
-        self.signal_main_at = self.signal_main_at.map(|at| at.min(begin));
-        self.signal_tree_at = self.signal_tree_at.map(|at| at.min(begin + Millis(grace.0 / 2)));
+        self.signal_at = self.signal_at.map(|at| at.min(begin));
         self.kill_at = self.kill_at.min(begin + grace);
         self.next_kill = self.next_kill.min(self.kill_at.max(now));
     }
 
-    /// Speeds up the stop once the main process has exited. The remaining processes get the stop signal at once, and only a short
-    /// grace period before SIGKILL.
+    /// Ends the notice period once the main process has exited. The remaining processes keep the whole grace period.
     pub fn main_ended(&mut self, now: BootTime) {
-        self.shorten(now, Millis(0), LEFTOVERS_GRACE);
-        self.signal_main_at = None;
-        self.signal_tree_at = Some(now);
+        if let Some(at) = self.signal_at {
+            self.shorten(now, Millis(0), self.kill_at.since(at));
+        }
     }
 
     /// Returns the action to take now to stop the job, or `None` if it is too early. If several are overdue, returns only the
@@ -73,22 +53,16 @@ impl Escalation {
         }
         if now >= self.next_kill {
             self.next_kill = now + KILL_AGAIN_AFTER;
-            self.signal_main_at = None;
-            self.signal_tree_at = None;
+            self.signal_at = None;
             return Some(StopStep::KillTree);
         }
-        if self.signal_tree_at.is_some_and(|at| now >= at) {
-            self.signal_main_at = None;
-            self.signal_tree_at = None;
-            return Some(StopStep::SignalTree);
-        }
-        self.signal_main_at.take_if(|at| now >= *at).map(|_| StopStep::SignalMain)
+        self.signal_at.take_if(|at| now >= *at).map(|_| StopStep::Signal)
     }
 
     /// Returns when the next step of stopping the job, such as sending SIGKILL, is due.
     pub fn due(&self) -> BootTime {
         let next = self.next_kill.min(self.kill_at + GIVE_UP_AFTER);
-        [self.signal_main_at, self.signal_tree_at].into_iter().flatten().fold(next, BootTime::min)
+        self.signal_at.map_or(next, |at| at.min(next))
     }
 }
 
@@ -126,15 +100,15 @@ mod tests {
     }
 
     #[test]
-    fn signals_the_main_process_then_the_tree_then_kills() {
-        check(0, 8000, &[], "0 SignalMain, 4000 SignalTree", 8000);
+    fn signals_once_and_then_kills() {
+        check(0, 8000, &[], "0 Signal", 8000);
     }
 
     #[test]
     fn a_checkpoint_notice_delays_all_steps() {
-        check(3000, 4000, &[], "3000 SignalMain, 5000 SignalTree", 7000);
+        check(3000, 4000, &[], "3000 Signal", 7000);
         let events = [(1000, Event::Shorten { grace: 4000 })];
-        check(8000, 4000, &events, "1000 SignalMain, 3000 SignalTree", 5000);
+        check(8000, 4000, &events, "1000 Signal", 5000);
     }
 
     #[test]
@@ -146,12 +120,13 @@ mod tests {
     fn later_requests_can_only_shorten_the_grace_period() {
         let events =
             [(1000, Event::Shorten { grace: 4000 }), (2000, Event::Shorten { grace: 50_000 })];
-        check(0, 60_000, &events, "0 SignalMain, 3000 SignalTree", 5000);
+        check(0, 60_000, &events, "0 Signal", 5000);
     }
 
     #[test]
-    fn leftovers_are_signalled_at_once_and_killed_soon() {
-        check(0, 60_000, &[(3000, Event::MainEnded)], "0 SignalMain, 3000 SignalTree", 5000);
+    fn the_end_of_the_main_process_leaves_the_whole_grace_period() {
+        check(0, 8000, &[(3000, Event::MainEnded)], "0 Signal", 8000);
+        check(60_000, 4000, &[(3000, Event::MainEnded)], "3000 Signal", 7000);
     }
 
     #[test]

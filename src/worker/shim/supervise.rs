@@ -23,10 +23,13 @@ use super::{
     oom_kills::OomKills,
     output::CHECK_INTERVAL,
     reuse::{ANNOUNCE_DELAY, Reuse},
+    scope::Scope,
     scratch, shutdown,
     start::{self, StartError},
     stop::{Escalation, StopStep},
-    stop_message, time_limit,
+    stop_message,
+    stop_signal::{self, Delivery},
+    time_limit,
     tracker::Tracker,
     tree,
     watchdog::Watchdog,
@@ -38,12 +41,13 @@ use crate::{
     },
     cgroup::Group,
     cleanup::orphans,
-    driver::secrets,
+    driver::{env::INTERACTIVE, secrets},
     output::symptom::{Finding, Symptom},
     project::{self, MAX_SETUP_TIME, SETUP_DONE},
     shim::control::{AGENT_SOCKET, ToAgent, notify_agent},
     system::{
         clock::{BootTime, wall_clock},
+        process::Process,
         sys::{self, Reaped, SingleThreaded, Usage},
     },
 };
@@ -73,6 +77,8 @@ const MIN_OOM_VICTIM: u64 = 64 << 20;
 const KILL: i32 = Signal::KILL.as_raw();
 /// The exit code with which a shell reports SIGKILL.
 const KILLED: i32 = SIGNAL_BASE + KILL;
+/// Interval between checks whether the processes in a stopping container have exited.
+const CONTAINER_INTERVAL: Duration = Duration::from_millis(50);
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -122,6 +128,10 @@ pub struct Shim {
     /// Whether the job has been sent the signal that asks it to save a checkpoint before its time limit.
     notified: bool,
     escalation: Option<Escalation>,
+    /// The first process of the job's container, while it is suspended. Its exit would end the others' grace period.
+    held_init: Option<Process>,
+    /// See [`stop_signal::send`].
+    held_pipes: Vec<File>,
     /// A signalfd that is readable while a signal is pending.
     signals: OwnedFd,
     /// Whether the job has ever been seen with a SIGTERM handler. During a system shutdown, such a job can exit with any code,
@@ -187,6 +197,8 @@ impl Shim {
             stalled: false,
             notified: false,
             escalation: None,
+            held_init: None,
+            held_pipes: Vec::new(),
             signals,
             handles_sigterm: false,
         })
@@ -239,7 +251,14 @@ impl Shim {
             if self.launch.is_standby() && self.members.signalled && tree::alive().len() == 1 {
                 self.members.signal(Signal::KILL);
             }
-            self.wait_for_signal(self.next_timeout(CHECK_INTERVAL));
+            let is_done = |it: &mut Process| {
+                stop_signal::below(it.pid).is_empty() && !self.steps.has_stopping_steps()
+            };
+            if let Some(init) = self.held_init.take_if(is_done) {
+                let _ = init.signal(Signal::CONT);
+            }
+            let interval = self.held_init.map_or(CHECK_INTERVAL, |_| CONTAINER_INTERVAL);
+            self.wait_for_signal(self.next_timeout(interval));
         }
     }
 
@@ -394,14 +413,11 @@ impl Shim {
         // The record is provisional, so a write error is harmless.
         let _ = self.publish_exit(Tree::Draining(pids_alive())).and_then(Unsynced::sync);
         let now = BootTime::now();
+        let delay = if self.members.any_alive() { RANK_FAILURE_DELAY } else { BACKGROUND_GRACE };
         match &mut self.escalation {
-            // Ranks and steps that are being stopped keep their full grace period, whichever exits first.
-            Some(_) if self.members.any_alive() || self.steps.has_stopping_steps() => {}
+            Some(_) if self.members.any_alive() => {}
             Some(escalation) => escalation.main_ended(now),
-            None if self.members.any_alive() => {
-                self.escalation = Some(Escalation::for_leftovers(now + RANK_FAILURE_DELAY));
-            }
-            None => self.escalation = Some(Escalation::for_leftovers(now + BACKGROUND_GRACE)),
+            None => self.escalation = Some(Escalation::new(now, delay, self.launch.grace)),
         }
     }
 
@@ -451,6 +467,10 @@ impl Shim {
         if self.exit.is_none() {
             self.exit = Some(self.new_exit(Ended::Stuck));
         }
+        // The processes below a wrapper may have outlived it by the whole grace period.
+        if let Some(exit) = self.exit.as_mut().filter(|_| self.stopped.is_some()) {
+            (exit.ended_at, exit.ran_for) = (wall_clock(), BootTime::now().since(self.started));
+        }
         // A container that Docker could not remove stays with the watchdog, which kills it when this process exits.
         if tree == Tree::Empty || self.launch.container.is_none() {
             self.lease.end();
@@ -499,6 +519,7 @@ impl Shim {
             results.values =
                 results.values.iter().map(|(name, it)| (mask(name), mask(it))).collect();
         }
+        project::results_format::fit(&mut results);
         if let Some(error) = &results.error {
             let _ = self.dir.append_notice(error);
         }
@@ -721,22 +742,21 @@ impl Shim {
         let signal = Signal::from_named_raw(self.launch.stop_signal).unwrap_or(Signal::TERM);
         let step = self.escalation.as_mut()?.advance(now)?;
         self.members.signalled = true;
-        self.steps.stop(signal);
-        // The signal would end the `docker exec` client of each task, and the step would then kill the task.
-        let spares_steps = self.launch.container.is_some()
-            && self.stopped.is_some()
-            && self.steps.has_stopping_steps();
         match step {
-            StopStep::SignalMain => self.members.signal(signal),
-            StopStep::SignalTree if spares_steps => self.members.signal(signal),
-            StopStep::SignalTree if self.members.any_alive() => tree::signal_all(signal),
-            StopStep::SignalTree => {
-                if self.stopped.is_none() && self.members.result() == Some(Ended::Exit(0)) {
+            StopStep::Signal if self.stopped.is_some() || self.members.any_alive() => {
+                self.send_stop_signal(signal)
+            }
+            StopStep::Signal => {
+                if self.members.result() == Some(Ended::Exit(0)) {
                     let _ = self.dir.append_notice(BACKGROUND_NOTICE);
                 }
-                tree::signal_all(Signal::TERM);
+                self.send_stop_signal(Signal::TERM);
             }
             StopStep::KillTree => {
+                self.steps.stop(signal);
+                if let Some(init) = self.held_init.take() {
+                    let _ = init.signal(Signal::KILL);
+                }
                 // Docker may be unable to remove a paused container.
                 if self.is_paused
                     && let Ok(prepared) = self.dir.prepared()
@@ -745,10 +765,39 @@ impl Shim {
                 }
                 self.launch.groups.iter().for_each(Group::kill);
                 tree::kill();
+                let _ = std::fs::remove_file(self.dir.stop_marker());
             }
             StopStep::GiveUp => {}
         }
         Some(step)
+    }
+
+    fn send_stop_signal(&mut self, signal: Signal) {
+        // The main process of a shell ends its command itself.
+        if self.launch.env.contains_key(INTERACTIVE) && self.members.any_alive() {
+            self.steps.stop(signal);
+            return self.members.signal(signal);
+        }
+        // If the container is out of reach, Docker's client passes the signal to its main process.
+        let init = Scope::of(&self.launch).container_init();
+        self.held_init = init.filter(|it| it.signal(Signal::STOP).is_ok());
+        let reaper = self.held_init.map_or(std::process::id().cast_signed(), |it| it.pid);
+        // A late SIGCONT would undo the pause at the end of the lease.
+        let is_far =
+            |at: BootTime| at.since(BootTime::now()).to_duration() > stop_signal::MAX_DURATION;
+        let waits_for_wrappers = self.lease.deadline().is_none_or(is_far);
+        // A hung disk must not delay the stop of a job that has lost contact.
+        let marks = self
+            .stopped
+            .as_ref()
+            .and(self.launch.checkpoints.as_ref())
+            .filter(|_| !self.lost_contact)
+            .map(|_| &self.dir);
+        self.steps.stop(signal);
+        self.held_pipes =
+            stop_signal::send(&Delivery { signal, reaper, waits_for_wrappers, marks }, || {
+                stop_signal::below(reaper)
+            });
     }
 
     /// Returns the time until the next deadline, capped at `max`.

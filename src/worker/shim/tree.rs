@@ -86,7 +86,7 @@ pub fn signal_group_exactly(main: Process, signal: Signal) {
 /// If `parent` is the process in which Apptainer waits for a container's command, returns that command and all processes.
 ///
 /// Such a parent passes every signal on. It must get none, or the command would get two, or one that it does not handle.
-fn apptainer_command(parent: Process) -> Option<(Process, Vec<Stat>)> {
+pub fn apptainer_command(parent: Process) -> Option<(Process, Vec<Stat>)> {
     let is_apptainer = |process: Process| {
         let read = |name| std::fs::read(process.proc_dir().join(name)).unwrap_or_default();
         // Reading a command line waits for the process's memory lock.

@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 use crate::system::sys;
 use drigs_core::model::{Millis, Timestamp};
 
+/// The times of files come from a clock that lags by up to one tick of the kernel.
+pub const CLOCK_TICK: std::time::Duration = std::time::Duration::from_millis(10);
+
 /// Milliseconds since boot, including suspend (`CLOCK_BOOTTIME`). All of a worker's processes share this clock, which cannot be
 /// set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

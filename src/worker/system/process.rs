@@ -48,6 +48,15 @@ impl Process {
         Stat::read(self.pid).is_some_and(|stat| stat.process == self && !stat.zombie)
     }
 
+    /// Whether the process has exited or released its memory, which it does before its files are closed. One that is hidden has not.
+    pub(crate) fn is_exiting(self) -> bool {
+        match read_kernel_file(&self.proc_dir().join("statm")) {
+            Ok(sizes) => sizes.starts_with("0 "),
+            Err(_) => Pid::from_raw(self.pid)
+                .is_some_and(|it| rustix::process::test_kill_process(it) == Err(Errno::SRCH)),
+        }
+    }
+
     /// Whether the process exists, possibly as a zombie.
     pub fn is_there(self) -> bool {
         Process::with_pid(self.pid) == Some(self)

@@ -94,7 +94,7 @@ export function resultsSection(job, tasks, query) {
     limitNote(taskCount(job), MAX_TASKS, "tasks", ""),
     limitNote(named.length, MAX_COLUMNS, "parameters and results", " -o json"),
     rejected.length > 0 && h("div.explanation.failed", {},
-      h("p.lead", {}, `${many(rejected.length, "results file")} rejected`),
+      h("p.lead", {}, `${many(rejected.length, "results file")} not fully read`),
       rejected.slice(0, MAX_ERRORS).map((task) => h("p", {}, `Task ${task.index}: ${task.results_error}`)),
       rejected.length > MAX_ERRORS && h("p.quiet", {}, "The table marks the others.")),
     tasks.length > 1 && named.length > 0 && figure(tasks, [...parameters.slice(0, MAX_COLUMNS), TASK], [...shown.slice(parameters.length), DURATION], query, link),
@@ -154,7 +154,7 @@ function sortedTable(tasks, columns, query, link) {
 function cell(task, column, link) {
   const text = column.value(task);
   if (column === TASK) return h("td", {}, rowLink(link({ task: task.index, attempt: null }), `Task ${text}`));
-  if (column === STATE) return h("td", {}, badge(task.status), task.results_error && h("span.under.bad", { title: capital(task.results_error) }, "Results rejected"));
+  if (column === STATE) return h("td", {}, badge(task.status), task.results_error && h("span.under.bad", { title: capital(task.results_error) }, "Results incomplete"));
   if (column === DURATION) return h("td.number", { title: text && `${text} s` }, text ? duration(1000 * Number(text)) : "–");
   return h("td", {}, text === undefined ? "–" : h("div.value", {}, text));
 }
@@ -245,7 +245,7 @@ function categoryScale(texts) {
 }
 
 /**
- * Orders numbers first, then other text, and then missing values, in either direction, as `src/cli/job/results.rs` does.
+ * Orders finite numbers first, then other text, and then missing values, in either direction, as `src/cli/job/results.rs` does.
  * @param {string | undefined} a
  * @param {string | undefined} b
  * @param {boolean} isReversed
@@ -253,7 +253,7 @@ function categoryScale(texts) {
  */
 function compare(a, b, isReversed) {
   if (a === undefined || b === undefined) return Number(a === undefined) - Number(b === undefined);
-  const [x, y] = [toNumber(a), toNumber(b)];
+  const [x, y] = [a, b].map((text) => (isFiniteNumber(text) ? toNumber(text) : NaN));
   if (Number.isNaN(x) !== Number.isNaN(y)) return Number.isNaN(x) ? 1 : -1;
   /** @type {(text: string) => bigint | number} */
   const integer = (text) => (/^[+-]?\d+$/.test(text) ? BigInt(text) : -Infinity);

@@ -12,13 +12,13 @@ pub struct Results {
     /// The values by name. A number keeps the digits that the task wrote.
     #[serde(default, skip_serializing_if = "is_default")]
     pub values: BTreeMap<String, String>,
-    /// Why the file was rejected. There are then no values.
+    /// Why some or all of the file's values are missing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub error: Option<String>,
 }
 
 impl Results {
-    /// Maximum size of a results file in bytes. Every replica enforces it, so changing it needs a feature level.
+    /// Maximum [`size`](Self::size). Every replica enforces it, so changing it needs a feature level.
     pub const MAX_SIZE: usize = 4096;
 
     /// Returns the number of bytes of text.

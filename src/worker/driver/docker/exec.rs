@@ -93,7 +93,7 @@ impl ExecProcesses {
         }
     }
 
-    fn find(&mut self) -> Vec<Stat> {
+    pub fn find(&mut self) -> Vec<Stat> {
         let mut all = Stat::read_all();
         let is_ours = |it: &Process| self.known.contains(it) || it.has_in_environment(&self.marker);
         let mut found: Vec<Process> = all.iter().map(|stat| stat.process).filter(is_ours).collect();

@@ -9,12 +9,14 @@ use bytes::Bytes;
 use rustix::{event::PollFd, process::Signal};
 
 use crate::{
-    attempt_dir::Launch,
+    attempt_dir::{AttemptDir, Launch},
     driver::{apptainer, docker::ExecProcesses},
     shim::{
         exec::command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes},
+        stop_signal::{self, Delivery},
         tree,
     },
+    system::process::Stat,
     system::sys::{self, Reaped, SingleThreaded, WaitStatus},
 };
 use drigs_client::api::exec::{ExecRequest, ExitStatus};
@@ -37,6 +39,9 @@ const GROUP_SIGNALS: [Signal; 8] = [
 /// the duplicate is dropped.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(2);
 
+/// Interval between checks whether the processes of a stopping step have exited. Those in a container cause no SIGCHLD.
+const STOP_INTERVAL: Duration = Duration::from_millis(100);
+
 #[derive(Default)]
 pub struct Tasks {
     all: Vec<(u32, Command)>,
@@ -46,6 +51,10 @@ pub struct Tasks {
     input_received: u64,
     input_reported: u64,
     terminated_at: Option<Instant>,
+    /// Whether the grace period is running. It also applies to the processes that outlive a task.
+    is_stopping: bool,
+    /// See [`stop_signal::send`].
+    held_pipes: Vec<std::fs::File>,
     /// The deadline at which any remaining processes of the step get SIGKILL; `None` if no kill is scheduled.
     kill_at: Option<Instant>,
     /// Index of the task whose output is read first in the next round. It rotates, so that one task's output cannot starve the
@@ -82,7 +91,8 @@ impl Tasks {
         let has_children = self.reap();
         self.write_input(capacity > 0);
         self.read_output(capacity);
-        if self.all.iter().all(|(_, command)| command.status.is_some()) {
+        let have_exited = self.all.iter().all(|(_, command)| command.status.is_some());
+        if have_exited && (!self.is_stopping || self.is_kill_due() || self.processes().is_empty()) {
             self.kill_after(OUTPUT_GRACE);
             let is_closed = self.all.iter().all(|(_, command)| command.pipes.is_output_closed());
             if is_closed || !has_children || self.is_kill_due() {
@@ -91,7 +101,7 @@ impl Tasks {
         }
         if self.is_kill_due() {
             self.kill();
-            self.kill_at = None;
+            (self.kill_at, self.is_stopping) = (None, false);
         }
     }
 
@@ -111,11 +121,8 @@ impl Tasks {
     }
 
     pub fn signal(&mut self, signal: Signal) {
-        if signal == Signal::TERM {
-            if self.terminated_at.is_some_and(|at| at.elapsed() < DUPLICATE_WINDOW) {
-                return;
-            }
-            self.terminated_at = Some(Instant::now());
+        if self.is_duplicate(signal) {
+            return;
         }
         for (_, command) in &mut self.all {
             command.signal_exactly(signal, GROUP_SIGNALS.contains(&signal));
@@ -123,10 +130,34 @@ impl Tasks {
     }
 
     /// Sends `signal` to the tasks, and kills the step's processes that remain after `grace`.
-    pub fn terminate(&mut self, signal: Signal, grace: Duration) {
-        self.signal(signal);
+    pub fn terminate(&mut self, signal: Signal, grace: Duration, marks: Option<&AttemptDir>) {
+        if !std::mem::replace(&mut self.is_stopping, true) && !self.is_duplicate(signal) {
+            let reaper = std::process::id().cast_signed();
+            self.held_pipes = stop_signal::send(
+                &Delivery { signal, reaper, waits_for_wrappers: true, marks },
+                || self.processes(),
+            );
+        }
         self.signal(Signal::CONT);
         self.kill_after(grace);
+    }
+
+    fn is_duplicate(&mut self, signal: Signal) -> bool {
+        let is_recent = self.terminated_at.is_some_and(|at| at.elapsed() < DUPLICATE_WINDOW);
+        if signal == Signal::TERM && !is_recent {
+            self.terminated_at = Some(Instant::now());
+        }
+        signal == Signal::TERM && is_recent
+    }
+
+    /// Returns the live processes of the tasks, without Docker's clients.
+    fn processes(&mut self) -> Vec<Stat> {
+        let mut contained =
+            self.all.iter_mut().filter_map(|(_, it)| it.in_container.as_mut()).peekable();
+        match contained.peek() {
+            Some(_) => contained.flat_map(ExecProcesses::find).filter(|it| !it.zombie).collect(),
+            None => stop_signal::below(std::process::id().cast_signed()),
+        }
     }
 
     pub fn kill(&mut self) {
@@ -134,10 +165,10 @@ impl Tasks {
         tree::kill();
     }
 
-    /// Returns when the step's remaining processes are due to be killed, if ever. The caller must call [`Tasks::advance`] at that
-    /// time.
+    /// Returns when the caller must next call [`Tasks::advance`], if nothing else happens.
     pub fn deadline(&self) -> Option<Instant> {
-        self.kill_at.filter(|_| !self.is_finished)
+        let next_check = self.is_stopping.then(|| Instant::now() + STOP_INTERVAL);
+        self.kill_at.into_iter().chain(next_check).min().filter(|_| !self.is_finished)
     }
 
     pub fn poll_fds(&self, wants_output: bool) -> Vec<PollFd<'_>> {

@@ -1,0 +1,234 @@
+//! Turns the text of a results file into values, and keeps every one that it can.
+//!
+//! The messages quote no text of the file, because it may hold secrets and they are shown as a job's warning.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Deserializer, from_str, value::RawValue};
+
+use drigs_core::model::{Results, counted};
+
+pub const VARIABLE: &str = "DRIGS_RESULTS_FILE";
+
+/// An object with a longer dotted name is left out. That also bounds the depth.
+const MAX_PREFIX: usize = 128;
+const MAX_INVALID_PARTS: usize = 100;
+
+type Object<'a> = BTreeMap<String, &'a RawValue>;
+/// `None` stands for `null`.
+type Values = BTreeMap<String, Option<String>>;
+
+/// Reads a sequence of JSON documents. A later value replaces an earlier one of the same name.
+pub fn parse(bytes: &[u8]) -> Results {
+    let (text, mut results) = (String::from_utf8_lossy(bytes), Results::default());
+    if str::from_utf8(bytes).is_err() {
+        add_problem(&mut results, "is not UTF-8");
+    }
+    let text = String::from_iter(text.split_inclusive('\n').map(quote_words));
+    let (mut rest, mut values, mut invalid) = (text.trim_start(), Values::new(), Vec::new());
+    let mut is_whole = true;
+    loop {
+        let mut documents = Deserializer::from_str(rest).into_iter::<&RawValue>();
+        let (document, length) = match documents.next() {
+            Some(Ok(raw)) => (flatten_document(raw.get(), &mut is_whole), documents.byte_offset()),
+            Some(Err(_)) | None => (None, rest.find("\n{").unwrap_or(rest.len())),
+        };
+        values.extend(document.unwrap_or_else(|| {
+            invalid.push(text.len() - rest.len());
+            leading_members(&rest[..length])
+        }));
+        rest = rest[length..].trim_start();
+        if rest.is_empty() || invalid.len() == MAX_INVALID_PARTS {
+            break;
+        }
+    }
+    if let Some(offset) = invalid.first() {
+        let line = text[..*offset].split('\n').count();
+        add_problem(
+            &mut results,
+            &format!(
+                r#"is not a JSON object (from line {line}), so values may be missing; write one such as {{"loss": 0.25}}"#
+            ),
+        );
+    }
+    if !is_whole {
+        add_problem(
+            &mut results,
+            "has nested values that are left out, because their dotted names are taken or too long",
+        );
+    }
+    Results {
+        values: values.into_iter().filter_map(|(name, it)| Some((name, it?))).collect(),
+        ..results
+    }
+}
+
+pub fn add_problem(results: &mut Results, problem: &str) {
+    let subject =
+        results.error.take().map_or(format!("${VARIABLE}"), |it| format!("{it}; it also"));
+    results.error = Some(format!("{subject} {problem}"));
+}
+
+/// Leaves out values until the cluster accepts the results: first the very long ones, and then the most deeply nested.
+pub fn fit(results: &mut Results) {
+    if results.size() <= Results::MAX_SIZE {
+        return;
+    }
+    let mut values = Vec::from_iter(std::mem::take(&mut results.values));
+    add_problem(
+        results,
+        &format!(
+            "is larger than the limit of 4K with its {}, so some are left out; store large results with --artifacts",
+            counted(values.len(), "value")
+        ),
+    );
+    values.sort_by_key(|(name, it)| (it.len() / 64, name.matches('.').count()));
+    let mut room = Results::MAX_SIZE - results.size();
+    for (name, value) in values {
+        if let Some(left) = room.checked_sub(name.len() + value.len()) {
+            results.values.insert(name, value);
+            room = left;
+        }
+    }
+}
+
+/// Puts quotes around the words that JSON lacks, such as Python's `NaN` or the `.25` of `bc`. An empty value becomes `null`, and a byte
+/// order mark is removed.
+fn quote_words(line: &str) -> String {
+    let (mut rest, mut quoted) = (line.trim_start_matches('\u{feff}'), String::new());
+    let (mut in_string, mut is_escaped) = (false, false);
+    while let Some(next) = rest.chars().next() {
+        let is_end = |it: char| in_string || !(it.is_ascii_alphanumeric() || "+-._".contains(it));
+        let word = rest.split(is_end).next().filter(|it| !it.is_empty());
+        match word {
+            Some(word) if from_str::<&RawValue>(word).is_ok() => quoted.push_str(word),
+            Some(word) => quoted.extend(["\"", word, "\""]),
+            None if !in_string && next == ':' && rest[1..].trim_start().starts_with([',', '}']) => {
+                quoted.push_str(":null")
+            }
+            None => quoted.push(next),
+        }
+        in_string ^= next == '"' && !is_escaped;
+        is_escaped = next == '\\' && !is_escaped;
+        rest = &rest[word.map_or(next.len_utf8(), str::len)..];
+    }
+    quoted
+}
+
+/// Returns the first members of a broken object. `json.dump` leaves one when it meets a value that it cannot write.
+fn leading_members(text: &str) -> Values {
+    let mut ends = text.rmatch_indices(',').take(MAX_INVALID_PARTS);
+    ends.find_map(|(end, _)| flatten_document(&format!("{}}}", &text[..end]), &mut true))
+        .unwrap_or_default()
+}
+
+/// Reads an object, or a table as pandas writes it: by columns or by rows. Its cells are named `COLUMN.ROW`, or `COLUMN` if there is
+/// only the row 0.
+fn flatten_document(text: &str, is_whole: &mut bool) -> Option<Values> {
+    let rows = from_str::<Vec<Object<'_>>>(text).ok().or_else(|| {
+        let object: Object<'_> = from_str(text).ok()?;
+        let cells = object.iter().map(|(name, column)| {
+            let column = from_str::<Object<'_>>(column.get()).ok().filter(|it| it.len() == 1)?;
+            Some((name.clone(), *column.get("0")?))
+        });
+        Some(vec![cells.collect::<Option<_>>().unwrap_or(object)])
+    })?;
+    let mut values = Values::new();
+    for (index, row) in rows.iter().enumerate() {
+        for (name, value) in row {
+            let name = if rows.len() == 1 { name.clone() } else { format!("{name}.{index}") };
+            *is_whole &= flatten(name, value.get(), &mut values);
+        }
+    }
+    Some(values)
+}
+
+/// Adds a value, or the members of an object. Returns whether nothing was lost.
+fn flatten(name: String, text: &str, values: &mut Values) -> bool {
+    // Escapes would hide a secret from the masking, so only a list without them stays text.
+    let list = from_str::<Vec<&RawValue>>(text).ok().filter(|_| text.contains('\\'));
+    let items = list.map(|it| Object::from_iter((0..).map(|index: u32| index.to_string()).zip(it)));
+    let Some(members) = items.or_else(|| from_str(text).ok()) else {
+        let value = from_str(text).unwrap_or_else(|_| Some(text.lines().map(str::trim).collect()));
+        return values.insert(name, value).is_none();
+    };
+    let is_lost =
+        |(key, it): &(String, &RawValue)| !flatten(format!("{name}.{key}"), it.get(), values);
+    name.len() <= MAX_PREFIX && members.into_iter().filter(is_lost).count() == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> (String, Option<String>) {
+        let mut results = parse(text.as_bytes());
+        fit(&mut results);
+        assert!(results.size() <= Results::MAX_SIZE);
+        (
+            Vec::from_iter(results.values.iter().map(|(name, it)| format!("{name}={it}")))
+                .join(" "),
+            results.error,
+        )
+    }
+
+    /// Parsing numbers would round large integers (microsoft/vscode#147621).
+    #[test]
+    fn what_python_and_pandas_write_is_read() {
+        for (text, expected) in [
+            (
+                r#"{"id": 100020003000400011222, "lr": 1e-05, "x": 0.10, "ok": true, "s": "a\"b", "n": null}"#,
+                r#"id=100020003000400011222 lr=1e-05 ok=true s=a"b x=0.10"#,
+            ),
+            (
+                r#"{"a": NaN, "b": -Infinity, "c": "\" NaN \\", "d": Infinity}"#,
+                r#"a=NaN b=-Infinity c=" NaN \ d=Infinity"#,
+            ),
+            (
+                "\u{feff}{\"val\": {\"f1\": [1,\n 2], \"top\": {\"5\": 3}}}",
+                "val.f1=[1,2] val.top.5=3",
+            ),
+            ("{\"a\": 1, \"b\": 1, \"c\": 1}\r\n{\"a\": 2}{\"c\": null}\n", "a=2 b=1"),
+            (r#"{"a":{"0":1},"b":{"0":2}}"#, "a=1 b=2"),
+            (r#"{"a": .25, "b": nan, "c": , "d": 3}"#, "a=.25 b=nan d=3"),
+            (r#"[{"a":1,"b":2}]"#, "a=1 b=2"),
+            (r#"{"a":{"0":1,"1":2}}"#, "a.0=1 a.1=2"),
+            (r#"[{"a":1},{"a":2}]"#, "a.0=1 a.1=2"),
+            (r#"{"a": ["s\u00e9cret"]}"#, "a.0=sécret"),
+        ] {
+            assert_eq!(read(text), (expected.to_owned(), None));
+        }
+    }
+
+    #[test]
+    fn a_bad_member_is_reported_and_the_others_are_kept() {
+        let large = format!(r#"{{"a": "{}", "b": 1}}"#, "x".repeat(Results::MAX_SIZE));
+        let deep = format!(r#"{{"b": 1, "a": {}1{}}}"#, r#"{"":"#.repeat(5000), "}".repeat(5000));
+        for (text, values, problem) in [
+            ("", "", "is not a JSON object"),
+            ("[1]", "", "is not a JSON object"),
+            (r#"{"a": 1, "b": "#, "a=1", "is not a JSON object"),
+            ("{\"a\": 1}\n{\"b\": \"cu\n{\"c\": NaN}", "a=1 c=NaN", "(from line 2)"),
+            (r#"{"a": {"b": 1}, "a.b": 2}"#, "a.b=2", "names are taken"),
+            (&deep, "b=1", "too long"),
+            (&large, "b=1", "is larger than the limit of 4K"),
+        ] {
+            let (found, error) = read(text);
+            assert_eq!(found, values);
+            assert!(error.as_ref().is_some_and(|it| it.contains(problem)), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn a_truncated_file_gives_only_values_that_were_written() {
+        let text = r#"{"a": 1234, "b": {"c": "x,y", "d": 56}, "e": [7, 8], "f": -Infinity}"#;
+        let whole = parse(text.as_bytes()).values;
+        for end in 0..text.len() {
+            let Results { values, error } = parse(&text.as_bytes()[..end]);
+            assert!(
+                error.is_some() && values.iter().all(|(name, it)| whole[name] == *it),
+                "{values:?}"
+            );
+        }
+    }
+}
