@@ -27,6 +27,7 @@ mod thread;
 mod tree;
 mod upload;
 mod walk;
+pub mod writers;
 
 pub use cap_std::fs::Dir;
 

@@ -30,7 +30,7 @@ pub struct Stamp {
     pub device: u64,
     pub inode: u64,
     pub modified: SystemTime,
-    /// The time of the last change to the inode, or else that of its creation.
+    /// The time of the last change to the inode, which no program can set.
     pub changed: SystemTime,
 }
 
@@ -63,7 +63,8 @@ impl Stamp {
         file.is_file().then(|| Stamp { device: file.dev(), inode: file.ino(), modified, changed })
     }
 
-    fn is_settled(&self, now: SystemTime) -> bool {
+    /// Whether any change after `now` gives the file another stamp, if it has no [writers](super::writers).
+    pub fn is_settled(&self, now: SystemTime) -> bool {
         now.duration_since(self.modified.max(self.changed)).is_ok_and(|age| age >= TIME_RESOLUTION)
     }
 }
@@ -103,6 +104,12 @@ impl StatCache {
         Ok(next)
     }
 
+    /// Returns, for each of `files`, whether [`add_files`](Self::add_files) will read it.
+    pub fn lacks(&self, files: &[Stamped]) -> Vec<bool> {
+        let lacks = |run| key(run).is_none_or(|key| !self.0.contains_key(&key));
+        runs(files).flat_map(|run| std::iter::repeat_n(lacks(run), run.len())).collect()
+    }
+
     /// Returns the runs of `files` whose chunks `store` has, and protects those chunks like an upload.
     ///
     /// # Errors
@@ -116,6 +123,10 @@ impl StatCache {
         let missing = BTreeSet::from_iter(answers.try_concat().await?);
         usable.0.retain(|_, chunks| !chunks.iter().any(|it| missing.contains(&it.hash)));
         Ok(usable)
+    }
+
+    pub fn merge(&mut self, other: StatCache) {
+        self.0.extend(other.0);
     }
 
     /// Returns the total size of the cached files in bytes.

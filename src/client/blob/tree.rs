@@ -182,6 +182,32 @@ impl Tree {
         self.read_sequence(&self.root.contents, range)
     }
 
+    /// Returns chunks that hold exactly `range` of the contents, for use in another tree. Stores new ones for its ends if needed.
+    ///
+    /// # Errors
+    /// A chunk cannot be read or stored.
+    pub async fn reuse(&self, range: Range<u64>) -> Result<Vec<ChunkRef>> {
+        let (mut parts, mut chunks) = (self.chunks_in(&self.root.contents, &range), Vec::new());
+        while let Some((mut chunk, part)) = parts.try_next().await?.filter(|_| !range.is_empty()) {
+            if part != (0..chunk.size) {
+                let data =
+                    format::decode_data(&fetch(self.store.clone(), chunk.hash).await?, chunk.size)?;
+                let bytes = format::encode_data(
+                    &data[part.start as usize..part.end as usize],
+                    &mut Default::default(),
+                );
+                chunk = ChunkRef {
+                    hash: BlobHash::of(&bytes),
+                    size: part.end - part.start,
+                    stored: bytes.len() as u32,
+                };
+                self.store.put(vec![bytes.into()]).await?;
+            }
+            chunks.push(chunk);
+        }
+        Ok(chunks)
+    }
+
     /// Lists the hash and declared stored size of every chunk of the snapshot, in batches; a chunk may appear more than once.
     /// Fetches only the index chunks, not the data.
     pub fn chunks(&self) -> BoxStream<'static, Result<Vec<(BlobHash, u32)>>> {

@@ -4,16 +4,15 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, ErrorKind, Read as _},
-    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use cap_std::fs::{MetadataExt as _, OpenOptions, OpenOptionsExt as _};
 
 use super::formats::{self, ACCELERATE_STATE, DCP_METADATA, Integrity, TRAINER_STATE};
 use super::names::{self, has_extension, is_log, is_weights};
-use drigs_client::blob::Dir;
+use drigs_client::blob::{Dir, Stamp};
 
 /// Name of the link or text file with which a job names the checkpoint to restore (DeepSpeed's convention).
 pub const LATEST: &str = "latest";
@@ -32,6 +31,8 @@ pub struct Listing {
     pub links: BTreeMap<PathBuf, PathBuf>,
     /// The links and text files at the top, such as `latest`, that name an entry, with that entry's name.
     pub pointers: BTreeMap<String, String>,
+    /// The paths that the job's user may not read.
+    pub unreadable: BTreeSet<PathBuf>,
 }
 
 /// A directory with a number in its name, such as `run/checkpoint-10`, or a file outside of such directories.
@@ -60,12 +61,15 @@ pub enum Role {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
+    pub device: u64,
     pub inode: u64,
     pub size: u64,
     pub mode: u32,
     pub modified: SystemTime,
     /// The earlier of the times of creation and modification.
     pub created: SystemTime,
+    /// See [`Stamp::changed`].
+    pub changed: SystemTime,
 }
 
 impl Listing {
@@ -98,7 +102,7 @@ impl Listing {
     }
 
     /// Lists the paths in `pending` and everything below them. Does not look for `pointers` or side files.
-    pub(super) fn read_below(dir: &Dir, mut pending: Vec<PathBuf>) -> io::Result<Listing> {
+    pub fn read_below(dir: &Dir, mut pending: Vec<PathBuf>) -> io::Result<Listing> {
         pending.retain(|it| !OWN_PREFIXES.iter().any(|own| it.to_string_lossy().starts_with(own)));
         let (mut listing, mut count) = (Listing::default(), 0);
         let mut entries = BTreeMap::<PathBuf, BTreeMap<PathBuf, Version>>::new();
@@ -106,7 +110,7 @@ impl Listing {
             count += 1;
             if count + pending.len() > MAX_FILES {
                 return Err(io::Error::other(format!(
-                    "the checkpoint directory has more than {MAX_FILES} files; delete old checkpoints"
+                    "there are more than {MAX_FILES} files; delete old ones, or put small ones into an archive"
                 )));
             }
             let is_numbered =
@@ -133,6 +137,9 @@ impl Listing {
             match visit() {
                 // The job is deleting an old checkpoint.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                    _ = listing.unreadable.insert(path)
+                }
                 Err(error) => {
                     return Err(io::Error::new(
                         error.kind(),
@@ -164,26 +171,23 @@ impl Listing {
         self.links.retain(|path, _| is_kept(path));
     }
 
-    /// Returns the names of the entries in which some process has a file other than a log open for writing.
-    pub fn being_written(&self) -> BTreeSet<String> {
-        let mut files = BTreeMap::<_, Vec<_>>::new();
-        for entry in &self.entries {
-            for (path, version) in &entry.files {
-                files.entry(path.file_name()).or_default().push((version.inode, &entry.name));
+    /// Removes single files, and the entries that then have none.
+    pub fn remove_files(&mut self, paths: &BTreeSet<PathBuf>) {
+        self.entries.retain_mut(|entry| {
+            let count = entry.all_files().count();
+            entry.files.retain(|path, _| !paths.contains(path));
+            entry.logs.retain(|path, _| !paths.contains(path));
+            if entry.all_files().count() < count {
+                entry.modified =
+                    entry.files.values().map(|it| it.modified).max().unwrap_or(entry.modified);
             }
-        }
-        let list = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
-        let descriptors = list("/proc".into()).flat_map(|process| list(process.path().join("fd")));
-        let entry_of = |link: fs::DirEntry| {
-            // The link's permissions show the descriptor's access mode.
-            link.metadata().ok().filter(|it| it.mode() & 0o200 != 0)?;
-            // Compare names first, because a `stat` of an unrelated file can hang.
-            let target = fs::read_link(link.path()).ok()?;
-            let candidates = files.get(&target.file_name())?;
-            let inode = fs::metadata(link.path()).ok()?.ino();
-            candidates.iter().find(|it| it.0 == inode).map(|it| it.1.clone())
-        };
-        descriptors.filter_map(entry_of).collect()
+            count == 0 || entry.all_files().next().is_some()
+        });
+        self.entries.sort_by_key(|it| it.modified);
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = (&PathBuf, &Version)> {
+        self.entries.iter().flat_map(Entry::all_files)
     }
 }
 
@@ -209,6 +213,10 @@ impl Entry {
         let last = |files: &BTreeMap<PathBuf, Version>| files.values().map(|it| it.modified).max();
         let modified = last(&files).or(last(&logs)).or(directory.map(|it| it.modified));
         Entry { name, role, files, logs, modified: modified.unwrap_or(SystemTime::UNIX_EPOCH) }
+    }
+
+    pub fn all_files(&self) -> impl Iterator<Item = (&PathBuf, &Version)> {
+        self.files.iter().chain(&self.logs)
     }
 
     pub fn step(&self) -> Option<u64> {
@@ -285,7 +293,14 @@ impl Version {
         let modified = metadata.modified()?.into_std();
         let created = metadata.created().map_or(modified, |it| it.into_std().min(modified));
         let (inode, size, mode) = (metadata.ino(), metadata.len(), metadata.mode() & 0o777);
-        Ok(Version { inode, size, mode, modified, created })
+        let changed = SystemTime::UNIX_EPOCH
+            + Duration::new(metadata.ctime().max(0) as u64, metadata.ctime_nsec() as u32);
+        Ok(Version { device: metadata.dev(), inode, size, mode, modified, created, changed })
+    }
+
+    pub fn stamp(self) -> Stamp {
+        let Version { device, inode, modified, changed, .. } = self;
+        Stamp { device, inode, modified, changed }
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::{
 
 use super::{
     cache::Cache,
-    checkpoint::{self, Setup, TaskDir},
+    checkpoint::{self, Output, Setup, TaskDir},
     client::{Client, is_store_failure},
     datasets::{self, DatasetDownload},
     large_files,
@@ -209,10 +209,29 @@ impl Download {
         if !remote.inputs.is_empty() || remote.checkpoint_sync {
             let snapshots = self.fetch_inputs(&plan, &draft, &self.store(owner)).await?;
             if let Some(path) = plan.checkpoint_dir.clone() {
+                let results_file = project::results::path(
+                    &draft.target,
+                    spec.uses_container() || account.is_some(),
+                );
+                if let Some(own) = snapshots.first() {
+                    let restored =
+                        Box::pin(self.restore_outputs(*own, &plan, &draft, &results_file));
+                    let context = "cannot restore the artifacts and results of the earlier attempt";
+                    match restored.await.map_err(|error| explain_denial(error, &plan)) {
+                        // The job can still resume from its checkpoint.
+                        Err(blob::Error::Refused(cause)) => {
+                            checkpoint_notices.push(format!("{context}: {cause}"))
+                        }
+                        result => result.context(context)?,
+                    }
+                }
+                (setup.results_file, setup.interval) =
+                    (Some(results_file), spec.checkpoint.as_ref().map(|it| it.interval));
                 let (store, enter) = (self.client.store(), draft.clone().checkpoint_opener(path));
                 let restored = checkpoint::restore(&store, &snapshots, enter, is_new, &mut setup);
-                checkpoint_notices =
-                    restored.await.context("cannot restore the job's checkpoint directory")?;
+                checkpoint_notices.extend(
+                    restored.await.context("cannot restore the job's checkpoint directory")?,
+                );
                 let draft = draft.clone();
                 let written = spawn_blocking(move || setup.write(&draft.path)).await?;
                 written
@@ -231,6 +250,45 @@ impl Download {
             _task_dir: task_dir,
             _dataset_locks: dataset_locks,
         })
+    }
+
+    async fn restore_outputs(
+        &self,
+        snapshot: TreeRef,
+        plan: &Plan,
+        draft: &Arc<Draft>,
+        results_file: &Path,
+    ) -> blob::Result<()> {
+        let (store, dirs) = (
+            self.client.store(),
+            [plan.working_dir.clone(), results_file.parent().map(Path::to_owned)],
+        );
+        for (output, path) in Output::ALL.into_iter().zip(dirs) {
+            let (draft, Some(path)) = (draft.clone(), path) else { continue };
+            let own = path.strip_prefix(draft.target.path()).map(|it| draft.path.join(it)).ok();
+            let is_new = own.is_some();
+            let enter = move || {
+                if let Some(own) =
+                    own.as_ref().filter(|_| draft.account.is_some() && output == Output::Results)
+                {
+                    let created = attempt_dir::create_owned_dir(own, draft.account.as_ref());
+                    created
+                        .and_then(|()| attempt_dir::allow_traversal(&draft.path))
+                        .map_err(io_error("create", own))?;
+                }
+                draft.enter(&path)
+            };
+            checkpoint::restore_outputs(
+                &store,
+                snapshot,
+                plan.node,
+                output,
+                Arc::new(enter),
+                is_new,
+            )
+            .await?;
+        }
+        Ok(())
     }
 
     /// Downloads the files that were submitted with the job.

@@ -56,12 +56,16 @@ impl Upload {
             false => (Some(Plan::default()), None),
         };
         let mut log = log::Uploader::new(self.client.clone(), dir.clone(), self.budget.clone());
-        let mut checkpoints =
-            checkpoint::Uploader::new(self.client.clone(), plan.clone(), dir.clone(), started)
-                .await;
+        let mut checkpoints = checkpoint::Uploader::new(
+            self.client.clone(),
+            plan.clone(),
+            self.data_dir.clone(),
+            started,
+        )
+        .await;
         let sync = async {
             if let Some(checkpoints) = &mut checkpoints {
-                Box::pin(checkpoints.run(&dir)).await;
+                Box::pin(checkpoints.run()).await;
             }
         };
         let (mut outcome, stores_log) = tokio::select! {
@@ -74,14 +78,30 @@ impl Upload {
             }
         };
         let has_failed = outcome.reason != EndReason::Success;
-        let results = Box::pin(self.store_results(&dir, plan, checkpoints, &mut outcome));
+        let has_sync = checkpoints.is_some();
+        let results = Box::pin(async {
+            let mut is_uploaded = true;
+            // The checkpoint goes first, because the machine may be about to terminate.
+            if let Some(checkpoints) = &mut checkpoints
+                && let Err(error) = checkpoints.finish(&outcome).await
+            {
+                is_uploaded = false;
+                mark(&dir, KEEP).await;
+                outcome.append_message(&format!("cannot upload the last checkpoint: {error}"));
+            }
+            let notes = self.store_results(&dir, plan, checkpoints.as_mut(), &mut outcome).await;
+            if let Some(checkpoints) = checkpoints {
+                checkpoints.release(is_uploaded).await;
+            }
+            notes
+        });
         let ((), notes) = futures::future::join(last_batch, results).await;
         if has_failed && self.has_results && self.room.is_enabled() && allow_eviction(&dir).await {
             outcome.append_message(
                 "the worker's disk is nearly full, so it may delete these files at any time",
             );
         }
-        if !notes.is_empty() {
+        if has_sync || !notes.is_empty() {
             append_notes(&dir, notes).await;
             if stores_log {
                 log.finish().await;
@@ -90,12 +110,12 @@ impl Upload {
         Some(outcome)
     }
 
-    /// Uploads the last checkpoint and the artifacts, and records any problem in `outcome`. Returns notes for the job's output.
+    /// Uploads the artifacts, and records any problem in `outcome`. Returns notes for the job's output.
     async fn store_results(
         &self,
         dir: &AttemptDir,
         plan: Option<Plan>,
-        checkpoints: Option<checkpoint::Uploader>,
+        checkpoints: Option<&mut checkpoint::Uploader>,
         outcome: &mut Ending,
     ) -> Vec<String> {
         let Some(plan) = plan else {
@@ -104,19 +124,28 @@ impl Upload {
             record_problem(outcome, EndReason::Exit, problem);
             return Vec::new();
         };
-        // The checkpoint goes first, because the machine may be about to terminate.
-        if let Some(mut checkpoints) = checkpoints
-            && let Err(error) = checkpoints.finish(outcome).await
-        {
-            mark(dir, KEEP).await;
-            outcome.append_message(&format!("cannot upload the last checkpoint: {error}"));
-        }
+
         if plan.artifacts.is_empty() || dir.path().join(UPLOADED).exists() {
             return Vec::new();
         }
-        let result = match outcome.reason == EndReason::Success && self.room.is_enabled() {
-            true => self.store_when_room(dir, &plan).await,
-            false => self.store_artifacts(&plan).await,
+        let mut first_try = None;
+        if let Some(checkpoints) = checkpoints.filter(|_| outcome.reason == EndReason::Success) {
+            match self.store_artifacts(&plan).await {
+                // The snapshot's copy of the artifacts also counts towards the limits. If it stays, the next try reports the refusal.
+                Err(blob::Error::Store(error))
+                    if error.kind == drigs_client::api::ErrorKind::Conflict =>
+                {
+                    _ = checkpoints.drop_artifacts().await
+                }
+                result => first_try = Some(result),
+            }
+        }
+        let result = match first_try {
+            Some(result) => result,
+            None if outcome.reason == EndReason::Success && self.room.is_enabled() => {
+                self.store_when_room(dir, &plan).await
+            }
+            None => self.store_artifacts(&plan).await,
         };
         // Usually only the first node of a gang writes results, and a job that did not succeed may not have got that far.
         let expects_all = plan.node == 0 && outcome.reason == EndReason::Success;

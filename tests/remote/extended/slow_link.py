@@ -6,13 +6,17 @@ from cluster import shell
 from drigs_testing import wait_for
 
 # The short queue lets heartbeats pass.
-SHAPE = "root tbf rate 2mbit burst 64k latency 200ms"
+SHAPE = "root tbf rate {}mbit burst 64k latency 200ms"
+
+
+def limit_uplink(worker, mbit):
+    worker.shell(f"tc qdisc add dev eth0 {SHAPE.format(mbit)}")
 
 
 @contextlib.contextmanager
 def slow_link(worker):
-    shell(f"tc qdisc add dev {worker.link} {SHAPE}")
-    worker.shell(f"tc qdisc add dev eth0 {SHAPE}")
+    shell(f"tc qdisc add dev {worker.link} {SHAPE.format(2)}")
+    limit_uplink(worker, 2)
     try:
         yield
     finally:

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use super::select::POLL_INTERVAL;
+use super::busy::POLL_INTERVAL;
 use crate::checkpoint_dir::{Entry, Listing, names::series, open};
 use drigs_client::blob::Dir;
 

@@ -14,7 +14,7 @@ use tracing::warn;
 use super::manifest::Location;
 use crate::attempt_dir::{self, AttemptDir, DataDir, KEEP, allow_traversal, create_private};
 use crate::staging::plan::{CHECKPOINTS, Directories, Plan};
-use drigs_core::model::TaskId;
+use drigs_core::model::{Millis, TaskId};
 
 /// A directory that every machine has, and every worker can write to.
 const SHARED_ROOT: &str = "/var/tmp";
@@ -48,6 +48,12 @@ pub struct Setup {
     pub budget: Option<u64>,
     /// The names of the restored checkpoints, oldest first.
     pub restored: Vec<String>,
+    /// The job's time between checkpoints.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval: Option<Millis>,
+    /// The host path of `$DRIGS_RESULTS_FILE`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub results_file: Option<PathBuf>,
 }
 
 impl Setup {
@@ -69,7 +75,7 @@ impl Setup {
             Location { path, resolved }
         });
         let task_dir = task_dir.map(|it| it.path.clone());
-        Setup { location, task_dir, budget: Some(budget), restored: Vec::new() }
+        Setup { location, task_dir, budget: Some(budget), ..Setup::default() }
     }
 }
 

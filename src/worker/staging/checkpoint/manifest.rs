@@ -34,6 +34,11 @@ pub struct Manifest {
     /// Messages about what the snapshot lacks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub omissions: Vec<String>,
+    /// Like `attributes`, for the [outputs](super::outputs). Those come last, so workers that do not know them restore none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub output_attributes: Vec<(SystemTime, u32)>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub node: u32,
 }
 
 /// Where a job sees its checkpoint directory.

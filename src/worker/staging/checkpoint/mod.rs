@@ -1,15 +1,21 @@
 //! `--checkpoint-sync`: uploads snapshots of a job's checkpoint directory, and restores the last one for the next attempt.
 
 mod budget;
+mod busy;
+mod capture;
+mod held;
 mod location;
 mod manifest;
+mod outputs;
 mod restore;
+mod scan;
 mod select;
 mod send;
 mod upload;
 
 pub use self::{
     location::{Setup, TaskDir, sweep},
+    outputs::{Output, restore as restore_outputs},
     restore::{Enter, restore},
     upload::Uploader,
 };

@@ -7,21 +7,22 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 
+use futures::{TryStreamExt as _, future};
+
 use super::{
+    busy::LARGE,
     location::Setup,
     manifest::{self, Location, Manifest},
 };
 use crate::checkpoint_dir::{self, Integrity, LATEST, Listing, names::step, open};
-use crate::staging::user::io_error;
+use crate::{staging::user::io_error, system::clock::CLOCK_TICK};
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{self, Dir, Entry, Extractor, Kind, Limits, Sink, Tree};
 use drigs_core::model::TreeRef;
 
-/// The longest timer tick of a Linux kernel, which limits the precision of file modification times.
-const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// Maximum length of a message from a manifest in the job's output, in characters.
 const MAX_NOTICE_CHARS: usize = 2000;
 
@@ -63,10 +64,21 @@ pub async fn restore(
         if !manifest.entries.is_empty() && manifest.entries.iter().all(is_present) {
             continue;
         }
+        // The outputs are downloaded separately.
+        let others = tree.entries().try_filter_map(|it| {
+            let is_own = it.entry.path.as_os_str().as_encoded_bytes().starts_with(b".drigs-");
+            future::ok(
+                (is_own && it.entry.size() >= LARGE)
+                    .then(|| it.offset..it.offset + it.entry.size()),
+            )
+        });
+        let omitted: Vec<_> = others.try_collect().await?;
         let manifest = Arc::new(manifest);
         let extract = || {
             let (enter, target, manifest) = (enter.clone(), target.clone(), manifest.clone());
-            tree.download(Path::new(""), move |it| target.extract(&enter()?, &manifest, it))
+            tree.download_except(omitted.clone(), move |it| {
+                target.extract(&enter()?, &manifest, it)
+            })
         };
         match extract().await {
             // Another node of the gang has just created the same checkpoint in a shared directory.
@@ -85,7 +97,7 @@ pub async fn restore(
 
 fn notices(manifest: &Manifest, setup: &Setup) -> Vec<String> {
     let shorten = |text: &String| text.chars().take(MAX_NOTICE_CHARS).collect::<String>();
-    let mut notices: Vec<String> = manifest.omissions.iter().take(2).map(shorten).collect();
+    let mut notices: Vec<String> = manifest.omissions.iter().take(4).map(shorten).collect();
     match manifest.location.as_ref().zip(setup.location.as_ref()) {
         Some((old, new)) if old.path != new.path => notices.push(format!(
             "the checkpoint directory was {} and is {} on this worker, so absolute paths in checkpoints are no longer valid; to keep one path, give --checkpoint-dir an absolute one",

@@ -1,35 +1,19 @@
 //! Decides whether a checkpoint directory can be copied now. A snapshot is the whole directory, without the save in progress.
+//!
+//! Where a save ends is a guess. It can delay a snapshot by [`MAX_DELAY`]; after that, every file without a writer counts as finished.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
-    time::{Duration, SystemTime},
+    path::{Path, PathBuf},
+    time::SystemTime,
 };
 
+use super::busy::{Activity, LARGE, MAX_DELAY, POLL_INTERVAL, Use, Writer};
 use crate::checkpoint_dir::{
     Entry, Integrity, LATEST, Listing, Role,
     names::{series, step},
 };
 use drigs_client::blob::Dir;
-
-/// Interval between scans of the checkpoint directory. A file that is unchanged between two scans is no longer being written.
-pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Size up to which a side file is copied even while it changes.
-const MAX_STATUS_BYTES: u64 = 1 << 20;
-/// Number of scans after which a larger side file that keeps changing, such as a database, is left out.
-const MAX_BUSY_SCANS: u32 = 30;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Writer {
-    Running,
-    Succeeded,
-    /// The job obeyed a stop request before it had to be killed.
-    Stopped,
-    /// The job exited with an error at this time.
-    Failed(SystemTime),
-    /// A signal ended the job at this time.
-    Killed(SystemTime),
-}
 
 /// Follows a checkpoint directory from scan to scan.
 #[derive(Clone, Default)]
@@ -43,55 +27,97 @@ pub struct Watch {
     /// The last snapshot that this attempt took.
     pub snapshot: Listing,
     pub seen: Listing,
-    /// The entries in which a file was open for writing at the last scan.
-    pub open: BTreeSet<String>,
-    /// For how many scans in a row each entry has been open or changing.
-    pub busy: BTreeMap<String, u32>,
+    pub activity: Activity,
+    /// For how many delay units a guess has kept a change out of the snapshots.
+    pub delay: u32,
+    /// Whether the last scan found a checkpoint, finished or not, that is not stored.
+    pub is_behind: bool,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-pub enum Decision {
-    /// The last snapshot is still the newest complete one.
-    Keep,
-    /// The named entry is unfinished, and a snapshot without it would be useless.
-    Wait(String),
-    /// The job has finished writing a checkpoint. Upload these files now.
-    Take(Listing),
-    /// There is no new checkpoint, but other files have changed, such as a log. Uploads of these changes are rate-limited.
-    Refresh(Listing),
+/// What to store of a directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Choice {
+    pub listing: Listing,
+    /// The paths that are *held*: they keep the version of the last snapshot, or are left out if that has none.
+    pub held: BTreeSet<PathBuf>,
+    /// The files of `listing` that belong to no save, so that a later version will do.
+    pub independent: BTreeSet<PathBuf>,
+    /// Whether the listing has a checkpoint that the last snapshot lacks.
+    pub has_checkpoint: bool,
+    pub has_changed: bool,
 }
 
 impl Watch {
-    /// Records a scan of `dir`, and decides what to upload.
-    pub fn next(&mut self, dir: &Dir, mut listing: Listing, writer: Writer) -> Decision {
+    /// Records a scan of `dir`, and decides what to upload. Fails with the name of an unfinished entry without which a snapshot
+    /// would be useless.
+    pub fn next(
+        &mut self,
+        dir: &Dir,
+        mut listing: Listing,
+        writer: Writer,
+    ) -> Result<Choice, String> {
         // Only rank 0 updates pointers and files such as `model.pt`, so the restored copies of other nodes go out of date.
         if self.node > 0 {
             listing.pointers.clear();
             listing.links.retain(|path, _| path.iter().count() > 1);
             listing.entries.retain(|it| self.is_written_by_job(it) || it.step().is_some());
         }
-        let (before, uploaded) = (by_name(&self.seen), by_name(&self.snapshot));
-        let is_changed = |it: &Entry| self.is_written_by_job(it) && !is_in(&uploaded, it);
-        let changed: BTreeSet<&str> =
-            listing.entries.iter().filter(|it| is_changed(it)).map(|it| &*it.name).collect();
-        let open = if changed.is_empty() { BTreeSet::new() } else { listing.being_written() };
-        let is_busy = |it: &&Entry| open.contains(&it.name) || !is_in(&before, it);
-        let count = |it: &Entry| (it.name.clone(), self.busy.get(&it.name).map_or(1, |it| it + 1));
-        let busy = listing.entries.iter().filter(is_busy).map(count).collect();
-        let scan =
-            Scan { watch: self, dir, listing: &listing, before, changed, open: &open, writer };
-        let decision = match scan.unfinished() {
-            Ok(unfinished) => scan.decide(&unfinished),
-            Err(name) => Decision::Wait(name),
+        let earlier = self.activity.clone();
+        self.activity.observe(&listing, &self.snapshot, writer);
+        let is_overdue = self.delay >= MAX_DELAY && writer == Writer::Running;
+        let mut independent = BTreeSet::new();
+        for entry in &listing.entries {
+            let is_status =
+                entry.role == Role::Side && (entry.size() <= LARGE || entry.name.ends_with(".txt"));
+            let is_busy = |it: &Path| {
+                self.activity.has(it, Use::stays_busy)
+                    || (writer != Writer::Running && earlier.has(it, Use::stays_busy))
+            };
+            let files = entry.files.keys().filter(|it| is_status || is_busy(it));
+            independent.extend(files.chain(entry.logs.keys()).cloned());
+        }
+        let mut saves = listing.clone();
+        saves.remove_files(&independent);
+        let mut uploaded = self.snapshot.clone();
+        uploaded.remove_files(&independent);
+        let (before, uploaded) = (by_name(&self.seen), by_name(&uploaded));
+        let is_changed = |it: &&Entry| self.is_written_by_job(it) && !is_in(&uploaded, it);
+        let changed =
+            BTreeSet::from_iter(saves.entries.iter().filter(is_changed).map(|it| &*it.name));
+        let is_behind = saves.checkpoints().any(|it| changed.contains(&*it.name));
+        let scan = Scan {
+            watch: self,
+            dir,
+            listing: &saves,
+            before,
+            changed,
+            earlier,
+            writer,
+            is_overdue,
         };
-        (self.seen, self.open, self.busy) = (listing, open, busy);
-        decision
+        let unfinished = scan.unfinished();
+        let is_delayed = !unfinished.as_ref().is_ok_and(BTreeSet::is_empty);
+        let choice = unfinished.and_then(|it| scan.choose(listing, independent, &it));
+        // A save that is ready only waits for the upload before it, and must not use up the time of the next.
+        self.delay = match &choice {
+            Ok(it) if it.has_checkpoint => self.delay,
+            Ok(_) if !is_delayed => 0,
+            Ok(_) | Err(_) => self.delay.saturating_add(self.activity.delay),
+        };
+        (self.seen, self.is_behind) = (saves, is_behind);
+        choice
     }
 
-    /// Records that `snapshot` was uploaded. It includes the checkpoints that the budget left out.
-    pub fn set_uploaded(&mut self, snapshot: Listing) {
-        self.stored = snapshot.checkpoints().map(|it| it.name.clone()).collect();
-        self.snapshot = snapshot;
+    /// Records that `choice` was uploaded. It includes the checkpoints that the budget left out.
+    pub fn set_uploaded(&mut self, choice: Choice) {
+        self.stored.retain(|it| choice.held.contains(Path::new(it)));
+        let saves = choice
+            .listing
+            .checkpoints()
+            .filter(|it| !choice.independent.contains(Path::new(&it.name)));
+        self.stored.extend(saves.map(|it| it.name.clone()));
+        self.delay = if choice.has_checkpoint || self.delay >= MAX_DELAY { 0 } else { self.delay };
+        self.snapshot = choice.listing;
     }
 
     /// Whether an earlier version of `entry` is in this attempt's last snapshot, or was restored.
@@ -102,23 +128,60 @@ impl Watch {
 
     fn is_written_by_job(&self, entry: &Entry) -> bool {
         Some(entry.modified) >= self.started
+            || entry.all_files().any(|(_, it)| Some(it.changed) >= self.started)
     }
 }
 
-/// Whether a side file is copied as it is, even while it changes.
-pub fn is_status(entry: &Entry) -> bool {
-    entry.role == Role::Side && (entry.size() <= MAX_STATUS_BYTES || entry.name.ends_with(".txt"))
+impl Choice {
+    /// Returns when the newest file of a save was written.
+    pub fn last_save(&self) -> Option<SystemTime> {
+        self.listing
+            .files()
+            .filter(|(path, _)| !self.independent.contains(*path))
+            .map(|(_, it)| it.changed)
+            .max()
+    }
+
+    /// Holds the files that are unfinished, or may be. `last_save` is that of the checkpoint directory.
+    pub fn hold_unfinished(
+        &mut self,
+        dir: &Dir,
+        activity: &Activity,
+        writer: Writer,
+        last_save: Option<SystemTime>,
+    ) {
+        for entry in &self.listing.entries {
+            let is_whole = || {
+                self.listing.pointers.contains_key(&entry.name)
+                    || entry.integrity(dir, true) == Integrity::Complete
+            };
+            for (path, version) in entry.all_files() {
+                let may_be_cut = self.independent.contains(path)
+                    && !entry.logs.contains_key(path)
+                    && writer.may_have_cut(version, last_save)
+                    && !activity.has(path, |it| it.is_appended || it.has_full_size);
+                if activity.has(path, Use::is_unfinished) || (may_be_cut && !is_whole()) {
+                    self.held.insert(path.clone());
+                }
+            }
+        }
+        self.held.extend(self.listing.unreadable.iter().cloned());
+        self.listing.remove_files(&self.held);
+    }
 }
 
 struct Scan<'a> {
     watch: &'a Watch,
     dir: &'a Dir,
+    /// Without the [independent](Choice::independent) files.
     listing: &'a Listing,
     /// The entries of the previous scan.
     before: BTreeMap<&'a str, &'a Entry>,
     /// The entries that the job has written since the last snapshot.
     changed: BTreeSet<&'a str>,
-    open: &'a BTreeSet<String>,
+    /// The activity at the previous scan.
+    earlier: Activity,
+    is_overdue: bool,
     writer: Writer,
 }
 
@@ -137,15 +200,16 @@ impl Scan<'_> {
             if !changed.contains(&*entry.name) || self.is_finished(entry, previous, is_single) {
                 continue;
             }
-            let can_leave_out = match entry.role {
-                Role::Log | Role::Temporary => {
-                    (is_single || !is_in_place) && !watch.has_uploaded(entry)
-                }
-                Role::Side => watch.busy.get(&entry.name) >= Some(&MAX_BUSY_SCANS),
-                Role::Checkpoint => {
-                    previous.is_some() && !is_in_place && !watch.stored.contains(&entry.name)
-                }
-            };
+            let can_leave_out = self.is_overdue
+                || match entry.role {
+                    Role::Log | Role::Temporary => {
+                        (is_single || !is_in_place) && !watch.has_uploaded(entry)
+                    }
+                    Role::Side => self.writer != Writer::Running,
+                    Role::Checkpoint => {
+                        previous.is_some() && !is_in_place && !watch.stored.contains(&entry.name)
+                    }
+                };
             if !can_leave_out {
                 return Err(entry.name.clone());
             }
@@ -157,7 +221,7 @@ impl Scan<'_> {
             !watch.stored.contains(&it.name) && it.step().is_some_and(|it| steps.contains(&it))
         });
         names.extend(same_step.map(|it| it.name.clone()));
-        match listing.pointers.values().find(|it| names.contains(*it)) {
+        match listing.pointers.values().find(|it| names.contains(*it) && !self.is_overdue) {
             Some(target) => Err(target.clone()),
             None => Ok(names),
         }
@@ -167,21 +231,29 @@ impl Scan<'_> {
     /// file is a whole checkpoint.
     fn is_finished(&self, entry: &Entry, previous: Option<&Entry>, is_single: bool) -> bool {
         let Scan { watch, dir, listing, before, writer, .. } = self;
-        let earlier = before.get(&*entry.name).copied();
-        if *writer == Writer::Succeeded
-            || entry.role == Role::Log
-            || (is_status(entry) && earlier.is_none_or(is_status))
-        {
-            return true;
+        // What the last scan saw of the job's own files may have been half-written too.
+        let earlier = before
+            .get(&*entry.name)
+            .copied()
+            .filter(|it| !watch.is_written_by_job(it) || it.files == entry.files);
+        let earlier =
+            || earlier.or_else(|| watch.snapshot.entries.iter().find(|it| it.name == entry.name));
+        let is_open =
+            |activity: &Activity| entry.files.keys().any(|it| activity.has(it, |it| it.is_open));
+        if is_open(&watch.activity) {
+            // In a directory that was waited for in vain, only the open files are held.
+            return self.is_overdue && !entry.is_file() && previous.is_none();
         }
-        if self.open.contains(&entry.name) {
-            return false;
+        if *writer == Writer::Succeeded || self.is_overdue {
+            return true;
         }
         let integrity = entry.integrity(dir, watch.node == 0);
         let is_verified = integrity == Integrity::Complete;
         let is_named =
             entry.step().is_some() && listing.pointers.values().any(|it| *it == entry.name);
-        let has_usual_size = || previous.or(earlier).is_some_and(|it| it.size() == entry.size());
+        let sizes = |it: &Entry| Vec::from_iter(it.files.values().map(|it| it.size));
+        let has_usual_size =
+            || previous.or_else(earlier).is_some_and(|it| sizes(it) == sizes(entry));
         let is_whole_checkpoint = is_verified
             && is_single
             && (previous.is_some() || !entry.is_file() || has_usual_size());
@@ -193,16 +265,21 @@ impl Scan<'_> {
             || match *writer {
                 Writer::Running => is_unchanged || (is_named && previous.is_some()),
                 Writer::Succeeded | Writer::Stopped => true,
-                Writer::Failed(_) if is_verified || is_named => true,
+                // The code may be that of a wrapper whose program was killed during a long write.
+                Writer::Failed(_) if is_verified || is_named || entry.size() < LARGE => true,
                 Writer::Killed(_) if is_named => true,
-                Writer::Failed(_) | Writer::Killed(_)
-                    if is_unchanged && watch.open.contains(&entry.name) =>
-                {
+                Writer::Failed(_) | Writer::Killed(_) if is_unchanged && is_open(&self.earlier) => {
                     false
                 }
                 Writer::Failed(at) => is_older(at) || has_usual_size(),
                 Writer::Killed(at) if entry.step().is_some() && is_single => {
-                    is_older(at) || is_verified || has_usual_size()
+                    let is_next = |it: &Entry| {
+                        it.step() > entry.step() && series(&it.name) == series(&entry.name)
+                    };
+                    is_older(at)
+                        || is_verified
+                        || has_usual_size()
+                        || listing.checkpoints().any(is_next)
                 }
                 Writer::Killed(at) => is_older(at),
             };
@@ -228,26 +305,41 @@ impl Scan<'_> {
         has_ended && !awaits_latest && !awaits_end && (!looks_unfinished || has_moved_on)
     }
 
-    fn decide(&self, unfinished: &BTreeSet<String>) -> Decision {
-        let Scan { watch, changed, .. } = self;
-        let mut snapshot = self.listing.clone();
-        snapshot.remove(unfinished);
-        let is_changed = |it: &Entry| changed.contains(&*it.name);
-        let has = |name: &String| snapshot.checkpoints().any(|it| it.name == *name);
+    fn choose(
+        &self,
+        mut listing: Listing,
+        mut independent: BTreeSet<PathBuf>,
+        unfinished: &BTreeSet<String>,
+    ) -> Result<Choice, String> {
+        let Scan { watch, changed, writer, .. } = self;
+        let pointers = listing.pointers.iter().filter(|(_, it)| unfinished.contains(*it));
+        let mut held =
+            BTreeSet::from_iter(unfinished.iter().chain(pointers.map(|it| it.0)).cloned());
+        listing.remove(&held);
+        // A later version of a pointer may name a checkpoint that the snapshot lacks.
+        listing.pointers.keys().for_each(|it| _ = independent.remove(Path::new(it)));
+        let has_checkpoint = listing.checkpoints().any(|it| changed.contains(&*it.name));
+        let lacks = |name: &&String| listing.entries.iter().all(|it| it.name != **name);
         let has_weights = |it: &Listing| it.checkpoints().any(Entry::has_weights);
-        let has_new_checkpoint = snapshot.checkpoints().any(is_changed);
         // A job that deletes its checkpoint before it writes the next must not empty the stored one.
-        if (!has_new_checkpoint && watch.stored.last().is_some_and(|it| !has(it)))
-            || (has_weights(&watch.snapshot) && !has_weights(&snapshot))
+        if *writer != Writer::Succeeded
+            && let Some(last) = watch.stored.last()
+            && ((!has_checkpoint && lacks(&last))
+                || (has_weights(&watch.snapshot) && !has_weights(&listing)))
         {
-            return Decision::Keep;
+            if !self.is_overdue {
+                return Err(last.clone());
+            }
+            held.extend(watch.stored.iter().filter(lacks).cloned());
         }
-        let is_used = snapshot.entries.iter().any(|it| watch.is_written_by_job(it));
-        match (has_new_checkpoint, is_used && snapshot != watch.snapshot) {
-            (true, _) => Decision::Take(snapshot),
-            (false, true) => Decision::Refresh(snapshot),
-            (false, false) => Decision::Keep,
-        }
+        let held = held.iter().map(PathBuf::from).collect();
+        let mut choice = Choice { listing, held, independent, has_checkpoint, has_changed: false };
+        choice.hold_unfinished(self.dir, &watch.activity, *writer, choice.last_save());
+        let is_used = choice.listing.entries.iter().any(|it| watch.is_written_by_job(it));
+        choice.has_changed =
+            (is_used || *writer == Writer::Succeeded) && choice.listing != watch.snapshot;
+        choice.has_checkpoint &= choice.has_changed;
+        Ok(choice)
     }
 }
 
@@ -262,7 +354,7 @@ fn is_in(entries: &BTreeMap<&str, &Entry>, entry: &Entry) -> bool {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::{fs, io::Write as _};
+    use std::{fs, io::Write as _, time::Duration};
 
     use super::*;
 
@@ -305,11 +397,12 @@ pub(super) mod tests {
         fn scan(&mut self, writer: Writer) -> String {
             let dir = self.dir();
             match self.watch.next(&dir, Listing::read(&dir).unwrap(), writer) {
-                Decision::Keep => String::from("keep"),
-                Decision::Wait(name) => format!("wait for {name}"),
-                Decision::Take(snapshot) | Decision::Refresh(snapshot) => {
-                    let names: Vec<_> = snapshot.entries.iter().map(|it| it.name.clone()).collect();
-                    self.watch.set_uploaded(snapshot);
+                Ok(choice) if !choice.has_changed => String::from("keep"),
+                Err(name) => format!("wait for {name}"),
+                Ok(choice) => {
+                    let names: Vec<_> =
+                        choice.listing.entries.iter().map(|it| it.name.clone()).collect();
+                    self.watch.set_uploaded(choice);
                     names.join(" ")
                 }
             }
@@ -398,7 +491,8 @@ pub(super) mod tests {
         job.save("step-1.pt", "x");
         let mut decisions = Vec::new();
         for _ in 0..3 {
-            let _open = [job.write("runs/events.out.tfevents.1", "x"), job.write("progress", "x")];
+            let _open = job.write("runs/events.out.tfevents.1", "x");
+            job.write("progress", "x");
             decisions.push(job.scan(Writer::Running));
         }
         let all = "step-1.pt runs/events.out.tfevents.1 progress";
@@ -422,8 +516,9 @@ pub(super) mod tests {
             // No later snapshot lacks the file because it is being written again.
             let _open = job.write(name, "");
             job.write("train.log", "x");
-            let decision = job.scan(Writer::Killed(job.now));
-            assert!(decision.contains(name), "{name}: {decision}");
+            let (dir, killed) = (job.dir(), Writer::Killed(job.now));
+            let choice = job.watch.next(&dir, Listing::read(&dir).unwrap(), killed);
+            assert!(choice.map_or(true, |it| it.held.contains(Path::new(name))), "{name}");
         }
     }
 
@@ -435,8 +530,86 @@ pub(super) mod tests {
         job.dir().remove_file("step-1").unwrap();
         assert_eq!(job.settle(), "args.json step-2");
         job.dir().remove_file("step-2").unwrap();
-        assert_eq!(job.settle(), "keep");
+        assert_eq!(job.settle(), "wait for step-2");
         job.save("step-3", "x");
         assert_eq!(job.settle(), "args.json step-3");
+    }
+
+    /// mosaicml/composer#3376, hschauhan/gosync#23.
+    #[test]
+    fn a_guess_delays_a_snapshot_by_a_minute_at_most() {
+        type Case = (&'static str, &'static str, &'static str);
+        let cases: [Case; 6] = [
+            ("last.ckpt metrics.h5", "last.ckpt", "metrics.h5"),
+            ("run1/a.pt", "run1/b.pt", "run1/study.db"),
+            ("s-1/model.bin s-1/optim.bin", "s-2/model.bin", "log.txt"),
+            ("optimizer.bin random_states_0.pkl", "optimizer.bin", "log.txt"),
+            ("step1 latest", "step2", "log.txt"),
+            ("a", "broken.safetensors", "log.txt"),
+        ];
+        for (first, second, busy) in cases {
+            let mut job = Job::new();
+            job.save(first, "step1");
+            job.settle();
+            let _open = job.write(busy, "x");
+            job.save(second, "new");
+            (0..32).for_each(|_| drop(job.scan(Writer::Running)));
+            let size = |name| {
+                job.watch.snapshot.files().find(|it| it.0 == Path::new(name)).map(|it| it.1.size)
+            };
+            assert_eq!(
+                (size(second), size(busy).is_some()),
+                (Some(3), busy == "log.txt"),
+                "{second}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_kill_loses_neither_what_is_beside_a_database_nor_a_whole_rotation() {
+        let mut job = Job::new();
+        job.save("state", "x");
+        let open = job.write("study.db", "x");
+        assert_eq!(job.settle(), "wait for study.db");
+        drop(open);
+        assert_eq!(job.scan(Writer::Killed(SystemTime::now())), "state");
+        let mut job = Job::new();
+        job.write("s11", "whole");
+        job.write("s12", "ha");
+        assert_eq!(job.scan(Writer::Killed(job.now)), "s11");
+    }
+
+    #[test]
+    fn a_busy_file_that_a_kill_has_just_closed_is_not_taken() {
+        let mut job = Job::new();
+        let open = job.write("study.db", "x");
+        (0..32).for_each(|_| drop(job.scan(Writer::Running)));
+        drop(open);
+        assert_eq!(
+            [Writer::Running, Writer::Killed(SystemTime::now())].map(|it| job.scan(it)),
+            ["keep"; 2]
+        );
+    }
+
+    #[test]
+    fn half_a_save_is_no_measure_for_the_next() {
+        let mut job = Job::new();
+        job.write("run1/model", "ha");
+        assert_eq!(job.scan(Writer::Running), "wait for run1");
+        job.write("run1/model", "lf");
+        assert_eq!(job.scan(Writer::Killed(job.now)), "wait for run1");
+    }
+
+    #[test]
+    fn a_large_save_in_place_is_awaited_for_longer() {
+        let mut job = Job::new();
+        job.save("model.pt optim.pt", "x");
+        job.settle();
+        job.save("model.pt", "y");
+        let open = job.write("optim.pt", "");
+        for scan in 1..250 {
+            open.set_len(scan * LARGE).unwrap();
+            assert!(job.scan(Writer::Running).starts_with("wait"));
+        }
     }
 }

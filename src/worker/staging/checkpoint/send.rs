@@ -1,67 +1,107 @@
-//! Reads the files of a snapshot into an upload.
+//! Uploads a snapshot whose files are [captured](super::capture).
 
 use std::{
-    collections::BTreeMap,
-    io::{self, ErrorKind},
+    collections::BTreeSet,
+    fs::File,
+    io,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
-use super::{manifest::Manifest, select::is_status};
-use crate::checkpoint_dir::{Entry, LATEST, Listing, Role, Version, open, read_pointer};
-use drigs_client::blob::{self, Dir, Kind, Sink, Stamp, Stamped, StatCache};
+use super::{
+    capture::Captured,
+    held::{self, Held},
+    manifest::Manifest,
+    outputs::Output,
+};
+use crate::checkpoint_dir::{Entry, LATEST, Listing, Role, read_pointer};
+use crate::{
+    staging::{client::Client, user},
+    system::account::Account,
+};
+use drigs_client::blob::{self, Dir, Kind, Progress, Sink, StatCache, Tree};
+use drigs_core::model::BlobKind;
 
-/// Adds `snapshot` and its manifest to `sink`. `known` is what this function returned for the last committed snapshot.
-///
-/// Fails with [`blob::Error::Changed`] unless all files but logs and status files are as they were listed.
-pub fn send(
-    dir: &Dir,
-    snapshot: &Listing,
-    mut manifest: Manifest,
-    known: &StatCache,
-    sink: &mut dyn Sink,
-) -> blob::Result<StatCache> {
-    describe(dir, snapshot, &mut manifest);
-    for (path, version) in &snapshot.directories {
-        sink.add(&blob::Entry { path: path.clone(), kind: Kind::Directory }, &mut io::empty())?;
-        manifest.attributes.push((version.modified, version.mode));
-    }
-    // Read first what the job changes first: status files, files that it rewrites, and then the checkpoints that it deletes next.
-    let mut entries: Vec<&Entry> = snapshot.entries.iter().collect();
-    entries.sort_by_key(|it| (!is_status(it), it.step().is_some()));
-    let mut listed = Vec::new();
-    for entry in entries {
-        let may_change = is_status(entry) && !snapshot.pointers.contains_key(&entry.name);
-        listed.extend(entry.files.iter().map(|it| (it, may_change)));
-        listed.extend(entry.logs.iter().map(|it| (it, true)));
-    }
-    let files: Vec<Stamped> = listed.iter().map(|((path, it), _)| stamped(path, it)).collect();
-    let mut sent: Vec<Option<Version>> = listed.iter().map(|((_, it), _)| Some(**it)).collect();
-    let cache = known.add_files(&files, sink, &mut |index, sink| {
-        let ((path, version), may_change) = listed[index];
-        sent[index] = send_file(dir, path, (!may_change).then_some(*version), sink)?;
-        Ok(())
-    })?;
-    manifest.attributes.extend(sent.iter().flatten().map(|it| (it.modified, it.mode)));
-    // These copies are for `drigs cp`. A restore takes all links from the manifest.
-    for (path, target) in &snapshot.links {
-        let link =
-            blob::Entry { path: path.clone(), kind: Kind::Symlink { target: target.clone() } };
-        if link.link_destination().is_ok() {
-            sink.add(&link, &mut io::empty())?;
-        }
-    }
-    // A checkpoint that has gained files was listed during a pause in its save.
-    let now = Listing::read(dir).map_err(|error| blob::Error::reading(Path::new("."), error))?;
-    let counts: BTreeMap<_, _> =
-        snapshot.checkpoints().map(|it| (&it.name, it.files.len())).collect();
-    let has_grown = |it: &&Entry| counts.get(&it.name).is_some_and(|count| it.files.len() > *count);
-    if let Some(entry) = now.entries.iter().find(has_grown) {
-        return Err(blob::Error::Changed(entry.name.clone()));
-    }
-    manifest.write(sink).map(|()| cache)
+pub struct Snapshot {
+    /// The checkpoint directory, and then the outputs.
+    pub parts: Vec<Captured>,
+    pub spool: Option<File>,
+    pub manifest: Manifest,
+    /// The chunks of the last committed snapshot.
+    pub known: Arc<StatCache>,
 }
 
-fn describe(dir: &Dir, snapshot: &Listing, manifest: &mut Manifest) {
+impl Snapshot {
+    /// Uploads and commits the snapshot. Returns its chunks and its size.
+    pub async fn store(
+        mut self,
+        client: Client,
+        account: Option<Account>,
+    ) -> blob::Result<(StatCache, u64)> {
+        let held_in = |part: &Captured| {
+            Vec::from_iter(part.choice.held.union(&part.failed).map(|it| part.prefix.join(it)))
+        };
+        let (paths, store, mut held) =
+            (BTreeSet::from_iter(self.parts.iter().flat_map(held_in)), client.store(), Vec::new());
+        if !paths.is_empty()
+            && let Some(last) = client.downloads().await?.checkpoints.first()
+        {
+            let found = async {
+                held::find(&Tree::open(&store, last.root).await?, &paths, &mut self.manifest).await
+            };
+            held = match found.await {
+                Err(error) if error.is_transient() => return Err(error),
+                // A snapshot that the store has lost must not prevent the next.
+                found => found.unwrap_or_default(),
+            };
+        }
+        let fill = move |sink: &mut dyn Sink| {
+            user::switch_thread(account.as_ref()).and_then(|()| self.send(&held, sink))
+        };
+        let (summary, chunks) = blob::upload(&store, &Progress::default(), fill).await?;
+        client.commit(BlobKind::Checkpoint, summary.root, true).await?;
+        Ok((chunks, summary.size))
+    }
+
+    pub fn send(mut self, held: &[Held], sink: &mut dyn Sink) -> blob::Result<StatCache> {
+        let mut chunks = StatCache::default();
+        let prefix_of = |path: &Path| {
+            Output::ALL
+                .map(Output::prefix)
+                .into_iter()
+                .find(|it| path.starts_with(it))
+                .unwrap_or(Path::new(""))
+        };
+        for part in &self.parts {
+            let attributes = match part.prefix.as_os_str().is_empty() {
+                true => &mut self.manifest.attributes,
+                false => &mut self.manifest.output_attributes,
+            };
+            chunks.merge(part.send(&self.known, self.spool.as_ref(), attributes, sink)?);
+            for file in held.iter().filter(|it| prefix_of(&it.entry.path) == part.prefix) {
+                sink.add_stored(&[&file.entry], &file.chunks)?;
+                attributes.push(file.attributes);
+            }
+            // The links of the checkpoint directory are here for `drigs cp`. A restore takes all of those from the manifest.
+            for (path, target) in &part.choice.listing.links {
+                let link = blob::Entry {
+                    path: path.clone(),
+                    kind: Kind::Symlink { target: target.clone() },
+                };
+                if link.link_destination().is_ok() {
+                    sink.add(
+                        &blob::Entry { path: part.prefix.join(path), ..link },
+                        &mut io::empty(),
+                    )?;
+                }
+            }
+        }
+        self.manifest.write(sink).map(|()| chunks)
+    }
+}
+
+/// Records the entries and links of the checkpoint directory in `manifest`.
+pub fn describe(dir: &Dir, snapshot: &Listing, manifest: &mut Manifest) {
     let is_listed =
         |it: &&Entry| matches!(it.role, Role::Checkpoint | Role::Side) && dir.exists(&it.name);
     let entries = snapshot.entries.iter().filter(is_listed);
@@ -81,40 +121,4 @@ fn describe(dir: &Dir, snapshot: &Listing, manifest: &mut Manifest) {
         manifest.latest_has_newline = text.size() > name.len() as u64;
         manifest.latest = Some(name);
     }
-}
-
-/// Adds a file, which must be the version `expected` if that is given. Returns the version added, or `None` if the file is gone.
-fn send_file(
-    dir: &Dir,
-    path: &Path,
-    expected: Option<Version>,
-    sink: &mut dyn Sink,
-) -> blob::Result<Option<Version>> {
-    let changed = || blob::Error::Changed(path.display().to_string());
-    let mut file = match open(dir, path) {
-        Ok(file) => cap_std::fs::File::from_std(file),
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(blob::Error::reading(path, error));
-        }
-        Err(_) => return expected.map_or(Ok(None), |_| Err(changed())),
-    };
-    let check = |file: &cap_std::fs::File| {
-        let version = file.metadata().and_then(|it| Version::of(&it));
-        let version = version.map_err(|error| blob::Error::reading(path, error))?;
-        let state = |it: Version| (it.inode, it.size, it.modified);
-        match expected {
-            Some(expected) if state(expected) != state(version) => Err(changed()),
-            Some(_) | None => Ok(expected.unwrap_or(version)),
-        }
-    };
-    let version = check(&file)?;
-    sink.add(&stamped(path, &version).entry, &mut file)?;
-    check(&file).map(|_| Some(version))
-}
-
-fn stamped(path: &Path, version: &Version) -> Stamped {
-    let Version { inode, size, mode, modified, created } = *version;
-    let kind = Kind::File { size, executable: mode & 0o100 != 0 };
-    let stamp = Stamp { device: 0, inode, modified, changed: created };
-    Stamped { entry: blob::Entry { path: path.to_owned(), kind }, stamp: Some(stamp) }
 }

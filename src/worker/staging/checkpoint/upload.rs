@@ -1,8 +1,7 @@
-//! Watches a job's checkpoint directory, and uploads a snapshot whenever its contents have changed.
+//! Decides when to upload a snapshot, and tells the job's owner what is not stored.
 
 use std::{
     collections::BTreeSet,
-    path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -11,48 +10,52 @@ use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep},
 };
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use super::{
-    budget,
+    busy::{POLL_INTERVAL, Writer},
     location::{Setup, TaskDir},
-    manifest::Manifest,
-    select::{Decision, POLL_INTERVAL, Watch, Writer},
-    send::send,
+    scan::{Chosen, Scanner, describe_omission},
+    select::Watch,
 };
-use crate::staging::{
-    client::Client,
-    plan::Plan,
-    user::{self, io_error},
-};
-use crate::{
-    attempt_dir::AttemptDir,
-    checkpoint_dir::{Listing, Role},
-};
-use drigs_client::api::{ApiError, ErrorKind, blob::is_incomplete};
-use drigs_client::blob::{self, Progress, Sink, StatCache};
-use drigs_core::model::{BlobKind, Bytes, EndReason, Ending};
+use crate::attempt_dir::{AttemptDir, DataDir};
+use crate::shim::control::{ToAgent, notify_agent};
+use crate::staging::{client::Client, plan::Plan, user};
+use crate::system::process::Process;
+use drigs_client::api::{ErrorKind, blob::is_incomplete};
+use drigs_client::blob::{self, StatCache};
+use drigs_core::model::{EndReason, Ending, Millis};
 
 /// Maximum pause after an upload. The pause grows with the job's run time, which limits the Raft writes of a job that saves often.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// Minimum interval before the upload of a [`Decision::Refresh`], as a multiple of the previous upload's duration.
+/// Minimum interval between uploads without a new checkpoint, as a multiple of the last one's duration.
 const REFRESH_FACTOR: u32 = 10;
-/// How long a save may stay unfinished before a warning is printed in the job's output.
-const WARN_AFTER: Duration = Duration::from_secs(600);
+/// Minimum interval between scans, as a multiple of the last one's duration.
+const SCAN_FACTOR: u32 = 4;
+/// The owner is warned when a save is not stored within the job's checkpoint interval, or this time if that is longer.
+const MIN_WARN_AFTER: Millis = Millis::from_secs(90);
+const MAX_LAST_TRIES: usize = 3;
 
 pub struct Uploader {
     client: Client,
-    plan: Plan,
-    path: PathBuf,
+    data: DataDir,
     dir: AttemptDir,
-    setup: Setup,
     task_dir: Option<TaskDir>,
-    watch: Watch,
+    scanner: Scanner,
     chunks: Arc<StatCache>,
-    /// Whether the cluster has refused a snapshot for lack of space or quota. Later ones then have no old checkpoints.
-    was_refused: bool,
-    /// The entries that the job's output has named as left out.
+    upload: Option<Upload>,
+    /// Whether this attempt has stored a snapshot, or restored a checkpoint.
+    has_stored: bool,
+    /// The names that the job's output has given as left out.
     reported: BTreeSet<String>,
+}
+
+/// An upload in progress. It goes on when the job ends.
+struct Upload {
+    task: AbortOnDropHandle<blob::Result<(StatCache, u64)>>,
+    chosen: Chosen,
+    began: Instant,
 }
 
 impl Uploader {
@@ -60,11 +63,12 @@ impl Uploader {
     pub async fn new(
         client: Client,
         plan: Option<Plan>,
-        dir: AttemptDir,
+        data: DataDir,
         started: Option<SystemTime>,
     ) -> Option<Uploader> {
-        let plan = plan?;
-        let (path, own) = (plan.checkpoint_dir.clone()?, dir.clone());
+        let (plan, dir) =
+            (plan.filter(|it| it.checkpoint_dir.is_some())?, data.attempt(client.attempt));
+        let own = dir.clone();
         let read = move || {
             let setup = Setup::read(&own);
             let task_dir = setup.task_dir.as_ref().and_then(|it| TaskDir::hold(it).ok());
@@ -72,64 +76,89 @@ impl Uploader {
         };
         let (setup, task_dir) = spawn_blocking(read).await.unwrap_or_default();
         let (node, is_gang, stored) = (plan.node, plan.nodes > 1, setup.restored.clone());
+        let has_stored = !stored.is_empty();
         let watch = Watch { started, node, is_gang, stored, ..Watch::default() };
-        let (chunks, was_refused, reported) = Default::default();
+        let scanner = Scanner { plan, setup, watch, ..Scanner::default() };
+        let (chunks, upload, reported) = Default::default();
         Some(Uploader {
             client,
-            plan,
-            path,
+            data,
             dir,
-            setup,
             task_dir,
-            watch,
+            scanner,
             chunks,
-            was_refused,
+            upload,
+            has_stored,
             reported,
         })
     }
 
-    /// Uploads snapshots until it is cancelled. Reports failures in the job's output.
-    pub async fn run(&mut self, dir: &AttemptDir) {
+    /// Uploads snapshots until it is cancelled. The scans go on during an upload.
+    pub async fn run(&mut self) {
         let began = Instant::now();
-        let (mut good_at, mut has_warned) = (began, false);
-        let mut refresh_at = began;
+        let (mut upload_at, mut refresh_at, mut stored_until, mut interval) =
+            (began, began, began, POLL_INTERVAL);
+        let warn_after = self.scanner.setup.interval.unwrap_or_default().max(MIN_WARN_AFTER);
+        let (mut is_failing, mut has_warned) = (false, false);
         loop {
-            sleep(POLL_INTERVAL).await;
-            let scanned_at = Instant::now();
-            let result = self.sync(Writer::Running, scanned_at >= refresh_at).await;
-            let pause = (began.elapsed() / 10).min(MAX_PAUSE);
-            if !matches!(result, Ok(Decision::Keep | Decision::Wait(_))) {
-                refresh_at = Instant::now() + pause.max(scanned_at.elapsed() * REFRESH_FACTOR);
+            sleep(interval).await;
+            let (now, mut result) = (Instant::now(), Ok(()));
+            if let Some(upload) = self.upload.as_ref().filter(|it| it.task.is_finished()) {
+                let (taken_at, has_checkpoint) =
+                    (upload.began, upload.chosen.checkpoints.1.has_checkpoint);
+                let took = (now - taken_at).saturating_sub(interval);
+                upload_at = now - interval + (began.elapsed() / 10).min(MAX_PAUSE);
+                refresh_at = if has_checkpoint {
+                    upload_at
+                } else {
+                    upload_at.max(now + took * REFRESH_FACTOR)
+                };
+                result = self.complete().await;
+                if result.is_ok() && has_checkpoint {
+                    (stored_until, is_failing) = (taken_at, false);
+                } else if result.is_ok() {
+                    upload_at = now;
+                }
             }
-            let problem = match result {
-                Ok(Decision::Take(_)) => None,
-                Ok(Decision::Keep | Decision::Refresh(_)) => {
-                    good_at = Instant::now();
-                    continue;
-                }
-                Ok(Decision::Wait(name)) | Err(blob::Error::Changed(name)) => {
-                    if good_at.elapsed() < WARN_AFTER {
-                        continue;
-                    }
-                    Some(format!(
-                        "`{name}` is incomplete or keeps changing; save checkpoints less often, under a new name each time"
-                    ))
-                }
-                Err(error) => Some(error.to_string()),
+            let scanned = self.scan(Writer::Running).await;
+            interval = POLL_INTERVAL.max(now.elapsed() * SCAN_FACTOR).min(MAX_PAUSE / 3);
+            let is_due = |it: &Chosen| {
+                (it.checkpoints.1.has_checkpoint && now >= upload_at)
+                    || (it.choices().any(|it| it.has_changed) && now >= refresh_at)
             };
-            match problem {
-                None => (good_at, has_warned) = (Instant::now(), false),
-                Some(problem) if !std::mem::replace(&mut has_warned, true) => {
-                    warn!(attempt = %self.client.attempt, problem, "cannot upload a checkpoint; retrying");
-                    let _ = dir.append_notice(&format!("cannot upload the checkpoint: {problem}"));
+            let started = match scanned {
+                Ok(Some(chosen)) if self.upload.is_none() && is_due(&chosen) => {
+                    self.begin(chosen, true).await
                 }
-                Some(_) => {}
+                other => other.map(drop),
+            };
+            let cause = match result.and(started) {
+                Ok(()) if self.upload.is_some() => String::from("the upload takes that long"),
+                Ok(()) => String::from("it seems unfinished"),
+                Err(blob::Error::Changed(name)) => {
+                    format!("`{}` keeps changing", name.escape_debug())
+                }
+                Err(error) => {
+                    if !std::mem::replace(&mut is_failing, true) {
+                        warn!(attempt = %self.client.attempt, %error, "cannot upload a checkpoint; retrying");
+                        let _ = self
+                            .dir
+                            .append_notice(&format!("cannot upload the checkpoint: {error}"));
+                    }
+                    error.to_string()
+                }
+            };
+            if !self.scanner.watch.is_behind && !is_failing {
+                stored_until = now;
+            } else if now - stored_until > warn_after.to_duration()
+                && !std::mem::replace(&mut has_warned, true)
+            {
+                self.warn(format!("checkpoint sync fell behind: a save was not stored within {warn_after} ({cause}), and a lost machine would cost the work since the stored one; `drigs inspect` shows its age"));
             }
-            sleep(pause).await;
         }
     }
 
-    /// Uploads the last snapshot of a job that has exited, and releases its [`TaskDir`].
+    /// Uploads the last snapshot of a job that has exited.
     pub async fn finish(&mut self, outcome: &Ending) -> blob::Result<()> {
         let was_stopped =
             matches!(outcome.reason, EndReason::Preempted | EndReason::Timeout | EndReason::User);
@@ -141,119 +170,145 @@ impl Uploader {
             Some(code) if code < 128 => Writer::Failed(at),
             Some(_) | None => Writer::Killed(at),
         };
-        let seen = self.watch.clone();
-        let mut result = self.sync(writer, true).await;
-        let may_succeed = match &result {
-            Err(blob::Error::Store(error)) => is_incomplete(error) || is_refusal(error),
-            Err(blob::Error::Changed(_)) => true,
-            Ok(_) | Err(_) => false,
-        };
-        if may_succeed {
-            self.watch = seen;
-            result = self.sync(writer, true).await;
+        if let Some(upload) = &self.upload {
+            let is_running = !upload.task.is_finished();
+            let is_whole = |it: Chosen| {
+                it.checkpoints.1.has_checkpoint && it.choices().all(|it| it.held.is_empty())
+            };
+            // The next snapshot reuses the chunks that have arrived.
+            if is_running && self.scan(writer).await.is_ok_and(|it| it.is_some_and(is_whole)) {
+                self.upload = None;
+            }
+            // After a failure, the last snapshot has these changes too.
+            let _ = self.complete().await;
         }
-        if let Some(task_dir) = self.task_dir.take() {
-            let (dir, is_uploaded) = (self.dir.clone(), result.is_ok());
-            let _ = spawn_blocking(move || task_dir.release(&dir, is_uploaded)).await;
+        for _ in 1..MAX_LAST_TRIES {
+            match self.store_last(writer).await {
+                Err(blob::Error::Store(error))
+                    if error.kind == ErrorKind::Conflict || is_incomplete(&error) => {}
+                Err(blob::Error::Changed(_)) => {}
+                result => return result,
+            }
         }
-        result.map(drop)
+        self.store_last(writer).await
     }
 
-    /// Scans the checkpoint directory, and uploads a snapshot if it has a new one. Cancel safe.
-    async fn sync(&mut self, writer: Writer, may_refresh: bool) -> blob::Result<Decision> {
-        let (path, mut watch) = (self.path.clone(), self.watch.clone());
+    /// Replaces the last snapshot of a successful job by one without the artifacts, to make room for those.
+    pub async fn drop_artifacts(&mut self) -> blob::Result<()> {
+        self.scanner.plan.artifacts.clear();
+        self.store_last(Writer::Succeeded).await
+    }
+
+    /// Releases the attempt's [`TaskDir`].
+    pub async fn release(self, is_uploaded: bool) {
+        let Uploader { task_dir, dir, .. } = self;
+        let _ = spawn_blocking(move || task_dir.map(|it| it.release(&dir, is_uploaded))).await;
+    }
+
+    async fn store_last(&mut self, writer: Writer) -> blob::Result<()> {
+        // The stored snapshot may have held files.
+        let is_forced = writer == Writer::Succeeded && self.has_stored;
+        match self.scan(writer).await {
+            Ok(Some(chosen)) if is_forced || chosen.choices().any(|it| it.has_changed) => {
+                self.begin(chosen, false).await?;
+                self.complete().await
+            }
+            Err(blob::Error::Changed(name)) => {
+                let name = name.escape_debug();
+                let _ = self.dir.append_notice(&format!("checkpoint sync did not store the last changes, because the save of `{name}` seems unfinished"));
+                Ok(())
+            }
+            other => other.map(drop),
+        }
+    }
+
+    /// Scans the job's files. A scan after the job's end is not remembered, so that a second one decides the same. Cancel safe.
+    async fn scan(&mut self, writer: Writer) -> blob::Result<Option<Chosen>> {
+        let (mut scanner, dir) = (self.scanner.clone(), self.dir.clone());
         let scan = move || {
-            if !path.try_exists().map_err(io_error("open", &path))? {
-                return Ok((watch, Decision::Keep));
+            let (shim, main) = dir
+                .claimed()
+                .ok()
+                .flatten()
+                .map_or((None, None), |(claim, main)| (claim.shim, main));
+            if scanner.shim.is_none()
+                && let Ok(prepared) = dir.prepared()
+            {
+                scanner.has_ranks = prepared.launch.ranks.len() > 1;
+                scanner.shim =
+                    shim.filter(|_| scanner.plan.nodes == 1 && prepared.launch.container.is_none());
             }
-            let dir = user::open_dir(&path)?;
-            let listing = Listing::read(&dir).map_err(io_error("read", &path))?;
-            let decision = watch.next(&dir, listing, writer);
-            Ok((watch, decision))
+            let marker = dir.stop_marker().metadata();
+            user::switch_thread(scanner.plan.account.as_ref())?;
+            let mut before = scanner.clone();
+            let chosen = scanner.scan(writer, marker.and_then(|it| it.modified()).ok());
+            // The files that a signal has closed are not finished. The last snapshot decides about them.
+            if writer == Writer::Running
+                && (main.filter(|_| !scanner.has_ranks).is_some_and(Process::is_exiting)
+                    || dir.stop_marker().exists())
+            {
+                let _ = before.scan(Writer::Killed(SystemTime::now()), None);
+                return Ok((before, Ok(None)));
+            }
+            Ok((scanner, chosen))
         };
-        let decision;
-        (self.watch, decision) = user::run(self.plan.account.as_ref(), scan).await?;
-        if !may_refresh && matches!(decision, Decision::Refresh(_)) {
-            return Ok(Decision::Keep);
+        let (scanner, chosen) = blob::on_thread(scan).await?;
+        if writer == Writer::Running {
+            self.scanner = scanner;
         }
-        if let Decision::Take(snapshot) | Decision::Refresh(snapshot) = &decision {
-            let result = self.upload(snapshot.clone()).await;
-            if let Err(blob::Error::Store(error)) = &result {
-                self.was_refused |= is_refusal(error);
-                // The store may have lost chunks.
-                self.chunks = Arc::default();
-            }
-            result?;
-            self.watch.set_uploaded(snapshot.clone());
-        }
-        Ok(decision)
+        chosen.inspect(|it| it.iter().for_each(|it| self.report(it)))
     }
 
-    async fn upload(&mut self, mut snapshot: Listing) -> blob::Result<()> {
-        let omissions = self.omissions(&snapshot).await?;
-        let mut manifest =
-            Manifest { location: self.setup.location.clone(), ..Manifest::default() };
-        for (reason, names) in &omissions {
-            snapshot.remove(names);
-            manifest.omissions.extend(describe(reason, names.iter()));
-        }
-        let name = snapshot.checkpoints().next_back().map(|it| it.name.clone());
-        let (account, path, known) =
-            (self.plan.account.clone(), self.path.clone(), self.chunks.clone());
-        let fill = move |sink: &mut dyn Sink| {
-            user::switch_thread(account.as_ref())?;
-            send(&user::open_dir(&path)?, &snapshot, manifest, &known, sink)
+    /// Captures `chosen`, and starts its upload. Cancel safe.
+    async fn begin(&mut self, mut chosen: Chosen, may_change: bool) -> blob::Result<()> {
+        let (scanner, known, dir, began) =
+            (self.scanner.clone(), self.chunks.clone(), self.dir.clone(), Instant::now());
+        let capture = move || {
+            let spool = may_change.then(|| tempfile::tempfile_in(dir.path()).ok()).flatten();
+            user::switch_thread(scanner.plan.account.as_ref())?;
+            scanner.capture(&mut chosen, known, spool).map(|it| (it, chosen))
         };
-        let (summary, chunks) =
-            blob::upload(&self.client.store(), &Progress::default(), fill).await?;
-        self.client.commit(BlobKind::Checkpoint, summary.root, true).await?;
-        info!(attempt = %self.client.attempt, name, bytes = summary.size, "checkpoint uploaded");
-        self.chunks = Arc::new(chunks);
-        for (reason, names) in omissions {
-            if let Some(message) = describe(&reason, names.difference(&self.reported)) {
-                let _ = self.dir.append_notice(&message);
-            }
-            self.reported.extend(names);
-        }
+        let (snapshot, chosen) = blob::on_thread(capture).await?;
+        let task =
+            tokio::spawn(snapshot.store(self.client.clone(), self.scanner.plan.account.clone()));
+        self.upload = Some(Upload { task: AbortOnDropHandle::new(task), chosen, began });
         Ok(())
     }
 
-    /// Returns the entries that the upload will lack although they are not part of a save in progress, by reason.
-    async fn omissions(&self, snapshot: &Listing) -> blob::Result<[(String, BTreeSet<String>); 2]> {
-        let (budget, reason) = match (self.was_refused, self.setup.budget) {
-            (true, _) => (
-                0,
-                String::from(
-                    "the cluster has refused a larger snapshot; see `drigs storage usage`",
-                ),
-            ),
-            (false, budget) => {
-                let budget = budget.unwrap_or(u64::MAX);
-                let size = Bytes(budget);
-                (
-                    budget,
-                    format!("the directory exceeds the worker's --checkpoint-budget of {size}"),
-                )
-            }
-        };
-        // A gang's nodes upload independently, so each keeps two steps, of which one is likely to be common to all.
-        let depth = if self.plan.nodes > 1 { 2 } else { 1 };
-        let (path, listing) = (self.path.clone(), snapshot.clone());
-        let choose = move || Ok(budget::excess(&user::open_dir(&path)?, &listing, budget, depth));
-        let old = user::run(self.plan.account.as_ref(), choose).await?;
-        let sides = self.watch.seen.entries.iter().filter(|it| it.role == Role::Side);
-        let mut busy: BTreeSet<String> = sides.map(|it| it.name.clone()).collect();
-        snapshot.entries.iter().for_each(|it| _ = busy.remove(&it.name));
-        Ok([(reason, old), (String::from("the job never stops writing there"), busy)])
+    /// Waits for the upload in progress, if there is one, and records its result.
+    async fn complete(&mut self) -> blob::Result<()> {
+        let Some(Upload { task, chosen, .. }) = self.upload.take() else { return Ok(()) };
+        let result = task.await.unwrap_or(Err(blob::Error::Cancelled));
+        if let Err(blob::Error::Store(error)) = &result {
+            self.scanner.refusals +=
+                u32::from(error.kind == ErrorKind::Conflict && !is_incomplete(error));
+            // The store may have lost chunks.
+            self.chunks = Arc::default();
+        }
+        let (chunks, bytes) = result?;
+        let name = chosen.checkpoints.1.listing.checkpoints().next_back().map(|it| &it.name);
+        info!(attempt = %self.client.attempt, name, bytes, "checkpoint uploaded");
+        (self.chunks, self.has_stored) = (Arc::new(chunks), true);
+        self.report(&chosen);
+        self.scanner.set_uploaded(chosen);
+        Ok(())
     }
-}
 
-fn is_refusal(error: &ApiError) -> bool {
-    error.kind == ErrorKind::Conflict && !is_incomplete(error)
-}
+    fn report(&mut self, chosen: &Chosen) {
+        for (reason, names) in &chosen.omissions {
+            if let Some(message) = describe_omission(reason, names.difference(&self.reported)) {
+                let _ = self.dir.append_notice(&message);
+            }
+            self.reported.extend(names.iter().cloned());
+        }
+    }
 
-fn describe<'a>(reason: &str, names: impl Iterator<Item = &'a String>) -> Option<String> {
-    let names: Vec<String> = names.map(|it| format!("`{}`", it.escape_debug())).collect();
-    (!names.is_empty())
-        .then(|| format!("checkpoint sync left out {}, because {reason}", names.join(", ")))
+    /// Prints `text` in the job's output, and makes it the job's warning.
+    fn warn(&self, text: String) {
+        let (data, dir, attempt) = (self.data.clone(), self.dir.clone(), self.client.attempt);
+        spawn_blocking(move || {
+            let _ = dir.append_notice(&text);
+            notify_agent(&data, attempt, Some(&ToAgent::Warning(text)));
+        });
+    }
 }

@@ -16,7 +16,7 @@ use super::links;
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{
     self, Kind, Limits, Progress, Sink, Stamp, Stamped, StatCache, Summary, WalkOptions, Walked,
-    Walker,
+    Walker, writers,
 };
 use drigs_client::spec::files::{Selected, Selection};
 use drigs_core::model::{BlobHash, Bytes};
@@ -37,7 +37,18 @@ pub async fn upload(
     let path = cache_path(&selection, directory).filter(|_| selection.size() >= MIN_CACHED_SIZE);
     let (listed, source) = (selection.clone(), path.clone());
     let (files, old) = blob::on_thread(move || {
-        let files: Vec<Stamped> = listed.files.iter().map(|(name, it)| stamped(name, it)).collect();
+        let mut files: Vec<Stamped> =
+            listed.files.iter().map(|(name, it)| stamped(name, it)).collect();
+        if source.is_some() {
+            let known = files.iter().zip(listed.files.values());
+            let known = known
+                .filter_map(|(it, file)| Some((it.stamp?.inode, file.path.file_name()?)))
+                .collect();
+            let (open, mapped) = (writers::open(&known, None), writers::mapped(&known, None));
+            for file in &mut files {
+                file.stamp.take_if(|it| open.contains_key(&it.inode) || mapped.contains(&it.inode));
+            }
+        }
         Ok((files, source.and_then(|it| StatCache::decode(&fs::read(it).ok()?))))
     })
     .await?;

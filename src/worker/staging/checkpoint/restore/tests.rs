@@ -1,7 +1,7 @@
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _};
 
 use super::{
-    super::{select::tests::Job, send::send},
+    super::{busy::Writer, held, scan::Scanner, select::tests::Job, send::Snapshot},
     *,
 };
 use drigs_client::api::blob::MemoryStore;
@@ -26,12 +26,17 @@ async fn upload(
     TreeRef { root: summary.root, size: Bytes(summary.size) }
 }
 
+fn capture(job: &Job, known: StatCache, spool: Option<fs::File>) -> Snapshot {
+    let mut scanner = Scanner::default();
+    (scanner.plan.checkpoint_dir, scanner.setup.location) =
+        (Some(job.root.path().into()), location("/old"));
+    let mut chosen = scanner.scan(Writer::Succeeded, None).unwrap().unwrap();
+    scanner.capture(&mut chosen, Arc::new(known), spool).unwrap()
+}
+
 async fn snapshot(store: &Store, job: &Job) -> TreeRef {
-    let (dir, manifest) =
-        (job.dir(), Manifest { location: location("/old"), ..Manifest::default() });
-    let listing = Listing::read(&dir).unwrap();
-    upload(store, move |sink| send(&dir, &listing, manifest, &StatCache::default(), sink).map(drop))
-        .await
+    let captured = capture(job, StatCache::default(), None);
+    upload(store, move |sink| captured.send(&[], sink).map(drop)).await
 }
 
 async fn restored(store: &Store, trees: &[TreeRef], path: &str) -> (Job, Vec<String>) {
@@ -132,17 +137,59 @@ async fn an_unchanged_file_is_not_read_again() {
     let (store, mut job) = (memory_store(), Job::new());
     job.write("step-1.bin", "one");
     job.write("step-2.bin", "two");
-    let (dir, progress) = (job.dir(), Progress::default());
-    let listing = Listing::read(&dir).unwrap();
+    // A stamp is trusted only once it is older than the resolution of file times.
+    tokio::time::sleep(std::time::Duration::from_millis(2100)).await;
+    let progress = Progress::default();
     let fill = |known| {
-        let (dir, listing) = (dir.try_clone().unwrap(), listing.clone());
-        move |sink: &mut dyn Sink| send(&dir, &listing, Manifest::default(), &known, sink)
+        let captured = capture(&job, known, None);
+        move |sink: &mut dyn Sink| captured.send(&[], sink)
     };
     let (first, chunks) =
         blob::upload(&store, &progress, fill(StatCache::default())).await.unwrap();
+    let (cached, uncached) = (fill(chunks), fill(StatCache::default()));
     job.write("step-1.bin", "unread");
-    let (second, _) = blob::upload(&store, &progress, fill(chunks)).await.unwrap();
-    assert_eq!(second, first);
-    let changed = blob::upload(&store, &progress, fill(StatCache::default())).await;
-    assert!(matches!(changed, Err(blob::Error::Changed(_))));
+    assert_eq!(blob::upload(&store, &progress, cached).await.unwrap().0, first);
+    assert!(matches!(
+        blob::upload(&store, &progress, uncached).await,
+        Err(blob::Error::Changed(_))
+    ));
+}
+
+/// neptune-ai/neptune-client#1888, ctberthiaume/gdcp#6.
+#[tokio::test]
+async fn a_begun_snapshot_survives_deletion_and_with_a_spool_rewriting() {
+    for spool in [None, tempfile::tempfile().ok()] {
+        let (store, mut job, has_spool) = (memory_store(), Job::new(), spool.is_some());
+        job.save("step-1/a step-1/b last.ckpt", "old");
+        let (before, captured) = (
+            contents(job.root.path(), job.root.path()),
+            capture(&job, StatCache::default(), spool),
+        );
+        job.dir().remove_dir_all("step-1").unwrap();
+        if has_spool {
+            job.write("last.ckpt", "new");
+        }
+        let tree = upload(&store, move |sink| captured.send(&[], sink).map(drop)).await;
+        let (copy, _) = restored(&store, &[tree], "/old").await;
+        assert_eq!(contents(copy.root.path(), copy.root.path()), before);
+    }
+}
+
+#[tokio::test]
+async fn held_files_keep_their_contents_and_times() {
+    let (store, mut job) = (memory_store(), Job::new());
+    for (path, lines) in [("a", 3), ("b/empty", 0), ("b/large", 300_000), ("c", 5), ("d", 7)] {
+        job.write(path, &String::from_iter((0..lines).map(|it: u32| it.to_string())));
+    }
+    let before = contents(job.root.path(), job.root.path());
+    let first = Tree::open(&store, snapshot(&store, &job).await.root).await.unwrap();
+    job.dir().remove_dir_all("b").and_then(|()| job.dir().remove_file("c")).unwrap();
+    let mut captured = capture(&job, StatCache::default(), None);
+    let held =
+        held::find(&first, &["b", "c", "new"].map(PathBuf::from).into(), &mut captured.manifest)
+            .await
+            .unwrap();
+    let tree = upload(&store, move |sink| captured.send(&held, sink).map(drop)).await;
+    let (copy, _) = restored(&store, &[tree], "/old").await;
+    assert!(contents(copy.root.path(), copy.root.path()) == before);
 }
