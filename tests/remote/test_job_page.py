@@ -78,5 +78,7 @@ class JobPage(ClusterTest):
             return [tab for tab in self.browser.call("Target.getTargets")["targetInfos"] if tab["title"] == "Served by the job"]
 
         [tab] = wait_for("the service's tab", service_tabs)
+        # The dashboard does not draw while its tab is hidden.
+        self.addCleanup(self.browser.call, "Page.bringToFront")
         self.assertFalse(tab["url"].startswith(self.cluster.controllers[0].url + "/"))
         self.assertFalse(tab["canAccessOpener"])
