@@ -8,6 +8,7 @@ pub(crate) mod control;
 mod entry;
 pub(super) mod exec;
 mod freeze;
+mod grace;
 mod hook;
 mod inbox;
 mod lease;

@@ -15,6 +15,7 @@ use rustix::process::Signal;
 
 use super::{
     exec::{ExecListener, StepListener},
+    grace::Grace,
     hook,
     inbox::Inbox,
     lease::{Lease, lost_grace},
@@ -23,13 +24,10 @@ use super::{
     oom_kills::OomKills,
     output::CHECK_INTERVAL,
     reuse::{ANNOUNCE_DELAY, Reuse},
-    scope::Scope,
     scratch, shutdown,
     start::{self, StartError},
     stop::{Escalation, StopStep},
-    stop_message,
-    stop_signal::{self, Delivery},
-    time_limit,
+    stop_message, time_limit,
     tracker::Tracker,
     tree,
     watchdog::Watchdog,
@@ -47,7 +45,6 @@ use crate::{
     shim::control::{AGENT_SOCKET, ToAgent, notify_agent},
     system::{
         clock::{BootTime, wall_clock},
-        process::Process,
         sys::{self, Reaped, SingleThreaded, Usage},
     },
 };
@@ -77,8 +74,7 @@ const MIN_OOM_VICTIM: u64 = 64 << 20;
 const KILL: i32 = Signal::KILL.as_raw();
 /// The exit code with which a shell reports SIGKILL.
 const KILLED: i32 = SIGNAL_BASE + KILL;
-/// Interval between checks whether the processes in a stopping container have exited.
-const CONTAINER_INTERVAL: Duration = Duration::from_millis(50);
+
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -128,10 +124,7 @@ pub struct Shim {
     /// Whether the job has been sent the signal that asks it to save a checkpoint before its time limit.
     notified: bool,
     escalation: Option<Escalation>,
-    /// The first process of the job's container, while it is suspended. Its exit would end the others' grace period.
-    held_init: Option<Process>,
-    /// See [`stop_signal::send`].
-    held_pipes: Vec<File>,
+    grace: Grace,
     /// A signalfd that is readable while a signal is pending.
     signals: OwnedFd,
     /// Whether the job has ever been seen with a SIGTERM handler. During a system shutdown, such a job can exit with any code,
@@ -197,8 +190,7 @@ impl Shim {
             stalled: false,
             notified: false,
             escalation: None,
-            held_init: None,
-            held_pipes: Vec::new(),
+            grace: Grace::default(),
             signals,
             handles_sigterm: false,
         })
@@ -251,13 +243,7 @@ impl Shim {
             if self.launch.is_standby() && self.members.signalled && tree::alive().len() == 1 {
                 self.members.signal(Signal::KILL);
             }
-            let is_done = |it: &mut Process| {
-                stop_signal::below(it.pid).is_empty() && !self.steps.has_stopping_steps()
-            };
-            if let Some(init) = self.held_init.take_if(is_done) {
-                let _ = init.signal(Signal::CONT);
-            }
-            let interval = self.held_init.map_or(CHECK_INTERVAL, |_| CONTAINER_INTERVAL);
+            let interval = self.grace.check(&self.steps).unwrap_or(CHECK_INTERVAL);
             self.wait_for_signal(self.next_timeout(interval));
         }
     }
@@ -754,9 +740,7 @@ impl Shim {
             }
             StopStep::KillTree => {
                 self.steps.stop(signal);
-                if let Some(init) = self.held_init.take() {
-                    let _ = init.signal(Signal::KILL);
-                }
+                self.grace.kill();
                 // Docker may be unable to remove a paused container.
                 if self.is_paused
                     && let Ok(prepared) = self.dir.prepared()
@@ -778,26 +762,10 @@ impl Shim {
             self.steps.stop(signal);
             return self.members.signal(signal);
         }
-        // If the container is out of reach, Docker's client passes the signal to its main process.
-        let init = Scope::of(&self.launch).container_init();
-        self.held_init = init.filter(|it| it.signal(Signal::STOP).is_ok());
-        let reaper = self.held_init.map_or(std::process::id().cast_signed(), |it| it.pid);
-        // A late SIGCONT would undo the pause at the end of the lease.
-        let is_far =
-            |at: BootTime| at.since(BootTime::now()).to_duration() > stop_signal::MAX_DURATION;
-        let waits_for_wrappers = self.lease.deadline().is_none_or(is_far);
         // A hung disk must not delay the stop of a job that has lost contact.
-        let marks = self
-            .stopped
-            .as_ref()
-            .and(self.launch.checkpoints.as_ref())
-            .filter(|_| !self.lost_contact)
-            .map(|_| &self.dir);
-        self.steps.stop(signal);
-        self.held_pipes =
-            stop_signal::send(&Delivery { signal, reaper, waits_for_wrappers, marks }, || {
-                stop_signal::below(reaper)
-            });
+        let marks = (self.stopped.is_some() && !self.lost_contact).then_some(&self.dir);
+        self.grace =
+            Grace::begin(&self.launch, signal, self.lease.deadline(), marks, &mut self.steps);
     }
 
     /// Returns the time until the next deadline, capped at `max`.
