@@ -33,9 +33,9 @@ pub enum Writer {
 #[derive(Clone, Default)]
 pub struct Activity {
     files: BTreeMap<PathBuf, Use>,
-    /// The delay units of the last scan.
+    /// How much the last scan counts towards [`MAX_DELAY`].
     pub delay: u32,
-    /// The time between the last scan and the next. On a busy machine, it exceeds [`POLL_INTERVAL`].
+    /// The time since the previous scan. On a busy machine, it exceeds [`POLL_INTERVAL`].
     pub elapsed: Duration,
     /// The job's processes, or `None` if any process may be a writer.
     pub pids: Option<Vec<i32>>,
