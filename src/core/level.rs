@@ -30,7 +30,8 @@
 /// - 16: services that sleep, model names, and pack files in the blob store.
 /// - 17: a lab's machines, program and lineage, and alerts about its problems.
 /// - 18: the [protection](crate::model::Settings::protection) setting, the removal of users, and service names for each user.
-pub const FEATURE_LEVEL: u32 = 18;
+/// - 19: more lock files, an environment's Python version, extras and packages, a commit's tags, and the paths that an upload left out.
+pub const FEATURE_LEVEL: u32 = 19;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -118,3 +119,5 @@ pub const PACK_FILES: u32 = 16;
 pub const LAB_LEVEL: u32 = 17;
 /// First feature level with the rules for users who share a cluster that [`FEATURE_LEVEL`] lists.
 pub const PROTECTION_LEVEL: u32 = 18;
+/// First feature level with the settings of environments and uploads that [`FEATURE_LEVEL`] lists.
+pub const ENVIRONMENTS_LEVEL: u32 = 19;

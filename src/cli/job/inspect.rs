@@ -203,7 +203,13 @@ fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, Strin
 
 fn project_settings(spec: &JobSpec) -> [(&'static str, String); 5] {
     let project = spec.project();
-    let environment = project.environment.iter().map(|it| it.file.as_deref().unwrap_or("yes"));
+    let environment = project.environment.iter().map(|it| {
+        let options = [("python", it.python.as_slice()), ("extra", &it.extras), ("with", &it.with)];
+        let flags = options
+            .iter()
+            .flat_map(|(flag, all)| all.iter().map(move |it| format!(" --{flag} {}", quoted(it))));
+        format!("{}{}", it.file.as_deref().unwrap_or("yes"), String::from_iter(flags))
+    });
     let git = project.git.iter().map(|git| match git.dirty {
         true => format!("{}, with uncommitted changes", git.commit),
         false => git.commit.clone(),

@@ -140,14 +140,12 @@ impl Prepared {
         platform: Platform,
     ) -> Result<Prepared, InputError> {
         let directory = env.directory.as_deref().unwrap_or("/");
-        let warnings = project::select(&mut draft, directory)?;
+        let project = project::select(&mut draft, directory)?;
         let mut upload = Upload::select(&mut draft, directory)?;
-        if draft.is_project() {
-            upload = upload.map(|it| it.for_project(warnings));
+        if let Some((note, warnings)) = project {
+            upload = upload.map(|it| it.for_project(note, warnings));
         }
-        if let Some(git) = upload.as_ref().and_then(Upload::git_state) {
-            (draft.project.commit, draft.project.dirty) = (Some(git.commit), Some(git.dirty));
-        }
+        upload.iter().for_each(|it| it.record_origin(&mut draft));
         let (spec, laptop) = match platform {
             Platform::Linux => (draft.finish(env)?, None),
             Platform::Laptop => (laptop::finish(draft, env)?, Some(Laptop::current(directory))),

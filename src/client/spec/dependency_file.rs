@@ -1,107 +1,281 @@
 //! Finds the file that describes a project's environment, and reads what DRIGS needs from it. The `drigs` command reads a directory,
 //! the HTTP API an upload, and a worker the files of a job that names no dependency file.
 
-use std::{fs::File, io::Read as _, path::Path};
+use std::{collections::BTreeSet, fmt, path::Path};
 
-use toml::{Table, Value};
+use toml::Value;
 
+use super::project_files::{PYPROJECT, beside, lookup, parse, read, read_toml};
+pub use super::{
+    manifest::{Lock, Manifest, require_extras},
+    project_files::Source,
+};
 use crate::spec::{Draft, InputError, Span};
-use drigs_core::model::{CudaVersion, DependencyFormat, submit_context::SCRIPT};
+use drigs_core::model::{CudaVersion, DependencyFormat, LockTool, submit_context::SCRIPT};
 
-const PYPROJECT: &str = "pyproject.toml";
-/// Maximum size of a dependency file in bytes.
-const MAX_SIZE: u64 = 16 << 20;
+const NONE_FOUND: &str = "this directory has no uv.lock or other lock file, pyproject.toml that describes a package, setup.py, requirements.txt or environment.yml";
+/// Maximum number of files that a message names.
+const MAX_NAMED: usize = 12;
+/// Maximum number of subdirectories that are searched for a suggestion.
+const MAX_SEARCHED: usize = 200;
 
-/// The files of a project.
-pub trait Source {
-    /// Returns the first `limit` bytes of a regular file, or `None` if there is none.
-    ///
-    /// # Errors
-    /// The file cannot be read.
-    fn read(&self, name: &str, limit: u64) -> Result<Option<Vec<u8>>, String>;
+/// The outcome of [`complete`].
+#[derive(Debug)]
+pub struct Choice {
+    /// The place that asked for a project.
+    pub span: Span,
+    /// The files from which the environment is built.
+    pub used: Vec<String>,
+    /// The project's other dependency files.
+    pub unused: Vec<String>,
+}
 
-    fn has(&self, name: &str) -> bool {
-        self.read(name, 0) != Ok(None)
+impl fmt::Display for Choice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.used.is_empty() {
+            true => write!(f, "the environment has only the packages of --with")?,
+            false => write!(f, "the environment is built from {}", names(&self.used))?,
+        }
+        if !self.unused.is_empty() {
+            write!(
+                f,
+                ", and not from {}; --project-file chooses another file",
+                names(&self.unused)
+            )?;
+        }
+        Ok(())
     }
 }
 
-impl Source for Path {
-    fn read(&self, name: &str, limit: u64) -> Result<Option<Vec<u8>>, String> {
-        let (path, mut bytes) = (self.join(name), Vec::new());
-        let read = || File::open(&path)?.take(limit).read_to_end(&mut bytes);
-        let found = path.is_file().then(read).transpose().map_err(|it| it.to_string())?;
-        Ok(found.map(|_| bytes))
-    }
-}
-
-/// Sets the dependency file of a project's job, and the CUDA version that it implies. Returns the place that asked for a project.
+/// Sets the dependency file of a project's job, and the CUDA version that it implies.
 ///
 /// # Errors
-/// As for [`find`], or the file has an unknown format.
-pub fn complete(draft: &mut Draft, dir: &(impl Source + ?Sized)) -> Result<Span, InputError> {
+/// As for [`find`], or nothing can be installed from the file, or the project lacks an extra.
+pub fn complete(draft: &mut Draft, dir: &(impl Source + ?Sized)) -> Result<Choice, InputError> {
     let places = ["project_file", "project"].map(|field| draft.places.get(field).cloned());
     let span = places.into_iter().flatten().next().unwrap_or_else(|| Span::new("--project"));
     let command = match draft.env.get(SCRIPT) {
         Some(script) => vec![script.clone()],
         None => draft.command.iter().chain(&draft.args).flatten().cloned().collect(),
     };
-    let found = draft.project.file.clone().map_or_else(|| find(dir, &command), Ok);
-    let file = found.map_err(|cause| span.error(cause))?;
-    if DependencyFormat::of(&file).is_none() {
-        return Err(span.error(format!("`{file}` is not {}", DependencyFormat::NAMES)));
+    let (project, invalid) = (&mut draft.project, |cause: String| span.error(cause));
+    project.file = match &project.file {
+        Some(named) => Some(find_named(dir, named).map_err(invalid)?),
+        None => find(dir, &command, !project.with.is_empty()).map_err(invalid)?,
+    };
+    let mut used = Vec::new();
+    if let Some(file) = &project.file {
+        project.min_cuda = project.min_cuda.or(implied_cuda(dir, file).map_err(invalid)?);
+        used = files_of(dir, file);
+        check_installable(dir, file).map_err(invalid)?;
     }
-    let implied = implied_cuda(dir, &file).map_err(|cause| span.error(cause))?;
-    draft.project.min_cuda = draft.project.min_cuda.or(implied);
-    draft.project.file = Some(file);
-    Ok(span)
+    let extras =
+        check_extras(dir, project.file.as_deref(), &super::project::names(&project.extras));
+    extras.map_err(|cause| draft.places.get("extras").unwrap_or(&span).error(cause))?;
+    let own = project.file.as_ref().map(|it| beside(it, "")).unwrap_or_default();
+    let parents = BTreeSet::from(["", "requirements/", &own]);
+    let others = parents.into_iter().flat_map(|it| candidates(dir, it));
+    Ok(Choice { unused: others.filter(|it| !used.contains(it)).collect(), used, span })
 }
 
 /// Returns the dependency file of the project in `dir` that runs `command`.
 ///
 /// # Errors
-/// There is no such file, one cannot be read, or there are lock files of two programs.
-pub fn find(dir: &(impl Source + ?Sized), command: &[String]) -> Result<String, String> {
+/// There is no such file although one is needed, one cannot be read, or there are lock files of two programs.
+pub fn find(
+    dir: &(impl Source + ?Sized),
+    command: &[String],
+    is_optional: bool,
+) -> Result<Option<String>, String> {
     if let Some(script) = script_of(command)
         && read(dir, script)?.is_some_and(|text| inline_metadata(&text).is_some())
     {
-        return Ok(script.to_owned());
+        return Ok(Some(script.to_owned()));
     }
-    let has = |name: &&str| dir.has(name);
-    match ["uv.lock", "pixi.lock"].into_iter().filter(has).collect::<Vec<_>>()[..] {
-        [] => {}
-        [lock] => return Ok(lock.to_owned()),
-        _ => {
-            return Err(String::from(
-                "the project has both uv.lock and pixi.lock; choose one with --project-file",
-            ));
-        }
+    let found = find_in(dir, "")?;
+    if found.is_some() || is_optional {
+        return Ok(found);
     }
-    let pyproject = read_toml(dir, PYPROJECT)?;
-    let get = |path: &[&str]| lookup(pyproject.as_ref()?, path);
-    if has(&"pixi.toml") || get(&["tool", "pixi"]).is_some() {
-        return Err(String::from("the pixi project has no pixi.lock; run `pixi lock`"));
-    }
-    let dynamic = get(&["project", "dynamic"]).and_then(Value::as_array);
-    let lists_dependencies = get(&["project", "dependencies"]).is_some()
-        || dynamic.is_some_and(|keys| keys.contains(&Value::from("dependencies")));
-    let others = ["requirements.txt", "environment.yml", "environment.yaml"];
-    let other = others.into_iter().find(has).filter(|_| !lists_dependencies);
-    other.or(get(&["project"]).map(|_| PYPROJECT)).map(str::to_owned).ok_or_else(|| {
-        String::from(
-            "this directory has no uv.lock, pixi.lock, pyproject.toml with a [project] table, requirements.txt or environment.yml, and the command names no script with a `# /// script` header; change to the project's directory, name a file with --project-file, or use --files .",
-        )
+    let below = dir.list("").into_iter().filter(|it| it.ends_with('/')).take(MAX_SEARCHED);
+    let others = Vec::from_iter(
+        [String::new()].into_iter().chain(below).flat_map(|it| candidates(dir, &it)),
+    );
+    Err(match others.is_empty() {
+        true => format!(
+            "{NONE_FOUND}; name the packages with --with, as in `--with torch`, or change to the project's directory"
+        ),
+        false => format!(
+            "{NONE_FOUND}; choose one of these with --project-file: {}. Or name the packages with --with",
+            names(&others)
+        ),
     })
+}
+
+/// Returns the format of `file`. Only its header tells a script named `setup.py` from a package's.
+pub fn format_of(dir: &(impl Source + ?Sized), file: &str) -> Option<DependencyFormat> {
+    let has_header =
+        || matches!(read(dir, file), Ok(Some(text)) if inline_metadata(&text).is_some());
+    match DependencyFormat::of(file)? {
+        DependencyFormat::Setuptools if has_header() => Some(DependencyFormat::Script),
+        format => Some(format),
+    }
 }
 
 /// Returns the lock file that belongs to the dependency file `file`, if the project has one.
 pub fn lock_of(dir: &(impl Source + ?Sized), file: &str) -> Option<String> {
-    let lock = match DependencyFormat::of(file)? {
-        DependencyFormat::UvProject => return uv_lock_of(dir, file),
-        DependencyFormat::Script => format!("{file}.lock"),
-        DependencyFormat::PixiLock => file.to_owned(),
-        DependencyFormat::Requirements | DependencyFormat::CondaEnvironment => return None,
+    use DependencyFormat as Format;
+    let lock = match format_of(dir, file)? {
+        Format::UvProject => return uv_lock_of(dir, file),
+        Format::Script => format!("{file}.lock"),
+        Format::PixiLock | Format::ToolLock(_) | Format::Pylock => file.to_owned(),
+        Format::Requirements | Format::CondaEnvironment | Format::Setuptools => return None,
     };
     dir.has(&lock).then_some(lock)
+}
+
+/// Returns the `pyproject.toml`, which need not exist, of the project's own package: the one beside `file`, or else above it.
+pub fn package_of(dir: &(impl Source + ?Sized), file: &str) -> Option<String> {
+    let all =
+        Path::new(file).ancestors().skip(1).map(|it| it.join(PYPROJECT).display().to_string());
+    all.into_iter().find(|it| Manifest::read(dir, it).ok().is_none_or(|it| it.is_package))
+}
+
+/// Returns `file`, and the other dependency files that a build from it reads.
+pub fn files_of(dir: &(impl Source + ?Sized), file: &str) -> Vec<String> {
+    use DependencyFormat as Format;
+    let (manifest, package) = match format_of(dir, file) {
+        None | Some(Format::Script | Format::CondaEnvironment) => (None, None),
+        Some(Format::PixiLock) if dir.has(&beside(file, "pixi.toml")) => (Some("pixi.toml"), None),
+        Some(Format::ToolLock(LockTool::Pipenv)) => (Some("Pipfile"), package_of(dir, file)),
+        Some(Format::Requirements | Format::Pylock) => (None, package_of(dir, file)),
+        Some(Format::UvProject | Format::Setuptools | Format::PixiLock | Format::ToolLock(_)) => {
+            (None, Some(file.to_owned()))
+        }
+    };
+    let package =
+        package.iter().flat_map(|it| [PYPROJECT, "setup.py"].map(|name| beside(it, name)));
+    let more =
+        lock_of(dir, file).into_iter().chain(manifest.map(|it| beside(file, it))).chain(package);
+    [file.to_owned()].into_iter().chain(more.filter(|it| it != file && dir.has(it))).collect()
+}
+
+/// Whether a path is usual for a dependency file. Only messages depend on this.
+pub fn has_usual_name(file: &str) -> bool {
+    let has = |words: &[&str]| words.iter().any(|it| file.to_lowercase().contains(it));
+    match DependencyFormat::of(file) {
+        _ if file.ends_with('/') => false,
+        None => has(&["pipfile", "pixi.toml"]) || has(&["requirements"]) && has(&[".lock"]),
+        Some(DependencyFormat::Script) => false,
+        Some(DependencyFormat::Requirements) => has(&["requirement", "reqs"]),
+        Some(DependencyFormat::CondaEnvironment) => has(&["environment", "conda", "env."]),
+        Some(_) => !file.ends_with("setup.cfg"),
+    }
+}
+
+/// Returns the dependency file that `--project-file` stands for.
+fn find_named(dir: &(impl Source + ?Sized), named: &str) -> Result<String, String> {
+    if DependencyFormat::of(named).is_some() {
+        return Ok(named.to_owned());
+    }
+    let prefix = if named == "." { String::new() } else { format!("{named}/") };
+    let found = if dir.has(named) { None } else { find_in(dir, &prefix)? };
+    found.ok_or_else(|| {
+        format!("`{named}` is not {}, or a directory with one", DependencyFormat::NAMES)
+    })
+}
+
+/// Returns the dependency file in the directory `prefix`, which is empty or ends in `/`.
+fn find_in(dir: &(impl Source + ?Sized), prefix: &str) -> Result<Option<String>, String> {
+    let existing = |names: &[&str]| {
+        Vec::from_iter(names.iter().map(|it| format!("{prefix}{it}")).filter(|it| dir.has(it)))
+    };
+    let first = |names: &[&str]| existing(names).into_iter().next();
+    // A project with a lock of each group ran in 0.4.0.
+    for locks in
+        [&["uv.lock", "pixi.lock"][..], &["poetry.lock", "pdm.lock", "pylock.toml", "Pipfile.lock"]]
+    {
+        match &existing(locks)[..] {
+            [] => {}
+            [lock] => return Ok(Some(lock.clone())),
+            [a, b, ..] => {
+                return Err(format!(
+                    "the project has both {a} and {b}; choose one with --project-file"
+                ));
+            }
+        }
+    }
+    let manifest = Manifest::read(dir, prefix)?;
+    if first(&["pixi.toml"]).is_some() || manifest.has_tool("pixi") {
+        return Err(String::from("the pixi project has no pixi.lock; run `pixi lock`"));
+    }
+    let list = first(&["requirements.txt", "environment.yml", "environment.yaml"]);
+    let own = match manifest.has_project() || manifest.has_tool("poetry") {
+        true => first(&[PYPROJECT]),
+        false => first(&["setup.py", PYPROJECT]).filter(|_| manifest.is_package),
+    };
+    match list.filter(|_| !manifest.lists_dependencies()).or(own) {
+        None if first(&["Pipfile"]).is_some() => {
+            Err(String::from("the Pipenv project has no Pipfile.lock; run `pipenv lock`"))
+        }
+        found => Ok(found),
+    }
+}
+
+/// Returns the files in the directory `prefix` that seem to be dependency files.
+fn candidates(dir: &(impl Source + ?Sized), prefix: &str) -> Vec<String> {
+    let describes_project = |file: &str| {
+        Manifest::read(dir, file).is_ok_and(|it| it.has_project() || it.has_tool("poetry"))
+    };
+    let all = dir.list(prefix).into_iter().map(|name| format!("{prefix}{name}"));
+    all.filter(|it| has_usual_name(it) && (!it.ends_with(PYPROJECT) || describes_project(it)))
+        .collect()
+}
+
+/// Rejects a file from which an empty environment would be built.
+fn check_installable(dir: &(impl Source + ?Sized), file: &str) -> Result<(), String> {
+    let is_manifest = matches!(
+        format_of(dir, file),
+        Some(DependencyFormat::UvProject | DependencyFormat::Setuptools)
+    );
+    if !is_manifest || lock_of(dir, file).is_some() {
+        return Ok(());
+    }
+    match Manifest::read(dir, file)? {
+        it if it.is_package || it.has_project() || it.is_uv_root() => Ok(()),
+        it if it.has_tool("poetry") => Err(String::from(
+            "only Poetry can install this project, and it needs poetry.lock; run `poetry lock`",
+        )),
+        _ => Err(format!(
+            "`{file}` describes no package and lists no dependencies; name another file, or the packages with --with"
+        )),
+    }
+}
+
+/// Rejects an extra that the project is known to lack. The worker checks those that only a build can list.
+fn check_extras(
+    dir: &(impl Source + ?Sized),
+    file: Option<&str>,
+    wanted: &[String],
+) -> Result<(), String> {
+    use DependencyFormat as Format;
+    let known = match file.and_then(|it| Some((it, format_of(dir, it)?))) {
+        _ if wanted.is_empty() => None,
+        None | Some((_, Format::Script)) => Some(Vec::new()),
+        Some((file, Format::UvProject | Format::Setuptools)) => Manifest::read(dir, file)?.extras(),
+        Some((file, Format::Requirements)) => package_of(dir, file).is_none().then(Vec::new),
+        Some((file, Format::Pylock | Format::ToolLock(LockTool::Pipenv))) => {
+            Some(Lock::read(dir, file)?.extras)
+        }
+        Some((_, Format::ToolLock(_) | Format::PixiLock | Format::CondaEnvironment)) => None,
+    };
+    known.map_or(Ok(()), |known| require_extras(wanted, &known))
+}
+
+fn names(files: &[String]) -> String {
+    match files.split_at(files.len().min(MAX_NAMED)) {
+        (all, []) => all.join(", "),
+        (first, rest) => format!("{} and {} more", first.join(", "), rest.len()),
+    }
 }
 
 /// Returns the CUDA version that the packages of `file` need: the lowest major version of the CUDA runtimes that it or its lock
@@ -120,15 +294,18 @@ fn implied_cuda(dir: &(impl Source + ?Sized), file: &str) -> Result<Option<CudaV
             pins.filter_map(|(name, version)| runtime_major(name, version)).collect()
         }
         (_, Some(_)) => {
-            let lock = parse(name, &text)?;
-            let packages = lock.get("package").and_then(Value::as_array).into_iter().flatten();
-            let major =
-                |it: &Value| runtime_major(it.get("name")?.as_str()?, it.get("version")?.as_str()?);
-            packages.filter_map(major).collect()
+            let packages = Lock::parse(name, &text)?.packages;
+            packages.iter().filter_map(|(name, version)| runtime_major(name, version)).collect()
         }
         (_, None) => Vec::new(),
     };
     Ok(majors.into_iter().min().map(|major| CudaVersion { major, minor: 0 }))
+}
+
+/// Whether a requirements file has pip's option `--extra-index-url`.
+pub fn has_extra_index(dir: &Path, file: &str) -> bool {
+    let text = read(dir, file).ok().flatten().unwrap_or_default();
+    text.lines().any(|line| line.trim_start().starts_with("--extra-index-url"))
 }
 
 /// Whether the project's own settings for uv have `exclude-newer`.
@@ -168,6 +345,11 @@ pub fn default_flags(dir: &Path) -> Result<Option<Vec<String>>, String> {
                 Value::Boolean(false) => {}
                 Value::String(text) => flags.push(format!("--{name}={text}")),
                 Value::Integer(number) => flags.push(format!("--{name}={number}")),
+                Value::Float(_) if name == "python" => {
+                    return Err(String::from(
+                        "put the version of `python` in quotes, because TOML reads 3.10 as 3.1",
+                    ));
+                }
                 Value::Float(number) => flags.push(format!("--{name}={number}")),
                 Value::Datetime(_) | Value::Array(_) | Value::Table(_) => {
                     return Err(format!(
@@ -227,38 +409,6 @@ fn pixi_runtime(line: &str) -> Option<u32> {
     }
 }
 
-fn lookup<'a>(table: &'a Table, path: &[&str]) -> Option<&'a Value> {
-    let (first, rest) = path.split_first()?;
-    rest.iter().try_fold(table.get(*first)?, |value, key| value.get(key))
-}
-
-fn read_toml(dir: &(impl Source + ?Sized), name: &str) -> Result<Option<Table>, String> {
-    read(dir, name)?.map(|text| parse(name, &text)).transpose()
-}
-
-fn parse(name: &str, text: &str) -> Result<Table, String> {
-    let text = super::strip_bom(text);
-    text.parse().map_err(|error: toml::de::Error| {
-        let before = text.as_bytes().iter().take(error.span().map_or(0, |span| span.start));
-        let line = 1 + before.filter(|byte| **byte == b'\n').count();
-        format!("line {line} of `{name}` is not valid TOML: {}", error.message())
-    })
-}
-
-/// Reads a file of the project. Returns `None` if there is none.
-fn read(dir: &(impl Source + ?Sized), name: &str) -> Result<Option<String>, String> {
-    let bytes = dir.read(name, MAX_SIZE + 1);
-    let Some(bytes) = bytes.map_err(|error| format!("cannot read `{name}`: {error}"))? else {
-        return Ok(None);
-    };
-    if bytes.len() as u64 > MAX_SIZE {
-        return Err(format!("`{name}` is larger than the limit of 16 MiB"));
-    }
-    // `pip freeze` in PowerShell writes UTF-16, and a script may have any encoding.
-    let text = drigs_core::model::text::decode(&bytes);
-    Ok(Some(text.unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned())))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -297,11 +447,53 @@ mod tests {
             (&[("uv.lock", ""), ("pixi.lock", "")], "sh", "the project has both"),
             (&[("pixi.toml", "")], "sh", "the pixi project has no pixi.lock"),
             (&[(PYPROJECT, "a = 1\n[")], "sh", "line 2 of `pyproject.toml` is not valid TOML"),
-            (&[(PYPROJECT, "[tool.poetry]")], "sh", "this directory has no"),
+            (&[(PYPROJECT, "[tool.poetry]")], "sh", PYPROJECT),
+            (&[(PYPROJECT, "[tool.ruff]")], "sh", "this directory has no"),
+            (&[(PYPROJECT, "[tool.ruff]"), ("setup.py", "")], "sh", "setup.py"),
+            (&[(PYPROJECT, "[build-system]"), ("setup.cfg", "[metadata]")], "sh", PYPROJECT),
+            (&[("setup.py", ""), requirements], "sh", "requirements.txt"),
+            (&[(PYPROJECT, LISTED), ("pdm.lock", "")], "sh", "pdm.lock"),
+            (&[("uv.lock", ""), ("poetry.lock", "")], "sh", "uv.lock"),
+            (&[("pdm.lock", ""), ("poetry.lock", "")], "sh", "the project has both"),
+            (&[("Pipfile", "")], "sh", "the Pipenv project has no Pipfile.lock"),
         ] {
             let words = Vec::from_iter(command.split(' ').map(String::from));
-            let found = find(project(files).path(), &words).unwrap_or_else(|error| error);
+            let found = find(project(files).path(), &words, false)
+                .map_or_else(|error| error, Option::unwrap);
             assert!(found.starts_with(expected), "{files:?} {command}: {found}");
+        }
+    }
+
+    #[test]
+    fn every_dependency_file_of_any_project_is_used_or_named() {
+        let names = "uv.lock poetry.lock pdm.lock pylock.toml Pipfile setup.py requirements.txt dev-requirements.in environment.yml";
+        let all = Vec::from_iter(
+            names
+                .split(' ')
+                .map(|it| (it, ""))
+                .chain([(PYPROJECT, LISTED), ("Pipfile.lock", "{}")]),
+        );
+        for set in 0..1_u32 << all.len() {
+            let files =
+                Vec::from_iter((0..all.len()).filter(|it| set >> it & 1 == 1).map(|it| all[it]));
+            match complete(&mut Draft::default(), project(&files).path()) {
+                Ok(Choice { used, unused, .. }) => {
+                    assert_eq!(
+                        used.len() + unused.len(),
+                        files.len(),
+                        "{files:?}: {used:?} {unused:?}"
+                    );
+                    assert_eq!(
+                        used[0].contains("lock"),
+                        files.iter().any(|it| it.0.contains("lock"))
+                    );
+                }
+                Err(error) => {
+                    let has_remedy = ["--project-file", "--with", "`pipenv lock`"]
+                        .map(|it| error.to_string().contains(it));
+                    assert!(has_remedy.contains(&true), "{files:?}: {error}");
+                }
+            }
         }
     }
 
@@ -317,6 +509,13 @@ mod tests {
         for (file, text, major) in [
             ("uv.lock", new.as_str(), Some(13)),
             ("uv.lock", &both, Some(12)),
+            ("poetry.lock", &old, Some(12)),
+            ("pylock.toml", &new.replace("package", "packages"), Some(13)),
+            (
+                "Pipfile.lock",
+                r#"{"default": {"nvidia-cuda-runtime-cu11": {"version": "==11.8"}}}"#,
+                Some(11),
+            ),
             ("uv.lock", &uv("nvidia-ml-py", "13.5"), None),
             ("pixi.lock", conda, Some(12)),
             ("pixi.lock", wheel, Some(13)),

@@ -91,7 +91,13 @@ impl Draft {
     /// Whether the worker builds an environment for the job.
     #[doc(hidden)]
     pub fn is_project(&self) -> bool {
-        self.project.enabled.unwrap_or(self.project.file.is_some())
+        let it = &self.project;
+        it.enabled.unwrap_or(
+            it.file.is_some()
+                || it.python.is_some()
+                || !it.extras.is_empty()
+                || !it.with.is_empty(),
+        )
     }
 
     fn resolve_project(
@@ -101,7 +107,11 @@ impl Draft {
     ) -> Result<(), InputError> {
         let draft = &self.project;
         if let Some(commit) = draft.commit.clone() {
-            spec.project_mut().git = Some(GitState { commit, dirty: draft.dirty == Some(true) });
+            spec.project_mut().git = Some(GitState {
+                commit,
+                dirty: draft.dirty == Some(true),
+                history: draft.history.clone(),
+            });
         }
         if !self.is_project() {
             return match (draft.enabled, draft.resolve_at) {
@@ -114,7 +124,13 @@ impl Draft {
         if resolve_at > Some(context.now + drigs_core::model::Millis::from_secs(600)) {
             return Err(self.error("resolve_at", "is in the future; give a past date, or `now`"));
         }
-        spec.project_mut().environment = Some(Environment { file: draft.file.clone(), resolve_at });
+        spec.project_mut().environment = Some(Environment {
+            file: draft.file.clone(),
+            resolve_at,
+            python: draft.python.clone(),
+            extras: super::project::names(&draft.extras),
+            with: super::project::names(&draft.with),
+        });
         // The project's environment replaces the submitter's.
         spec.env.remove(submit_context::VIRTUAL_ENV);
         spec.env.remove(submit_context::CONDA_PREFIX);

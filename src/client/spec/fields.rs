@@ -447,13 +447,25 @@ job_fields! {
             .flag(PROJECT, "--project", value::switch)
             .help("Do not build an environment, although pyproject.toml has [tool.drigs]")
             .flag(PROJECT, "--no-project", |_| Ok(false))
-            .clap(|arg| arg.conflicts_with_all(["--project", "--project-file"]));
-        /// The project's dependency file, such as requirements/gpu.txt. Implies a project.
+            .clap(|arg| arg.conflicts_with_all(["--project", "--project-file", "--python", "--extra", "--with"]));
+        /// The project's dependency file, such as requirements/gpu.txt, or its directory. Implies a project.
         file: Option<String> => named("project_file")
             .flag(PROJECT, "--project-file FILE", remote::relative_path)
             .key("project_file", Kind::Text, remote::relative_path)
             .write_some(|spec| Some(json!(spec.project().environment.as_ref()?.file.as_ref()?)));
-        /// Without a lock file, ignore the packages that were published after this time. Defaults to the submission time.
+                /// Python version of the environment, such as 3.10. Implies a project.
+        python: Option<String> => flag(PROJECT, "--python VERSION", value::text)
+            .key("python", Kind::Text, value::text)
+            .write_some(|spec| Some(json!(spec.project().environment.as_ref()?.python.as_ref()?)));
+        /// Optional feature of the project to install, as in `pip install '.[NAME]'` (repeatable). Implies a project.
+        extras: Vec<String> => repeated_flag(PROJECT, "--extra NAME", value::text)
+            .list_key("extras", Kind::TextList, value::text)
+            .write_some(|spec| remote::text_list(&spec.project().environment.as_ref()?.extras));
+        /// Package to install in addition, such as torch or 'numpy<2' (repeatable). Implies a project, which then needs no dependency file.
+        with: Vec<String> => repeated_flag(PROJECT, "--with PACKAGE", value::text)
+            .list_key("with", Kind::TextList, value::text)
+            .write_some(|spec| remote::text_list(&spec.project().environment.as_ref()?.with));
+/// Without a lock file, ignore the packages that were published after this time. Defaults to the submission time.
         resolve_at: Option<Begin> => flag(PROJECT, "--resolve-at TIME", value::begin)
             .key("resolve_at", Kind::Text, value::begin)
             .write_some(|spec| Some(json!(format::timestamp(spec.project().environment.as_ref()?.resolve_at?))));
@@ -479,6 +491,15 @@ job_fields! {
         /// Whether the uploaded files differed from the Git commit.
         dirty: Option<bool> => node_key("git_dirty", Kind::Bool, Node::boolean)
             .write_some(|spec| Some(json!(spec.project().git.as_ref()?.dirty)));
+        /// The tags of the Git commit, as JSON, from which a package computes its version. `drigs submit` sets it.
+        history: Option<drigs_core::model::GitHistory> => named("git_history")
+            .key("git_history", Kind::Text, project::history)
+            .write_some(|spec| Some(json!(json!(spec.project().git.as_ref()?.history.as_ref()?).to_string())));
+        /// Paths that the upload left out, which a failure's message names. `drigs submit` sets it.
+        left_out: Vec<String> => named("files_left_out")
+            .list_key("files_left_out", Kind::TextList, value::text)
+            .write_some(|spec| remote::text_list(&spec.project().left_out))
+            .apply(|spec, path| spec.project_mut().left_out.push(path));
     }
 }
 

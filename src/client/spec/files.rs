@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use self::git::git_state;
+pub use self::git::{git_history, git_state};
 use self::selection::read_error;
 pub use self::selection::{LeftOut, Reason, Selected, Selection};
 use drigs_core::model::{Bytes, Files};

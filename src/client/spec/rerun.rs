@@ -125,6 +125,7 @@ impl Rerun<'_> {
         }
         if has_new_files {
             base.remote.files = None;
+            (base.project.history, base.project.left_out) = (None, Vec::new());
             (base.project.commit, base.project.dirty, base.project.min_cuda) = (None, None, None);
         }
         Ok(changes.over_defaults(base))

@@ -3,6 +3,7 @@
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 mod autoscaler;
 pub(crate) mod leader;
+mod left_out;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod reconcile;
 pub(crate) mod term;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::autoscaler;
+use super::{autoscaler, left_out};
 use crate::workers::lease::{Lease, Leases};
 use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{
@@ -220,9 +220,16 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
         return None;
     }
     let mut ending = ending.clone();
+    let is_final = std::mem::take(&mut ending.is_final);
     if ending.reason == EndReason::StartFailed {
         ending.blameless = state.counters.feature_level >= WORKER_FAULTS_LEVEL
+            && !is_final
             && may_try_elsewhere(state, attempt.task, worker);
+    }
+    if let Some(hint) =
+        state.jobs.get(&attempt.task.job).and_then(|job| left_out::hint(&job.spec, &ending))
+    {
+        ending.append_message(&hint);
     }
     Some(Command::EndPart { attempt, worker, epoch, ending })
 }

@@ -108,9 +108,12 @@ pub(super) async fn submit(
     body: Payload,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
     let body: Bytes = body.read(&*api, Method::Submit, SubmitRequest::ACTION, "").await??;
-    let draft = project::complete(&app, &*api, &query.owner(&app)?, read(&body)?).await?;
+    let (draft, warning) =
+        project::complete(&app, &*api, &query.owner(&app)?, read(&body)?).await?;
     let spec = draft.finish(&context()).map_err(invalid)?;
-    send(&app, &*api, query, &headers, spec).await
+    let (code, mut accepted) = send(&app, &*api, query, &headers, spec).await?;
+    accepted.warnings.extend(warning);
+    Ok((code, accepted))
 }
 
 /// Submit up to 500 jobs in order.
@@ -142,16 +145,16 @@ pub(super) async fn submit_batch(
         let parse = async {
             let key = idempotency_key.as_deref().map_or_else(|| Ok(new_key()), parse_key)?;
             let draft = spec::read_file("spec", spec.get()).map_err(invalid)?;
-            let draft = project::complete(&app, &*api, &owner, draft).await?;
-            Ok::<_, Problem>((draft.finish(&context()).map_err(invalid)?, key))
+            let (draft, warning) = project::complete(&app, &*api, &owner, draft).await?;
+            Ok::<_, Problem>((draft.finish(&context()).map_err(invalid)?, key, warning))
         };
         parsed.push(match parse.await {
             Err(problem) if problem.is_transient() => return Err(problem),
             Err(problem) => Err(problem),
-            Ok((spec, key)) => {
+            Ok((spec, key, warning)) => {
                 let status = first_status(&spec);
                 requests.push(query.request(owner.clone(), spec, key));
-                Ok(status)
+                Ok((status, warning))
             }
         });
         tokio::task::yield_now().await;
@@ -159,8 +162,11 @@ pub(super) async fn submit_batch(
     let mut answers = api.submit_batch(requests).await?.into_iter();
     let outcomes = parsed.into_iter().filter_map(|parsed| match parsed {
         Err(problem) => Some(BatchOutcome::Rejected(problem)),
-        Ok(status) => answers.next().map(|answer| match answer {
-            Ok(submitted) => BatchOutcome::Accepted(Accepted::new(submitted, status)),
+        Ok((status, warning)) => answers.next().map(|answer| match answer {
+            Ok(mut submitted) => {
+                submitted.warnings.extend(warning);
+                BatchOutcome::Accepted(Accepted::new(submitted, status))
+            }
             Err(error) => BatchOutcome::Rejected(error.into()),
         }),
     });
@@ -192,7 +198,10 @@ pub(super) async fn rerun(
     let mut warnings = Vec::from_iter(rerun.separate_checkpoints(&mut changes, key(&headers)?));
     let mut draft = rerun.draft(changes).map_err(invalid)?;
     if has_new_files {
-        draft = project::complete(&app, &*api, &query.owner(&app)?, draft).await?;
+        let (completed, warning) =
+            project::complete(&app, &*api, &query.owner(&app)?, draft).await?;
+        draft = completed;
+        warnings.extend(warning);
     }
     let mut spec = draft.finish(&context()).map_err(invalid)?;
     rerun.complete(&mut spec).map_err(invalid)?;

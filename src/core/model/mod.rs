@@ -71,7 +71,9 @@ pub use self::jobs::files::Files;
 pub use self::jobs::host_paths::{HostPaths, MissingPaths};
 pub use self::jobs::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::jobs::key::IdempotencyKey;
-pub use self::jobs::project::{DependencyFormat, Environment, GitState, PackageManager, Project};
+pub use self::jobs::project::{
+    DependencyFormat, Environment, GitHistory, GitState, GitTag, LockTool, PackageManager, Project,
+};
 pub use self::jobs::remote::{Input, Remote, Service};
 pub use self::jobs::sleep::Sleep;
 pub use self::jobs::spec::ShortSpec;

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::level::{
-    BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CONTAINER_OPTIONS, EXACT_RESULTS_LEVEL,
-    GANGS, LAB_LEVEL, OOM_CAUSES, PROJECTS_LEVEL, PROTECTION_LEVEL, REMOTE_LEVEL,
-    RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, TOKENS, WEBHOOK_FORMATS,
-    WORKER_FAULTS_LEVEL,
+    BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CONTAINER_OPTIONS, ENVIRONMENTS_LEVEL,
+    EXACT_RESULTS_LEVEL, GANGS, LAB_LEVEL, OOM_CAUSES, PROJECTS_LEVEL, PROTECTION_LEVEL,
+    REMOTE_LEVEL, RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, TOKENS,
+    WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
 };
 use crate::model::{
     AttemptId, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending, Epoch, Gpu,
@@ -382,6 +382,10 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
         (SHARED_CLUSTER_LEVEL, spec.notify.is_some()),
         (BATCH_LEVEL, spec.batch.is_some()),
         (PROJECTS_LEVEL, spec.project.is_some()),
+        (
+            ENVIRONMENTS_LEVEL,
+            spec.project().needs_environments_level() || spec.project().has_origin_details(),
+        ),
     ];
     features.into_iter().filter_map(|(level, is_used)| is_used.then_some(level)).max().unwrap_or(1)
 }

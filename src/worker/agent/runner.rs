@@ -576,7 +576,8 @@ impl Runner {
                     let path = dir.finished().join(attempt.to_string());
                     remove_tmp(&path);
                     // If this fails, the environment is deleted with the attempt's output.
-                    let _ = remove_tree(&path.join(project::ENV_DIR));
+                    let _ = [project::ENV_DIR, project::CHANGES_DIR]
+                        .map(|it| remove_tree(&path.join(it)));
                 }
             });
         });

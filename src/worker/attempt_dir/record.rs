@@ -257,6 +257,9 @@ pub enum Ended {
     StartFailed {
         message: String,
         errno: Option<i32>,
+        /// The job's files are the cause, so no other worker need try.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_final: bool,
     },
     /// The attempt failed because of a problem on the worker, such as a full disk.
     WorkerFailed {
@@ -410,6 +413,7 @@ impl Exit {
         outcome.tail = self.tail.clone();
         outcome.blameless = self.oom_by_others && outcome.reason == EndReason::OutOfMemoryHost;
         outcome.results = self.results.clone();
+        outcome.is_final = matches!(self.ended, Ended::StartFailed { is_final: true, .. });
         outcome.message = match &self.ended {
             Ended::Exit(code) => {
                 outcome.exit_code = Some(*code);

@@ -167,7 +167,11 @@ fn the_record_format_is_stable() {
             grace: Millis(7),
         }),
         serde_json::to_string(&Exit { stopped: Some(stopped), ..exit() }),
-        serde_json::to_string(&Ended::StartFailed { message: "no".to_owned(), errno: Some(2) }),
+        serde_json::to_string(&Ended::StartFailed {
+            message: "no".to_owned(),
+            errno: Some(2),
+            is_final: false,
+        }),
     ];
     let text: Vec<String> = records.into_iter().map(Result::unwrap).collect();
     expect![[r#"

@@ -1,7 +1,7 @@
 //! Measures the CPU, memory and GPU usage of the worker's attempts. A background task samples their processes, and the worker
 //! daemon adds each GPU reading. When an attempt exits, its final resource usage completes the totals.
 
-mod processes;
+pub(crate) mod processes;
 mod recording;
 
 use std::{

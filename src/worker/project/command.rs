@@ -7,12 +7,36 @@ use std::{
 };
 
 use rustix::process::{WaitOptions, waitpid};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::system::{
     account::{Account, switch_user},
     sys::{self, Fork, SingleThreaded, error_text},
 };
+
+/// Why a job's setup failed.
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
+#[error("{message}")]
+pub struct SetupError {
+    pub message: String,
+    /// Whether the project is the cause, so that no other worker need try.
+    pub is_final: bool,
+    /// What the failed program wrote, if that is not shown yet.
+    #[serde(skip)]
+    pub output: String,
+}
+
+impl SetupError {
+    pub fn of_project(message: String) -> SetupError {
+        SetupError { is_final: true, ..message.into() }
+    }
+}
+
+impl From<String> for SetupError {
+    fn from(message: String) -> SetupError {
+        SetupError { message, is_final: false, output: String::new() }
+    }
+}
 
 /// Returns a command without environment variables that runs `script`, and stops at its first failure.
 pub fn shell(script: &str) -> Command {

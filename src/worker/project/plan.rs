@@ -47,6 +47,9 @@ pub fn plan(
         environment: project.environment.clone(),
         programs: programs::all().map(|(it, path)| (it.program().to_owned(), path)).collect(),
         command: project.setup.clone(),
+        git: project.git.clone().filter(|it| {
+            it.history.is_some() && project.environment.is_some() && spec.working_dir.is_none()
+        }),
     });
     let volumes = spec.container.iter().flat_map(|it| it.volumes.keys().cloned()).collect();
     (JobDirs { account: work.account.clone(), results_file, cache, volumes }, setup.map(Box::new))

@@ -5,10 +5,12 @@ use std::{collections::BTreeMap, path::PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::system::account::Account;
-use drigs_core::model::{Dataset, Environment, Millis};
+use drigs_core::model::{Dataset, Environment, GitState, Millis};
 
 /// The subdirectory of an attempt's directory that holds its environment. It is deleted when the attempt is archived.
 pub const ENV_DIR: &str = "env";
+/// The directory beside [`ENV_DIR`] with the job's changes to it; see [`overlay`](super::overlay).
+pub const CHANGES_DIR: &str = "env-changes";
 /// An empty file in an attempt's directory, which the shim creates when the setup has ended.
 pub const SETUP_DONE: &str = "setup-done";
 /// Time after which a job that is still in its setup is stopped, because no time limit applies there.
@@ -36,6 +38,9 @@ pub struct Setup {
     /// The paths of the package managers that the worker has, by name.
     pub programs: BTreeMap<String, PathBuf>,
     pub command: Option<String>,
+    /// Set if the working directory gets a Git repository.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub git: Option<GitState>,
 }
 
 /// A dataset of an attempt on this worker.

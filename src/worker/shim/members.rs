@@ -136,7 +136,7 @@ impl Members {
                 Ok(()) => match member.docker_failure(code, launch) {
                     None => Ended::Exit(code),
                     Some(RunFailure { cause: Cause::Rejected, message }) => {
-                        Ended::StartFailed { message, errno: None }
+                        Ended::StartFailed { message, errno: None, is_final: false }
                     }
                     Some(RunFailure { cause, message }) => {
                         self.container_never_started = cause == Cause::DaemonUnreachable;

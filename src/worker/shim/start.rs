@@ -29,7 +29,7 @@ use crate::{
         checkpoints::{self, Checkpoints},
         env::SHELL_PATH,
     },
-    project::{datasets, images, volumes},
+    project::{SetupError, datasets, images, overlay::Mounter, shell, volumes},
     system::{
         account::{Account, switch_user},
         clock::wall_clock,
@@ -76,8 +76,25 @@ pub struct Stdio<'a> {
 pub struct StartError {
     message: String,
     errno: Option<i32>,
-    /// The worker caused the failure, so the job may start on another worker.
-    is_workers_fault: bool,
+    fault: Fault,
+}
+
+/// What caused a [`StartError`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Fault {
+    Worker,
+    /// The job's settings do not fit this worker.
+    Settings,
+    /// The job's files fail on every worker.
+    Project,
+}
+
+/// What the part of the setup with the worker's rights leaves to the rest.
+#[derive(Default)]
+struct Provided {
+    /// The image of the job's Apptainer container.
+    image: Option<Image>,
+    mounter: Option<Mounter>,
 }
 
 /// A step in starting the job's process, used to report where the start failed.
@@ -129,9 +146,9 @@ pub fn start_with(
                 .try_for_each(|cgroup| cgroup.enter().map_err(|error| (Step::Cgroup, error)))
                 .and_then(|()| prepare(launch, stdio).map_err(|it| (Step::Prepare, it)))
                 .and_then(|()| begin_setup(proof, launch, shim, [report.as_fd(), notices.as_fd()]))
-                .and_then(|image| {
+                .and_then(|provided| {
                     become_user(launch.account.as_ref())?;
-                    die_with_parent(shim).map(|()| image).map_err(|error| (Step::Prepare, error))
+                    die_with_parent(shim).map(|()| provided).map_err(|error| (Step::Prepare, error))
                 });
             if prepared.is_ok() {
                 pre_exec();
@@ -235,9 +252,12 @@ impl StartError {
     }
 
     pub fn into_ended(self) -> Ended {
-        match self.is_workers_fault {
-            true => Ended::WorkerFailed { message: self.message },
-            false => Ended::StartFailed { message: self.message, errno: self.errno },
+        let StartError { message, errno, fault } = self;
+        match fault {
+            Fault::Worker => Ended::WorkerFailed { message },
+            Fault::Settings | Fault::Project => {
+                Ended::StartFailed { message, errno, is_final: fault == Fault::Project }
+            }
         }
     }
 
@@ -247,7 +267,7 @@ impl StartError {
 
     pub fn group(error: io::Error) -> Self {
         let message = format!("cannot set up the job's cgroup: {}", error_text(&error));
-        StartError { message, errno: error.raw_os_error(), is_workers_fault: true }
+        StartError { message, errno: error.raw_os_error(), fault: Fault::Worker }
     }
 
     pub fn secrets(error: io::Error) -> Self {
@@ -260,17 +280,17 @@ impl StartError {
     pub fn runtime_dir(error: io::Error) -> Self {
         let message =
             format!("cannot create the job's temporary directory: {}", error_text(&error));
-        StartError { message, errno: error.raw_os_error(), is_workers_fault: true }
+        StartError { message, errno: error.raw_os_error(), fault: Fault::Worker }
     }
 
     pub fn lease_expired() -> Self {
         let message = "the worker lost contact with the controllers before the job could start";
-        StartError { message: message.to_owned(), errno: None, is_workers_fault: true }
+        StartError { message: message.to_owned(), errno: None, fault: Fault::Worker }
     }
 
     /// Returns a failure that the job's own settings caused.
     pub fn new(message: impl Into<String>) -> Self {
-        StartError { message: message.into(), errno: None, is_workers_fault: false }
+        StartError { message: message.into(), errno: None, fault: Fault::Settings }
     }
 
     fn failed(step: Step, error: &io::Error, launch: &Launch) -> Self {
@@ -296,8 +316,12 @@ impl StartError {
             Step::Script | Step::Exec | Step::Setup => false,
         };
         let errno = error.raw_os_error();
-        let is_workers_fault = is_workers_step || errno.is_some_and(is_machine_error);
-        StartError { message, errno, is_workers_fault }
+        let fault = match error.get_ref().and_then(|it| it.downcast_ref()) {
+            Some(SetupError { is_final: true, .. }) => Fault::Project,
+            _ if is_workers_step || errno.is_some_and(is_machine_error) => Fault::Worker,
+            _ => Fault::Settings,
+        };
+        StartError { message, errno, fault }
     }
 }
 
@@ -306,7 +330,7 @@ impl From<io::Error> for StartError {
         StartError {
             message: format!("cannot start a process: {}", error_text(&error)),
             errno: error.raw_os_error(),
-            is_workers_fault: true,
+            fault: Fault::Worker,
         }
     }
 }
@@ -316,7 +340,7 @@ impl From<io::Error> for StartError {
 impl From<StartError> for ExitStatus {
     fn from(error: StartError) -> Self {
         let code = match error.errno {
-            _ if error.is_workers_fault => EXEC_FAILED,
+            _ if error.fault == Fault::Worker => EXEC_FAILED,
             Some(libc::ENOENT) => 127,
             _ => 126,
         };
@@ -418,47 +442,58 @@ fn reap(child: Pid) {
 }
 
 /// Does the part of the job's [setup](crate::project) that needs the worker's rights. `keep` are the descriptors that the forked
-/// child still uses. Returns the image of its Apptainer container.
+/// child still uses.
 fn begin_setup(
     proof: &SingleThreaded,
     launch: &Launch,
     shim: Pid,
     keep: [BorrowedFd<'_>; 2],
-) -> Result<Option<Image>, StepError> {
+) -> Result<Provided, StepError> {
     if let Some(dirs) = launch.dirs.as_ref().filter(|_| launch.container.is_some()) {
         volumes::check(proof, dirs).map_err(setup_error)?;
     }
     let has_setup = launch.setup.is_some() || launch.instance().is_some();
-    let Some(dirs) = launch.dirs.as_ref().filter(|_| has_setup) else { return Ok(None) };
+    let Some(dirs) = launch.dirs.as_ref().filter(|_| has_setup) else {
+        return Ok(Provided::default());
+    };
     // `exec` may be hours away, so do now what it would do. Nothing in this process is dropped afterwards.
     sys::close_from_all_but(3, &keep);
     let renamed = rustix::thread::set_name(c"drigs-setup").map_err(io::Error::from);
     renamed.and_then(|()| die_with_parent(shim)).map_err(|error| (Step::Prepare, error))?;
     let account = dirs.account.as_ref();
+    let mounter = launch
+        .setup
+        .as_ref()
+        .filter(|it| it.is_pending())
+        .and_then(|it| Mounter::start(proof, &it.dir));
     let datasets = launch.setup.as_ref().map_or(&[][..], |setup| &setup.datasets);
     datasets::provide(proof, datasets, account, launch.is_contained()).map_err(setup_error)?;
-    let Some((settings, instance)) = launch.instance() else { return Ok(None) };
+    let Some((settings, instance)) = launch.instance() else {
+        return Ok(Provided { image: None, mounter });
+    };
     create_owned_dir(&settings.scratch, account).map_err(|error| (Step::Prepare, error))?;
     let image =
         images::provide(proof, launch, settings, &instance.container).map_err(setup_error)?;
     apptainer::check_host(&instance.container).map_err(setup_error)?;
-    Ok(Some(image))
+    Ok(Provided { image: Some(image), mounter })
 }
 
-fn setup_error(message: String) -> StepError {
-    (Step::Setup, io::Error::other(message))
+fn setup_error(error: impl Into<SetupError>) -> StepError {
+    (Step::Setup, io::Error::other(error.into()))
 }
 
 /// Executes the job in the forked child. On failure, writes the error to `report` and exits.
 fn become_job(
     launch: &Launch,
     stdio: &Stdio<'_>,
-    prepared: Result<Option<Image>, StepError>,
+    prepared: Result<Provided, StepError>,
     mut report: PipeWriter,
     mut notice_pipe: PipeWriter,
 ) -> ! {
     let mut notices = Vec::new();
-    let resolved = prepared.and_then(|image| resolve(launch, image, &mut notices));
+    let mut resolved = prepared.and_then(|provided| resolve(launch, provided, &mut notices));
+    let is_session = stdio.is_terminal || !stdio.shows_notices;
+    resolved.iter_mut().filter(|_| is_session).for_each(shell::wrap);
     // The text fits into `PIPE_BUF` bytes, so the write is atomic and does not block.
     let warning = String::from_iter(notices.join("; ").chars().take(Job::MAX_WARNING_CHARS));
     let _ = notice_pipe.write_all(warning.as_bytes());
@@ -479,7 +514,7 @@ fn become_job(
 /// puts Apptainer in front of the command.
 fn resolve(
     launch: &Launch,
-    image: Option<Image>,
+    Provided { image, mounter }: Provided,
     notices: &mut Vec<String>,
 ) -> Result<Launch, StepError> {
     let mut resolved = launch.clone();
@@ -490,7 +525,7 @@ fn resolve(
     resolved.env.extend(launch.checkpoints.iter().flat_map(|it| it.restore_with_notices(notices)));
     notices.extend(activate(&mut resolved.env));
     if let Some(setup) = &launch.setup {
-        setup.build(&mut resolved).map_err(setup_error)?;
+        setup.build(&mut resolved, mounter).map_err(setup_error)?;
     }
     resolved.env.remove(SCRIPT);
     if let Some(script) = Script::of(launch) {
@@ -671,13 +706,13 @@ mod tests {
         check(
             reported(Step::Exec, libc::ENOENT),
             expect![[
-                r#"StartFailed { message: "command `train` was not found in PATH=/usr/local/bin:/usr/bin:/bin", errno: Some(2) }"#
+                r#"StartFailed { message: "command `train` was not found in PATH=/usr/local/bin:/usr/bin:/bin", errno: Some(2), is_final: false }"#
             ]],
         );
         check(
             reported(Step::WorkingDir, libc::EACCES),
             expect![[
-                r#"StartFailed { message: "cannot enter the working directory `/data`: permission denied", errno: Some(13) }"#
+                r#"StartFailed { message: "cannot enter the working directory `/data`: permission denied", errno: Some(13), is_final: false }"#
             ]],
         );
         check(

@@ -468,6 +468,7 @@ impl Shim {
         self.members
             .finish_output(&self.stop_message().unwrap_or_default(), self.stopped.is_some());
         start::remove_temporary_files(proof, &self.launch);
+        project::close(&self.launch);
         self.read_results();
         if let Err(error) = reuse.shared_memory.finish(&self.launch) {
             print_stderr(format_args!(

@@ -184,6 +184,11 @@ pub(crate) fn unshare_mounts() -> io::Result<()> {
     }
 }
 
+/// Passes this process's later mounts on to the namespaces of its children. Call it only after [`unshare_mounts`].
+pub(crate) fn share_mounts() -> io::Result<()> {
+    mount(c"/", libc::MS_REC | libc::MS_SHARED)
+}
+
 /// Mounts `path` read-only onto itself. Call it only after [`unshare_mounts`].
 pub(crate) fn mount_read_only(path: &std::path::Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_encoded_bytes())?;
@@ -196,8 +201,17 @@ pub(crate) fn mount_read_only(path: &std::path::Path) -> io::Result<()> {
 
 /// Mounts an empty tmpfs of `size` bytes, to which everyone can write. Call it only after [`unshare_mounts`].
 pub(crate) fn mount_tmpfs(path: &CStr, size: u64) -> io::Result<()> {
-    let (kind, flags) = (c"tmpfs".as_ptr(), libc::MS_NOSUID | libc::MS_NODEV);
-    let options = CString::new(format!("mode=1777,size={size}"))?;
+    mount_new(c"tmpfs", path, &format!("mode=1777,size={size}"))
+}
+
+/// Call it only after [`unshare_mounts`].
+pub(crate) fn mount_overlay(path: &std::path::Path, options: &str) -> io::Result<()> {
+    mount_new(c"overlay", &CString::new(path.as_os_str().as_encoded_bytes())?, options)
+}
+
+fn mount_new(kind: &CStr, path: &CStr, options: &str) -> io::Result<()> {
+    let (kind, flags, options) =
+        (kind.as_ptr(), libc::MS_NOSUID | libc::MS_NODEV, CString::new(options)?);
     // SAFETY: all strings outlive the call.
     check(unsafe { libc::mount(kind, path.as_ptr(), kind, flags, options.as_ptr().cast()) })
         .map(drop)

@@ -25,7 +25,7 @@ use drigs_client::spec::{
     files::{LeftOut, Reason, Selection},
 };
 use drigs_core::level::REMOTE_LEVEL;
-use drigs_core::model::{BlobHash, Bytes, Capabilities, Files, GitState, JobSpec, Remote, TreeRef};
+use drigs_core::model::{BlobHash, Bytes, Capabilities, Files, JobSpec, Project, Remote, TreeRef};
 
 /// A dummy reference to uploaded files, so that a job spec can be validated before its files are uploaded.
 const PLACEHOLDER: TreeRef = TreeRef { root: BlobHash([0; 32]), size: Bytes(0) };
@@ -42,6 +42,8 @@ pub struct Upload {
     span: Span,
     /// Messages about files that the job will not get, or not use.
     warnings: Vec<String>,
+    /// Says which dependency files a project uses.
+    note: Option<String>,
 }
 
 impl Upload {
@@ -67,7 +69,14 @@ impl Upload {
         links::redirect(&mut selection, &paths);
         warnings.extend(links::broken(&selection).take(MAX_WARNINGS));
         let size = selection.size();
-        Ok(Some(Upload { selection: Arc::new(selection), directory, size, span, warnings }))
+        Ok(Some(Upload {
+            selection: Arc::new(selection),
+            directory,
+            size,
+            span,
+            warnings,
+            note: None,
+        }))
     }
 
     /// Adds warnings about the files that the job's command names but will not get, and about originals that it may import.
@@ -111,8 +120,9 @@ impl Upload {
         Some(Upload { selection: Arc::new(selection), size, warnings, ..self.clone() })
     }
 
-    /// Leaves out the virtual environments, which the worker's own replaces, and adds `warnings`.
-    pub fn for_project(mut self, warnings: Vec<String>) -> Upload {
+    /// Leaves out the virtual environments, which the worker's own replaces, and adds the messages.
+    pub fn for_project(mut self, note: String, warnings: Vec<String>) -> Upload {
+        self.note = Some(note);
         self.warnings.extend(warnings);
         match self.without_venvs() {
             Some(smaller) => Upload { warnings: self.warnings, ..smaller },
@@ -120,11 +130,37 @@ impl Upload {
         }
     }
 
-    /// Returns the state of the Git repository of the submitter's directory, if any uploaded path is in that directory.
-    pub fn git_state(&self) -> Option<GitState> {
-        let here = self.directory.canonicalize().ok()?;
-        let is_inside = self.selection.files.values().any(|file| file.path.starts_with(&here));
-        is_inside.then(|| spec::files::git_state(&here))?
+    /// Records what was left out, and the state of the Git repository of the submitter's directory if any uploaded path is there.
+    pub fn record_origin(&self, draft: &mut Draft) {
+        draft.project.left_out = self.left_out_data();
+        let files = &self.selection.files;
+        let here = self.directory.canonicalize().ok();
+        let here = here.filter(|here| files.values().any(|file| file.path.starts_with(here)));
+        let Some(git) = here.as_deref().and_then(spec::files::git_state) else { return };
+        (draft.project.commit, draft.project.dirty) = (Some(git.commit), Some(git.dirty));
+        let has_package = draft.is_project()
+            && files.keys().any(|it| it.ends_with("pyproject.toml") || it.ends_with("setup.py"));
+        draft.project.history =
+            here.as_deref().filter(|_| has_package).and_then(spec::files::git_history);
+    }
+
+    /// Returns the least deep of the paths that were left out, apart from hidden directories and what Python's tools create.
+    fn left_out_data(&self) -> Vec<String> {
+        let is_data = |(name, it): &(&PathBuf, &LeftOut)| {
+            let last = name.file_name().unwrap_or_default().to_string_lossy();
+            !(["__pycache__", ".pyc", ".egg-info", ".DS_Store"]
+                .iter()
+                .any(|end| last.ends_with(end))
+                || last.starts_with('.') && it.path.is_dir()
+                || it.path.join("pyvenv.cfg").exists())
+        };
+        let mut all = Vec::from_iter(&self.selection.left_out);
+        all.sort_by_key(|(name, _)| name.components().count());
+        let names = all.into_iter().filter(is_data).filter_map(|(name, _)| name.to_str());
+        let names = names.filter(|it| {
+            it.len() <= Project::MAX_NAME && *it == it.trim() && !it.contains(char::is_control)
+        });
+        names.take(Project::MAX_LEFT_OUT).map(str::to_owned).collect()
     }
 
     /// Uploads the files, unless this is a dry run, and makes the request refer to them.
@@ -136,6 +172,9 @@ impl Upload {
         request: &mut SubmitRequest,
         session: &mut Session<'_>,
     ) -> Result<(), Failure> {
+        if let Some(note) = &self.note {
+            session.screen.note(format!("drigs: {note}"));
+        }
         for warning in &self.warnings {
             session.screen.note(format!("drigs: warning: {}", self.span.error(warning)));
         }

@@ -20,12 +20,12 @@ use crate::api::{
     WorkerView,
 };
 use crate::rpc::proto;
-use drigs_core::level::SERVING_LEVEL;
+
 use drigs_core::model::{
     BlobKind, EndReason, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, StartBasis,
     TaskId, Usage, UsageBy, UserName, WaitReason,
 };
-use drigs_core::state::{Target, spec_level};
+use drigs_core::state::Target;
 
 /// The body of a gRPC response, as a stream of encoded protobuf messages. A unary call has exactly one message.
 type Frames = BoxStream<'static, Result<Bytes, ApiError>>;
@@ -164,7 +164,8 @@ convert!(
             ..Default::default()
         };
         let field = match () {
-            () if spec_level(spec) >= SERVING_LEVEL => &mut request.serving_spec,
+            () if spec.project().needs_environments_level() => &mut request.environment_spec,
+            () if spec.remote().needs_serving_level() => &mut request.serving_spec,
             // A Git commit alone needs no field: older controllers may ignore it.
             () if spec.project().affects_run() => &mut request.project_spec,
             () if spec.remote().keeps_prefix() => &mut request.exact_spec,
@@ -178,7 +179,8 @@ convert!(
     |request, _| Ok(SubmitRequest {
         spec: Wire::from_proto(
             request
-                .serving_spec
+                .environment_spec
+                .or(request.serving_spec)
                 .or(request.project_spec)
                 .or(request.exact_spec)
                 .or(request.batch_spec)

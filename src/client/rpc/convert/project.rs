@@ -5,12 +5,14 @@ use crate::api::{Consistency, SecretOwner};
 use crate::rpc::proto;
 use drigs_core::model::{
     CudaVersion, Dataset, DatasetChange, DatasetId, DatasetRef, DatasetSource, DatasetUse,
-    Environment, GitState, NewDataset, Project, Results,
+    Environment, GitHistory, GitState, GitTag, NewDataset, Project, Results,
 };
 
-message!(Project <=> Project in "project." { environment, setup, datasets, min_cuda, git });
-message!(Environment <=> Environment { file, resolve_at: resolve_at_ms });
-message!(GitState <=> GitState { commit, dirty });
+message!(Project <=> Project in "project." { environment, setup, datasets, min_cuda, git, left_out });
+message!(Environment <=> Environment { file, python, extras, with, resolve_at: resolve_at_ms });
+message!(GitState <=> GitState { commit, dirty, history });
+message!(GitHistory <=> GitHistory { commits, time, abbrev, branch, modified, tags });
+message!(GitTag <=> GitTag { name, distance, annotated });
 message!(CudaVersion <=> CudaVersion { major, minor });
 message!(Results <=> Results { values, error });
 

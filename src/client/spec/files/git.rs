@@ -11,7 +11,7 @@ use std::{
 };
 
 use super::patterns::Patterns;
-use drigs_core::model::GitState;
+use drigs_core::model::{GitHistory, GitState, GitTag, Project};
 
 /// Variables that Git sets for hooks. They would make it use one repository for every directory.
 const REPOSITORY_VARIABLES: [&str; 4] =
@@ -111,7 +111,54 @@ pub fn git_state(directory: &Path) -> Option<GitState> {
     let text = String::from_utf8_lossy(&output.stdout);
     let commit = text.lines().find_map(|line| line.strip_prefix("# branch.oid "))?;
     let dirty = text.lines().any(|line| !line.starts_with('#'));
-    (commit != "(initial)").then(|| GitState { commit: commit.to_owned(), dirty })
+    (commit != "(initial)").then(|| GitState { commit: commit.to_owned(), dirty, history: None })
+}
+
+/// Returns the history of the commit of [`git_state`]. `python/drigs/git.py` asks the same questions.
+pub fn git_history(directory: &Path) -> Option<GitHistory> {
+    let ask = |words: &str, more: &[String]| {
+        let output = git(directory).args(words.split(' ')).args(more).output().ok();
+        Some(
+            String::from_utf8(output.filter(|it| it.status.success())?.stdout)
+                .ok()?
+                .trim()
+                .to_owned(),
+        )
+    };
+    let mut tags: Vec<GitTag> = Vec::new();
+    for (annotated, describe) in [(true, "describe --long"), (false, "describe --long --tags")] {
+        let mut excluded = Vec::new();
+        while excluded.len() < GitHistory::MAX_TAGS / 2
+            && let Some(text) = ask(describe, &excluded)
+        {
+            let (name, distance) = text.rsplit_once('-')?.0.rsplit_once('-')?;
+            let runs = name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit());
+            let pattern = runs.map(|run| {
+                if run[0].is_ascii_digit() { "[0-9]*".into() } else { String::from_utf8_lossy(run) }
+            });
+            excluded.push(format!("--exclude={}", String::from_iter(pattern)));
+            if name.len() <= Project::MAX_NAME && tags.iter().all(|it| it.name != name) {
+                tags.push(GitTag {
+                    name: name.to_owned(),
+                    distance: distance.parse().ok()?,
+                    annotated,
+                });
+            }
+        }
+    }
+    let head = ask("log -1 --no-show-signature --format=%ct:%h", &[])?;
+    let (time, hash) = head.split_once(':')?;
+    Some(GitHistory {
+        commits: ask("rev-list --count HEAD --", &[])?
+            .parse::<u32>()
+            .ok()?
+            .min(GitHistory::MAX_COMMITS),
+        time: time.parse().ok()?,
+        abbrev: hash.len() as u32,
+        branch: ask("symbolic-ref --short HEAD", &[]).filter(|it| it.len() <= Project::MAX_NAME),
+        modified: !ask("--no-optional-locks status --porcelain -uno", &[])?.is_empty(),
+        tags,
+    })
 }
 
 fn git(directory: &Path) -> Command {

@@ -14,7 +14,9 @@ use drigs_client::api::{
     ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MAX_CANCELLED, MemberAction,
     SubmitRequest, Submitted, TargetRef, WorkerAction,
 };
-use drigs_core::level::{BATCH_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL};
+use drigs_core::level::{
+    BATCH_LEVEL, ENVIRONMENTS_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL,
+};
 use drigs_core::model::{
     JobId, JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, Setting, TaskId,
     TokenChange, TreeRef, UserName, Worker, WorkerId, check_queue, check_token, check_user,
@@ -96,6 +98,13 @@ impl Changes {
         }
         if spec.batch.is_some() {
             self.replica.require_level(BATCH_LEVEL).await?;
+        }
+        if spec.project().needs_environments_level() {
+            self.replica.require_level(ENVIRONMENTS_LEVEL).await?;
+        } else if spec.project().has_origin_details()
+            && self.replica.raft.read(|state| state.counters.feature_level) < ENVIRONMENTS_LEVEL
+        {
+            spec.remove_origin_details();
         }
         if spec.project().affects_run() {
             self.replica.require_level(PROJECTS_LEVEL).await?;

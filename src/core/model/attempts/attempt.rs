@@ -117,6 +117,10 @@ pub struct Ending {
     /// database and clears it.
     #[serde(skip)]
     pub metrics: Option<Box<Metrics>>,
+    /// The job's own files caused this start failure, so no other worker need try. Set only in a worker's report.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub is_final: bool,
     /// What the attempt wrote to its results file on one node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub results: Option<Box<Results>>,
@@ -267,6 +271,7 @@ impl Ending {
             tail: None,
             ran_for: None,
             metrics: None,
+            is_final: false,
             results: None,
         }
     }

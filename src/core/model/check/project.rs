@@ -7,11 +7,14 @@ use super::{
     remote::{check_list, check_relative_path},
 };
 use crate::model::{
-    DatasetSource, DatasetUse, DependencyFormat, JobSpec, NewDataset,
-    cluster::dataset::is_dataset_name,
+    DatasetSource, DatasetUse, DependencyFormat, Environment, GitHistory, JobSpec, NewDataset,
+    PackageManager, Project, cluster::dataset::is_dataset_name,
 };
 
 const MAX_DATASETS: usize = 16;
+/// Maximum number of extras, and of additional packages.
+const MAX_PACKAGES: usize = 256;
+const MAX_REQUIREMENT: usize = 1024;
 /// Maximum length of a setup command or a dataset's command, in bytes.
 const MAX_COMMAND: usize = 8 << 10;
 
@@ -27,6 +30,7 @@ impl JobSpec {
                 let message = "an environment is built from the job's files; upload them with POST /v1/files, and set `files_handle`";
                 return invalid("project", message);
             }
+            check_options(environment)?;
             if let Some(file) = &environment.file {
                 check_relative_path("project_file", file)?;
                 if DependencyFormat::of(file).is_none() {
@@ -48,6 +52,8 @@ impl JobSpec {
         {
             return invalid("git_commit", "must be a full commit hash");
         }
+        check_texts("files_left_out", &project.left_out, Project::MAX_LEFT_OUT, Project::MAX_NAME)?;
+        project.git.iter().flat_map(|it| &it.history).try_for_each(check_history)?;
         let variables = Vec::from_iter(project.datasets.iter().map(DatasetUse::variable));
         let mut numbered = variables.iter().take(MAX_DATASETS).enumerate();
         if let Some((_, name)) = numbered.find(|(at, it)| variables[..*at].contains(it)) {
@@ -95,6 +101,68 @@ impl NewDataset {
             }
             DatasetSource::Path(path) => check_path("path", path),
         }
+    }
+}
+
+fn check_options(environment: &Environment) -> Check {
+    let Environment { file, python, extras, with, resolve_at: _ } = environment;
+    let manager = file.as_deref().and_then(DependencyFormat::of).map(DependencyFormat::manager);
+    for (field, texts) in [("python", python.as_slice()), ("extras", extras), ("with", with)] {
+        check_texts(field, texts, MAX_PACKAGES, MAX_REQUIREMENT)?;
+        if !texts.is_empty() && manager == Some(PackageManager::Pixi) {
+            return invalid(
+                field,
+                "a conda environment takes its Python and packages only from its file; change that, or choose another with --project-file",
+            );
+        }
+        if let Some(text) = texts.iter().find(|it| it.starts_with('-')) {
+            return invalid(
+                field,
+                format!(
+                    "`{text}` is an option; set uv's options as variables, such as -e UV_INDEX=URL"
+                ),
+            );
+        }
+    }
+    match extras
+        .iter()
+        .find(|it| !it.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)))
+    {
+        Some(name) => invalid(
+            "extras",
+            format!("`{name}` is not a name of letters, digits, `-`, `_` and `.`"),
+        ),
+        None => Ok(()),
+    }
+}
+
+fn check_history(history: &GitHistory) -> Check {
+    if history.commits > GitHistory::MAX_COMMITS {
+        return invalid("git_history", format!("the limit is {} commits", GitHistory::MAX_COMMITS));
+    }
+    let names =
+        Vec::from_iter(history.tags.iter().map(|it| &it.name).chain(&history.branch).cloned());
+    check_texts("git_history", &names, GitHistory::MAX_TAGS + 1, Project::MAX_NAME)
+}
+
+fn check_texts(
+    field: &'static str,
+    texts: &[String],
+    max_count: usize,
+    max_length: usize,
+) -> Check {
+    if texts.len() > max_count {
+        return invalid(field, format!("{} values exceed the limit of {max_count}", texts.len()));
+    }
+    match texts
+        .iter()
+        .any(|it| it.trim().is_empty() || it.len() > max_length || it.contains(char::is_control))
+    {
+        true => invalid(
+            field,
+            format!("a value must have 1 to {max_length} bytes, and no control characters"),
+        ),
+        false => Ok(()),
     }
 }
 

@@ -22,6 +22,9 @@ pub struct Project {
     /// The state of the repository from which the job's files were uploaded.
     #[serde(default, skip_serializing_if = "is_default")]
     pub git: Option<GitState>,
+    /// Paths that an ignore file kept out of the upload, for a hint after a failure.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub left_out: Vec<String>,
 }
 
 /// A Python or conda environment that the worker builds from the job's files.
@@ -34,6 +37,15 @@ pub struct Environment {
     /// The state machine sets it at submission, unless the job has it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub resolve_at: Option<Timestamp>,
+    /// The Python version, as a request for uv.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub python: Option<String>,
+    /// The project's optional features to install.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub extras: Vec<String>,
+    /// Requirements that are installed after the project's, and replace their versions.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub with: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +53,34 @@ pub struct GitState {
     pub commit: String,
     /// Whether the working tree had uncommitted changes or untracked files.
     pub dirty: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub history: Option<GitHistory>,
+}
+
+/// What build tools ask Git about a commit in order to compute a version.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GitHistory {
+    /// The number of commits up to and including this one.
+    pub commits: u32,
+    /// The commit's time, in seconds since 1970.
+    pub time: u64,
+    /// The length of an abbreviated hash.
+    pub abbrev: u32,
+    /// `None` for a detached `HEAD`.
+    pub branch: Option<String>,
+    /// Whether tracked files had uncommitted changes.
+    pub modified: bool,
+    /// The nearest tag of each naming pattern, such as `v1.2` and `docs-3`, in the order in which `git describe` prefers them.
+    pub tags: Vec<GitTag>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GitTag {
+    pub name: String,
+    /// The number of commits since the tag.
+    pub distance: u32,
+    pub annotated: bool,
 }
 
 /// The format of a dependency file.
@@ -53,6 +93,19 @@ pub enum DependencyFormat {
     Requirements,
     PixiLock,
     CondaEnvironment,
+    /// `setup.py` or `setup.cfg`.
+    Setuptools,
+    /// `pylock.toml` (PEP 751).
+    Pylock,
+    ToolLock(LockTool),
+}
+
+/// A program that installs its own lock file. Workers get it through uv.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockTool {
+    Poetry,
+    Pdm,
+    Pipenv,
 }
 
 /// The program that builds an environment.
@@ -62,10 +115,49 @@ pub enum PackageManager {
     Pixi,
 }
 
-pub(crate) static NO_PROJECT: Project =
-    Project { environment: None, setup: None, datasets: Vec::new(), min_cuda: None, git: None };
+pub(crate) static NO_PROJECT: Project = Project {
+    environment: None,
+    setup: None,
+    datasets: Vec::new(),
+    min_cuda: None,
+    git: None,
+    left_out: Vec::new(),
+};
+
+impl GitHistory {
+    pub const MAX_COMMITS: u32 = 2_000_000;
+    pub const MAX_TAGS: usize = 32;
+}
+
+impl Environment {
+    /// Whether the job chooses a Python version, extras or packages.
+    pub fn has_options(&self) -> bool {
+        self.python.is_some() || !self.extras.is_empty() || !self.with.is_empty()
+    }
+}
 
 impl Project {
+    pub const MAX_LEFT_OUT: usize = 32;
+    /// Maximum length in bytes of a path in [`Self::left_out`], and of a name in a [`GitHistory`].
+    pub const MAX_NAME: usize = 255;
+
+    /// Whether the environment cannot be built below [`ENVIRONMENTS_LEVEL`](crate::level::ENVIRONMENTS_LEVEL).
+    pub fn needs_environments_level(&self) -> bool {
+        use DependencyFormat::{Pylock, Setuptools, ToolLock};
+        self.environment.as_ref().is_some_and(|it| {
+            it.has_options()
+                || matches!(
+                    it.file.as_deref().and_then(DependencyFormat::of),
+                    Some(Pylock | Setuptools | ToolLock(_))
+                )
+        })
+    }
+
+    /// Whether there is something for [`JobSpec::remove_origin_details`](crate::model::JobSpec::remove_origin_details) to remove.
+    pub fn has_origin_details(&self) -> bool {
+        !self.left_out.is_empty() || self.git.as_ref().is_some_and(|it| it.history.is_some())
+    }
+
     /// Whether the worker has something to do before the job's command starts.
     pub fn needs_setup(&self) -> bool {
         self.environment.is_some() || self.setup.is_some() || !self.datasets.is_empty()
@@ -85,6 +177,9 @@ impl Project {
         let file = self.environment.as_ref().and_then(|it| it.file.as_deref());
         let manager = file.and_then(DependencyFormat::of).map(|it| it.manager().capability());
         match self.needs_setup() {
+            true if self.needs_environments_level() => {
+                Capabilities::PROJECTS | Capabilities::ENVIRONMENTS | Capabilities::UV
+            }
             true => Capabilities::PROJECTS | manager.unwrap_or_default(),
             false => Capabilities::NONE,
         }
@@ -93,7 +188,7 @@ impl Project {
 
 impl DependencyFormat {
     /// The file names that [`Self::of`] accepts, for error messages.
-    pub const NAMES: &str = "uv.lock, pyproject.toml, pixi.lock, a script (.py), a requirements file (.txt or .in) or a conda environment (.yml or .yaml)";
+    pub const NAMES: &str = "uv.lock, pyproject.toml, pixi.lock, poetry.lock, pdm.lock, pylock.toml, Pipfile.lock, setup.py, setup.cfg, a script (.py), a requirements file (.txt or .in) or a conda environment (.yml or .yaml)";
 
     /// Returns the format that the file's name stands for.
     pub fn of(file: &str) -> Option<DependencyFormat> {
@@ -101,6 +196,11 @@ impl DependencyFormat {
         match (path.file_name()?.to_str()?, path.extension()?.to_str()?) {
             ("uv.lock" | "pyproject.toml", _) => Some(DependencyFormat::UvProject),
             ("pixi.lock", _) => Some(DependencyFormat::PixiLock),
+            ("poetry.lock", _) => Some(DependencyFormat::ToolLock(LockTool::Poetry)),
+            ("pdm.lock", _) => Some(DependencyFormat::ToolLock(LockTool::Pdm)),
+            ("Pipfile.lock", _) => Some(DependencyFormat::ToolLock(LockTool::Pipenv)),
+            ("setup.py" | "setup.cfg", _) => Some(DependencyFormat::Setuptools),
+            (name, "toml") if name.starts_with("pylock.") => Some(DependencyFormat::Pylock),
             (_, "py") => Some(DependencyFormat::Script),
             (_, "txt" | "in") => Some(DependencyFormat::Requirements),
             (_, "yml" | "yaml") => Some(DependencyFormat::CondaEnvironment),
@@ -110,7 +210,12 @@ impl DependencyFormat {
 
     pub fn manager(self) -> PackageManager {
         match self {
-            Self::UvProject | Self::Script | Self::Requirements => PackageManager::Uv,
+            Self::UvProject
+            | Self::Script
+            | Self::Requirements
+            | Self::Setuptools
+            | Self::Pylock
+            | Self::ToolLock(_) => PackageManager::Uv,
             Self::PixiLock | Self::CondaEnvironment => PackageManager::Pixi,
         }
     }

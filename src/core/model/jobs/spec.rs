@@ -373,6 +373,15 @@ impl JobSpec {
         self.project.get_or_insert_default()
     }
 
+    /// Removes the commit's history and the paths that the upload left out, without which an older cluster runs the job as before.
+    #[doc(hidden)]
+    pub fn remove_origin_details(&mut self) {
+        let Some(project) = &mut self.project else { return };
+        project.left_out.clear();
+        project.git.iter_mut().for_each(|git| git.history = None);
+        self.project.take_if(|project| **project == NO_PROJECT);
+    }
+
     /// Removes the job's Git commit, and returns it.
     #[doc(hidden)]
     pub fn take_git(&mut self) -> Option<crate::model::GitState> {

@@ -41,6 +41,9 @@ impl Capabilities {
     /// Like [`Self::UV`], for an `apptainer` that can start containers.
     #[doc(hidden)]
     pub const APPTAINER: Self = Self(4096);
+    /// The worker builds the environments of feature level 19.
+    #[doc(hidden)]
+    pub const ENVIRONMENTS: Self = Self(8192);
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0
@@ -50,7 +53,8 @@ impl Capabilities {
             | Self::BATCH.0
             | Self::DELETION.0
             | Self::EXACT_RESULTS.0
-            | Self::PROJECTS.0,
+            | Self::PROJECTS.0
+            | Self::ENVIRONMENTS.0,
     );
 
     pub fn contains(self, other: Self) -> bool {
@@ -90,6 +94,7 @@ impl fmt::Display for Capabilities {
             (Self::DELETION, "deletion of job directories"),
             (Self::EXACT_RESULTS, "the job settings of feature level 14 and sweep values in paths"),
             (Self::PROJECTS, "projects and datasets"),
+            (Self::ENVIRONMENTS, "the dependency files and options of feature level 19"),
             (Self::UV, "uv"),
             (Self::PIXI, "pixi"),
             (Self::APPTAINER, "apptainer"),

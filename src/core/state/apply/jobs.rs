@@ -27,7 +27,8 @@ const NO_REQUEUE_OF_CANCELLED: u32 = 3;
 impl State {
     pub(super) fn submit_job(&mut self, submission: SubmitJob, gc_epoch: Option<u64>) -> Outcome {
         let SubmitJob { mut spec, user, key, preferred, fallback } = submission;
-        // A commit between two tries of one submission does not make it another request.
+        // A commit or an ignored file between two tries of one submission does not make it another request.
+        let left_out = spec.project.as_mut().map(|it| std::mem::take(&mut it.left_out));
         let git = spec.take_git();
         let whole = Digest::of(&(&spec, &user));
         let (own_key, digest) = match self.counters.feature_level >= PER_USER_KEYS {
@@ -54,6 +55,9 @@ impl State {
         self.put_key(own_key, KeyUse { job: id, at: now, digest });
         spec.time_limit = self.time_limit_in_queue(&spec);
         self.pin_versions(&mut spec, &user);
+        if let Some(paths) = left_out.filter(|it| !it.is_empty()) {
+            spec.project_mut().left_out = paths;
+        }
         if git.is_some() {
             spec.project_mut().git = git;
         }

@@ -418,7 +418,7 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         }
         "cuda" => spec.project_mut().min_cuda = Some(words.parse()),
         "project" => {
-            let environment = Environment { file: Some(words.parse()), resolve_at: None };
+            let environment = Environment { file: Some(words.parse()), ..Environment::default() };
             spec.project_mut().environment = Some(environment);
         }
         "dataset" => {

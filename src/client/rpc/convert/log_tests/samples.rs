@@ -454,12 +454,19 @@ fn project_samples(
     let mut spec = JobSpec::default();
     spec.remote_mut().files = Some(tree);
     *spec.project_mut() = Project {
-        environment: Some(Environment { file, resolve_at }),
+        environment: Some(Environment { file, resolve_at, ..Environment::default() }),
         setup: Some("make".into()),
         datasets: vec![DatasetUse { reference, dir, resolved: None }],
         min_cuda: "12.4".parse().ok(),
-        git: Some(GitState { commit: "a".repeat(40), dirty: true }),
+        git: Some(GitState { commit: "a".repeat(40), dirty: true, history: None }),
+        left_out: Vec::new(),
     };
+    let mut detailed = spec.clone();
+    *detailed.project_mut() = serde_json::from_str(
+        r#"{"environment": {"file": "pdm.lock", "python": "3.9", "extras": ["gpu"], "with": ["six"]}, "left_out": ["data"],
+            "git": {"commit": "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", "dirty": true, "history": {"commits": 3, "time": 4, "abbrev": 7,
+            "branch": "main", "modified": true, "tags": [{"name": "v1", "distance": 2, "annotated": true}]}}}"#,
+    ).unwrap();
     let (preferred, fallback) = ("2".parse().unwrap(), "2-3".parse().ok());
     let submission =
         Box::new(SubmitJob { spec, user: "ada".into(), key: "key".into(), preferred, fallback });
@@ -479,6 +486,7 @@ fn project_samples(
             "set_asleep",
             Command::SetAsleep { job: JobId(12), tasks: "1-3".parse().unwrap(), asleep: true },
         ),
+        ("submit_job_environment", self::submission(detailed)),
         ("submit_job_model", self::submission(model_spec())),
         ("stop_asleep", Command::StopAsleep { attempt: "12.1.2".parse().unwrap() }),
         ("end_part_with_results", Command::EndPart { attempt, worker, epoch, ending }),
@@ -746,6 +754,7 @@ fn outcome() -> Ending {
         blameless: false,
         tail: None,
         ran_for: None,
+        is_final: false,
         metrics: None,
         results: None,
     }
