@@ -19,9 +19,16 @@ class Submission(NamedTuple):
     """A job file whose files are uploaded."""
 
     job: dict[str, Any]
-    origin: dict[str, str | bool]
-    """The keys that record the Git commit, which an older controller does not know."""
+    origin: dict[str, Any]
+    """The keys that record the Git commit and what was left out, which an older controller does not know."""
     key: str
+
+    def for_older_controller(self, error: ApiError) -> Submission | None:
+        """If `error` rejects a key of `origin`, which the job can do without, leaves out the keys of that key's release."""
+        for keys in ("git_history", "files_left_out"), self.origin:
+            if any(f"unknown key `{name}`" in error.detail for name in keys if name in self.origin):
+                return self._replace(origin={name: it for name, it in self.origin.items() if name not in keys})
+        return None
 
 
 #: The cluster's answer to one job.
@@ -37,7 +44,9 @@ def submit_all(
         for group, body in _groups(submissions):
             answers = _try_batch(body, post_batch) if len(group) > 1 else None
             for index, submission in enumerate(group):
-                outcomes.append(_try_one(submission, post_one) if answers is None else answers[index])
+                outcome = _try_one(submission, post_one) if answers is None else answers[index]
+                older = submission.for_older_controller(outcome) if isinstance(outcome, ApiError) else None
+                outcomes.append(_try_one(older, post_one) if older else outcome)
         for accepted in (it for it in outcomes if isinstance(it, dict)):
             for warning in accepted.get("warnings", ()):
                 warnings.warn(f"job {accepted['job_id']}: {warning}", stacklevel=3)

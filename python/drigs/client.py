@@ -13,14 +13,14 @@ from pathlib import Path, PurePath
 from typing import Any, cast
 from urllib.parse import quote
 
-from drigs import git, laptop
+from drigs import laptop
 from drigs.batch import Submission, submit_all
 from drigs.context import with_context
 from drigs.download import Artifact, extract, reporting_interruption
 from drigs.errors import Invalid, JobFailed, NotFound, Unavailable, Unreachable
 from drigs.login import SavedUrls, saved_login
 from drigs.models import ComputeDevice, Job, JobStatus, WorkerInfo, read
-from drigs.projects import Dataset, TaskResult, is_project, with_project
+from drigs.projects import Dataset, TaskResult, is_project, origin_of, with_project
 from drigs.selection import Selection
 from drigs.services import Service
 from drigs.spec import Work, command_words, job_file, with_settings
@@ -107,6 +107,9 @@ class Client:
         datasets: str | Iterable[str] | None = None,
         min_cuda: str | None = None,
         sweep: Mapping[str, Iterable[object]] | None = None,
+        python: str | None = None,
+        extras: str | Iterable[str] | None = None,
+        with_packages: str | Iterable[str] | None = None,
     ) -> str:
         """Returns the job's id, once the cluster will not lose it any more.
 
@@ -124,6 +127,7 @@ class Client:
         or mail addresses, and defaults to all destinations that are open to you.
 
         `project`, `project_file`, `setup`, `datasets` and `min_cuda` also work like the flags, but `[tool.drigs]` does not apply.
+        `python`, `extras` and `with_packages` are `--python`, `--extra` and `--with`.
         `sweep={"lr": [0.1, 0.01]}` runs one task for each combination of values.
         """
         said = {
@@ -152,6 +156,9 @@ class Client:
             "datasets": datasets,
             "min_cuda": min_cuda,
             "sweep": sweep,
+            "python": python,
+            "extras": extras,
+            "with_packages": with_packages,
         }
         said = {**_as_job_keys(said), **(more or {}), **(extra or {})}
         job = job_file(work, {name: it for name, it in said.items() if it is not None}, self._is_laptop)
@@ -215,7 +222,7 @@ class Client:
         if said.get("files") and not isinstance(said["files"], Files):
             said["files"] = path_list(said["files"])
         contexts: dict[frozenset[str], dict[str, str]] = {}
-        uploads: dict[str, tuple[Files | None, dict[str, str | bool]]] = {}
+        uploads: dict[str, tuple[Files | None, dict[str, Any]]] = {}
         submissions = []
         for index, work in enumerate(works):
             job = job_file(work, said, self._is_laptop)
@@ -245,14 +252,15 @@ class Client:
                 warnings.warn(message, stacklevel=3)
         return with_project(files, job, depth=1) if is_project(job) else files
 
-    def _uploaded(self, files: Files | Paths | None, job: Mapping[str, Any], depth: int) -> tuple[Files | None, dict[str, str | bool]]:
-        """Uploads `files` unless that is done, and also returns the keys that record their Git commit. `depth` is as for `_upload`."""
+    def _uploaded(self, files: Files | Paths | None, job: Mapping[str, Any], depth: int) -> tuple[Files | None, dict[str, Any]]:
+        """Uploads `files` unless that is done, and also returns the keys that record their origin. `depth` is as for `_archive`."""
         if isinstance(files, Files):
             return files, {}
         if not files:
             return None, {}
         paths = path_list(files)
-        return self._upload(paths, job, depth=depth), git.state(paths)
+        archive = self._archive(paths, job, depth=depth)
+        return self._post_files(archive), origin_of(paths, archive.selection, job)
 
     def _send(self, path: str, job: dict[str, Any], files: Files | Paths | None, strict: bool, key: str | None) -> str:
         uploaded, origin = self._uploaded(files, job, depth=2)
@@ -267,10 +275,9 @@ class Client:
         try:
             return self._json("POST", path, body={**job, **origin}, headers=headers, query=query)
         except Invalid as error:
-            # An older controller cannot record the commit, which the job does not need.
-            if not any(f"unknown key `{name}`" in error.detail for name in origin):
+            if (older := submission.for_older_controller(error)) is None:
                 raise
-            return self._json("POST", path, body=job, headers=headers, query=query)
+            return self._post_job(path, older, strict)
 
     def map(
         self,
@@ -502,14 +509,14 @@ class Client:
 
     def upload(self, paths: Paths) -> Files:
         """Uploads files and directories for `submit(files=…)`, except those that Git ignores. Sends all of their bytes each time."""
-        return self._upload(paths, {"execution": {"env": with_context({}, None, None)}})
+        return self._post_files(self._archive(paths, {"execution": {"env": with_context({}, None, None)}}))
 
-    def _upload(self, paths: Paths, job: Mapping[str, Any], depth: int = 0) -> Files:
+    def _archive(self, paths: Paths, job: Mapping[str, Any], depth: int = 0) -> Archive:
         """`depth` is the number of calls between this one and the public method."""
         archive = Archive(paths, depth)
         for message in job_warnings(job, archive.selection, self._is_laptop):
             warnings.warn(message, stacklevel=3 + depth)
-        return self._post_files(archive)
+        return archive
 
     def _post_files(self, archive: Archive) -> Files:
         query, headers = {"user": present_user()}, {"Content-Type": TAR}
@@ -640,7 +647,7 @@ def _path(job: str | Job, *more: str) -> str:
     return "/".join(("/v1/jobs", quote(str(job), safe=""), *more))
 
 
-def _submission(job: dict[str, Any], files: Files | None, origin: dict[str, str | bool], key: str) -> Submission:
+def _submission(job: dict[str, Any], files: Files | None, origin: dict[str, Any], key: str) -> Submission:
     return Submission({**job, "files_handle": files.handle} if files else job, {} if "git_commit" in job else origin, key)
 
 
@@ -651,7 +658,11 @@ def _submit_query(strict: bool) -> dict[str, str | bool | None]:
 def _as_job_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Converts the arguments of `submit` to the names and types that a job file has. Leaves out those that are None."""
     converted = {name: it for name, it in settings.items() if it is not None}
-    for name in converted.keys() & {"inputs", "secrets", "notify", "notify_to", "datasets"}:
+    if isinstance(converted.get("python"), float):
+        raise TypeError('`python` must be a string such as "3.10", because the number 3.10 is 3.1')
+    if "with_packages" in converted:
+        converted["with"] = converted.pop("with_packages")
+    for name in converted.keys() & {"inputs", "secrets", "notify", "notify_to", "datasets", "extras", "with"}:
         converted[name] = _texts(converted[name])
     if "artifacts" in converted:
         paths = converted["artifacts"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -12,6 +13,8 @@ from drigs import ignore
 
 #: Variables that Git sets for hooks. They would make it use one repository for every directory.
 REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR")
+#: The cluster's limits on a commit's history, and on the bytes of a name.
+MAX_COMMITS, MAX_TAGS, MAX_NAME = 2_000_000, 32, 255
 
 #: The names in each directory that Git tracks or would add; or the `.gitignore` files; or None, if nothing is ignored.
 Rules = dict[Path, set[str]] | ignore.Patterns | None
@@ -82,6 +85,35 @@ def state(uploaded: Iterable[str]) -> dict[str, str | bool]:
         return {}
     commit = re.search(rb"(?m)^# branch\.oid (\w+)$", output)
     return {"git_commit": commit[1].decode(), "git_dirty": bool(re.search(rb"(?m)^[^#]", output))} if commit else {}
+
+
+def history() -> dict[str, str]:
+    """Returns the job file's key for the tags of the commit of `state`."""
+
+    def ask(*arguments: str) -> str:
+        return _git(Path.cwd(), *arguments).stdout.decode(errors="replace").strip()
+
+    tags: dict[str, dict[str, object]] = {}
+    for options in (), ("--tags",):
+        excluded: list[str] = []
+        while len(excluded) < MAX_TAGS // 2 and (text := ask("describe", "--long", *options, *excluded)):
+            name, distance, _ = text.rsplit("-", 2)
+            excluded.append("--exclude=" + re.sub("[0-9]+", "[0-9]*", name))
+            if len(name.encode()) <= MAX_NAME:
+                tags.setdefault(name, {"name": name, "distance": int(distance), "annotated": not options})
+    time, _, commit = ask("log", "-1", "--no-show-signature", "--format=%ct:%h").partition(":")
+    commits, branch = ask("rev-list", "--count", "HEAD", "--"), ask("symbolic-ref", "--short", "HEAD")
+    if not time or not commits:
+        return {}
+    found = {
+        "commits": min(int(commits), MAX_COMMITS),
+        "time": int(time),
+        "abbrev": len(commit),
+        "branch": branch if 0 < len(branch.encode()) <= MAX_NAME else None,
+        "modified": bool(ask("--no-optional-locks", "status", "--porcelain", "-uno")),
+        "tags": list(tags.values()),
+    }
+    return {"git_history": json.dumps(found)}
 
 
 def _git(directory: Path, *arguments: str) -> subprocess.CompletedProcess[bytes]:

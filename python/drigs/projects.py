@@ -10,11 +10,17 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from drigs import git
 from drigs.models import JobStatus
+from drigs.selection import Selection
 from drigs.upload import Files, Paths, path_list
 
 #: Files that an environment needs. They are uploaded even if Git ignores them.
-DEPENDENCY_FILES = ("uv.lock", "pixi.lock", "pyproject.toml", "requirements.txt", "environment.yml", "environment.yaml", ".python-version")
+DEPENDENCY_FILES = (
+    *("uv.lock", "pixi.lock", "poetry.lock", "pdm.lock", "pylock.toml", "Pipfile.lock", "Pipfile"),
+    *("pyproject.toml", "requirements.txt", "environment.yml", "environment.yaml", ".python-version"),
+)
+MAX_LEFT_OUT = 32
 
 
 @dataclass(frozen=True)
@@ -43,7 +49,24 @@ class TaskResult:
 
 
 def is_project(job: Mapping[str, Any]) -> bool:
-    return bool(job.get("project", job.get("project_file")))
+    return bool(job.get("project", any(map(job.get, ("project_file", "python", "extras", "with")))))
+
+
+def origin_of(paths: list[str], selection: Selection, job: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the job file's keys for the Git commit of an upload and for what it left out, as `drigs submit` sets them."""
+    origin: dict[str, Any] = git.state(paths)
+    if origin and is_project(job) and any(it.name in ("pyproject.toml", "setup.py") for it in selection.files):
+        origin.update(git.history())
+    named = {name for _, name in selection.roots}
+    data = (name for name, (path, _) in selection.left_out.items() if name not in named and _may_be_data(path))
+    names = (it.as_posix() for it in sorted(data, key=lambda it: (len(it.parts), it)))
+    left_out = [it for it in names if it.isprintable() and it == it.strip() and len(it.encode()) <= git.MAX_NAME]
+    return {**origin, "files_left_out": left_out[:MAX_LEFT_OUT]} if left_out else origin
+
+
+def _may_be_data(path: Path) -> bool:
+    is_generated = path.name.endswith(("__pycache__", ".pyc", ".egg-info", ".DS_Store")) or os.path.exists(path / "pyvenv.cfg")
+    return not is_generated and not (path.name.startswith(".") and path.is_dir())
 
 
 def with_project(files: Files | Paths | None, job: Mapping[str, Any], depth: int = 0) -> Files | Paths | None:
@@ -56,7 +79,7 @@ def with_project(files: Files | Paths | None, job: Mapping[str, Any], depth: int
     for message in _outside_files(named):
         warnings.warn(message, stacklevel=3 + depth)
     needed = {named, *(f"{it}.lock" for it in (named, *words) if it.endswith(".py"))}
-    needed.update(os.path.join(directory, name) for directory in ("", os.path.dirname(named)) for name in DEPENDENCY_FILES)
+    needed.update(os.path.join(directory, name) for directory in ("", named, os.path.dirname(named)) for name in DEPENDENCY_FILES)
     inside = (it for it in needed if not os.path.isabs(it) and ".." not in it.split("/"))
     return [*path_list(files or ()), ".", *sorted(filter(os.path.isfile, inside))]
 

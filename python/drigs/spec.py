@@ -29,7 +29,7 @@ PART_OF = {
     "container": "runtime",
 }
 TIME_KEYS = ("begin", "time_limit", "grace", "lost_after", "stall_after")
-PROJECT_KEYS = ("min_cuda", "resolve_at", "setup", "datasets", "git_commit")
+PROJECT_KEYS = ("min_cuda", "resolve_at", "setup", "datasets", "git_commit", "python", "extras", "with")
 #: Keys whose values are text, even where they look like numbers, booleans or dates.
 TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "exclude", "sweep", *TIME_KEYS, *PROJECT_KEYS)
 

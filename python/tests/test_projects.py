@@ -45,6 +45,17 @@ class Projects(unittest.TestCase):
         self.assertEqual(body(first), {**body(second), "git_commit": self.commit, "git_dirty": False})
         self.assertEqual(body(second).keys(), {"execution", "files_handle"})
 
+    def test_a_controller_of_0_4_still_gets_the_commit_also_in_a_batch(self) -> None:
+        Path("data.txt").touch()
+        unknown = {"status": 400, "detail": "unknown key `files_left_out`"}
+        batch = (200, {"jobs": [{"rejected": unknown}] * 2})
+        with Fake(UPLOADED, (400, unknown), SUBMITTED, UPLOADED, batch, SUBMITTED, SUBMITTED) as fake:
+            drigs.Client(fake.url).submit(["true"], files=".")
+            self.assertEqual(drigs.Client(fake.url).submit_many([["true"]] * 2, files="."), ["7", "7"])
+        self.assertEqual(body(fake.requests[1])["files_left_out"], ["data.txt"])
+        for request in fake.requests[2], fake.requests[-1]:
+            self.assertEqual(body(request).keys(), {"execution", "files_handle", "git_commit", "git_dirty"})
+
     def test_other_refusals_are_raised(self) -> None:
         with Fake(UPLOADED, (400, {"detail": "unknown key `project`"})) as fake, self.assertRaisesRegex(drigs.Invalid, "`project`"):
             drigs.Client(fake.url).submit(["true"], project=True)

@@ -1,6 +1,7 @@
 """A Python package index and a conda channel with generated packages, for the real uv and pixi.
 
-The wheel `NAME` has the module `NAME`, whose `VERSION` is its version. The conda package `NAME` has the program `NAME`, which prints it.
+The wheel `NAME` has the module `NAME`, whose `VERSION` is its version, and the program `NAME-prefix`, which prints its environment.
+The conda package `NAME` has the program `NAME`, which prints its version.
 """
 
 import collections
@@ -41,14 +42,26 @@ class PackageIndex(contextlib.ExitStack):
         files = {
             f"{module}/__init__.py": f"VERSION = {version!r}\n",
             f"{module}/data": bytes(size),
+            f"{module}-{version}.data/scripts/{name}-prefix": "#!python\nimport sys; print(sys.prefix)\n",
             f"{info}/METADATA": metadata,
             f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
         }
         files[f"{info}/RECORD"] = "".join(f"{path},,\n" for path in [*files, f"{info}/RECORD"])
-        with zipfile.ZipFile(data := io.BytesIO(), "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+        with zipfile.ZipFile(data := io.BytesIO(), "w") as archive:
             for path, contents in files.items():
-                archive.writestr(path, contents)
+                header = zipfile.ZipInfo(path)
+                header.external_attr = (0o100755 if "/scripts/" in path else 0o100644) << 16
+                archive.writestr(header, contents, zipfile.ZIP_DEFLATED, 1)
         self._packages[f"{module}-{version}-py3-none-any.whl"] = Package(name, version, published, data.getvalue(), metadata)
+
+    def add_wheel_files(self, directory):
+        paths = list(directory.glob("*.whl"))
+        assert paths, f"{directory} has no wheels; run .ci/tools"
+        for path in paths:
+            name, version, *_ = path.name.split("-")
+            metadata = next(it for it in zipfile.Path(path).iterdir() if it.name.endswith(".dist-info")).joinpath("METADATA").read_text()
+            name = name.lower().replace("_", "-").replace(".", "-")
+            self._packages[path.name] = Package(name, version, LONG_AGO, path.read_bytes(), metadata)
 
     def add_conda_package(self, name, version="1.0", published=LONG_AGO):
         record = {"name": name, "version": version, "build": "0", "build_number": 0, "depends": [], "noarch": "generic", "subdir": "noarch"}

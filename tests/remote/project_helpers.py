@@ -50,6 +50,15 @@ def pyproject(*dependencies, more=""):
     return f"[project]\nname = 'app'\nversion = '1'\nrequires-python = '>=3.8'\ndependencies = {list(dependencies)}\n{more}"
 
 
+def setup_py(*dependencies, more="version='1'"):
+    arguments = f"name='app', package_dir={{'': 'src'}}, packages=['app'], install_requires={list(dependencies)}"
+    return f"from setuptools import setup\nsetup({arguments}, {more})"
+
+
+def backend(name, *requires):
+    return f"[build-system]\nrequires = {list(requires)}\nbuild-backend = '{name}'\n"
+
+
 def leave_free(test, size):
     """Fills a test's disk until users other than root have `size` bytes left. Returns the file that fills it."""
     # With protection, the worker would take no jobs.
@@ -76,7 +85,7 @@ class ProjectTest(ClusterTest):
         cls.cluster.env["DRIGS_TOKEN"] = cls.ann
 
     @classmethod
-    def add_worker(cls, *args, has_tools=True, per_user=False, disk=None):
+    def add_worker(cls, *args, has_tools=True, per_user=False, disk=None, can_mount=True):
         cluster = cls.cluster
         with cls.as_admin():
             worker = cluster.add_worker([*args, *(["--run-as", "per-user"] if per_user else [])], start=False)
@@ -87,6 +96,8 @@ class ProjectTest(ClusterTest):
             worker.shell(f"mkdir {tools}; cd {tools}; touch uv; mount --bind {tool('uv')} uv; ln -s {tool('pixi')} pixi")
         if per_user:
             worker.shell(PRIVATE_FILES.format(worker.dir / "etc"))
+        if not can_mount:
+            worker.prefix += ["setpriv", "--bounding-set=-sys_admin"]
         if disk:
             worker.data = disk / "data"
         worker.start()
@@ -197,3 +208,41 @@ class ProjectTest(ClusterTest):
         status, accepted = self.http("POST", path, body)
         self.assertEqual(status, 201, accepted)
         return accepted["job_id"]
+
+
+class RealToolsTest(ProjectTest):
+    """The index also has the real build backends and lock tools. Each directory starts with the module `app` in `src`."""
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.index.add_wheel_files(Path(TOOLS) / "wheels")
+        cls.url = f"{cls.index.url}/simple"
+        cls.settings = {"UV_DEFAULT_INDEX": cls.url, "UV_PYTHON_DOWNLOADS": "never", "UV_HTTP_RETRIES": "0", "PIP_INDEX_URL": cls.url}
+        cls.flags = [f"--env={name}={value}" for name, value in cls.settings.items()]
+        cls.worker, cls.other = cls.add_worker(), cls.add_worker()
+
+    def new_directory(self):
+        super().new_directory()
+        self.write({"src/app/__init__.py": "VERSION = 'own'"})
+
+    def by_hand(self, *args):
+        """Runs uv as the client."""
+        return self.cluster.run(tool("uv"), *args, env={**self.settings, "PATH": "/usr/bin:/bin", "PIP_TRUSTED_HOST": "10.77.0.9"}).stdout
+
+    def submit(self, *args):
+        return self.cluster.submit("--project", *on(self.worker), *self.flags, *args)
+
+    def versions(self, modules, *flags):
+        """Returns the version of each module in a job, or `-` if it is not installed."""
+        script = "import importlib.util as u, sys; print('got', *(__import__(m).VERSION if u.find_spec(m) else '-' for m in sys.argv[1:]))"
+        self.job = self.submit(*flags, "--", "python", "-c", script, *modules.split())
+        return self.got(self.job)[0]
+
+    def assert_fails_once(self, headline, *flags, output=None):
+        """Checks that no second worker tries, and that the headline is above the tool's `output`."""
+        job = self.cluster.submit("--project", *self.flags, *flags, "--", "true")
+        self.assertRegex(self.start_failure(job), headline, self.logs(job))
+        self.assertEqual(self.tasks(job)[0]["attempt"], 1, self.logs(job))
+        if output:
+            self.assertRegex(self.logs(job), f"(?s){headline}.*\n.*{output}")

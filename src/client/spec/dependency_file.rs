@@ -224,7 +224,11 @@ fn find_in(dir: &(impl Source + ?Sized), prefix: &str) -> Result<Option<String>,
 /// Returns the files in the directory `prefix` that seem to be dependency files.
 fn candidates(dir: &(impl Source + ?Sized), prefix: &str) -> Vec<String> {
     let describes_project = |file: &str| {
-        Manifest::read(dir, file).is_ok_and(|it| it.has_project() || it.has_tool("poetry"))
+        Manifest::read(dir, file).is_ok_and(|it| {
+            it.has_project()
+                || it.has_tool("poetry")
+                || it.is_package && !dir.has(&beside(file, "setup.py"))
+        })
     };
     let all = dir.list(prefix).into_iter().map(|name| format!("{prefix}{name}"));
     all.filter(|it| has_usual_name(it) && (!it.ends_with(PYPROJECT) || describes_project(it)))

@@ -26,6 +26,8 @@
 //!     runtime/              by the shim, while a job with steps runs: its temporary directory and client files
 //!     staging.json          by the agent, before the start: what to upload
 //!     uploaded, keep        by the agent: empty markers for a successful and a failed upload of results
+//!     env-changes/          by the kernel: what the job has changed in its environment
+//!     setup.lock            locked by the process that builds the environment
 //!     env/, setup-done      by the job's process: its environment; by the shim: an empty marker for the end of the setup
 //!     tmp                   by the shim: a link to the attempt's TMPDIR, until that is deleted
 //!     results.json          by the job, possibly in results/

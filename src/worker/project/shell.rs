@@ -14,6 +14,7 @@ const BASHRC: &str = r#"[ ! -f ~/.bashrc ] || . ~/.bashrc
 . "$DRIGS_SHELL_DIR/activate""#;
 const ZSHENV: &str = r#"ZDOTDIR=$DRIGS_SHELL_ZDOTDIR
 [ ! -f "$ZDOTDIR/.zshenv" ] || . "$ZDOTDIR/.zshenv"
+. "$DRIGS_SHELL_DIR/activate"
 [[ ! -o interactive ]] || sched +0 '. "$DRIGS_SHELL_DIR/activate"'"#;
 
 /// Writes the wrapper and its startup files into `env`. Returns the value for `SHELL`, unless the job's shell is of another kind.

@@ -232,6 +232,8 @@ class Damage(MachinesTest):
         job, old = a.store_data(), a.machines()["b"]["program"]
         wait_for("a backup", lambda: a.machines()["b"]["backup_at"], interval=1)
         (b.disk / "tmp/new").write_bytes(DRIGS.read_bytes() + b"2")
+        # With protection, b would report its disk in time, and the upgrade would skip it.
+        a.drigs("settings", "set", "--protection", "false")
         # The controller's log still has room, but a program or a backup has not.
         b.shell(f"mount -o remount,size=$(($(df -k --output=used {DIR} | tail -1) + 8192))k {DIR}")
         self.assertRegex(b.error("cluster", "upgrade", "/var/tmp/new", timeout=900), "No space left.*nothing was restarted")

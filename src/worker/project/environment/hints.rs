@@ -20,7 +20,7 @@ pub fn find(output: &str, file: &str) -> Option<String> {
     Some(match () {
         () if text.is_empty() => return None,
         () if has("No space left on device|Disk quota exceeded") => "the worker's disk is full; see `drigs status`".into(),
-        () if has("needs to be updated|not up-to-date|changed significantly|is out-of-date|hash doesn't match|does not satisfy the project|Lockfile is not compatible|lock file is not compatible") => stale(file),
+        () if has("needs to be updated|not up-to-date|changed significantly|is out-of-date|run `pdm lock`|Lockfile is not compatible|lock file is not compatible") => stale(file),
         () if file.contains("pylock.") && has("index lookups were disabled") => stale(file),
         () if has("is not specified.|groups not in lockfile|is not defined in|extra not found") => "the project or its lock has no such extra; correct --extra".into(),
         () if has("python-build-standalone|No interpreter found|No download found") => "this worker lacks the Python version and cannot download it; install it there, or choose another with --python".into(),
@@ -31,7 +31,7 @@ pub fn find(output: &str, file: &str) -> Option<String> {
         () if minor.is_some() => format!("a required version has no build for this Python; add --python 3.{}", minor?),
         () if has("does not satisfy Python|Python requirement|not supported by the project|not allowed by the project|requires a different Python|requires Python|lock targets") => "the project needs another Python version, which the output names; choose it with --python".into(),
         () if has("'pkg_resources'|'distutils|named 'imp'|ImpImporter|use_2to3|SafeConfigParser|cython_sources|must be a string") => format!("a package is too old for today's build tools; {OLDER}"),
-        () if module.is_some() => format!("a package imports `{0:.64}` while it is built; add --with {0:.64} -e UV_NO_BUILD_ISOLATION=1", module?),
+        () if module.is_some() && has("backend") => format!("a package imports `{0:.64}` while it is built; add --with {0:.64} -e UV_NO_BUILD_ISOLATION=1", module?),
         () if has("Python.h: No such") => "the worker's Python has no header files; add -e UV_MANAGED_PYTHON=1, which downloads one that has".into(),
         () if has("CUDA_HOME|cc' failed: No such|Unknown compiler") => "a package needs a compiler that this worker lacks; choose a worker with -l, or an image with --container".into(),
         () if has("Failed to download and build|not supporting PEP 517") || has("Failed to build") && !has("@ file://") => format!("a dependency does not build from source; if the project is old, {OLDER}"),

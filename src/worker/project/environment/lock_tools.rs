@@ -32,10 +32,16 @@ pub fn install(build: &mut Build<'_>, tool: LockTool) -> Result<(), SetupError> 
     create_venv(build)?;
     let program = provide(build, tool)?;
     let build = &*build;
+    // Like uv, trust the certificate of a site's proxy.
+    let certificates = openssl_probe::probe().cert_file;
+    let variables = ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"]
+        .into_iter()
+        .filter(|it| !build.job_env.contains_key(*it));
     let call = |subcommand| {
         let mut call = build.tool(&program, subcommand);
         // Poetry ignores the active environment under conda's `base`.
         call.command.current_dir(build.project_dir()).env_remove("CONDA_DEFAULT_ENV");
+        call.command.envs(variables.clone().zip(certificates.iter().cycle()));
         call
     };
     let install = || match tool {
@@ -43,20 +49,28 @@ pub fn install(build: &mut Build<'_>, tool: LockTool) -> Result<(), SetupError> 
         LockTool::Pdm => {
             call("install").args(["--check", "--frozen-lockfile"]).args(build.extras("--group"))
         }
-        LockTool::Pipenv => {
-            let more = build
-                .wanted
-                .extras
-                .iter()
-                .map(|it| if it == "dev" { " dev-packages".into() } else { format!(" {it}") });
-            call("sync").arg(format!("--categories=packages{}", String::from_iter(more)))
-        }
+        LockTool::Pipenv => call("sync").args(match &*build.wanted.extras.join(" ") {
+            "" => None,
+            "dev" => Some(String::from("--dev")),
+            names => Some(
+                format!("--categories=packages {names} ")
+                    .replace(" dev ", " dev-packages ")
+                    .trim_end()
+                    .into(),
+            ),
+        }),
     };
     let of_project = |error| SetupError { is_final: true, ..error };
     let saved = Saved::of(build);
     let is_cached = saved.restore().map_err(|error| cannot("write to", build.dir, &error))?;
     if tool == LockTool::Pipenv && !is_cached {
-        call("verify").check().map_err(of_project)?;
+        // Older versions computed another hash of the same Pipfile.
+        let older = build
+            .manager("tool run")
+            .arg("--directory")
+            .arg(build.project_dir())
+            .args(["pipenv<2025", "verify"]);
+        call("verify").check().or_else(|error| older.check().map_err(|_| of_project(error)))?;
     }
     // A dry run downloads nothing, so its failure does not depend on the worker.
     let is_invalid =
@@ -82,13 +96,14 @@ fn create_venv(build: &Build<'_>) -> Result<(), SetupError> {
 /// Installs the tool into the user's cache, points it to the environment, and puts it on the job's `PATH`.
 fn provide(build: &mut Build<'_>, tool: LockTool) -> Result<PathBuf, SetupError> {
     let python = build.python().display().to_string();
-    let (name, oldest, settings) = match tool {
+    let (name, version, settings) = match tool {
         // A keyring waits for a password (linkml/linkml#2210).
-        LockTool::Poetry => ("poetry", "2", vec![("POETRY_KEYRING_ENABLED", "false")]),
+        LockTool::Poetry => ("poetry", ">=2", vec![("POETRY_KEYRING_ENABLED", "false")]),
+        // New versions of its dependencies break PDM, and this extra pins them.
         LockTool::Pdm => {
-            ("pdm", "2.20", vec![("PDM_PYTHON", &*python), ("PDM_CHECK_UPDATE", "false")])
+            ("pdm", "[locked]>=2.26", vec![("PDM_PYTHON", &*python), ("PDM_CHECK_UPDATE", "false")])
         }
-        LockTool::Pipenv => ("pipenv", "2024", vec![("PIPENV_NOSPIN", "1")]),
+        LockTool::Pipenv => ("pipenv", "", vec![("PIPENV_NOSPIN", "1")]),
     };
     settings.into_iter().for_each(|(name, value)| build.set_default(name, value));
     build.set_default(
@@ -96,10 +111,12 @@ fn provide(build: &mut Build<'_>, tool: LockTool) -> Result<PathBuf, SetupError>
         build.cache.join(name).display(),
     );
     build.set_default("UV_TOOL_DIR", build.cache.join("uv-tools").display());
+    // Pipenv runs its pip in the environment, so the two need the same Python.
+    let own_python = if tool == LockTool::Pipenv { &python } else { ">=3.10" };
     let find = build.manager("tool run").args([
         "--quiet",
-        "--python=>=3.10",
-        &format!("--from={name}>={oldest}"),
+        &format!("--python={own_python}"),
+        &format!("--from={name}{version}"),
     ]);
     let mut find = Tool { name: format!("the installation of {name}"), is_uv: false, ..find };
     find.command.env_remove("UV_EXCLUDE_NEWER");

@@ -36,11 +36,16 @@ pub fn install_package(build: &Build<'_>) -> Result<(), SetupError> {
     let manifest = Manifest::read(Path::new("."), build.file)?;
     let pyproject = build.project_dir().join("pyproject.toml");
     create_venv(build, true)?;
-    let required = || {
-        let install = install(build).arg("--project").arg(build.project_dir());
+    let install_with = |groups: &[String]| {
+        let install = || {
+            install(build)
+                .arg("--project")
+                .arg(build.project_dir())
+                .args(groups.iter().map(|it| format!("--group={it}")))
+        };
         match manifest.is_virtual() {
-            true => install.arg("-r").arg(&pyproject).args(build.extras("--extra")),
-            false => install.arg(editable(&pyproject, &build.wanted.extras)),
+            true => install().arg("-r").arg(&pyproject).args(build.extras("--extra")).run(),
+            false => install_editable(&install, &pyproject, &build.wanted.extras),
         }
     };
     // A job of 0.4.0, which used `uv sync`, may import them.
@@ -48,9 +53,9 @@ pub fn install_package(build: &Build<'_>) -> Result<(), SetupError> {
     groups.retain(|_| {
         manifest.has_project() && !build.is_on("UV_NO_DEV") && !build.is_on("UV_NO_DEFAULT_GROUPS")
     });
-    match required().args(groups.iter().map(|it| format!("--group={it}"))).run() {
+    match install_with(&groups) {
         Err(error) if !groups.is_empty() && !error.output.is_empty() => {
-            required().run()?;
+            install_with(&[])?;
             skip(&format!("the dependency group `{}`", groups.join("`, `")), &error, "");
         }
         result => result?,
@@ -77,7 +82,7 @@ pub fn install_requirements(build: &mut Build<'_>) -> Result<(), SetupError> {
         return Ok(());
     };
     let package = Path::new(".").join(package);
-    install(build).arg(editable(&package, &build.wanted.extras)).run()?;
+    install_editable(&|| install(build), &package, &build.wanted.extras)?;
     installed::require_extras(build, &package.with_file_name(""))
 }
 
@@ -90,10 +95,8 @@ pub fn try_own_package(build: &Build<'_>, with_dependencies: bool) {
     else {
         return;
     };
-    let install = install(build)
-        .arg(editable(&package, &[]))
-        .args((!with_dependencies).then_some("--no-deps"));
-    if let Err(error) = install.run() {
+    let install = || install(build).args((!with_dependencies).then_some("--no-deps"));
+    if let Err(error) = install_editable(&install, &package, &[]) {
         let hint = hints::find(&error.output, "").map(|it| format!(": {it}")).unwrap_or_default();
         skip("the project's own package", &error, &hint);
     }
@@ -115,9 +118,22 @@ pub fn install(build: &Build<'_>) -> Tool {
     build.manager("pip install").arg("--python").arg(build.python())
 }
 
-fn editable(pyproject: &Path, extras: &[String]) -> String {
+/// Installs a package as a link to its files. Build backends from before 2022 can only install a copy.
+fn install_editable(
+    install: &dyn Fn() -> Tool,
+    pyproject: &Path,
+    extras: &[String],
+) -> Result<(), SetupError> {
     let extras = if extras.is_empty() { String::new() } else { format!("[{}]", extras.join(",")) };
-    format!("--editable={}{extras}", pyproject.parent().unwrap_or(pyproject).display())
+    let package = format!("{}{extras}", pyproject.parent().unwrap_or(pyproject).display());
+    match install().args(["--editable", &package]).run() {
+        Err(error) if error.is_final && !error.output.is_empty() => install().arg(package).run()?,
+        result => return result,
+    }
+    notice(
+        "installed a copy of the project's package, because its build backend cannot link to the files",
+    );
+    Ok(())
 }
 
 fn skip(what: &str, error: &SetupError, hint: &str) {

@@ -23,7 +23,7 @@ use crate::system::{
 };
 use drigs_core::model::{Millis, submit_context::Variables};
 
-const IDLE_VARIABLE: &str = "DRIGS_BUILD_IDLE_TIMEOUT";
+const IDLE_VARIABLE: &str = "BUILD_IDLE_TIMEOUT";
 const IDLE_TIMEOUT: Millis = Millis::from_secs(600);
 /// Time without activity after which the job's output says so.
 const IDLE_NOTICE: Millis = Millis::from_secs(30);
