@@ -58,7 +58,8 @@ def origin_of(paths: list[str], selection: Selection, job: Mapping[str, Any]) ->
     if origin and is_project(job) and any(it.name in ("pyproject.toml", "setup.py") for it in selection.files):
         origin.update(git.history())
     named = {name for _, name in selection.roots}
-    data = (name for name, (path, _) in selection.left_out.items() if name not in named and _may_be_data(path))
+    parts = {name: [path, *path.parents][: len(name.parts)] for name, (path, _) in selection.left_out.items() if name not in named}
+    data = (name for name in parts if all(map(_may_be_data, parts[name])))
     names = (it.as_posix() for it in sorted(data, key=lambda it: (len(it.parts), it)))
     left_out = [it for it in names if it.isprintable() and it == it.strip() and len(it.encode()) <= git.MAX_NAME]
     return {**origin, "files_left_out": left_out[:MAX_LEFT_OUT]} if left_out else origin

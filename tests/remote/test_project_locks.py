@@ -17,11 +17,13 @@ class Locks(RealToolsTest):
         note = self.cluster.drigs("submit", "--dry-run", "--project", "--", "true").stderr
         self.assertRegex(note, f"built from {lock}.*, and not from requirements.txt")
         modules = " ".join(["app", *packages])
-        self.assertEqual(self.versions(modules, "--setup", f"echo 1/0 | tee $VIRTUAL_ENV/lib/*/*/{name}base/data"), "own 1.0 - -")
+        # PDM installs all locked groups.
+        default = "1.0 1.0 -" if name == "pdm" else "1.0 - -"
+        self.assertEqual(self.versions(modules, "--setup", f"echo 1/0 | tee $VIRTUAL_ENV/lib/*/*/{name}base/data"), f"own {default}")
 
         self.write({"src/app/__init__.py": "VERSION = 'edited'"})
         script = f'test "$({name}base-prefix)" = "$VIRTUAL_ENV"; test ! -s $VIRTUAL_ENV/lib/*/*/{name}base/data'
-        self.assertEqual(self.versions(modules, "--setup", script), "edited 1.0 - -")
+        self.assertEqual(self.versions(modules, "--setup", script), f"edited {default}")
         self.assertNotRegex(self.logs(self.job), f"Install.*{name}base")
         self.assertEqual(self.versions(modules, "--extra", "gpu", "--with", f"{name}more"), "edited 1.0 1.0 2.0")
 
@@ -51,7 +53,7 @@ class Locks(RealToolsTest):
 
     def test_pdm(self):
         self.check("pdm", "pdm.lock", "pyproject.toml", self.pdm_project("pdm"), "tool", "run", "pdm[locked]", "lock", "-G", "gpu")
-        self.assert_fails_once("no such extra|no extra", "--extra", "gpus")
+        self.assertRegex(self.cluster.error("submit", "--extra", "gpus", "--", "true"), "no extra `gpus`.*pdm lock -G :all")
 
     def test_pylock(self):
         command = ["tool", "run", "--from", "pdm[locked]", "env", "PDM_LOCK_FORMAT=pylock", "pdm", "lock", "-G", "gpu"]
@@ -66,4 +68,6 @@ class Locks(RealToolsTest):
     def test_uv(self):
         text = pyproject("uvbase", more="optional-dependencies.gpu = ['uvgpu']\n" + backend("uv_build", "uv_build"))
         self.check("uv", "uv.lock", "pyproject.toml", text, "lock")
-        self.assertEqual(self.versions("uvbase", "--with", "uvbase>1,<3"), "2.0")
+        self.assertEqual(self.versions("uvbase", "--with", "uvbase>1,<3", "--setup", "uv run true"), "2.0")
+        self.write({"pyproject.toml": text.replace(">=3.8", "<3.8")})
+        self.assertIn("needs another Python version", self.start_failure(self.submit("--python", "3", "--", "true")))

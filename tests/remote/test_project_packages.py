@@ -108,6 +108,7 @@ class Packages(RealToolsTest):
         self.write({"setup.py": "raise ValueError('planted')"})
         self.assert_fails_once("the project's own build", output="ValueError: planted")
         self.assert_fails_once("there is no Python 3.99", "--python", "3.99")
+        self.assert_fails_once("newer than --resolve-at", "--resolve-at", "2020-01-01")
         self.write({"setup.py": "import time; time.sleep(9999)"})
         self.assert_fails_once("hangs", "-e", "BUILD_IDLE_TIMEOUT=5s")
         # astral-sh/uv#3484 and #9078: today's setuptools rejects what old packages declare.
@@ -127,9 +128,12 @@ class Packages(RealToolsTest):
 
     def test_a_failure_names_what_the_upload_left_out(self):
         self.write({".gitignore": "corpus\nlogs\n__pycache__", "corpus/a": "", "logs/a": "", "__pycache__/a": ""})
+        self.write({"env/pyvenv.cfg": "", "env/.gitignore": "*", ".ruff_cache/.gitignore": "*"})
         hint = "left out `corpus` .*--files corpus.*--dataset"
         self.assertRegex(self.cluster.error("run", "--files", ".", "--", "cat", "corpus/a"), hint)
         self.cluster.drigs("run", "--files", ".", "--files", "corpus", "--", "cat", "corpus/a")
+        self.assertIn("left out `corpus`, `logs` by", self.cluster.error("run", "--files", ".", "--", "false"))
+        self.cluster.run("rm", "-r", "env")
         job = self.client.submit(["false"], files=".", idempotency_key="left-out")
         self.finish(job, "FAILED")
         self.assertIn("left out `corpus`, `logs` by", self.explain(job))
@@ -161,6 +165,13 @@ class Packages(RealToolsTest):
                 self.assertRegex(expected, r"^1\.2\.[34].*\+")
                 self.assertEqual(self.got(job), [expected])
                 self.assertNotIn(".git", [it.path for it in self.client.artifacts(job)])
+
+    def test_a_backend_packages_the_tracked_data_files(self):
+        text = DYNAMIC + "[tool.setuptools_scm]\n" + backend(SETUPTOOLS, "setuptools", "setuptools-scm")
+        self.write({"pyproject.toml": text, "requirements.txt": ".", "src/app/é a.yaml": "got data\n"})
+        self.commit()
+        script = "git reset -q --hard; git checkout -q . || :; cat $VIRTUAL_ENV/lib/*/*/app/*.yaml src/app/*.yaml"
+        self.assertEqual(self.got(self.submit(*sh(script))), ["data", "data"])
 
     def test_git_answers_as_in_the_submitters_repository(self):
         seed = int(os.environ.get("DRIGS_TEST_SEED", 1))

@@ -177,6 +177,11 @@ fn find_named(dir: &(impl Source + ?Sized), named: &str) -> Result<String, Strin
     if DependencyFormat::of(named).is_some() {
         return Ok(named.to_owned());
     }
+    if Path::new(named).ends_with("Pipfile") {
+        return Err(format!(
+            "a Pipfile is installed from its lock; run `pipenv lock`, and name {named}.lock"
+        ));
+    }
     let prefix = if named == "." { String::new() } else { format!("{named}/") };
     let found = if dir.has(named) { None } else { find_in(dir, &prefix)? };
     found.ok_or_else(|| {
@@ -270,7 +275,17 @@ fn check_extras(
         Some((file, Format::Pylock | Format::ToolLock(LockTool::Pipenv))) => {
             Some(Lock::read(dir, file)?.extras)
         }
-        Some((_, Format::ToolLock(_) | Format::PixiLock | Format::CondaEnvironment)) => None,
+        Some((file, Format::ToolLock(LockTool::Pdm))) => {
+            // Old locks have all groups, and do not list them.
+            let locked = Some(Lock::read(dir, file)?.extras).filter(|it| !it.is_empty());
+            let checked = locked.map_or(Ok(()), |known| require_extras(wanted, &known));
+            return checked
+                .map_err(|cause| format!("by {file}, {cause}, and more after `pdm lock -G :all`"));
+        }
+        Some((
+            _,
+            Format::ToolLock(LockTool::Poetry) | Format::PixiLock | Format::CondaEnvironment,
+        )) => None,
     };
     known.map_or(Ok(()), |known| require_extras(wanted, &known))
 }

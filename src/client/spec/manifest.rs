@@ -18,7 +18,7 @@ pub struct Manifest {
 pub struct Lock {
     /// Names and versions.
     pub packages: Vec<(String, String)>,
-    /// The extras of `pylock.toml`, or Pipenv's categories.
+    /// The extras of `pylock.toml`, PDM's groups, or Pipenv's categories.
     pub extras: Vec<String>,
     /// The supported Python versions, as a request for uv.
     pub python: Option<String>,
@@ -133,7 +133,7 @@ impl Lock {
         let poetry = text(lookup(&lock, &["metadata", "python-versions"]));
         Ok(Lock {
             packages: packages.into_iter().flatten().filter_map(package).collect(),
-            extras: strings(lock.get("extras")),
+            extras: strings(lock.get("extras").or(lookup(&lock, &["metadata", "groups"]))),
             python: poetry
                 .map(|it| poetry_range(&it))
                 .or(text(lock.get("requires-python").or(pdm)))

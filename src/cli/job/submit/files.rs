@@ -146,13 +146,14 @@ impl Upload {
 
     /// Returns the least deep of the paths that were left out, apart from hidden directories and what Python's tools create.
     fn left_out_data(&self) -> Vec<String> {
+        let is_generated = |path: &Path| {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            ["__pycache__", ".pyc", ".egg-info", ".DS_Store"].iter().any(|end| name.ends_with(end))
+                || name.starts_with('.') && path.is_dir()
+                || path.join("pyvenv.cfg").exists()
+        };
         let is_data = |(name, it): &(&PathBuf, &LeftOut)| {
-            let last = name.file_name().unwrap_or_default().to_string_lossy();
-            !(["__pycache__", ".pyc", ".egg-info", ".DS_Store"]
-                .iter()
-                .any(|end| last.ends_with(end))
-                || last.starts_with('.') && it.path.is_dir()
-                || it.path.join("pyvenv.cfg").exists())
+            !it.path.ancestors().take(name.components().count()).any(is_generated)
         };
         let mut all = Vec::from_iter(&self.selection.left_out);
         all.sort_by_key(|(name, _)| name.components().count());

@@ -2,7 +2,7 @@
 //!
 //! A hint quotes no more of the output than a module's name, because only the job's output has its secrets masked.
 
-const OLDER: &str = "try the Python of its time, such as --python 3.8, or the packages of its time, such as --resolve-at 2023-01-01";
+const OLDER: &str = "try the Python of its time, such as --python 3.8, and if that is not enough, also --resolve-at with its date";
 
 /// Returns the hint for a build from the dependency file `file`.
 pub fn find(output: &str, file: &str) -> Option<String> {
@@ -28,7 +28,11 @@ pub fn find(output: &str, file: &str) -> Option<String> {
         () if has("error sending request|attempts to connect|ConnectError|Max retries exceeded") => "the worker cannot reach the package index; check its network, or pass a proxy with -e https_proxy=URL".into(),
         () if has("missing an upload date|has no publish time") => "the index has no upload times; add -e UV_EXCLUDE_NEWER=false".into(),
         () if has("unable to detect version") => "the package takes its version from Git; submit from the root of a clone, or add -e SETUPTOOLS_SCM_PRETEND_VERSION=1.0".into(),
-        () if minor.is_some() => format!("a required version has no build for this Python; add --python 3.{}", minor?),
+                () if has("filtered by `exclude-newer") => "a required package or build tool is newer than --resolve-at; give a later date, or `now`".into(),
+        () if has("Distribution not found at") => "a dependency's path is not in the upload; submit from a directory that contains it, and name the project with --project-file".into(),
+        () if has("error: Failed to parse|error: Couldn't parse") => "a requirement or file has a syntax error, which the output shows; --with takes commas between packages".into(),
+        () if has("'sklearn' PyPI package") => "`sklearn` is an old name; require scikit-learn, or add -e SKLEARN_ALLOW_DEPRECATED_SKLEARN_PACKAGE_INSTALL=True".into(),
+() if minor.is_some() => format!("a required version has no build for this Python; add --python 3.{}", minor?),
         () if has("does not satisfy Python|Python requirement|not supported by the project|not allowed by the project|requires a different Python|requires Python|lock targets") => "the project needs another Python version, which the output names; choose it with --python".into(),
         () if has("'pkg_resources'|'distutils|named 'imp'|ImpImporter|use_2to3|SafeConfigParser|cython_sources|must be a string") => format!("a package is too old for today's build tools; {OLDER}"),
         () if module.is_some() && has("backend") => format!("a package imports `{0:.64}` while it is built; add --with {0:.64} -e UV_NO_BUILD_ISOLATION=1", module?),

@@ -63,6 +63,17 @@ pub fn install(build: &mut Build<'_>, tool: LockTool) -> Result<(), SetupError> 
     let of_project = |error| SetupError { is_final: true, ..error };
     let saved = Saved::of(build);
     let is_cached = saved.restore().map_err(|error| cannot("write to", build.dir, &error))?;
+    if tool != LockTool::Pdm && !is_cached {
+        // Their older locks leave out pip and setuptools.
+        pip::seed(build)?;
+    }
+    // PDM makes an environment of its own instead of failing.
+    if tool == LockTool::Pdm
+        && !is_cached
+        && Path::new(call("info").arg("--python").read()?.trim()) != build.python()
+    {
+        return Err(SetupError::of_project("`requires-python` in pyproject.toml excludes this Python; choose another with --python".into()));
+    }
     if tool == LockTool::Pipenv && !is_cached {
         // Older versions computed another hash of the same Pipfile.
         let older = build

@@ -6,23 +6,31 @@ use super::{build::Build, hints, installed, tool::Tool, uv};
 use crate::project::command::{SetupError, notice};
 use drigs_client::spec::dependency_file::{self, Manifest};
 
-/// Prints the wheels that `python -m venv` installs. Old code imports `pkg_resources` from them without declaring it.
+/// Prints the arguments for the wheels that `python -m venv` installs. Old code imports `pkg_resources` from them without declaring it.
 const SEED_WHEELS: &str = "import os, sys, sysconfig
 d = sysconfig.get_config_var('WHEEL_PKG_DIR') or sysconfig.get_path('stdlib') + '/ensurepip/_bundled'
-found = sorted(os.listdir(d)) if os.path.isdir(d) else []
-for name in ['pip-', 'setuptools-'][:1 + (sys.version_info < (3, 12))]:
-    for wheel in [it for it in found if it.startswith(name)][-1:]: print(d + '/' + wheel)";
+found = {it.split('-')[0] for it in os.listdir(d)} if os.path.isdir(d) else ()
+for name in ['pip', 'setuptools'][:1 + (sys.version_info < (3, 12))]:
+    if name in found: print('--find-links', d, name, sep='\\n')";
 /// Number of lines of output that are shown of a step that the job does without.
 const SKIPPED_LINES: usize = 8;
 
 /// Creates an environment with the packages of `python -m venv`.
 pub fn create_venv(build: &Build<'_>, is_project: bool) -> Result<(), SetupError> {
     uv::create_venv(build, is_project, None)?;
+    seed(build)
+}
+
+/// Installs the packages of `python -m venv`, and those that builds without isolation need.
+pub fn seed(build: &Build<'_>) -> Result<(), SetupError> {
     let wheels = build.tool(build.python(), "-ISc").arg(SEED_WHEELS).read()?;
     if !wheels.is_empty() {
         // The project's settings, such as required hashes, do not apply.
         let mut seed = install(build).args(["--quiet", "--no-config", "--no-index"]);
-        seed.command.env_remove("UV_REQUIRE_HASHES").env_remove("UV_CONSTRAINT");
+        seed.command
+            .env_remove("UV_REQUIRE_HASHES")
+            .env_remove("UV_CONSTRAINT")
+            .env_remove("UV_EXCLUDE_NEWER");
         seed.args(wheels.lines()).run()?;
     }
     if build.is_on("UV_NO_BUILD_ISOLATION") {

@@ -8,6 +8,9 @@ use super::build::Build;
 use crate::project::command::{SetupError, cannot};
 use drigs_core::model::GitState;
 
+/// An empty file that stands for the submitter's untracked files, which some backends count as changes.
+const UNTRACKED: &str = ".drigs-untracked";
+
 /// Creates the repository beside the environment, and the file `.git` that points to it.
 pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError> {
     let Some(history) = git.history.as_ref().filter(|_| !Path::new(".git").is_dir()) else {
@@ -29,6 +32,7 @@ pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError
         ("abbrev", history.abbrev.clamp(4, 40).to_string()),
         ("branch", history.branch.clone().unwrap_or_default()),
         ("modified", history.modified.to_string()),
+        ("untracked", UNTRACKED.into()),
         ("dirty", git.dirty.to_string()),
     ]);
     let tags = history.tags.iter().map(|it| {
@@ -37,7 +41,7 @@ pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError
     script.args(tags.flatten()).run()
 }
 
-/// Deletes the file `.git`, which must not be among the job's results.
+/// Deletes the repository's files in the working directory, which must not be among the job's results.
 pub fn remove(working_dir: &Path) {
-    let _ = fs::remove_file(working_dir.join(".git"));
+    let _ = [".git", UNTRACKED].map(|name| fs::remove_file(working_dir.join(name)));
 }

@@ -9,16 +9,21 @@ export GIT_CONFIG_NOSYSTEM=1 GIT_AUTHOR_DATE="@$time +0000" GIT_COMMITTER_DATE="
 export GIT_AUTHOR_NAME=drigs GIT_AUTHOR_EMAIL='' GIT_COMMITTER_NAME=drigs GIT_COMMITTER_EMAIL=''
 [ ${#commit} = 40 ] || export GIT_DEFAULT_HASH=sha256
 repository=$dir/git
-rm -f .git
+rm -f .git "$untracked"
 git init --quiet --template= --separate-git-dir "$repository" .
 printf '[core]\nabbrev = %s\nfsync = none\ncompression = 0\n' "$abbrev" >>"$repository/config"
-"$dirty" || printf '[status]\nshowUntrackedFiles = no\n' >>"$repository/config"
 git fast-import --quiet <"$dir/commits"
 
-# Some backends require that their project is tracked. Hashing all files would take too long.
-git ls-files -z --others '*pyproject.toml' '*setup.py' | git update-index -z --add --stdin
+# Backends package the files that Git tracks. Hashing them would take too long, so Git is told to leave their contents alone.
+blob=$(echo "The repository of a DRIGS job has only the names of its files." | git hash-object -w --stdin)
+git ls-files --others | awk -v blob="$blob" '{ print "100644 " blob "\t" $0 }' | git update-index --index-info
+git ls-files -z | git update-index -z --skip-worktree --stdin
 if "$modified"; then
-  git update-index --add --cacheinfo "100644,$(git hash-object -w /dev/null),uncommitted changes"
+  git update-index --add --cacheinfo "100644,$blob,uncommitted changes"
+elif "$dirty"; then
+  : >"$untracked"
+else
+  git config status.showUntrackedFiles no
 fi
 parent=$(git rev-parse --quiet --verify refs/drigs~) || :
 own=$(git commit-tree ${parent:+-p "$parent"} -m "The files of a DRIGS job" "$(git write-tree)")

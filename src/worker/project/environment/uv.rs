@@ -5,6 +5,7 @@ use std::path::Path;
 use super::{build::Build, tool::Tool};
 use crate::project::command::SetupError;
 use drigs_client::spec::dependency_file;
+use drigs_core::model::DependencyFormat as Format;
 
 /// Sets the variables of the virtual environment, which need not exist yet.
 pub fn activate(build: &mut Build<'_>) -> Result<(), SetupError> {
@@ -18,6 +19,12 @@ pub fn activate(build: &mut Build<'_>) -> Result<(), SetupError> {
     build.set_default("UV_SYSTEM_CERTS", "true");
     // The environment may have no pip, and the machine's own would install elsewhere.
     build.set_default("PIP_REQUIRE_VIRTUALENV", "true");
+    let has_other_lock =
+        matches!(Format::of(build.file), Some(Format::Pylock | Format::ToolLock(_)));
+    if has_other_lock || !build.wanted.with.is_empty() {
+        // `uv run` would replace these versions.
+        build.set_default("UV_NO_SYNC", "true");
+    }
     if let Some(version) = &build.wanted.python {
         build.set("UV_PYTHON", version);
     }
@@ -70,7 +77,7 @@ pub fn create_venv(
 /// Runs a step that looks for Python. No other worker has a version that uv does not know.
 fn run_with_python(build: &Build<'_>, tool: Tool) -> Result<(), SetupError> {
     let is_unknown = |version: &str| {
-        let mut list = build.manager("python list").args(["--no-config", "--quiet", version]);
+        let mut list = build.manager("python list").args(["--no-config", version]);
         list.command.env_remove("UV_PYTHON_DOWNLOADS");
         !version.contains('/') && list.read().is_ok_and(|it| it.is_empty())
     };
