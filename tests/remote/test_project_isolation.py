@@ -2,7 +2,7 @@
 
 import shutil
 
-from project_helpers import ProjectTest, on, sh, until_exists
+from project_helpers import ProjectTest, on, sh, tool, until_exists
 from terminal import Terminal
 
 PATCH = "echo 'VERSION = \"patched\"' | tee -a $VIRTUAL_ENV/lib/*/site-packages/{}/__init__.py"
@@ -41,6 +41,17 @@ class Isolation(ProjectTest):
         for worker in plain, self.copying:
             for patch, expected in ("echo echo patched >$CONDA_PREFIX/bin/compiled", "patched"), (":", "1.0"):
                 self.assertEqual(self.got(self.cluster.submit("--project", *on(worker), *sh(f"{patch}; echo got $(compiled)"))), [expected])
+
+    def test_with_installs_into_a_conda_environment(self):
+        self.write_requirements("added")
+        self.index.add_conda_package("first")
+        workspace = f"[workspace]\nchannels = ['{self.index.url}/conda']\nplatforms = ['linux-64', 'linux-aarch64']\n"
+        # The test's channel has no Python, so the activation adds the machine's.
+        self.write({"pixi.toml": f"{workspace}[activation]\nscripts = ['python.sh']\n[dependencies]\nfirst = '*'\n"})
+        self.write({"python.sh": '/usr/bin/python3 -m venv --without-pip "$CONDA_PREFIX"'})
+        self.cluster.run(tool("pixi"), "lock")
+        job = self.cluster.submit("--with", "added", *on(self.copying), *sh("python main.py; echo got $(first)"))
+        self.assertEqual(self.got(job), ["1.0", "1.0"])
 
     def test_startup_files_run_but_do_not_replace_python(self):
         self.write_requirements("active")

@@ -109,10 +109,10 @@ fn check_options(environment: &Environment) -> Check {
     let manager = file.as_deref().and_then(DependencyFormat::of).map(DependencyFormat::manager);
     for (field, texts) in [("python", python.as_slice()), ("extras", extras), ("with", with)] {
         check_texts(field, texts, MAX_PACKAGES, MAX_REQUIREMENT)?;
-        if !texts.is_empty() && manager == Some(PackageManager::Pixi) {
+        if !texts.is_empty() && field != "with" && manager == Some(PackageManager::Pixi) {
             return invalid(
                 field,
-                "a conda environment takes its Python and packages only from its file; change that, or choose another with --project-file",
+                "a conda environment has no extras, and takes its Python only from its file; change that, or choose another with --project-file",
             );
         }
         if let Some(text) = texts.iter().find(|it| it.starts_with('-')) {

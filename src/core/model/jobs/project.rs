@@ -178,7 +178,10 @@ impl Project {
         let manager = file.and_then(DependencyFormat::of).map(|it| it.manager().capability());
         match self.needs_setup() {
             true if self.needs_environments_level() => {
-                Capabilities::PROJECTS | Capabilities::ENVIRONMENTS | Capabilities::UV
+                Capabilities::PROJECTS
+                    | Capabilities::ENVIRONMENTS
+                    | Capabilities::UV
+                    | manager.unwrap_or_default()
             }
             true => Capabilities::PROJECTS | manager.unwrap_or_default(),
             false => Capabilities::NONE,

@@ -61,7 +61,7 @@ impl Build<'_> {
     }
 
     pub fn python(&self) -> PathBuf {
-        self.venv().join("bin/python")
+        self.added.get("CONDA_PREFIX").map_or_else(|| self.venv(), PathBuf::from).join("bin/python")
     }
 
     /// Returns `FLAG=NAME` for each extra.

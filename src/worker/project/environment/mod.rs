@@ -74,10 +74,13 @@ fn build_from(
     let here = Path::new(".");
     let format = dependency_file::format_of(here, file);
     let manager = format.map_or(PackageManager::Uv, Format::manager);
-    let name = manager.program();
-    let program = setup.programs.get(name);
-    let program =
-        program.ok_or_else(|| format!("this worker has no {name}; see `drigs doctor` there"))?;
+    let find = |name: &str| {
+        setup
+            .programs
+            .get(name)
+            .ok_or_else(|| format!("this worker has no {name}; see `drigs doctor` there"))
+    };
+    let program = find(manager.program())?;
     let cache = launch.dirs.as_ref().and_then(|it| it.cache.as_ref());
     let cache =
         cache.ok_or_else(|| String::from("the job has no owner; upgrade the controllers"))?.path();
@@ -115,7 +118,11 @@ fn build_from(
         Some(Format::PixiLock) => pixi::install_lock(&mut build)?,
         Some(Format::CondaEnvironment) => pixi::install_conda_file(&mut build)?,
     }
-    pip::install_additional(&build)?;
+    if !wanted.with.is_empty() {
+        build.program = find(PackageManager::Uv.program())?;
+        uv::configure(&mut build);
+        pip::install_additional(&build)?;
+    }
     // Without the mark, later builds merely take turns.
     first_build.iter().for_each(|mut lock| _ = lock.write_all(b"built"));
     Ok(build.added)

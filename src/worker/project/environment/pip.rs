@@ -112,9 +112,6 @@ pub fn try_own_package(build: &Build<'_>, with_dependencies: bool) {
 
 /// Installs the packages of `--with`.
 pub fn install_additional(build: &Build<'_>) -> Result<(), SetupError> {
-    if build.wanted.with.is_empty() {
-        return Ok(());
-    }
     let mut install =
         install(build).arg("--project").arg(build.project_dir()).args(&build.wanted.with);
     install.command.envs(build.cutoff.iter().map(|it| ("UV_EXCLUDE_NEWER", it)));

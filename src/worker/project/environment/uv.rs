@@ -13,10 +13,7 @@ pub fn activate(build: &mut Build<'_>) -> Result<(), SetupError> {
     build.set("PATH", format!("{venv}/bin:{}", build.added["PATH"]));
     build.set("VIRTUAL_ENV", &venv);
     build.set("UV_PROJECT_ENVIRONMENT", &venv);
-    build.set_default("UV_CACHE_DIR", build.cache.join("uv").display());
-    build.set_default("UV_PYTHON_INSTALL_DIR", build.cache.join("uv-python").display());
-    // Like pip on most systems, trust the certificate of a site's proxy.
-    build.set_default("UV_SYSTEM_CERTS", "true");
+    configure(build);
     // The environment may have no pip, and the machine's own would install elsewhere.
     build.set_default("PIP_REQUIRE_VIRTUALENV", "true");
     let has_other_lock =
@@ -38,6 +35,14 @@ pub fn activate(build: &mut Build<'_>) -> Result<(), SetupError> {
         build.set("UV_EXCLUDE_NEWER", cutoff);
     }
     Ok(())
+}
+
+/// Sets the variables that uv needs in any environment.
+pub fn configure(build: &mut Build<'_>) {
+    build.set_default("UV_CACHE_DIR", build.cache.join("uv").display());
+    build.set_default("UV_PYTHON_INSTALL_DIR", build.cache.join("uv-python").display());
+    // Like pip on most systems, trust the certificate of a site's proxy.
+    build.set_default("UV_SYSTEM_CERTS", "true");
 }
 
 pub fn sync(build: &Build<'_>, is_script: bool) -> Result<(), SetupError> {
