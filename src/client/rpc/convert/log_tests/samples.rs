@@ -486,7 +486,13 @@ fn project_samples(
             "set_asleep",
             Command::SetAsleep { job: JobId(12), tasks: "1-3".parse().unwrap(), asleep: true },
         ),
-        ("submit_job_environment", self::submission(detailed)),
+        (
+            "submit_stored_files_environment",
+            Command::SubmitJobWithFiles {
+                submission: Box::new(SubmitJob { spec: detailed, ..*submission.clone() }),
+                gc_epoch: 3,
+            },
+        ),
         ("submit_job_model", self::submission(model_spec())),
         ("stop_asleep", Command::StopAsleep { attempt: "12.1.2".parse().unwrap() }),
         ("end_part_with_results", Command::EndPart { attempt, worker, epoch, ending }),
