@@ -157,8 +157,12 @@ impl State {
 
     /// Finds each member's machine by its address. A pair is then kept, because addresses can be wrong or swapped during a move.
     pub fn match_controllers(&mut self) {
-        self.controllers
-            .retain(|name, id| self.names.contains_key(name) && self.ids.contains_key(id));
+        // A new leader may not know a name yet, so only another machine at the member's address ends such a pair.
+        self.controllers.retain(|name, id| {
+            self.ids.get(id).is_some_and(|at| {
+                self.names.contains_key(name) || !self.names.values().any(|it| it == at)
+            })
+        });
         for (id, at) in &self.ids {
             let is_new = |name: &String| !self.controllers.contains_key(name);
             let found = self.names.iter().find(|(name, address)| *address == at && is_new(name));
@@ -173,6 +177,22 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pair_outlasts_a_list_without_its_name_but_not_a_new_name() {
+        let mut state = State::default();
+        for (name, address, member, expected) in [
+            ("c", "old", "old", "c"),
+            ("a", "other", "typo", "c"),
+            ("c", "new", "typo", "c"),
+            ("d", "new", "new", "d"),
+        ] {
+            state.names = [(name.into(), address.into())].into();
+            state.ids = [(3, member.into())].into();
+            state.match_controllers();
+            assert_eq!(state.controllers, [(expected.into(), 3)].into());
+        }
+    }
     use crate::launch::Launch;
     use drigs_client::api::machines::Management;
 
