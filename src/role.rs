@@ -137,6 +137,8 @@ impl ServerArgs {
             cpus: self.cpus,
             memory: self.memory,
             gpus: self.gpus,
+            withhold_gpus: Vec::new(),
+            cuda_check: true,
             gpu_ids: self.gpu_ids,
             vram_guard: self.vram_guard,
             labels: Vec::new(),

@@ -79,7 +79,7 @@ fn is_role(args: &[OsString], has_join_env: bool) -> bool {
 }
 
 fn is_agent(args: &[&str], has_join_env: bool) -> bool {
-    let is_verb = |arg: &&str| ["drain", "resume", "forget", "remove"].contains(arg);
+    let is_verb = |arg: &&str| ["drain", "maintain", "resume", "forget", "remove"].contains(arg);
     let is_join = |arg: &&str| *arg == "--join" || arg.starts_with("--join=");
     let Some(first) = args.first() else { return true };
     match *first {

@@ -26,6 +26,8 @@ pub struct Scope<'a> {
     pub is_unconfigured: bool,
     /// The worker's data directory, if it is not a default one.
     pub data_dir: Option<PathBuf>,
+    /// If set, the GPUs are tested with jobs of this user, in place of the other checks.
+    pub self_test: Option<drigs_core::model::UserName>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

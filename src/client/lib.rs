@@ -11,6 +11,7 @@ pub mod api;
 pub mod blob;
 mod compat;
 pub mod doctor;
+pub mod firewall;
 pub mod package;
 pub mod rpc;
 pub mod spec;

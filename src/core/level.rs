@@ -31,7 +31,8 @@
 /// - 17: a lab's machines, program and lineage, and alerts about its problems.
 /// - 18: the [protection](crate::model::Settings::protection) setting, the removal of users, and service names for each user.
 /// - 19: more lock files, an environment's Python version, extras and packages, a commit's tags, and the paths that an upload left out.
-pub const FEATURE_LEVEL: u32 = 19;
+/// - 20: a job avoids the GPUs that its packages cannot use, and the workers on which its tasks fail quickly. GPUs can be withheld.
+pub const FEATURE_LEVEL: u32 = 20;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -121,3 +122,5 @@ pub const LAB_LEVEL: u32 = 17;
 pub const PROTECTION_LEVEL: u32 = 18;
 /// First feature level with the settings of environments and uploads that [`FEATURE_LEVEL`] lists.
 pub const ENVIRONMENTS_LEVEL: u32 = 19;
+/// First feature level with the rules for GPUs and failing workers that [`FEATURE_LEVEL`] lists.
+pub const USABLE_GPUS_LEVEL: u32 = 20;

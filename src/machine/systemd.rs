@@ -166,7 +166,10 @@ fn text(layout: &Layout, service: Service, is_root: bool) -> String {
             text += &format!("RequiresMountsFor={dir}\n");
         }
     }
-    text += &format!("ExecStart={dir}/drigs machine run {name} --dir {dir}\n");
+    // SELinux lets systemd start a program in /usr/bin, but none in /var/lib.
+    text += &format!(
+        "SyslogIdentifier=drigs\nExecStart=/usr/bin/env {dir}/drigs machine run {name} --dir {dir}\n"
+    );
     let target = if is_root { "multi-user" } else { "default" };
     text + &match service {
         Service::Machine => format!("\n[Install]\nWantedBy={target}.target\n"),

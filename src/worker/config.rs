@@ -72,6 +72,13 @@ pub struct WorkerArgs {
     /// or fake-nvml:SPEC (simulated GPUs behind a mock NVML library, for testing)
     #[arg(long, env = "DRIGS_GPUS", default_value = "auto", value_name = "SOURCE", help_heading = RESOURCES)]
     pub gpus: String,
+    /// GPUs that get no jobs, such as a display card, by their index in `drigs gpus` or their UUID: 0,3
+    #[arg(long, env = "DRIGS_WITHHOLD_GPUS", value_name = "LIST", value_delimiter = ',', value_parser = gpu_name, help_heading = RESOURCES)]
+    pub withhold_gpus: Vec<String>,
+    /// Test that CUDA starts on idle GPUs, and quarantine those on which it does not
+    #[arg(long, env = "DRIGS_CUDA_CHECK", default_value_t = true, action = ArgAction::Set, value_name = "BOOL",
+          value_parser = BoolishValueParser::new(), help_heading = RESOURCES)]
+    pub cuda_check: bool,
     /// How CUDA_VISIBLE_DEVICES identifies a job's GPUs
     #[arg(long, env = "DRIGS_GPU_IDS", value_enum, default_value_t, value_name = "MODE", help_heading = RESOURCES)]
     pub gpu_ids: GpuIds,
@@ -180,6 +187,8 @@ pub struct Config {
     /// The part of `memory` that jobs do not get under [protection](drigs_core::model::Settings::protection). Zero with `--memory`.
     pub reserved_memory: Bytes,
     pub gpus: Inventory,
+    pub withhold_gpus: Vec<String>,
+    pub cuda_check: bool,
     pub gpu_ids: GpuIds,
     pub vram_guard: guard::Mode,
     pub labels: BTreeMap<String, String>,
@@ -202,6 +211,13 @@ const MIN_MEMORY: Bytes = Bytes::from_mib(1);
 const MIN_OUTPUT: Bytes = Bytes::from_mib(1);
 /// Maximum length of a worker name, label key or label value, in bytes.
 const MAX_NAME_BYTES: usize = 128;
+
+fn gpu_name(text: &str) -> Result<String, &'static str> {
+    let text = text.trim();
+    let is_uuid = text.starts_with("GPU-") || text.starts_with("MIG-");
+    let is_valid = is_uuid || text.trim_start_matches("gpu-").parse::<u32>().is_ok();
+    is_valid.then(|| text.to_owned()).ok_or("expected an index or a UUID from `drigs gpus -o wide`")
+}
 
 impl WorkerArgs {
     /// Validates the flags. An error names the flag and its accepted values.
@@ -249,6 +265,8 @@ impl WorkerArgs {
                 crate::cgroup::reserved_memory(memory)
             },
             gpus: self.gpus.parse::<Inventory>().context("--gpus")?,
+            withhold_gpus: self.withhold_gpus,
+            cuda_check: self.cuda_check,
             gpu_ids: self.gpu_ids,
             vram_guard: self.vram_guard,
             labels,

@@ -45,6 +45,8 @@ pub fn run_if_asked() {
     shim::exec::run_sftp_if_asked();
     driver::apptainer::step::run_if_asked();
     gpu::nvml::run_if_asked();
+    gpu::cuda::probe::run_if_asked();
+    gpu::cuda::exercise::run_if_asked();
 }
 
 /// Runs a maintenance command on a worker's data directory.

@@ -35,13 +35,14 @@ class PackageIndex(contextlib.ExitStack):
         #: While this is false, connections are closed without a response.
         self.is_up = True
 
-    def add_wheel(self, name, version="1.0", published=LONG_AGO, size=0):
-        """`size` is the number of bytes of a data file in the wheel."""
+    def add_wheel(self, name, version="1.0", published=LONG_AGO, size=0, more=None):
+        """`size` is the number of bytes of a data file in the wheel. `more` has further files by path."""
         module = name.replace("-", "_")
         info, metadata = f"{module}-{version}.dist-info", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
         files = {
             f"{module}/__init__.py": f"VERSION = {version!r}\n",
             f"{module}/data": bytes(size),
+            **(more or {}),
             f"{module}-{version}.data/scripts/{name}-prefix": "#!python\nimport sys; print(sys.prefix)\n",
             f"{info}/METADATA": metadata,
             f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",

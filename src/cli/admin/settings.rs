@@ -33,6 +33,9 @@ struct Changes {
     /// and /dev/shm
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     protection: Option<bool>,
+    /// Let workers test that CUDA starts on their idle GPUs, and quarantine those on which it does not
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
+    cuda_check: Option<bool>,
     /// Let another user take the name of a model that has ended. Tell its callers first
     #[arg(long, value_name = "NAME")]
     release_model: Option<String>,
@@ -44,32 +47,36 @@ pub async fn run(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), Fa
             changes.failover,
             changes.private_jobs.map(Setting::PrivateJobs),
             changes.protection.map(Setting::Protection),
+            changes.cuda_check.map(Setting::CudaCheck),
             changes.release_model.map(Setting::ReleaseModel),
         ];
         for setting in settings.into_iter().flatten() {
-            let change = RuleChange::Set(setting);
-            change.check().map_err(|error| Failure::usage(error.to_string()))?;
-            match session.api.change_rules(change).await {
-                // An older controller cannot decode the request.
-                Err(error) if error.kind == ErrorKind::Invalid => {
-                    return Err(Failure::failed(
-                        "this cluster does not support the setting, because a controller is too old: upgrade all controllers",
-                    ));
-                }
-                result => result?,
-            }
+            change(setting, session).await?;
         }
     }
     let settings = session.api.rules(session.consistency).await?.settings;
     let failover = settings.failover.map_or(String::from("off"), |timeout| timeout.to_string());
-    let shown = serde_json::json!({ "private_jobs": settings.private_jobs, "failover": failover, "protection": settings.protection });
+    let shown = serde_json::json!({ "private_jobs": settings.private_jobs, "failover": failover, "protection": settings.protection, "cuda_check": !settings.gpus.skips_cuda_check });
     session.screen.show(&shown, |screen| {
         Table::new(&[settings.private_jobs])
             .column("PRIVATE JOBS", |it| it.to_string())
             .column("FAILOVER", |_| failover.clone())
             .column("PROTECTION", |_| settings.protection.to_string())
+            .column("CUDA CHECK", |_| (!settings.gpus.skips_cuda_check).to_string())
             .draw(screen)
     })
+}
+
+pub async fn change(setting: Setting, session: &Session<'_>) -> Result<(), Failure> {
+    let change = RuleChange::Set(setting);
+    change.check().map_err(|error| Failure::usage(error.to_string()))?;
+    match session.api.change_rules(change).await {
+        // An older controller cannot decode the request.
+        Err(error) if error.kind == ErrorKind::Invalid => Err(Failure::failed(
+            "this cluster does not support the setting, because a controller is too old: upgrade all controllers",
+        )),
+        result => Ok(result?),
+    }
 }
 
 fn failover(text: &str) -> Result<Setting, String> {

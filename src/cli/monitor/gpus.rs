@@ -2,6 +2,7 @@
 
 use clap::Args;
 
+use super::withhold::withheld_for;
 use crate::{Cell, Failure, Screen, Session, Table, Watch};
 use drigs_client::api::GpuView;
 
@@ -62,7 +63,9 @@ fn table(gpus: &[GpuView], screen: &Screen<'_>) -> String {
         .column(">FREE", |gpu| gpu.available_memory_bytes)
         .column(">MEMORY", |gpu| gpu.total_memory_bytes)
         .column(">USED", |gpu| Cell::optional(gpu.used_memory_bytes))
-        .column("STATE", |gpu| Cell::health(&gpu.state, "HEALTHY"))
+        .column("STATE", |gpu| {
+            Cell::health(withheld_for(gpu).map_or(&gpu.state, |_| "WITHHELD"), "HEALTHY")
+        })
         .column("~HELD BY", |gpu| gpu.held_by.join(","))
         .when(gpus.iter().any(|gpu| gpu.vram_guard.as_deref() == Some("UNENFORCED")))
         .column("VRAM GUARD", |gpu| Cell::optional(gpu.vram_guard.as_ref()))

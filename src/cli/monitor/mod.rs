@@ -7,4 +7,5 @@ pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod usage;
 pub(crate) mod utilization;
+mod withhold;
 pub(crate) mod workers;

@@ -1,4 +1,4 @@
-//! `drigs workers`, and `drigs worker drain|resume|forget`.
+//! `drigs workers`, and `drigs worker drain|maintain|resume|forget`.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
+use super::withhold::{self, withheld_for};
 use crate::{Cell, Failure, Screen, Session, Table, Watch};
 use drigs_client::api::{Consistency, WorkerAction, WorkerView};
-use drigs_core::model::{Isolation, Millis, counted};
+use drigs_core::model::{Gpu, Isolation, Millis, counted};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -31,11 +32,22 @@ enum Action {
         /// Return only when the worker's jobs have finished
         #[arg(long)]
         wait: bool,
+        /// Withhold only these GPUs, by index or UUID
+        #[arg(long, value_name = "LIST", value_delimiter = ',')]
+        gpu: Vec<String>,
     },
-    /// Resume scheduling jobs on a drained worker
+    /// Prepare for a GPU reset or a driver upgrade: drain a worker, wait for its jobs, and make it close the driver
+    Maintain {
+        /// Worker name or ID
+        name: String,
+    },
+    /// Resume scheduling jobs on a worker after `drain` or `maintain`
     Resume {
         /// Worker name or ID
         name: String,
+        /// Offer these withheld GPUs again, by index or UUID
+        #[arg(long, value_name = "LIST", value_delimiter = ',')]
+        gpu: Vec<String>,
     },
     /// Remove an unreachable worker and reschedule its jobs immediately
     #[command(visible_alias = "remove", long_about = FORGET_HELP)]
@@ -115,10 +127,20 @@ pub fn limits(isolation: &Isolation) -> &'static str {
 }
 
 pub async fn act(args: WorkerArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let wait = matches!(args.action, Action::Drain { wait: true, .. });
+    let maintains = matches!(args.action, Action::Maintain { .. });
+    let wait = maintains || matches!(args.action, Action::Drain { wait: true, .. });
     let (name, action, mut done) = match args.action {
+        Action::Drain { name, reason, gpu, .. } if !gpu.is_empty() => {
+            return withhold::set(&name, &gpu, Some(reason), wait, session).await;
+        }
+        Action::Resume { name, gpu } if !gpu.is_empty() => {
+            return withhold::set(&name, &gpu, None, wait, session).await;
+        }
+        Action::Maintain { name } => {
+            (name, WorkerAction::Drain { reason: Gpu::MAINTENANCE.into() }, "draining")
+        }
         Action::Drain { name, reason, .. } => (name, WorkerAction::Drain { reason }, "draining"),
-        Action::Resume { name } => (name, WorkerAction::Resume, "resumed"),
+        Action::Resume { name, .. } => (name, WorkerAction::Resume, "resumed"),
         Action::Forget { name, yes } => {
             if !yes && io::stdin().is_terminal() {
                 confirm(&name, session)?;
@@ -132,6 +154,17 @@ pub async fn act(args: WorkerArgs, session: &mut Session<'_>) -> Result<(), Fail
         wait_until_drained(&name, session).await?;
         done = "drained";
         session.screen.note(format!("{done} {name}"));
+    }
+    if maintains {
+        withhold::confirm(
+            &name,
+            |it| withheld_for(it).is_some_and(|it| it.starts_with(Gpu::MAINTENANCE)),
+            session,
+        )
+        .await?;
+        session.screen.note(format!(
+            "{name} has closed the GPU driver. Reset its GPUs or upgrade the driver, and then run `drigs worker resume {name}`"
+        ));
     }
     session.screen.report(&serde_json::json!({ "worker": name, "done": done }))
 }

@@ -13,6 +13,9 @@ pub struct DoctorArgs {
     /// Check only this machine, and do not contact the controllers
     #[arg(long)]
     local: bool,
+    /// Test this machine's idle GPUs with small jobs for about a minute, and print a report without secrets
+    #[arg(long, conflicts_with = "local")]
+    self_test: bool,
     /// Name of this machine's worker [default: the host name]
     #[arg(long, env = "DRIGS_NAME")]
     name: Option<String>,
@@ -28,7 +31,11 @@ pub async fn run(args: DoctorArgs, session: &mut Session<'_>) -> Result<(), Fail
         name: args.name,
         is_unconfigured: session.remote.is_some_and(|(_, connection)| connection.is_unconfigured()),
         data_dir: args.data_dir,
+        self_test: args.self_test.then(|| session.user.clone()),
     };
+    if args.self_test {
+        session.screen.note("testing this machine's idle GPUs, which takes up to a minute");
+    }
     let checks = session.doctor.run(scope).await;
     let count = |status| checks.iter().filter(|check| check.status == status).count();
     let (errors, warnings) = (count(Status::Error), count(Status::Warning));

@@ -7,9 +7,9 @@ use uuid::Uuid;
 
 use crate::api::LogRequest;
 use drigs_core::model::{
-    Assignments, AttemptId, AttemptReport, Bytes, Epoch, Gpu, GpuUsage, HostPaths, HostStatus,
-    IndexSet, Isolation, LostAfter, Metrics, Millis, MissingPaths, Problem, Removal, RenewalReport,
-    UserName, WorkerId,
+    Assignments, AttemptId, AttemptReport, Bytes, Epoch, Gpu, GpuRules, GpuUsage, HostPaths,
+    HostStatus, IndexSet, Isolation, LostAfter, Metrics, Millis, MissingPaths, Problem, Removal,
+    RenewalReport, UserName, WorkerId,
 };
 /// A worker's registration, as stored in the Raft log.
 pub use drigs_core::state::RegisterWorker;
@@ -141,4 +141,9 @@ pub struct Welcome {
     pub protection: bool,
     #[serde(default)]
     pub removed_users: BTreeMap<UserName, Removal>,
+    #[serde(default)]
+    pub gpus: GpuRules,
+    /// See [`Gpu::MAINTENANCE`].
+    #[serde(default)]
+    pub maintenance: bool,
 }

@@ -302,7 +302,10 @@ fn names(files: &[String]) -> String {
 ///
 /// # Errors
 /// The file does not exist or cannot be read.
-fn implied_cuda(dir: &(impl Source + ?Sized), file: &str) -> Result<Option<CudaVersion>, String> {
+pub fn implied_cuda(
+    dir: &(impl Source + ?Sized),
+    file: &str,
+) -> Result<Option<CudaVersion>, String> {
     let lock = lock_of(dir, file);
     let name = lock.as_deref().unwrap_or(file);
     let text = read(dir, name)?.ok_or_else(|| format!("`{file}` does not exist"))?;

@@ -479,10 +479,10 @@ job_fields! {
             .list_key("datasets", Kind::TextList, project::dataset)
             .write_some(|spec| remote::text_list(&spec.project().datasets))
             .apply(|spec, dataset| spec.project_mut().datasets.push(dataset));
-        /// CUDA version that the driver must support, such as 12.4, or `none`. A project's lock file gives the default.
+        /// CUDA version that the driver must support, such as 12.4. A project's packages give the default; `none` ignores them.
         min_cuda: Option<CudaVersion> => flag(RESOURCES, "--min-cuda VERSION", project::cuda)
             .key("resources.min_cuda", Kind::Text, project::cuda)
-            .write_some(|spec| Some(json!(spec.project().min_cuda?)))
+            .write_some(|spec| Some(json!(project::cuda_text(spec.project().min_cuda?))))
             .apply(project::set_min_cuda);
         /// The Git commit of the uploaded files. `drigs submit` sets it.
         commit: Option<String> => named("git_commit")

@@ -15,15 +15,17 @@ pub fn dataset(text: &str) -> Parsed<DatasetUse> {
 /// Parses a CUDA version. `none` gives version 0, which requires nothing.
 pub fn cuda(text: &str) -> Parsed<CudaVersion> {
     match text {
-        "none" => Ok(CudaVersion::default()),
+        "none" => Ok(CudaVersion::NONE),
         _ => text.parse().map_err(|error: ParseUnitError| error.to_string()),
     }
 }
 
 pub fn set_min_cuda(spec: &mut JobSpec, version: CudaVersion) {
-    if version.major > 0 {
-        spec.project_mut().min_cuda = Some(version);
-    }
+    spec.project_mut().min_cuda = Some(if version.major > 0 { version } else { CudaVersion::NONE });
+}
+
+pub fn cuda_text(version: CudaVersion) -> String {
+    if version == CudaVersion::NONE { String::from("none") } else { version.to_string() }
 }
 
 /// Splits lists of names or requirements at their commas, except those in `a[b,c]` and `a>1,<2`.

@@ -302,7 +302,8 @@ fn gpu(
         (_, Link::Silent { .. }) => ("OFFLINE", Some(String::from("worker is unreachable"))),
         (GpuHealth::Healthy, Link::Connected) => ("HEALTHY", None),
         (GpuHealth::Quarantined { reason }, Link::Connected) => {
-            ("QUARANTINED", Some(reason.clone()))
+            // Released clients accept no further state.
+            (gpu.withheld_for().map_or("QUARANTINED", |_| "OFFLINE"), Some(reason.clone()))
         }
     };
     let (guard, gap) = match usage.and_then(|usage| usage.guard.as_ref()) {

@@ -11,7 +11,7 @@ use drigs_core::model::{
     Capabilities, EndReason, Hold, Job, JobSpec, LostAfter, Master, Millis, Part, PartStatus,
     Phase, RenewalGrant, RunLease, Timestamp, Worker, WorkerId, submit_context,
 };
-use drigs_core::scheduler::{Destinations, Planner, View, may_try_elsewhere};
+use drigs_core::scheduler::{Destinations, Planner, View, has_other_gpus, may_try_elsewhere};
 use drigs_core::state::{Command, State};
 
 /// Approximate maximum number of expired uploads (logs, artifacts and so on) that the leader deletes in one round of its reconcile
@@ -221,10 +221,26 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
     }
     let mut ending = ending.clone();
     let is_final = std::mem::take(&mut ending.is_final);
+    let code = ending
+        .cuda_code
+        .take()
+        .filter(|_| state.counters.feature_level >= drigs_core::level::USABLE_GPUS_LEVEL);
     if ending.reason == EndReason::StartFailed {
-        ending.blameless = state.counters.feature_level >= WORKER_FAULTS_LEVEL
-            && !is_final
-            && may_try_elsewhere(state, attempt.task, worker);
+        let (job, is_mismatch) = (state.jobs.get(&attempt.task.job), code.is_some());
+        ending.cuda_code = code.filter(|code| {
+            job.zip(part).is_some_and(|(job, part)| has_other_gpus(state, job, &part.slice, code))
+        });
+        ending.blameless = match is_mismatch {
+            true => ending.cuda_code.is_some(),
+            false => {
+                state.counters.feature_level >= WORKER_FAULTS_LEVEL
+                    && !is_final
+                    && may_try_elsewhere(state, attempt.task, worker)
+            }
+        };
+        if is_mismatch && !ending.blameless {
+            ending.append_message("no other worker that the job may use suits either: install a build for these GPUs and drivers, or pass --min-cuda none if the job does not use that package on the GPU");
+        }
     }
     if let Some(hint) =
         state.jobs.get(&attempt.task.job).and_then(|job| left_out::hint(&job.spec, &ending))
@@ -270,14 +286,17 @@ fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Op
         master: master(state, attempt_id, attempt),
         user: Some(job.user.clone()),
         idle_gpus: state.queues.get(&job.spec.queue).map(|it| it.idle_gpus).unwrap_or_default(),
-        node_list: job
-            .spec
-            .batch()
-            .steps
-            .as_ref()
-            .map_or(Vec::new(), |_| node_list(state, attempt)),
+        node_list: match job.spec.batch().steps.is_some()
+            || (2..=MAX_CHECKED_NODES).contains(&attempt.parts.len())
+        {
+            true => node_list(state, attempt),
+            false => Vec::new(),
+        },
     })
 }
+
+/// Up to this many nodes, each checks that it can connect to all others.
+const MAX_CHECKED_NODES: usize = 64;
 
 /// Describes each node of an attempt. A removed worker is listed by its id, so that the other nodes keep their positions.
 fn node_list(state: &State, attempt: &Attempt) -> Vec<AllocatedNode> {
@@ -436,6 +455,8 @@ fn expire_blobs(state: &State, now: Timestamp, commands: &mut Vec<Command>) {
 
 #[cfg(test)]
 mod failover_tests;
+#[cfg(test)]
+mod gpu_tests;
 #[cfg(test)]
 mod late_result_tests;
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::{
 use super::{registry::Machine, survey::Survey};
 use crate::raft::{Member, NodeId};
 use drigs_client::api::machines::MachineReport;
+use drigs_client::firewall::Firewall;
 use drigs_core::level::SERVING_LEVEL;
 use drigs_core::model::{Bytes, Millis, Problem, ProblemKind, Timestamp, counted};
 
@@ -34,7 +35,6 @@ pub struct Facts<'a> {
 pub const WARM_UP: Duration = Duration::from_secs(15);
 /// Time that a backup may be late beyond one missed interval, and that the first may take.
 const BACKUP_GRACE: Millis = Millis::from_secs(120);
-const OPEN_PORT: &str = "check that the other machines can reach that port";
 const UPGRADE: &str =
     "run `drigs cluster upgrade FILE`, or `sudo drigs join --program FILE` on that machine";
 
@@ -49,7 +49,9 @@ impl Facts<'_> {
         let controller = member.map(|it| it.id);
         let mut problems = match machine.is_online() {
             _ if report.leaving => return Vec::new(),
-            true => [self.obstacles(machine), Vec::from_iter(self.stopped(member))].concat(),
+            true => {
+                [self.obstacles(machine), Vec::from_iter(self.stopped(machine, member))].concat()
+            }
             false => Vec::from_iter(self.offline(machine, member)),
         };
         problems.iter_mut().for_each(|it| it.controller = controller);
@@ -58,7 +60,9 @@ impl Facts<'_> {
                 problems.extend(self.other_program(report));
             }
             let failure = machine.failure.as_ref().map(|(_, cause)| cause);
-            problems.extend(failure.map(|it| Problem::new(ProblemKind::Port, it, OPEN_PORT)));
+            problems.extend(
+                failure.map(|it| Problem::new(ProblemKind::Port, it, self.open_port(machine))),
+            );
             problems.extend(reported(report));
         }
         problems.into_iter().map(|it| it.on(&report.name)).collect()
@@ -96,9 +100,23 @@ impl Facts<'_> {
             None => (self.survey.ports.get(address) == Some(&false)).then_some("the leader"),
         };
         found.extend(caller.map(|caller| {
-            Problem::new(ProblemKind::Port, format!("{caller} cannot call {address}"), OPEN_PORT)
+            Problem::new(
+                ProblemKind::Port,
+                format!("{caller} cannot call {address}"),
+                self.open_port(machine),
+            )
         }));
         found
+    }
+
+    fn open_port(&self, machine: &Machine) -> String {
+        let others = self.machines.iter().filter(|it| it.report.name != machine.report.name);
+        let others = others.filter_map(|it| it.report.address.as_ref()?.parse().ok());
+        let commands =
+            Firewall::allow_in_any(&Vec::from_iter(others.map(|it: std::net::SocketAddr| it.ip())));
+        format!(
+            "check that the other machines can reach that port; to open a firewall, run there {commands}"
+        )
     }
 
     /// Returns a voter's machine that cannot call a member which runs.
@@ -112,11 +130,14 @@ impl Facts<'_> {
         caller.map(|it| it.report.name.as_str())
     }
 
-    fn stopped(&self, member: Option<&Member>) -> Option<Problem> {
+    fn stopped(&self, machine: &Machine, member: Option<&Member>) -> Option<Problem> {
         let member = member.filter(|it| self.down.contains(&it.id))?;
         let cause =
             format!("its controller at {} is unreachable{}", member.address, self.outlook(member));
-        let remedy = format!("{OPEN_PORT}; `sudo drigs join` on that machine shows other causes");
+        let remedy = format!(
+            "{}; `sudo drigs join` on that machine shows other causes",
+            self.open_port(machine)
+        );
         Some(Problem::new(ProblemKind::Controller, cause, remedy))
     }
 

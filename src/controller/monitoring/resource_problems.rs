@@ -2,16 +2,23 @@
 
 use crate::{blobs::Storage, calls::replica::Replica};
 use drigs_core::model::{Problem, ProblemKind};
+use drigs_core::scheduler::failing_workers;
 use drigs_core::state::MAX_UNFINISHED_JOBS;
 
 pub fn list(replica: &Replica, storage: &Storage) -> Vec<Problem> {
     let (mut problems, leases) = (storage.problems(), replica.term().map(|term| term.leases()));
+    let now = replica.term().map(|term| term.now());
     replica.raft.read(|state| {
         for (worker, problem) in leases.iter().flat_map(|it| it.readings.problems()) {
             let worker = state.workers.get(&worker).filter(|it| it.is_connected());
             problems.extend(worker.map(|it| problem.clone().on(it.name.as_str())));
         }
-        problems.extend(state.users_at_job_limit().map(|user| {
+                problems.extend(failing_workers(state, now.unwrap_or(state.counters.now)).into_iter().map(|(worker, job)| {
+            let cause = format!("job {job} avoids it, because several of its tasks failed there quickly while the others run elsewhere");
+            let remedy = format!("read a failed task's output (`drigs inspect {job}` lists them), and run `drigs doctor` on that machine; after a repair, run `drigs release {job}`");
+            Problem::new(ProblemKind::Failures, cause, remedy).on(worker.as_str())
+        }));
+problems.extend(state.users_at_job_limit().map(|user| {
             let cause =
                 format!("{user} has reached the limit of {MAX_UNFINISHED_JOBS} unfinished jobs");
             Problem::new(

@@ -136,6 +136,8 @@ struct ShortJob {
     #[serde(default, skip_serializing_if = "is_default")]
     refusals: Option<Arc<Refusals>>,
     #[serde(default, skip_serializing_if = "is_default")]
+    findings: Option<Arc<drigs_core::model::Findings>>,
+    #[serde(default, skip_serializing_if = "is_default")]
     preferred: Option<Arc<IndexSet>>,
     #[serde(default, skip_serializing_if = "is_default")]
     fallback: Option<Arc<IndexSet>>,

@@ -202,7 +202,10 @@ impl Sessions {
         let level = self.raft.read(|state| state.counters.feature_level);
         let lease = self.raft.read(records_leases).then_some(term.lease.length);
         let mut registration = hello.registration.clone().for_level(level);
-        let protection = self.raft.read(|state| state.settings().protection);
+        let (protection, gpus) =
+            self.raft.read(|state| (state.settings().protection, state.settings().gpus.clone()));
+        // A worker that has just started does not know the rules yet.
+        gpus.apply_to(&mut registration.gpus);
         if protection {
             registration.memory = registration.memory - hello.reserved_memory;
         }
@@ -233,6 +236,8 @@ impl Sessions {
             lease: term.lease.worker_part(),
             lost_after: lost_after.unwrap_or(drigs_core::model::Worker::STANDING_LOST_AFTER),
             protection,
+            gpus,
+            maintenance: self.raft.read(|state| state.is_in_maintenance(worker)),
             removed_users: self.raft.read(|state| state.counters.removed_users.clone()),
         })
     }
@@ -510,12 +515,16 @@ impl Session {
     }
 
     async fn send_settings(&mut self) -> bool {
-        let Welcome { protection, removed_users, .. } = &mut self.welcome;
+        let Welcome { worker, protection, maintenance, removed_users, gpus, .. } =
+            &mut self.welcome;
         let has_changed = self.hub.raft.read(|state| {
-            let current = (state.settings().protection, &state.counters.removed_users);
-            let has_changed = current != (*protection, removed_users);
+            let (settings, removed) = (state.settings(), &state.counters.removed_users);
+            let flags = (settings.protection, state.is_in_maintenance(*worker));
+            let has_changed = (flags, removed, &settings.gpus)
+                != ((*protection, *maintenance), removed_users, gpus);
             if has_changed {
-                (*protection, *removed_users) = (current.0, current.1.clone());
+                (*protection, *maintenance) = flags;
+                (*removed_users, *gpus) = (removed.clone(), settings.gpus.clone());
             }
             has_changed
         });

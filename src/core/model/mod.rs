@@ -30,7 +30,8 @@ pub use self::attempts::failover::{
     Connection, DEFAULT_FAILOVER, FenceReply, MAX_FAILOVER, MIN_FAILOVER, Recipient, RenewalGrant,
     RenewalReport, Renewers, RunLease, Silence, run_lease,
 };
-pub use self::attempts::refusal::Refusals;
+pub use self::attempts::quick_failures::QuickFailures;
+pub use self::attempts::refusal::{Findings, Refusals};
 pub use self::attempts::results::Results;
 pub use self::attempts::state_set::StateSet;
 pub use self::check::constraints::MAX_LISTED_WORKERS;
@@ -85,7 +86,8 @@ pub use self::jobs::sweep::Sweep;
 pub use self::jobs::update::{Dependencies, JobUpdate, ResourceUpdate};
 pub use self::jobs::{path_pattern, submit_context, tmp_disk};
 pub use self::machines::capabilities::Capabilities;
-pub use self::machines::cuda::CudaVersion;
+pub use self::machines::cuda::{CudaCode, CudaVersion};
+pub use self::machines::gpu::GpuRules;
 pub use self::machines::gpu::{ComputeCapability, Gpu, GpuHealth, GpuUsage, VramGuard};
 pub use self::machines::gpu_set::GpuSet;
 pub use self::machines::topology;

@@ -1,60 +1,135 @@
-//! Decides which workers a job avoids because of its [`Refusals`](crate::model::Refusals) and its
-//! [preferred workers](Job::preferred), and when a refused task stops trying.
+//! Decides which workers and GPUs a job avoids because of its [`Refusals`](crate::model::Refusals), its
+//! [`Findings`](crate::model::Findings) and its [preferred workers](Job::preferred), and when a refused task stops trying.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     model::{
-        IndexSet, Job, JobId, JobSpec, Layout, MissingPaths, Part, TaskId, WorkerId, WorkerName,
+        CudaCode, GpuRequest, IndexSet, Job, JobId, JobSpec, Layout, MissingPaths, Part, Slice,
+        TaskId, Timestamp, WorkerId, WorkerName,
     },
     scheduler::{
         View,
         capacity::{Capacity, eligible_gpus},
         class::{Avoided, JobClass},
         explain::infeasible_class,
+        gpu_choice::{GpuFilter, can_run, small_size},
     },
     state::State,
 };
 
 /// Number of refusals after which a task fails although further workers are suitable.
 const MAX_REFUSALS: usize = 3;
+/// Maximum number of packages in a job's findings.
+const MAX_CUDA_CODE: usize = 8;
 const REFUSED: &str = "avoided after a start failure";
+const FAILS_QUICKLY: &str =
+    "avoided for now, because several of the job's tasks failed there quickly";
 const NOT_PREFERRED: &str = "not known to have the job's directory and Python environment";
 const LACKS_DATA: &str = "not known to have the job's datasets";
 
 /// Returns the requirements of a submitted job, including the workers that it avoids.
-pub(super) fn job_class(state: &State, id: JobId, job: &Job) -> JobClass {
-    JobClass { avoided: avoided(state, id, job), ..JobClass::new(state, &job.spec) }
+pub(super) fn job_class(state: &State, id: JobId, job: &Job, now: Timestamp) -> JobClass {
+    let (avoided, gpus) = restrictions(state, id, job, now);
+    JobClass { avoided, gpus, ..JobClass::new(state, &job.spec) }
 }
 
-/// Returns the workers that a job avoids. A job that [is exhausted](is_exhausted) ignores its refusals, so that its next attempt
-/// either finds a repaired worker or fails.
-pub(super) fn avoided(state: &State, id: JobId, job: &Job) -> Avoided {
+/// Returns the workers and GPUs that a job avoids. Each step applies only if the job can still run after it. A job that
+/// [is exhausted](is_exhausted) ignores its refusals, so that its next attempt either finds a repaired worker or fails.
+pub(super) fn restrictions(
+    state: &State,
+    id: JobId,
+    job: &Job,
+    now: Timestamp,
+) -> (Avoided, GpuFilter) {
+    let takes_any =
+        matches!(job.spec.request.gpus, GpuRequest { count: 1.., model: None, memory: None, .. });
+    let small = small_size(state).filter(|_| takes_any);
+    if small.is_none() && !may_avoid(job) {
+        return Default::default();
+    }
     let refusers = refusers(job);
     let applies = !refusers.is_empty() && !is_exhausted(state, id, job, &refusers);
-    let refused = if applies { as_refused(refusers) } else { Avoided::new() };
-    only_preferred(state, job, &refused).unwrap_or(refused)
+    let mut class = class_without(state, job, if applies { refusers } else { BTreeSet::new() });
+    class.gpus.small = small;
+    if small.is_some() && infeasible_class(state, &class).is_some() {
+        class.gpus.small = None;
+    }
+    let failing = job.findings.iter().flat_map(|it| it.quick_failures.avoided(now));
+    avoid_if_possible(state, &mut class, failing.map(|(id, _)| id), FAILS_QUICKLY);
+    if let Some(preferred) = &job.preferred {
+        let is_other = |id: &WorkerId| !u32::try_from(id.0).is_ok_and(|it| preferred.contains(it));
+        let reason =
+            if job.spec.project().datasets.is_empty() { NOT_PREFERRED } else { LACKS_DATA };
+        avoid_if_possible(
+            state,
+            &mut class,
+            state.workers.keys().copied().filter(is_other),
+            reason,
+        );
+    }
+    (class.avoided, class.gpus)
 }
 
-/// Returns `refused` and all workers that the job does not prefer. Returns `None` if the job has no preference, or the ready
-/// workers that remain could not run it.
-fn only_preferred(state: &State, job: &Job, refused: &Avoided) -> Option<Avoided> {
-    let preferred = job.preferred.as_ref()?;
-    let is_preferred = |id: &WorkerId| u32::try_from(id.0).is_ok_and(|it| preferred.contains(it));
-    let others = state.workers.iter().filter(|(id, _)| !is_preferred(id));
-    let reason = if job.spec.project().datasets.is_empty() { NOT_PREFERRED } else { LACKS_DATA };
-    let mut avoided = Avoided::from_iter(others.map(|(_, it)| (it.name.clone(), reason)));
-    avoided.extend(refused.clone());
-    let mut class = JobClass { avoided: avoided.clone(), ..JobClass::new(state, &job.spec) };
-    class
+/// Whether the job has a record that can make it avoid workers.
+pub(super) fn may_avoid(job: &Job) -> bool {
+    job.refusals.is_some() || job.preferred.is_some() || job.findings.is_some()
+}
+
+/// Makes the class avoid `workers`, unless the ready workers that remain could not run it.
+fn avoid_if_possible(
+    state: &State,
+    class: &mut JobClass,
+    workers: impl Iterator<Item = WorkerId>,
+    reason: &'static str,
+) {
+    let mut avoided = Avoided::from_iter(
+        workers.filter_map(|id| Some((state.workers.get(&id)?.name.clone(), reason))),
+    );
+    if avoided.is_empty() {
+        return;
+    }
+    avoided.extend(class.avoided.clone());
+    let mut trial = JobClass { avoided, ..class.clone() };
+    trial
         .excluded
         .extend(state.workers.values().filter(|it| !it.is_ready()).map(|it| it.name.clone()));
-    infeasible_class(state, &class).is_none().then_some(avoided)
+    if infeasible_class(state, &trial).is_none() {
+        class.avoided = trial.avoided;
+    }
+}
+
+/// Returns the workers that running jobs avoid because of [quick failures](crate::model::QuickFailures), each with one such job.
+pub fn failing_workers(state: &State, now: Timestamp) -> BTreeMap<WorkerName, JobId> {
+    let running = state.workers.keys().flat_map(|id| state.attempts_on(*id));
+    let mut found = BTreeMap::new();
+    for id in BTreeSet::from_iter(running.map(|it| it.task.job)) {
+        let Some(job) = state.jobs.get(&id).filter(|it| it.findings.is_some()) else { continue };
+        let (avoided, _) = restrictions(state, id, job, now);
+        found.extend(avoided.into_iter().filter(|it| it.1 == FAILS_QUICKLY).map(|it| (it.0, id)));
+    }
+    found
+}
+
+/// Whether `code`, which a worker could not run in `slice`, would move the job to other GPUs if it were added to its findings.
+pub fn has_other_gpus(state: &State, job: &Job, slice: &Slice, code: &CudaCode) -> bool {
+    let is_excluded = state.workers.get(&slice.worker).is_some_and(|worker| {
+        slice.gpus.iter().filter_map(|it| worker.gpu(&it.gpu)).any(|it| !can_run(code, worker, it))
+    });
+    let mut class = class_without(state, job, BTreeSet::new());
+    class.gpus.cuda_code.insert(code.clone());
+    is_excluded
+        && code.is_valid()
+        && class.gpus.cuda_code.len() <= MAX_CUDA_CODE
+        && infeasible_class(state, &class).is_none()
 }
 
 /// Whether the job avoids workers that it does not prefer.
-pub(super) fn follows_preference(state: &State, id: JobId, job: &Job) -> bool {
-    avoided(state, id, job).values().any(|reason| [NOT_PREFERRED, LACKS_DATA].contains(reason))
+pub(super) fn follows_preference(state: &State, id: JobId, job: &Job, now: Timestamp) -> bool {
+    restrictions(state, id, job, now)
+        .0
+        .values()
+        .any(|reason| [NOT_PREFERRED, LACKS_DATA].contains(reason))
 }
 
 /// Returns the [preferred workers](Job::preferred) of a new job: the suitable ones that lack the least. Returns none if all
@@ -81,11 +156,17 @@ pub fn preferred_workers(
     best.into_iter().filter_map(|(id, _)| u32::try_from(id.0).ok()).collect()
 }
 
-fn as_refused(workers: BTreeSet<WorkerName>) -> Avoided {
-    workers.into_iter().map(|name| (name, REFUSED)).collect()
+/// Returns the class of a job that avoids only `refusers`, and the GPUs that its packages cannot use.
+fn class_without(state: &State, job: &Job, refusers: BTreeSet<WorkerName>) -> JobClass {
+    let cuda_code = job.findings.as_ref().map(|it| it.cuda_code.clone()).unwrap_or_default();
+    JobClass {
+        avoided: refusers.into_iter().map(|name| (name, REFUSED)).collect(),
+        gpus: GpuFilter { cuda_code, small: None },
+        ..JobClass::new(state, &job.spec)
+    }
 }
 
-/// Whether [`avoided`] depends on the workers' free resources, besides their settings.
+/// Whether [`restrictions`] depends on the workers' free resources, besides their settings.
 pub(super) fn depends_on_room(job: &Job) -> bool {
     job.refusals.as_ref().is_some_and(|it| it.0.len() >= MAX_REFUSALS) && !job.has_run()
 }
@@ -113,7 +194,7 @@ pub fn may_try_elsewhere(state: &State, task: TaskId, worker: WorkerId) -> bool 
 /// nowhere and the others are busy.
 fn is_exhausted(state: &State, id: JobId, job: &Job, refusers: &BTreeSet<WorkerName>) -> bool {
     let is_majority = || {
-        let class = JobClass::new(state, &job.spec);
+        let class = class_without(state, job, BTreeSet::new());
         let suitable = state.workers.values().filter(|it| it.is_ready() && class.could_run_on(it));
         2 * refusers.len() > suitable.count()
     };
@@ -137,8 +218,7 @@ fn has_alternative(state: &State, id: JobId, job: &Job, refusers: &BTreeSet<Work
         avoided
             .extend(state.workers.values().filter(|it| !it.is_ready()).map(|it| it.name.clone()));
     }
-    let avoided = as_refused(avoided);
-    infeasible_class(state, &JobClass { avoided, ..JobClass::new(state, &job.spec) }).is_none()
+    infeasible_class(state, &class_without(state, job, avoided)).is_none()
 }
 
 /// Whether the job has run before, or has an attempt on other workers than `refusers`.
@@ -152,8 +232,7 @@ fn may_be_viable(state: &State, id: JobId, job: &Job, refusers: &BTreeSet<Worker
 
 /// Whether enough ready workers other than `refusers` have the free resources for a task of the job.
 fn has_room(state: &State, job: &Job, refusers: &BTreeSet<WorkerName>) -> bool {
-    let class =
-        &JobClass { avoided: as_refused(refusers.clone()), ..JobClass::new(state, &job.spec) };
+    let class = &class_without(state, job, refusers.clone());
     let view = View::default();
     let free = state.workers.iter().filter(|(id, worker)| {
         let host = Capacity::new(state, &view, **id).zip(eligible_gpus(class, worker));

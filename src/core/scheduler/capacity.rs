@@ -362,6 +362,6 @@ pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
 /// Returns the worker's GPUs that suit a job's requirements, or `None` if the worker's backends, labels or taint rule the job
 /// out.
 pub(super) fn eligible_gpus(class: &JobClass, worker: &Worker) -> Option<GpuSet> {
-    let suits = |index: &usize| class.request.gpus.suits(&worker.gpus[*index]);
+    let suits = |index: &usize| class.suits(worker, &worker.gpus[*index]);
     class.admits(worker).then(|| (0..worker.gpus.len()).filter(suits).collect())
 }

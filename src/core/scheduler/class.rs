@@ -10,7 +10,7 @@ use crate::model::{
     Backend, Bytes, Capabilities, CudaVersion, Gpu, JobSpec, Layout, NodeRequirements, Request,
     Worker, WorkerId, WorkerName, is_default,
 };
-use crate::state::State;
+use crate::{scheduler::gpu_choice::GpuFilter, state::State};
 
 /// Name of the label that dedicates a worker to certain jobs, like a Kubernetes taint. A worker labelled `taint=x` accepts only
 /// jobs labelled `taint=x`. Those jobs may also run on untainted workers.
@@ -41,6 +41,7 @@ pub(super) struct JobClass {
     /// Names of the workers that the job excludes.
     pub excluded: BTreeSet<WorkerName>,
     pub avoided: Avoided,
+    pub gpus: GpuFilter,
     /// The workers and worker features that the job requires.
     pub requirements: NodeRequirements,
     pub min_cuda: Option<CudaVersion>,
@@ -68,7 +69,7 @@ impl Deref for NodeRequest {
 pub(super) struct ClassId(u64);
 
 impl ClassId {
-    pub fn new(state: &State, spec: &JobSpec, avoided: &Avoided) -> Self {
+    pub fn new(state: &State, spec: &JobSpec, avoided: &Avoided, gpus: &GpuFilter) -> Self {
         let mut hasher = DefaultHasher::new();
         (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels)
             .hash(&mut hasher);
@@ -88,6 +89,9 @@ impl ClassId {
         }
         if !avoided.is_empty() {
             avoided.hash(&mut hasher);
+        }
+        if !is_default(gpus) {
+            gpus.hash(&mut hasher);
         }
         ClassId(hasher.finish())
     }
@@ -115,6 +119,7 @@ impl JobClass {
             queue_workers: state.queue_limits(&spec.queue).workers.clone(),
             excluded: spec.constraints().exclude.clone(),
             avoided: Avoided::new(),
+            gpus: GpuFilter::default(),
             min_cuda: spec.required_cuda(),
         }
     }
@@ -236,7 +241,34 @@ impl JobClass {
     }
 
     pub fn matching_gpus<'w>(&self, worker: &'w Worker) -> impl Iterator<Item = &'w Gpu> {
-        worker.gpus.iter().filter(|gpu| self.request.gpus.suits(gpu))
+        worker.gpus.iter().filter(|gpu| self.suits(worker, gpu))
+    }
+
+    pub fn suits(&self, worker: &Worker, gpu: &Gpu) -> bool {
+        self.request.gpus.suits(gpu)
+            && !self.is_unwanted_slice(gpu)
+            && self.gpus.admits(worker, gpu)
+    }
+
+    /// Says why the job passes over GPUs of the worker that match its request, as the end of a message.
+    pub fn passed_over(&self, worker: &Worker) -> Option<&'static str> {
+        let mut gpus = worker.gpus.iter().filter(|it| self.request.gpus.suits(it));
+        let gpu = gpus.find(|it| !self.suits(worker, it))?;
+        Some(match () {
+            () if self.is_unwanted_slice(gpu) => {
+                " (a job gets several MIG slices only if it names them, as in -G MIG:2)"
+            }
+            () if Some(gpu.memory) <= self.gpus.small => {
+                " (a small GPU counts only if the job names a model or --gpu-mem)"
+            }
+            () if gpu.withheld_for().is_some() => " (a withheld GPU does not count)",
+            () => " (a GPU counts only if the job's packages can use it and its driver)",
+        })
+    }
+
+    /// NCCL does not support MIG, and a process usually sees only one slice.
+    fn is_unwanted_slice(&self, gpu: &Gpu) -> bool {
+        self.total_gpus() > 1 && gpu.is_mig_slice() && !self.request.gpus.names_slice(gpu)
     }
 }
 

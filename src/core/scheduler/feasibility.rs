@@ -64,7 +64,7 @@ impl<'a> Destinations<'a> {
         let (state, view) = (self.state, &self.view);
         let can_run = |job: &Job| {
             let (class, window) =
-                (job_class(state, id, job), TimeWindow { state, job, now: view.now });
+                (job_class(state, id, job, view.now), TimeWindow { state, job, now: view.now });
             let host = |id: &WorkerId| {
                 let has_room = !view.low_disk.contains_key(id);
                 let worker =

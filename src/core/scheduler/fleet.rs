@@ -6,11 +6,12 @@ use std::{
 };
 
 use crate::{
-    model::{GpuUuid, WorkerId, topology::Topology},
+    model::{GpuSet, GpuUuid, WorkerId, topology::Topology},
     scheduler::{
         MeasuredVram, View,
         capacity::{Allocation, Capacity, Resources, allocations},
         class::{NETWORK, RACK},
+        gpu_choice::models,
         rings::Rings,
     },
     state::State,
@@ -61,6 +62,8 @@ pub(super) struct Node {
     allocations: OnceLock<Vec<Allocation>>,
     /// Interconnect scores for choosing the best-connected GPUs on this worker. `None` if its GPU topology is unknown.
     pub rings: Option<Arc<Rings>>,
+    /// See [`models`].
+    pub models: Vec<GpuSet>,
     /// The id of this worker's group: all workers with the same GPUs and labels. The `fragmentation` placement rule predicts future
     /// jobs for each such group.
     pub worker_type: Option<WorkerType>,
@@ -224,12 +227,16 @@ impl Fleet {
                 version: 0,
                 allocations: OnceLock::new(),
                 rings,
+                models: models(row),
                 worker_type: None,
             });
             return self.log_change(slot, Change::Config);
         };
         let node = &mut self.nodes[slot];
         (node.allocations, node.rings) = (OnceLock::new(), rings);
+        if change == Change::Config {
+            node.models = models(row);
+        }
         let changed = match () {
             () if change == Change::Config || node.schedulable != schedulable => Change::Config,
             () if node.only_cleanup != only_cleanup => Change::Config,

@@ -3,7 +3,10 @@
 //! The ranks of a job connect to each other, so all its workers must be in one network: they have the same `network` label, or
 //! none. An ephemeral worker (such as a notebook behind NAT) without that label is in no network.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use crate::{
     model::{Bytes, GpuSet, MilliCpus, Worker, WorkerId},
@@ -11,6 +14,7 @@ use crate::{
         capacity::{Capacity, Resources},
         class::{JobClass, NETWORK, NodeRequest, RACK},
         fleet::Slot,
+        gpu_choice::common_model,
     },
     state::State,
 };
@@ -24,6 +28,24 @@ pub(super) type Requests = Vec<(Slot, NodeRequest)>;
 /// ephemeral worker without the label gets `None`, and runs only single-node jobs.
 pub(super) fn network(worker: &Worker) -> Option<&str> {
     worker.labels.get(NETWORK).map(String::as_str).or((!worker.ephemeral).then_some(""))
+}
+
+/// Like [`select_gang`], but with GPUs of one model if possible.
+pub(super) fn select_alike_gang(
+    state: &State,
+    worker_of: &dyn Fn(Slot) -> WorkerId,
+    found: Parts,
+    class: &JobClass,
+) -> Option<Parts> {
+    let model = |(slot, it): &(Slot, Resources)| {
+        common_model(state.workers.get(&worker_of(*slot))?, it.gpus)
+    };
+    let mut tried = BTreeSet::new();
+    let alike = found.iter().filter_map(model).filter(|it| tried.insert(*it)).find_map(|wanted| {
+        let parts = found.iter().filter(|it| model(it) == Some(wanted));
+        select_gang(state, worker_of, parts.copied().collect(), class)
+    });
+    alike.or_else(|| select_gang(state, worker_of, found, class))
 }
 
 /// Selects the workers for a multi-node job from candidates sorted best first. All must be in one network. Prefers the smallest
@@ -64,6 +86,27 @@ pub(super) fn select_gang(
     }
     found.truncate(nodes);
     Some(found)
+}
+
+/// Like [`spread_gpus`], but with GPUs of one model if possible.
+pub(super) fn spread_alike_gpus(
+    state: &State,
+    request: &NodeRequest,
+    capacities: Vec<(Slot, Capacity, GpuSet)>,
+) -> Option<Parts> {
+    let model =
+        |on: &Capacity, index: usize| Some(&state.workers.get(&on.id)?.gpus.get(index)?.model);
+    let models = capacities.iter().flat_map(|(_, it, gpus)| {
+        it.usable(request, *gpus).iter().map(move |index| model(it, index))
+    });
+    let models = BTreeSet::from_iter(models);
+    let alike = models.iter().filter(|_| models.len() > 1).filter_map(|wanted| {
+        let narrowed = capacities.iter().map(|(slot, it, gpus)| {
+            (*slot, it.clone(), gpus.iter().filter(|index| model(it, *index) == *wanted).collect())
+        });
+        spread_gpus(state, request, narrowed.collect())
+    });
+    alike.min_by_key(Vec::len).or_else(|| spread_gpus(state, request, capacities))
 }
 
 /// Places a `--nodes any` request on as few workers of one network as possible. Each worker supplies CPUs and memory in

@@ -8,14 +8,14 @@ use std::{
 };
 
 use crate::{
-    model::{GpuSet, Job, JobId, Layout},
+    model::{GpuSet, Job, JobId, Layout, Timestamp},
     scheduler::{
-        avoidance::avoided,
+        avoidance::restrictions,
         capacity::{Capacity, eligible_gpus},
         class::{ClassId, JobClass},
         feasibility::fits_idle,
         fleet::{Change, Cursor, Fleet, Slot},
-        gang::{Parts, spread_gpus},
+        gang::{Parts, spread_alike_gpus},
         placement::{Score, Scorer},
     },
     state::State,
@@ -49,16 +49,17 @@ pub(super) struct Hosts {
 
 impl ClassCache {
     /// Returns the id of the job's class, which all jobs with identical requirements share. Adds the class if it is new.
-    pub fn intern(&mut self, state: &State, id: JobId, job: &Job) -> ClassId {
-        let (spec, avoided) = (&*job.spec, avoided(state, id, job));
-        let mut class_id = ClassId::new(state, spec, &avoided);
-        while self.0.get(&class_id).is_some_and(|hosts| !hosts.class.matches(state, spec, &avoided))
-        {
+    pub fn intern(&mut self, state: &State, id: JobId, job: &Job, now: Timestamp) -> ClassId {
+        let (spec, (avoided, gpus)) = (&*job.spec, restrictions(state, id, job, now));
+        let mut class_id = ClassId::new(state, spec, &avoided, &gpus);
+        while self.0.get(&class_id).is_some_and(|hosts| {
+            hosts.class.gpus != gpus || !hosts.class.matches(state, spec, &avoided)
+        }) {
             class_id = class_id.next();
         }
-        self.0
-            .entry(class_id)
-            .or_insert_with(|| Hosts::new(JobClass { avoided, ..JobClass::new(state, spec) }));
+        self.0.entry(class_id).or_insert_with(|| {
+            Hosts::new(JobClass { avoided, gpus, ..JobClass::new(state, spec) })
+        });
         class_id
     }
 
@@ -206,6 +207,6 @@ impl Hosts {
         let workers = (self.class.layout == Layout::Anywhere).then(|| fleet.schedulable())?;
         let hosts =
             workers.filter_map(|(slot, it)| Some((slot, project(it)?, self.eligible(slot)?)));
-        spread_gpus(state, &self.class.request, hosts.collect())
+        spread_alike_gpus(state, &self.class.request, hosts.collect())
     }
 }

@@ -17,6 +17,7 @@ mod feasibility;
 mod fleet;
 mod fragmentation;
 mod gang;
+mod gpu_choice;
 mod group;
 mod hosts;
 mod idle;
@@ -38,7 +39,7 @@ mod subqueue;
 mod time_window;
 mod traversal;
 
-pub use self::avoidance::{may_try_elsewhere, preferred_workers};
+pub use self::avoidance::{failing_workers, has_other_gpus, may_try_elsewhere, preferred_workers};
 pub use self::explain::{beyond_quota, explain, explain_with, infeasible};
 pub use self::fair_share::standings;
 pub use self::feasibility::Destinations;

@@ -9,6 +9,7 @@ use crate::{
         class::NodeRequest,
         fleet::Node,
         fragmentation::Forecast,
+        gpu_choice::alike,
     },
 };
 
@@ -22,11 +23,18 @@ pub(super) struct Scorer {
 }
 
 /// A placement score, compared lexicographically; lower is better. Ties go to the worker that registered first.
-pub(super) type Score = (i64, i64);
+/// The first part says that the job would get GPUs of several models.
+pub(super) type Score = (bool, RuleScore);
+type RuleScore = (i64, i64);
 
 impl Scorer {
     /// Scores a worker for a request, given the GPUs that the request could get there. Lower is better.
     pub fn score(&self, node: &Node, request: &NodeRequest, usable: GpuSet) -> Score {
+        let alike = alike(&node.models, usable, request.gpus.count);
+        (alike.is_none(), self.score_by_rule(node, request, alike.unwrap_or(usable)))
+    }
+
+    fn score_by_rule(&self, node: &Node, request: &NodeRequest, usable: GpuSet) -> RuleScore {
         let capacity = &node.capacity;
         if self.uses_topology(request) {
             let speed = node.rings.as_ref().map_or(0, |rings| {
@@ -63,6 +71,7 @@ impl Scorer {
         usable: GpuSet,
     ) -> Resources {
         let wanted = request.gpus.count;
+        let usable = alike(&node.models, usable, wanted).unwrap_or(usable);
         let connected = || {
             let rings = node.rings.as_ref().filter(|_| self.uses_topology(request))?;
             rings.choose(usable, &held(), wanted)
@@ -93,7 +102,7 @@ pub(super) fn gpu_sets(allocations: &[Allocation]) -> Vec<GpuSet> {
 /// - the least free VRAM on a usable GPU, so that a 16G job avoids an 80G card and a sharing job takes the fullest card;
 /// - the fewest idle GPUs, so that a CPU job avoids GPU machines;
 /// - the smallest fraction of CPU and memory left.
-fn best_fit(capacity: &Capacity, request: &Request, usable: GpuSet) -> Score {
+fn best_fit(capacity: &Capacity, request: &Request, usable: GpuSet) -> RuleScore {
     let vram = match request.gpus.count {
         0 => Bytes(0),
         _ => usable.iter().map(|index| capacity.gpus[index].free).min().unwrap_or_default(),

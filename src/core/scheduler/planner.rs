@@ -11,6 +11,7 @@ use crate::{
         feasibility::Pinned,
         fleet::{Change, Fleet},
         fragmentation::Forecast,
+        gpu_choice::small_size,
         hosts::ClassCache,
         ledger::Ledger,
         placement::Scorer,
@@ -34,6 +35,8 @@ pub struct Planner {
     classes: ClassCache,
     /// Number of cached job classes after the last rebuild.
     classes_in_use: usize,
+    /// Whether the cluster had a [small](small_size) GPU in the last round. The class of any job can then depend on the workers.
+    had_small_gpus: bool,
     /// Allocated resources per queue and user. Present only with fair sharing, quotas or guarantees.
     ledger: Option<Ledger>,
     /// Estimates of the jobs' remaining run times. Present only if the policy orders jobs by remaining GPU time.
@@ -88,6 +91,7 @@ impl Planner {
     pub(super) fn load(&mut self, state: &State, view: &View) {
         self.bookmark = Some(state.bookmark());
         self.fleet.save_view(view);
+        self.had_small_gpus = small_size(state).is_some();
         for id in state.workers.keys() {
             self.fleet.reload(state, view, *id, Change::Config);
         }
@@ -175,6 +179,10 @@ impl Planner {
         if has_new_settings {
             depend_on_workers.extend(self.subqueues.unreconciled());
             depend_on_workers.extend(&self.subqueues.refused);
+            let has_small_gpus = small_size(state).is_some();
+            if std::mem::replace(&mut self.had_small_gpus, has_small_gpus) || has_small_gpus {
+                depend_on_workers.extend(state.pending());
+            }
         }
         for id in depend_on_workers.into_iter().chain(self.subqueues.due(view.now)) {
             self.reload_job(state, view, id);

@@ -10,7 +10,8 @@ use super::{
     context::{Candidate, Context},
     explain::infeasible_class,
     fleet::Slot,
-    gang::{Parts, select_gang},
+    gang::{Parts, select_alike_gang},
+    gpu_choice::common_model,
     group::Blocker,
     idle,
     placement::gpu_sets,
@@ -293,6 +294,7 @@ impl<'a> Round<'a> {
         // Quotas are checked against the requested GPUs, so further GPUs could exceed a quota.
         let quotas = || gpu_quotas(state, &candidate.job.spec.queue, &candidate.job.user);
         let takes_all_gpus = request.exclusive && quotas() == [None, None];
+        let mut by_model: BTreeMap<Option<&str>, usize> = BTreeMap::new();
         let hosts = cx.classes.hosts_mut(candidate.subqueue.class);
         hosts.offer(fleet, |slot, eligible| {
             let capacity = fleet.capacity(slot);
@@ -308,10 +310,17 @@ impl<'a> Round<'a> {
             if takes_all_gpus {
                 resources.gpus = usable;
             }
-            if is_allowed(slot, &resources) {
-                found.push((slot, resources));
+            if !is_allowed(slot, &resources) {
+                return false;
             }
-            found.len() == nodes && (nodes == 1 || !fleet.has_network_constraints && required == 0)
+            found.push((slot, resources));
+            nodes == 1 || {
+                let model =
+                    state.workers.get(&capacity.id).and_then(|it| common_model(it, resources.gpus));
+                let alike = by_model.entry(model).or_default();
+                *alike += 1;
+                *alike == nodes && !fleet.has_network_constraints && required == 0
+            }
         });
         let found = match (nodes, class.layout) {
             (1, Layout::Anywhere) if found.is_empty() => {
@@ -320,7 +329,7 @@ impl<'a> Round<'a> {
                 parts.filter(|it| it.iter().all(|(slot, resources)| is_allowed(*slot, resources)))
             }
             (1, _) => (!found.is_empty()).then_some(found),
-            _ => select_gang(state, &|slot| fleet.capacity(slot).id, found, &class),
+            _ => select_alike_gang(state, &|slot| fleet.capacity(slot).id, found, &class),
         };
         // Other workers cannot replace a required one.
         let fitting =

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     model::{Job, JobId, Millis, QueueName, TaskStatus, Timestamp, UserName, WaitReason},
     scheduler::{
-        avoidance::depends_on_room,
+        avoidance::{depends_on_room, may_avoid},
         class::ClassId,
         group::{Group, Privileges},
         hosts::ClassCache,
@@ -51,7 +51,9 @@ pub(super) struct Subqueues {
     blocked: BTreeMap<WaitReason, usize>,
     /// Jobs that are blocked until a known time, earliest first.
     timers: BTreeSet<(Timestamp, JobId)>,
-    /// The waiting jobs that a worker has refused, or that prefer some workers. Their class depends on the other workers.
+    /// The waiting jobs that avoid a worker until a known time, each with the earliest such time.
+    expiries: BTreeMap<JobId, Timestamp>,
+    /// The waiting jobs that [may avoid](may_avoid) workers. Their class depends on the other workers.
     pub refused: BTreeSet<JobId>,
     /// Those among them whose class also depends on the workers' free resources.
     pub refused_widely: BTreeSet<JobId>,
@@ -103,14 +105,15 @@ impl Subqueues {
         &self.blocked
     }
 
-    /// Returns the earliest time at which a blocked job becomes eligible.
+    /// Returns the earliest time at which a blocked job becomes eligible, or a job tries a worker again.
     pub fn next_change(&self) -> Option<Timestamp> {
-        self.timers.first().map(|(at, _)| *at)
+        self.expiries.values().chain(self.timers.first().map(|(at, _)| at)).min().copied()
     }
 
-    /// Returns the blocked jobs whose begin time or backoff has passed.
+    /// Returns the jobs whose [`Self::next_change`] has come.
     pub fn due(&self, now: Timestamp) -> Vec<JobId> {
-        self.timers.range(..=(now, JobId(u64::MAX))).map(|(_, job)| *job).collect()
+        let expired = self.expiries.iter().filter(|(_, at)| **at <= now).map(|(job, _)| *job);
+        self.timers.range(..=(now, JobId(u64::MAX))).map(|(_, job)| *job).chain(expired).collect()
     }
 
     /// Returns the jobs that wait for workers to reconnect after a cluster recovery or restore.
@@ -140,15 +143,17 @@ impl Subqueues {
             }
             blocked_state(state, id, job, retry, now).or_else(|| {
                 let owner = self.intern_owner(&job.spec.queue, &job.user);
-                let class = classes.intern(state, id, job);
+                let class = classes.intern(state, id, job, now);
                 let subqueue = Subqueue { owner, class, limit: job.spec.time_limit };
                 Some(WaitState::Queued(subqueue, rank(state, estimator, id, job)))
             })
         });
         self.refused.remove(&id);
         self.refused_widely.remove(&id);
-        let may_avoid = job.filter(|job| job.refusals.is_some() || job.preferred.is_some());
-        if let Some(job) = may_avoid.filter(|_| wait_state.is_some()) {
+        self.expiries.remove(&id);
+        if let Some(job) = job.filter(|job| may_avoid(job) && wait_state.is_some()) {
+            let periods = job.findings.iter().flat_map(|it| it.quick_failures.avoided(now));
+            self.expiries.extend(periods.map(|(_, until)| (id, until)).min());
             self.refused.insert(id);
             self.refused_widely.extend(depends_on_room(job).then_some(id));
         }

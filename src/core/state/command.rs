@@ -9,7 +9,7 @@ use crate::level::{
     BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CONTAINER_OPTIONS, ENVIRONMENTS_LEVEL,
     EXACT_RESULTS_LEVEL, GANGS, LAB_LEVEL, OOM_CAUSES, PROJECTS_LEVEL, PROTECTION_LEVEL,
     REMOTE_LEVEL, RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, TOKENS,
-    WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
+    USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
 };
 use crate::model::{
     AttemptId, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending, Epoch, Gpu,
@@ -302,6 +302,9 @@ impl Command {
         match self {
             Command::Once { command, .. } => command.level(),
             Command::ChangeLab(_) => LAB_LEVEL,
+            Command::ChangeRules(RuleChange::Set(
+                Setting::WithholdGpu { .. } | Setting::CudaCheck(_),
+            )) => USABLE_GPUS_LEVEL,
             Command::RemoveUser { .. }
             | Command::ChangeRules(RuleChange::Set(
                 Setting::Protection(_) | Setting::ReleaseModel(_),

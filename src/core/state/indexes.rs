@@ -51,6 +51,8 @@ pub(super) struct Indexes {
     /// For each GPU, the workers that have registered it, including unreachable ones. Used to reject a worker that claims another
     /// worker's GPU.
     pub gpu_hosts: BTreeMap<GpuUuid, BTreeSet<WorkerId>>,
+    /// For each size of VRAM, the workers that have such a GPU.
+    pub gpu_sizes: BTreeMap<Bytes, BTreeSet<WorkerId>>,
     /// Active attempts that are being stopped.
     pub stopping: BTreeSet<AttemptId>,
     /// Number of active tasks per job.
@@ -123,6 +125,7 @@ impl Indexes {
         self.uuids.insert(worker.uuid, id);
         for gpu in &worker.gpus {
             self.gpu_hosts.entry(gpu.uuid.clone()).or_default().insert(id);
+            self.gpu_sizes.entry(gpu.memory).or_default().insert(id);
         }
     }
 
@@ -131,6 +134,7 @@ impl Indexes {
         self.uuids.remove(&worker.uuid);
         for gpu in &worker.gpus {
             toggle_in(&mut self.gpu_hosts, gpu.uuid.clone(), id, false);
+            toggle_in(&mut self.gpu_sizes, gpu.memory, id, false);
         }
     }
 

@@ -248,7 +248,8 @@ impl State {
             let label = format!("gpu-{} of {}", gpu.index, worker.name);
             let (event, text) = match &gpu.health {
                 GpuHealth::Quarantined { reason } if was_healthy => {
-                    ("GPU_QUARANTINED", format!("{label}: {reason}"))
+                    let event = gpu.withheld_for().map_or("GPU_QUARANTINED", |_| "GPU_WITHHELD");
+                    (event, format!("{label}: {reason}"))
                 }
                 GpuHealth::Healthy if !was_healthy => ("GPU_RELEASED", label),
                 _ => continue,

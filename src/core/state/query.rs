@@ -28,6 +28,20 @@ pub struct TaskCounts {
 }
 
 impl State {
+    /// Returns the VRAM of the cluster's smallest and largest GPU.
+    pub(crate) fn gpu_size_range(&self) -> Option<(crate::model::Bytes, crate::model::Bytes)> {
+        let sizes = &self.indexes.gpu_sizes;
+        Some((*sizes.keys().next()?, *sizes.keys().next_back()?))
+    }
+
+    /// See [`Gpu::MAINTENANCE`](crate::model::Gpu::MAINTENANCE).
+    #[doc(hidden)]
+    pub fn is_in_maintenance(&self, worker: WorkerId) -> bool {
+        use crate::model::{Gpu, Mode};
+        let mode = self.workers.get(&worker).map(|it| &it.mode);
+        matches!(mode, Some(Mode::Draining { reason, .. }) if reason == Gpu::MAINTENANCE)
+    }
+
     /// Returns the jobs that have tasks waiting to start, in order of submission. Includes jobs that are held or wait for a
     /// dependency.
     pub fn pending(&self) -> impl Iterator<Item = JobId> + '_ {

@@ -15,6 +15,7 @@ use drigs_client::api::{
     ApiError, ErrorKind,
     machines::{MachineJoin, Management},
 };
+use drigs_client::firewall::Firewall;
 use drigs_client::rpc::{
     dialer::Dialer, join_line::JoinLine, machines::MachineClient, pinned_ca::fingerprint, tls::Tls,
 };
@@ -75,7 +76,10 @@ pub async fn machine(
         cluster_id: old.as_ref().and_then(|it| it.cluster_id.clone()),
         now: wall_clock(),
     };
-    let joined = client.on_any(|at| client.join(at, &request)).await.map_err(explain)?;
+    let joined = client
+        .on_any(|at| client.join(at, &request))
+        .await
+        .map_err(|it| explain(it, &join.controllers))?;
 
     files::install_ca(layout, &tls.ca_pem()?)?;
     match joined.management.map(|it| serde_json::from_slice::<Management>(&it.0)).transpose()? {
@@ -118,15 +122,16 @@ pub fn again(
     Ok(settings)
 }
 
-fn explain(error: ApiError) -> anyhow::Error {
+fn explain(error: ApiError, controllers: &[String]) -> anyhow::Error {
     match error.kind {
         ErrorKind::Denied if error == drigs_client::rpc::auth::invalid_token() => {
             anyhow!("the join line was revoked, or is unknown to the cluster; {INVITE}")
         }
         ErrorKind::Denied => anyhow!("{error}; {INVITE}"),
         ErrorKind::Unavailable => anyhow!(
-            "cannot join: {error}. Check that the cluster runs, that no firewall blocks it, and that this machine's clock is right: it shows {:.0}",
-            jiff::Timestamp::now()
+            "cannot join: {error}. Check that the cluster runs, that no firewall blocks it, and that this machine's clock is right: it shows {:.0}. To open a firewall, run on the cluster's machines {}",
+            jiff::Timestamp::now(),
+            Firewall::allow_in_any(options::source_address(controllers).as_slice())
         ),
         _ => error.into(),
     }

@@ -154,18 +154,20 @@ pub fn check_ports(endpoint: &Endpoint) -> anyhow::Result<()> {
     ports.into_iter().chain(gateway).map(bind).collect::<anyhow::Result<Vec<_>>>().map(drop)
 }
 
-fn default_address(members: &[String]) -> anyhow::Result<IpAddr> {
+/// Returns the address from which this machine calls the cluster's members.
+pub fn source_address(members: &[String]) -> Option<IpAddr> {
     // Connecting a UDP socket only looks up the route.
     let source = |to: SocketAddr| {
         let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
         socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|it| it.ip())
     };
+    members.iter().flat_map(|it| it.to_socket_addrs()).flatten().find_map(source)
+}
+
+fn default_address(members: &[String]) -> anyhow::Result<IpAddr> {
     let (ip, route) = match members {
         [] => (outer_address(), "default route"),
-        _ => {
-            let mut resolved = members.iter().flat_map(|it| it.to_socket_addrs()).flatten();
-            (resolved.find_map(source), "route to the cluster")
-        }
+        _ => (source_address(members), "route to the cluster"),
     };
     let ip = ip.with_context(|| {
         format!("this machine has no {route}; check its network, or pass --address")

@@ -139,6 +139,12 @@ impl Attempts {
         self.entries.iter().filter(|(_, it)| it.outcome.is_none()).map(|(id, it)| (*id, &it.held))
     }
 
+    /// Returns the GPUs of the attempts that may have processes.
+    pub fn executing_gpus(&self) -> impl Iterator<Item = (AttemptId, &drigs_core::model::GpuUuid)> {
+        let gpus = self.live().flat_map(|(id, held)| held.gpus.iter().map(move |gpu| (id, gpu)));
+        gpus.filter(|(id, _)| self.stage(*id) == Stage::Executing)
+    }
+
     /// Returns the attempts that are still executing on this worker although the leader no longer assigns them to it.
     pub fn unassigned(&self) -> Vec<AttemptId> {
         let live = self.live().map(|(id, _)| id);

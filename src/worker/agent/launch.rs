@@ -24,7 +24,7 @@ use crate::{
         env::{INTERACTIVE, SERVICE_PORT, SERVICE_PREFIX},
         gang,
         gpu_env::Visibility,
-        native,
+        native, nccl,
     },
     gpu::{Gpus, guard::Mode},
     project::{self, datasets},
@@ -36,8 +36,8 @@ use crate::{
 };
 use drigs_client::api::services::path_prefix;
 use drigs_core::model::{
-    Assignment, Backend, Bytes, Capabilities, DatasetSource, EndReason, Ending, Files, LostAfter,
-    Millis, UserName,
+    Assignment, Backend, Bytes, Capabilities, CudaVersion, DatasetSource, EndReason, Ending, Files,
+    LostAfter, Millis, UserName,
 };
 
 pub struct LaunchBuilder {
@@ -144,11 +144,18 @@ impl LaunchBuilder {
         if let Some(gpu) = gpus.removed(&slice.gpus) {
             return Err(outcome_now(EndReason::NodeLost, &format!("{gpu} was removed")));
         }
+        if let Some(cause) = gpus.obstacle(&slice.gpus) {
+            return Err(outcome_now(EndReason::NodeLost, &cause));
+        }
         let mut work = self.work(assignment);
         match staged {
             Some(staged) => self.use_staged(&mut work, staged),
             None => work.account = self.account(assignment, health).await?,
         }
+        work.account
+            .iter_mut()
+            .filter(|_| !slice.gpus.is_empty())
+            .for_each(|it| gpus.add_device_groups(it));
         if let Some(outcome) = gang::obstacle(assignment, work.gang.as_ref()) {
             return Err(outcome);
         }
@@ -164,7 +171,8 @@ impl LaunchBuilder {
         let container = spec.container.as_deref().filter(|_| spec.uses_container());
         let docker = container.filter(|it| !it.is_path()).and_then(|_| self.docker.current());
         let in_apptainer = container.is_some() && docker.is_none();
-        let (dirs, setup) = project::plan(&self.dir, assignment, &owners, in_apptainer, &mut work);
+        let (dirs, mut setup) =
+            project::plan(&self.dir, assignment, &owners, in_apptainer, &mut work);
         let portion = work.gang.as_ref().map(gang::Gang::portion);
         if let Some(steps) = &spec.batch().steps {
             // The job starts its own processes, so it gets no ranks and no rendezvous address.
@@ -180,6 +188,18 @@ impl LaunchBuilder {
         }
         // Restrict the job to its own GPUs where possible, which changes their indices inside the job.
         let snapshot = gpus.now();
+        if let Some(setup) = &mut setup {
+            let driver = CudaVersion::of_worker(&self.config.labels).or(snapshot.cuda);
+            let own =
+                snapshot.gpus.iter().filter(|gpu| slice.gpus.iter().any(|it| it.gpu == gpu.uuid));
+            let target = project::CudaTarget {
+                gpus: own.cloned().collect(),
+                driver,
+                min_cuda: spec.project().min_cuda,
+            };
+            setup.cuda = Some(target)
+                .filter(|it| !it.gpus.is_empty() && it.min_cuda != Some(CudaVersion::NONE));
+        }
         let is_enforced = self.config.vram_guard == Mode::Enforce;
         let minors = snapshot.minors_of(&work.gpus).filter(|_| is_enforced);
         let is_restricted = docker.is_some()
@@ -224,6 +244,9 @@ impl LaunchBuilder {
         if let Some(staged) = staged.filter(|it| !it.checkpoint_notices.is_empty()) {
             let text = staged.checkpoint_notices.join("\n").replace('\0', "");
             launch.env.insert(checkpoints::NOTICES.to_owned(), text);
+        }
+        if container.is_none() && work.gang.is_some() {
+            nccl::mark_default(&mut launch.env, &work.env);
         }
         launch.portion = portion;
         (launch.dirs, launch.setup) = (Some(Box::new(dirs)), setup);

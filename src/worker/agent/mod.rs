@@ -8,6 +8,7 @@ mod disk;
 mod health;
 mod launch;
 mod membership;
+mod peers;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod reconcile;
 mod removals;
@@ -18,6 +19,7 @@ mod shortages;
 mod startup;
 mod tails;
 mod termination;
+mod test_pauses;
 mod time_limits;
 
 use std::{
@@ -250,6 +252,8 @@ impl Agent {
         let is_new_cluster = self.membership.join(&welcome.cluster_id)?;
         self.renewal.update(self.membership.identity());
         self.runner.follow(&welcome).await;
+        // The leader has registered the withheld GPUs as such, so any later list must be reported.
+        gpus.update(&self.runner.offered_gpus().gpus);
         self.set_controllers(welcome.controllers);
         self.runner.begin_session(is_new_cluster);
         let uuid = self.membership.identity().uuid;
@@ -314,6 +318,7 @@ impl Agent {
                     runner.start_waiting().await;
                 }
                 event = runner.pressure.next() => runner.on_pressure(event).await,
+                Some((attempt, blocked)) = runner.peers.next() => runner.on_peers_checked(attempt, blocked).await,
                 left = runner.termination.next_notice() => runner.vacate(left).await,
                 () = runner.gpus.changed() => {
                     if gpus.is_outdated(&runner.offered_gpus()) {

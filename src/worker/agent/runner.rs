@@ -14,11 +14,12 @@ use super::{
     disk::Disk,
     health::Health,
     launch::LaunchBuilder,
+    peers::{Blocked, Peers, Reaction},
     removals::{Removals, UserData},
     shortages::Shortages,
     startup,
     termination::Termination,
-    time_limits,
+    test_pauses, time_limits,
 };
 use crate::{
     agent::reconcile::{Action, Capacity, StopCause},
@@ -57,6 +58,7 @@ pub struct Runner {
     pub disk: Disk,
     pub events: Events,
     pub gpus: Gpus,
+    pub peers: Peers,
     pub pressure: Pressure,
     pub termination: Termination,
     pub transfers: Transfers,
@@ -93,7 +95,9 @@ impl Runner {
         let dir = supervisor.dir();
         let contact = Contact::open(dir, boot_id)
             .context("cannot start the worker: cannot write the file that records its last contact with the leader")?;
-        let gpus = Gpus::open(&config.gpus, config.vram_guard, dir.root(), *uuid, boot_id).await?;
+        let mut gpus =
+            Gpus::open(&config.gpus, config.vram_guard, dir.root(), *uuid, boot_id).await?;
+        gpus.configure(&config.withhold_gpus, config.cuda_check, &config.run_as);
         info!(name = %config.name, %uuid, %epoch, attempts = found.len(), "worker starting");
         let docker = docker::Monitor::start(config.gpus.is_real()).await;
         let termination = Termination::open(config).context("cannot listen for signals")?;
@@ -108,6 +112,7 @@ impl Runner {
             pressure: Pressure::start(config.clone(), dir.clone(), chunks.clone())?,
             removals: Removals::start(UserData { dir: dir.clone(), chunks, has_private_accounts }),
             shortages: Shortages::default(),
+            peers: Peers::default(),
             metrics: Recorder::start(dir, found),
             idle_guard: IdleGuard::default(),
             host: machine::host_status(),
@@ -169,6 +174,8 @@ impl Runner {
     /// Applies the cluster's settings.
     pub async fn follow(&mut self, welcome: &Welcome) {
         self.removals.update(welcome.worker, &welcome.removed_users);
+        self.gpus.follow(&welcome.gpus, welcome.maintenance);
+        self.attempts.needs_report = true;
         self.pressure.enable(welcome.protection);
         self.transfers.room.enable(welcome.protection);
         self.builder.set_cluster(&welcome.cluster_id, welcome.protection).await;
@@ -213,7 +220,7 @@ impl Runner {
             self.shortages.problems().chain(self.pressure.problem()).chain(self.removals.problem());
         Report {
             number,
-            problems: problems.collect(),
+            problems: problems.chain(self.gpus.problems()).collect(),
             without_room: waits.into_iter().map(|(attempt, _)| attempt).collect(),
             host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),
             attempts,
@@ -276,6 +283,7 @@ impl Runner {
 
     pub fn prune(&mut self) {
         self.transfers.prune();
+        self.peers.prune(|it| self.attempts.assignment(it).is_some());
         self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, self.config.retention);
         self.cleaner.trim_caches(self.supervisor.dir(), self.config.cache_limits);
     }
@@ -309,12 +317,38 @@ impl Runner {
             }
         }
         self.collect_gpu_outcomes().await;
+    }
+
+    pub async fn on_peers_checked(&mut self, attempt: AttemptId, blocked: Option<Blocked>) {
+        let is_waiting = self.attempts.waiting().any(|it| it.attempt == attempt);
+        match self
+            .attempts
+            .assignment(attempt)
+            .zip(blocked)
+            .map(|(it, blocked)| self.peers.react(it, blocked))
+        {
+            Some(Reaction::End(outcome)) if is_waiting => self.attempts.skip(attempt, *outcome),
+            Some(Reaction::End(_)) => {}
+            Some(Reaction::Warn(text)) => {
+                self.attempts.add_warning(attempt, &text);
+                self.append_notice(attempt, &text);
+            }
+            None if is_waiting => self.peers.clear(attempt.task),
+            None => {}
+        }
         self.start_waiting().await;
     }
 
     pub fn on_event(&mut self, event: Event) {
         match event {
-            Event::Started { attempt, shim, .. } => {
+            Event::Started { attempt, shim, main } => {
+                if self
+                    .attempts
+                    .assignment(attempt)
+                    .is_some_and(|it| test_pauses::are_wanted(&it.spec))
+                {
+                    tokio::spawn(test_pauses::run(self.dir().attempt(attempt), main));
+                }
                 self.attempts.set_running(attempt, shim);
                 self.metrics.on_start(attempt, shim);
                 self.attempts.needs_report |= self.health.problem().is_some();
@@ -417,11 +451,9 @@ impl Runner {
     /// Finishes the failed GPU attempts whose cause is now known, then starts the attempts that were waiting for their resources. A
     /// GPU job's failure is held back until the next poll of the GPU driver, which shows whether a GPU fault caused it.
     pub async fn collect_gpu_outcomes(&mut self) {
-        let outcomes = self.gpus.take_outcomes();
-        if !outcomes.is_empty() {
-            outcomes.into_iter().for_each(|(id, outcome)| self.judge(id, outcome));
-            self.start_waiting().await;
-        }
+        self.gpus.update(self.attempts.executing_gpus());
+        self.gpus.take_outcomes().into_iter().for_each(|(id, outcome)| self.judge(id, outcome));
+        self.start_waiting().await;
     }
 
     /// Handles all queued local events, such as job exits, then starts the assigned attempts for which resources are now free.
@@ -440,6 +472,7 @@ impl Runner {
         let capacity = Capacity { cpus: self.config.cpus, memory: self.builder.memory() };
         let (mut launches, mut committed) = (Vec::new(), Vec::new());
         let blocker = self.start_blocker();
+        self.gpus.update(self.attempts.executing_gpus());
         for action in self.attempts.plan(capacity) {
             match action {
                 Action::Start(id) => match &blocker {
@@ -481,6 +514,9 @@ impl Runner {
     /// needs input data, begins the download.
     async fn prepare(&mut self, attempt: AttemptId) -> Option<Launch> {
         let assignment = self.attempts.assignment(attempt).filter(|it| self.is_leased(it))?;
+        if !self.peers.admit(assignment) || self.gpus.is_checking(&assignment.slice.gpus) {
+            return None;
+        }
         let admitted = match self.pressure.problem() {
             Some(low) if !assignment.spec.labels.contains_key(JobSpec::CLEANUP_LABEL) => {
                 Err(outcome_now(EndReason::NodeLost, &low.cause))
@@ -517,7 +553,11 @@ impl Runner {
         attempt: AttemptId,
         staged: Box<Staged>,
     ) -> Option<(Launch, Option<SecretEnv>)> {
-        let is_valid = |it: &&Assignment| self.attempts.is_current() && self.is_leased(it);
+        let is_valid = |it: &&Assignment| {
+            self.attempts.is_current()
+                && self.is_leased(it)
+                && !self.gpus.is_checking(&it.slice.gpus)
+        };
         let Some(assignment) = self.attempts.assignment(attempt).filter(is_valid) else {
             self.staged.insert(attempt, staged);
             return None;

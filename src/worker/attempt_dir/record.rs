@@ -260,6 +260,9 @@ pub enum Ended {
         /// The job's files are the cause, so no other worker need try.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_final: bool,
+        /// The package that cannot use the worker's driver or GPUs.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cuda_code: Option<Box<drigs_core::model::CudaCode>>,
     },
     /// The attempt failed because of a problem on the worker, such as a full disk.
     WorkerFailed {
@@ -413,7 +416,9 @@ impl Exit {
         outcome.tail = self.tail.clone();
         outcome.blameless = self.oom_by_others && outcome.reason == EndReason::OutOfMemoryHost;
         outcome.results = self.results.clone();
-        outcome.is_final = matches!(self.ended, Ended::StartFailed { is_final: true, .. });
+        if let Ended::StartFailed { is_final, cuda_code, .. } = &self.ended {
+            (outcome.is_final, outcome.cuda_code) = (*is_final, cuda_code.clone());
+        }
         outcome.message = match &self.ended {
             Ended::Exit(code) => {
                 outcome.exit_code = Some(*code);

@@ -171,6 +171,7 @@ fn the_record_format_is_stable() {
             message: "no".to_owned(),
             errno: Some(2),
             is_final: false,
+            cuda_code: None,
         }),
     ];
     let text: Vec<String> = records.into_iter().map(Result::unwrap).collect();

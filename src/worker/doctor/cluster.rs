@@ -14,6 +14,7 @@ const WORKER: &str = "worker";
 pub struct Cluster {
     pub(super) checks: Vec<Check>,
     pub(super) worker: Option<WorkerView>,
+    pub(super) workers: Vec<WorkerView>,
     /// Whether no controller answered the first query.
     is_unknown: bool,
 }
@@ -26,14 +27,15 @@ impl Cluster {
         let is_unknown = answer.is_err();
         let check = answer.map_or_else(failed, |view| controllers(&view));
         let is_down = check.status == super::Status::Error;
-        let mut cluster = Cluster { checks: vec![check], worker: None, is_unknown };
+        let mut cluster = Cluster { checks: vec![check], is_unknown, ..Cluster::default() };
         if is_down {
             return cluster;
         }
         match api.workers(Consistency::Linearizable).await {
             Ok(workers) => {
                 let name = name.unwrap_or_else(host_name);
-                cluster.worker = workers.into_iter().find(|worker| worker.name == name);
+                cluster.worker = workers.iter().find(|worker| worker.name == name).cloned();
+                cluster.workers = workers;
                 cluster.checks.push(worker(&name, cluster.worker.as_ref()));
             }
             Err(error) => return Cluster { checks: vec![failed(error)], ..cluster },
@@ -48,10 +50,7 @@ impl Cluster {
     /// Adds the cluster's problems, except those that other checks describe in more detail.
     fn add_problems(&mut self, problems: Vec<Problem>) {
         let own = self.worker.as_ref().map(|it| &it.name);
-        let is_covered = |it: &Problem| {
-            let is_of_worker = it.is(ProblemKind::Worker) || it.is(ProblemKind::Gpu);
-            is_of_worker && it.machine.as_ref() == own
-        };
+        let is_covered = |it: &Problem| it.is(ProblemKind::Worker) && it.machine.as_ref() == own;
         // The list knows why a controller is down, so its remedy replaces the general one.
         if let Some(down) = self.checks.first_mut().filter(|it| it.fix.is_some())
             && problems.iter().any(|it| it.controller.is_some())

@@ -4,11 +4,15 @@ use std::{fs, io, path::Path};
 
 use super::{Check, blocking, smi};
 use crate::{
-    gpu::nvml::snapshot::{Card, Unavailable, read_cards},
+    gpu::{
+        cuda::probe::{Depth, Probe, Verdict, judge},
+        nvml::snapshot::{Card, Unavailable, read_cards},
+    },
     system::tool::on_path,
 };
 use drigs_core::model::counted;
 
+const CUDA: &str = "cuda";
 const DRIVER: &str = "driver";
 const GPU: &str = "gpu";
 
@@ -29,6 +33,7 @@ pub(super) async fn checks() -> (Vec<Check>, bool) {
     };
     let mut checks = vec![Check::ok(DRIVER, format!("NVML lists {}", counted(cards.len(), "GPU")))];
     checks.extend(cards.iter().enumerate().map(|(index, it)| card(index, it)));
+    checks.extend(cuda(&cards).await);
     let mut readings: Vec<Card> = cards.into_iter().flatten().collect();
     let has_gpus = !readings.is_empty();
     match blocking(smi::Report::query).await {
@@ -49,6 +54,25 @@ pub(super) async fn checks() -> (Vec<Check>, bool) {
         )),
     }
     (checks, has_gpus)
+}
+
+/// Creates no context, because a job may hold any of the GPUs. The worker's own check does, and reports to the list of problems.
+async fn cuda(cards: &[Result<Card, String>]) -> Vec<Check> {
+    let answer = Probe::default().run(&Depth::Driver).await;
+    let check = |card: &Card| match judge(&answer, card.modes) {
+        Verdict::Usable => Check::ok(CUDA, "a new process can start CUDA"),
+        Verdict::Unknown(cause) => Check::warning(
+            CUDA,
+            format!("CUDA may not start: {cause}"),
+            "check that the driver's CUDA library is installed, and run `sudo nvidia-modprobe -u -c 0`",
+        ),
+        Verdict::Unusable { cause, remedy } => {
+            Check::error(CUDA, format!("a GPU is unusable: {cause}"), remedy)
+        }
+    };
+    let mut checks = Vec::from_iter(cards.iter().flatten().map(check));
+    checks.dedup();
+    checks
 }
 
 fn no_driver(unavailable: Unavailable) -> Check {
@@ -86,14 +110,14 @@ fn card(index: usize, card: &Result<Card, String>) -> Check {
             GPU,
             format!("GPU {index}: {problem}"),
             format!(
-                "check this user's access to /dev/nvidia*; if permissions are not the cause, stop the worker and run `nvidia-smi --gpu-reset -i {index}`, or reboot"
+                "check this user's access to /dev/nvidia*; if permissions are not the cause, run `drigs worker maintain` and `nvidia-smi --gpu-reset -i {index}`, or reboot"
             ),
         ),
         Ok(card) if card.parts.is_empty() => Check::warning(
             GPU,
             format!("GPU {index}: MIG is enabled, but there are no instances"),
             format!(
-                "create MIG instances, or stop the worker and run `nvidia-smi -i {index} -mig 0`"
+                "create MIG instances, or run `drigs worker maintain` and `nvidia-smi -i {index} -mig 0`"
             ),
         ),
         Ok(card) => {

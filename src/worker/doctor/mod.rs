@@ -5,12 +5,15 @@ mod apptainer;
 mod check;
 mod cluster;
 mod daemons;
+mod firewall;
 mod gpu;
 mod local_worker;
 mod programs;
+mod self_test;
 mod service;
 mod smi;
 mod system;
+mod test_jobs;
 
 use futures::future::LocalBoxFuture;
 
@@ -33,6 +36,13 @@ impl Doctor for MachineDoctor {
 }
 
 async fn run(scope: Scope<'_>) -> Vec<Check> {
+    let (mut checks, has_gpus) = gpu::checks().await;
+    if let Some((api, user)) = scope.api.zip(scope.self_test) {
+        checks.extend(
+            self_test::run(api, user, scope.name.unwrap_or_else(crate::host_name), has_gpus).await,
+        );
+        return checks;
+    }
     let mut cluster = match scope.api {
         Some(api) => Cluster::query(api, scope.name).await,
         None => Cluster::default(),
@@ -40,7 +50,7 @@ async fn run(scope: Scope<'_>) -> Vec<Check> {
     if scope.is_unconfigured {
         cluster = cluster.or_local_worker(scope.data_dir);
     }
-    let (mut checks, has_gpus) = gpu::checks().await;
+    checks.extend(firewall::checks(cluster.worker.as_ref(), &cluster.workers).await);
     checks.extend(blocking(move || system::checks(cluster.worker.as_ref(), has_gpus)).await);
     checks.extend(blocking(accounts::checks).await);
     checks.extend(cluster.checks);

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::net::TcpSocket;
 
-use super::env::env_var;
+use super::{env::env_var, nccl};
 use crate::{
     attempt_dir::{Portion, Rank, outcome_now},
     system::machine::interface_with,
@@ -80,7 +80,8 @@ impl Gang {
     pub fn defaults(&self) -> impl Iterator<Item = (String, String)> + '_ {
         // Without `=`, NCCL treats the name as a prefix: `eth1` would also match `eth10`.
         let interfaces = self.interface.iter().flat_map(|name| {
-            [("GLOO_SOCKET_IFNAME", name.clone()), ("NCCL_SOCKET_IFNAME", format!("={name}"))]
+            let for_nccl = nccl::system_interface().unwrap_or_else(|| format!("={name}"));
+            [("GLOO_SOCKET_IFNAME", name.clone()), (nccl::INTERFACE, for_nccl)]
         });
         // Make ranks fail instead of hang when a peer dies.
         let fail_fast = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", String::from("1"));

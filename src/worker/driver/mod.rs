@@ -7,6 +7,7 @@ pub(super) mod env;
 pub mod gang;
 pub mod gpu_env;
 pub mod native;
+pub(crate) mod nccl;
 pub(crate) mod secrets;
 pub mod steps;
 

@@ -3,6 +3,7 @@
 
 use super::{
     GpuSnapshot,
+    cuda::Checks,
     fault_history::{Fault, FaultHistory},
     guard::Tenant,
 };
@@ -60,27 +61,41 @@ impl PendingFailures {
         None
     }
 
+    pub fn contains(&self, attempt: AttemptId) -> bool {
+        self.0.iter().any(|it| it.tenant.attempt == attempt)
+    }
+
     /// Returns the results of failed attempts that were held back for a GPU diagnosis, once the cause is known or the wait has
     /// timed out. Each result is returned only once.
     pub fn diagnose(
         &mut self,
         snapshot: &GpuSnapshot,
         history: &FaultHistory,
+        checks: &Checks,
     ) -> Vec<(AttemptId, Ending)> {
         let now = BootTime::now();
         let is_ready = |failure: &mut Failure| {
             let waited = now.since(failure.since);
             match failure.tenant.gpus.iter().any(|grant| snapshot.suspected.contains(&grant.gpu)) {
+                _ if failure.tenant.gpus.iter().any(|it| checks.is_pending(&it.gpu)) => false,
                 true => waited > LEAK_TIMEOUT,
                 false => snapshot.looked_at > failure.since || waited > POLL_TIMEOUT,
             }
         };
-        self.0.extract_if(.., is_ready).map(|failure| failure.diagnose(snapshot, history)).collect()
+        self.0
+            .extract_if(.., is_ready)
+            .map(|failure| failure.diagnose(snapshot, history, checks))
+            .collect()
     }
 }
 
 impl Failure {
-    fn diagnose(self, snapshot: &GpuSnapshot, history: &FaultHistory) -> (AttemptId, Ending) {
+    fn diagnose(
+        self,
+        snapshot: &GpuSnapshot,
+        history: &FaultHistory,
+        checks: &Checks,
+    ) -> (AttemptId, Ending) {
         let Failure { tenant, mut outcome, may_lack_vram, .. } = self;
         let conditions = history.conditions(tenant.attempt);
         if outcome.reason == EndReason::Exit && may_lack_vram && conditions.is_full {
@@ -96,6 +111,12 @@ impl Failure {
         if let Some(fault) = fault {
             outcome.reason = EndReason::GpuFault;
             outcome.message = Some(fault.to_string());
+        } else if let Some(fault) =
+            tenant.gpus.iter().find_map(|it| checks.fault(&it.gpu)).filter(|_| crashed)
+        {
+            // No `GpuFault`, because a job ends at its second one, and an upgrade breaks several machines in one night.
+            outcome.blameless = true;
+            outcome.append_message(&format!("the job's GPU is quarantined: {fault}"));
         } else if lacked_vram && is_starved {
             outcome.blameless = true;
             outcome.append_message(VRAM_TAKEN);
@@ -153,7 +174,7 @@ mod tests {
                 ..GpuSnapshot::default()
             };
             history.record(&tenants, &snapshot);
-            for (_, outcome) in failures.diagnose(&snapshot, &history) {
+            for (_, outcome) in failures.diagnose(&snapshot, &history, &Checks::default()) {
                 let blame = if outcome.blameless { ", blameless" } else { "" };
                 output += &format!(" -> {}{blame}\n", outcome.reason);
             }

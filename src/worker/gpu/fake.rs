@@ -40,6 +40,8 @@ impl Fake {
         fs::copy(&library, &temp)
             .and_then(|_| fs::rename(&temp, &installed))
             .with_context(|| format!("cannot copy {} to {}", library.display(), dir.display()))?;
+        // The mock is also the CUDA driver. The link exists after the first start.
+        let _ = std::os::unix::fs::symlink("libnvidia-ml.so.1", dir.join("libcuda.so.1"));
         let state = dir.join("state.json");
         if !state.exists() {
             fs::write(&state, self.state(worker))

@@ -1,5 +1,7 @@
 //! Discovers and monitors the worker's GPUs.
 
+pub(crate) mod cuda;
+mod device_groups;
 mod failures;
 mod fake;
 mod fault_history;
@@ -7,12 +9,21 @@ pub mod guard;
 pub(super) mod idle;
 mod mig;
 pub mod nvml;
+mod policy;
 mod reported;
 mod simulated;
 mod snapshot;
 mod unclaimed;
 
-use std::{path::Path, str::FromStr, sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    str::FromStr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use anyhow::bail;
 use tokio::{
@@ -23,18 +34,24 @@ use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use self::{
+    cuda::Checks,
     failures::PendingFailures,
     fake::Fake,
     fault_history::FaultHistory,
     guard::{Guard, Mode, Reading, Tenant, User, Verdict},
     nvml::Owner,
+    policy::Policy,
     simulated::Simulated,
     unclaimed::Unclaimed,
 };
 pub use self::{reported::ReportedGpus, snapshot::GpuSnapshot};
-use crate::attempt_dir::Exit;
+use crate::{
+    attempt_dir::Exit,
+    system::account::{Account, RunAs},
+};
 use drigs_core::model::{
-    AttemptId, CudaVersion, Ending, Gpu, GpuGrant, GpuUsage, GpuUuid, VramGuard,
+    AttemptId, CudaVersion, Ending, Gpu, GpuGrant, GpuHealth, GpuRules, GpuUsage, GpuUuid, Problem,
+    VramGuard,
 };
 
 /// The source of a worker's GPUs.
@@ -65,6 +82,10 @@ pub struct Gpus {
     history: FaultHistory,
     failures: PendingFailures,
     unclaimed: Unclaimed,
+    policy: Policy,
+    checks: Checks,
+    /// Makes the watcher close the driver.
+    must_close: Arc<AtomicBool>,
     /// The background task that polls the NVIDIA driver. `None` if GPUs are disabled, or are simulated without a driver.
     watcher: Option<AbortOnDropHandle<()>>,
 }
@@ -92,13 +113,16 @@ impl Gpus {
             Inventory::Auto => None,
             Inventory::Fake(fake) => Some(fake.install(data_dir, worker)?),
         };
+        let mut fixed = Gpus::fixed(Vec::new());
+        fixed.checks.probe.library.clone_from(&library);
         let (watcher, mut snapshot) = nvml::Watcher::new(library, data_dir, boot_id);
+        let must_close = watcher.must_close.clone();
         let poll_now = Arc::new(Notify::new());
         let watcher = AbortOnDropHandle::new(tokio::spawn(watcher.run(poll_now.clone())));
         // After a timeout, the snapshot still holds the GPUs from the worker's previous run.
         let _ = timeout(FIRST_POLL_TIMEOUT, snapshot.changed()).await;
         let guard = Guard::new(guard);
-        Ok(Gpus { snapshot, poll_now, guard, watcher: Some(watcher), ..Gpus::fixed(Vec::new()) })
+        Ok(Gpus { snapshot, poll_now, guard, must_close, watcher: Some(watcher), ..fixed })
     }
 
     fn fixed(gpus: Vec<Gpu>) -> Gpus {
@@ -116,8 +140,91 @@ impl Gpus {
             history: FaultHistory::default(),
             failures: PendingFailures::default(),
             unclaimed: Unclaimed::default(),
+            policy: Policy::default(),
+            checks: Checks::default(),
+            must_close: Arc::default(),
             watcher: None,
         }
+    }
+
+    /// Applies the worker's flags.
+    pub(crate) fn configure(&mut self, withheld: &[String], cuda_check: bool, run_as: &RunAs) {
+        (self.policy.withheld, self.policy.cuda_check) =
+            (withheld.to_vec(), cuda_check && self.watcher.is_some());
+        // A mock driver is in the worker's private directory.
+        if *run_as != RunAs::Agent && self.checks.probe.library.is_none() {
+            // What `nobody` can do, every user's account can.
+            self.checks.probe.account =
+                Some(run_as.shared_account().unwrap_or("nobody").to_owned());
+        }
+        if self.watcher.is_some() && std::env::var_os("CUDA_VISIBLE_DEVICES").is_some() {
+            tracing::warn!(
+                "a worker ignores CUDA_VISIBLE_DEVICES; use --withhold-gpus to keep jobs off a GPU"
+            );
+        }
+    }
+
+    /// Applies the cluster's settings.
+    pub(crate) fn follow(&mut self, rules: &GpuRules, maintenance: bool) {
+        (self.policy.rules, self.policy.maintenance) = (Some(rules.clone()), maintenance);
+    }
+
+    /// Advances the CUDA checks and the maintenance. `held` lists the GPUs of the attempts that have started.
+    pub(crate) fn update<'a>(&mut self, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) {
+        let held = Vec::from_iter(held);
+        let must_close = self.policy.maintenance && held.is_empty();
+        if self.must_close.swap(must_close, Ordering::Relaxed) != must_close {
+            self.poll_now.notify_one();
+        }
+        let snapshot = self.snapshot.borrow();
+        let is_in_use = |gpu: &Gpu| {
+            let has_foreign = |it: &GpuUsage| {
+                it.gpu == gpu.uuid && it.foreign - it.desktop > Gpu::idle_allowance(gpu.memory)
+            };
+            held.iter().any(|(id, it)| **it == gpu.uuid && !self.failures.contains(*id))
+                || snapshot.usage.iter().any(has_foreign)
+        };
+        let is_enabled = self.policy.checks_cuda() && !must_close && !snapshot.is_closed;
+        let offered = snapshot
+            .gpus
+            .iter()
+            .filter(|it| is_enabled && it.is_healthy() && self.policy.withholds(it).is_none());
+        self.checks.update(
+            &Vec::from_iter(offered.map(|it| (it, is_in_use(it)))),
+            &snapshot,
+            &self.poll_now,
+        );
+    }
+
+    /// Whether a job on these GPUs must wait for a CUDA check.
+    pub(crate) fn is_checking(&self, grants: &[GpuGrant]) -> bool {
+        grants.iter().any(|it| self.checks.is_pending(&it.gpu))
+    }
+
+    /// Returns why a job cannot have these GPUs, which the leader did not know when it placed the job.
+    pub(crate) fn obstacle(&self, grants: &[GpuGrant]) -> Option<String> {
+        let snapshot = self.snapshot.borrow();
+        snapshot.gpus.iter().filter(|gpu| grants.iter().any(|it| it.gpu == gpu.uuid)).find_map(
+            |gpu| {
+                let withheld =
+                    self.policy.withholds(gpu).map(|it| format!("{}{it}", Gpu::WITHHELD));
+                Some(format!(
+                    "GPU {}: {}",
+                    gpu.index,
+                    withheld.or_else(|| self.checks.fault(&gpu.uuid))?
+                ))
+            },
+        )
+    }
+
+    pub(crate) fn add_device_groups(&self, account: &mut Account) {
+        if self.watcher.is_some() {
+            device_groups::add(account, self.checks.probe.library.as_deref());
+        }
+    }
+
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
+        self.checks.problem().into_iter().chain(self.policy.problem(&self.snapshot.borrow().gpus))
     }
 
     /// Returns the GPUs to offer to the scheduler. `held` lists the GPUs that this worker's attempts are using. If a card's MIG
@@ -125,6 +232,16 @@ impl Gpus {
     pub fn offer<'a>(&self, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) -> GpuSnapshot {
         let mut snapshot = self.now();
         mig::quarantine_repartitioned(&mut snapshot, held);
+        let is_closed = snapshot.is_closed || self.watcher.is_none() && self.policy.maintenance;
+        for gpu in &mut snapshot.gpus {
+            if let Some(reason) =
+                is_closed.then_some(Gpu::MAINTENANCE).or(self.policy.withholds(gpu))
+            {
+                gpu.withhold(reason);
+            } else if let Some(reason) = self.checks.fault(&gpu.uuid) {
+                gpu.health = GpuHealth::Quarantined { reason };
+            }
+        }
         snapshot
     }
 
@@ -194,13 +311,20 @@ impl Gpus {
             return Some(exit.to_ending());
         }
         self.poll_now.notify_one();
-        self.failures.defer(tenant, exit)
+        let grants = tenant.gpus.clone();
+        let outcome = self.failures.defer(tenant, exit);
+        // A container or a setup command fails at the start if the driver is broken.
+        if outcome.as_ref().is_none_or(|it| it.reason == drigs_core::model::EndReason::StartFailed)
+        {
+            grants.iter().for_each(|it| self.checks.request(&it.gpu));
+        }
+        outcome
     }
 
     /// Returns the outcomes of failed attempts that are now ready to report. A failure is held back until a poll of the GPU driver
     /// can show whether a GPU fault caused it.
     pub fn take_outcomes(&mut self) -> Vec<(AttemptId, Ending)> {
-        self.failures.diagnose(&self.now(), &self.history)
+        self.failures.diagnose(&self.now(), &self.history, &self.checks)
     }
 }
 

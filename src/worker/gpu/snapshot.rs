@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use crate::system::{clock::BootTime, process::Process};
 use drigs_core::model::{Bytes, CudaVersion, Gpu, GpuGrant, GpuUsage, GpuUuid, topology::Topology};
 
@@ -30,6 +32,27 @@ pub struct GpuSnapshot {
     pub trouble: Option<String>,
     /// Start time of the poll that produced this snapshot.
     pub looked_at: BootTime,
+    pub modes: BTreeMap<GpuUuid, Modes>,
+    /// A number that changes when the driver's libraries are replaced.
+    pub driver_files: u64,
+    /// Whether the worker has closed the driver for [maintenance](Gpu::MAINTENANCE).
+    pub is_closed: bool,
+}
+
+/// The states of a card that decide whether CUDA can start on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Modes {
+    pub compute: Option<ComputeMode>,
+    /// Whether the card belongs to an NVLink fabric, but is not registered with it.
+    pub lacks_fabric: bool,
+}
+
+/// How many processes may have a context on a card: any number, one or none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ComputeMode {
+    Shared,
+    Exclusive,
+    Prohibited,
 }
 
 impl GpuSnapshot {

@@ -21,6 +21,8 @@ pub struct SetupError {
     pub message: String,
     /// Whether the project is the cause, so that no other worker need try.
     pub is_final: bool,
+    /// See [`Ending::cuda_code`](drigs_core::model::Ending::cuda_code).
+    pub cuda_code: Option<Box<drigs_core::model::CudaCode>>,
     /// What the failed program wrote, if that is not shown yet.
     #[serde(skip)]
     pub output: String,
@@ -34,7 +36,7 @@ impl SetupError {
 
 impl From<String> for SetupError {
     fn from(message: String) -> SetupError {
-        SetupError { message, is_final: false, output: String::new() }
+        SetupError { message, is_final: false, cuda_code: None, output: String::new() }
     }
 }
 

@@ -25,7 +25,9 @@ use std::{
 pub use self::{
     command::SetupError,
     plan::plan,
-    settings::{CHANGES_DIR, ENV_DIR, Entry, JobDirs, MAX_SETUP_TIME, SETUP_DONE, Setup},
+    settings::{
+        CHANGES_DIR, CudaTarget, ENV_DIR, Entry, JobDirs, MAX_SETUP_TIME, SETUP_DONE, Setup,
+    },
 };
 use self::{
     command::{cannot, notice, run},
@@ -127,6 +129,10 @@ impl Setup {
             notice("running the setup command");
             let mut command = command::shell(script);
             run(command.envs(&launch.env).envs(&added), "the setup command")?;
+        }
+        // The setup command may have replaced packages.
+        if let Some((wanted, target)) = self.environment.as_ref().zip(self.cuda.as_ref()) {
+            environment::cuda::check(wanted, &added, target)?;
         }
         Ok(added)
     }

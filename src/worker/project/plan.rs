@@ -43,6 +43,7 @@ pub fn plan(
     }
     let setup = (project.needs_setup() || in_apptainer).then(|| Setup {
         datasets: local,
+        cuda: None,
         dir: dir.path().join(ENV_DIR),
         environment: project.environment.clone(),
         programs: programs::all().map(|(it, path)| (it.program().to_owned(), path)).collect(),

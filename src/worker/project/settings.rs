@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::system::account::Account;
-use drigs_core::model::{Dataset, Environment, GitState, Millis};
+use drigs_core::model::{CudaVersion, Dataset, Environment, GitState, Gpu, Millis};
 
 /// The subdirectory of an attempt's directory that holds its environment. It is deleted when the attempt is archived.
 pub const ENV_DIR: &str = "env";
@@ -41,6 +41,16 @@ pub struct Setup {
     /// Set if the working directory gets a Git repository.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub git: Option<GitState>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cuda: Option<CudaTarget>,
+}
+
+/// What the CUDA packages of an environment must be able to use.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CudaTarget {
+    pub gpus: Vec<Gpu>,
+    pub driver: Option<CudaVersion>,
+    pub min_cuda: Option<CudaVersion>,
 }
 
 /// A dataset of an attempt on this worker.

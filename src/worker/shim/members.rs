@@ -135,9 +135,12 @@ impl Members {
             WaitStatus::Exited(code) => match member.main.check_start() {
                 Ok(()) => match member.docker_failure(code, launch) {
                     None => Ended::Exit(code),
-                    Some(RunFailure { cause: Cause::Rejected, message }) => {
-                        Ended::StartFailed { message, errno: None, is_final: false }
-                    }
+                    Some(RunFailure { cause: Cause::Rejected, message }) => Ended::StartFailed {
+                        message,
+                        errno: None,
+                        is_final: false,
+                        cuda_code: None,
+                    },
                     Some(RunFailure { cause, message }) => {
                         self.container_never_started = cause == Cause::DaemonUnreachable;
                         Ended::WorkerFailed { message }

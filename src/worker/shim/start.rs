@@ -77,6 +77,7 @@ pub struct StartError {
     message: String,
     errno: Option<i32>,
     fault: Fault,
+    cuda_code: Option<Box<drigs_core::model::CudaCode>>,
 }
 
 /// What caused a [`StartError`].
@@ -252,11 +253,11 @@ impl StartError {
     }
 
     pub fn into_ended(self) -> Ended {
-        let StartError { message, errno, fault } = self;
+        let StartError { message, errno, fault, cuda_code } = self;
         match fault {
             Fault::Worker => Ended::WorkerFailed { message },
             Fault::Settings | Fault::Project => {
-                Ended::StartFailed { message, errno, is_final: fault == Fault::Project }
+                Ended::StartFailed { message, errno, is_final: fault == Fault::Project, cuda_code }
             }
         }
     }
@@ -267,7 +268,7 @@ impl StartError {
 
     pub fn group(error: io::Error) -> Self {
         let message = format!("cannot set up the job's cgroup: {}", error_text(&error));
-        StartError { message, errno: error.raw_os_error(), fault: Fault::Worker }
+        StartError { message, errno: error.raw_os_error(), fault: Fault::Worker, cuda_code: None }
     }
 
     pub fn secrets(error: io::Error) -> Self {
@@ -280,17 +281,22 @@ impl StartError {
     pub fn runtime_dir(error: io::Error) -> Self {
         let message =
             format!("cannot create the job's temporary directory: {}", error_text(&error));
-        StartError { message, errno: error.raw_os_error(), fault: Fault::Worker }
+        StartError { message, errno: error.raw_os_error(), fault: Fault::Worker, cuda_code: None }
     }
 
     pub fn lease_expired() -> Self {
         let message = "the worker lost contact with the controllers before the job could start";
-        StartError { message: message.to_owned(), errno: None, fault: Fault::Worker }
+        StartError {
+            message: message.to_owned(),
+            errno: None,
+            fault: Fault::Worker,
+            cuda_code: None,
+        }
     }
 
     /// Returns a failure that the job's own settings caused.
     pub fn new(message: impl Into<String>) -> Self {
-        StartError { message: message.into(), errno: None, fault: Fault::Settings }
+        StartError { message: message.into(), errno: None, fault: Fault::Settings, cuda_code: None }
     }
 
     fn failed(step: Step, error: &io::Error, launch: &Launch) -> Self {
@@ -316,12 +322,13 @@ impl StartError {
             Step::Script | Step::Exec | Step::Setup => false,
         };
         let errno = error.raw_os_error();
-        let fault = match error.get_ref().and_then(|it| it.downcast_ref()) {
+        let setup: Option<&SetupError> = error.get_ref().and_then(|it| it.downcast_ref());
+        let fault = match setup {
             Some(SetupError { is_final: true, .. }) => Fault::Project,
             _ if is_workers_step || errno.is_some_and(is_machine_error) => Fault::Worker,
             _ => Fault::Settings,
         };
-        StartError { message, errno, fault }
+        StartError { message, errno, fault, cuda_code: setup.and_then(|it| it.cuda_code.clone()) }
     }
 }
 
@@ -331,6 +338,7 @@ impl From<io::Error> for StartError {
             message: format!("cannot start a process: {}", error_text(&error)),
             errno: error.raw_os_error(),
             fault: Fault::Worker,
+            cuda_code: None,
         }
     }
 }
@@ -524,6 +532,7 @@ fn resolve(
     notices.extend(restored.lines().map(str::to_owned));
     resolved.env.extend(launch.checkpoints.iter().flat_map(|it| it.restore_with_notices(notices)));
     notices.extend(activate(&mut resolved.env));
+    crate::driver::nccl::apply_user_file(&mut resolved.env);
     if let Some(setup) = &launch.setup {
         setup.build(&mut resolved, mounter).map_err(setup_error)?;
     }
@@ -706,13 +715,13 @@ mod tests {
         check(
             reported(Step::Exec, libc::ENOENT),
             expect![[
-                r#"StartFailed { message: "command `train` was not found in PATH=/usr/local/bin:/usr/bin:/bin", errno: Some(2), is_final: false }"#
+                r#"StartFailed { message: "command `train` was not found in PATH=/usr/local/bin:/usr/bin:/bin", errno: Some(2), is_final: false, cuda_code: None }"#
             ]],
         );
         check(
             reported(Step::WorkingDir, libc::EACCES),
             expect![[
-                r#"StartFailed { message: "cannot enter the working directory `/data`: permission denied", errno: Some(13), is_final: false }"#
+                r#"StartFailed { message: "cannot enter the working directory `/data`: permission denied", errno: Some(13), is_final: false, cuda_code: None }"#
             ]],
         );
         check(

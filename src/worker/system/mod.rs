@@ -6,6 +6,7 @@ pub(crate) mod logind;
 pub mod machine;
 pub(crate) mod private_account;
 pub mod process;
+pub(crate) mod reachability;
 pub(crate) mod space;
 pub(crate) mod sys;
 pub(crate) mod token_bucket;

@@ -2,6 +2,7 @@
 //! `state.json` in its directory (see `state.rs`).
 #![expect(unsafe_code, reason = "a C library writes through its callers' pointers")]
 
+mod cuda;
 mod state;
 
 use std::{
@@ -15,8 +16,8 @@ use std::{
 
 use nvml_wrapper_sys::bindings::{
     field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, nvmlDevice_t, nvmlEventData_t, nvmlEventSet_t,
-    nvmlFieldValue_t, nvmlMemory_t, nvmlMemory_v2_t, nvmlPciInfo_t, nvmlProcessUtilizationSample_t,
-    nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH,
+    nvmlFieldValue_t, nvmlGpuFabricInfo_t, nvmlMemory_t, nvmlMemory_v2_t, nvmlPciInfo_t,
+    nvmlProcessUtilizationSample_t, nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH,
     nvmlReturn_enum_NVML_ERROR_FUNCTION_NOT_FOUND, nvmlReturn_enum_NVML_ERROR_GPU_IS_LOST,
     nvmlReturn_enum_NVML_ERROR_INSUFFICIENT_SIZE, nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT,
     nvmlReturn_enum_NVML_ERROR_NOT_FOUND, nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED,
@@ -128,7 +129,7 @@ library! {
     nvmlShutdown() => |_| Ok(());
     nvmlSystemGetDriverVersion(text: *mut c_char, size: c_uint) => |it| put_text(text, size, &it.driver);
     nvmlSystemGetNVMLVersion(text: *mut c_char, size: c_uint) => |it| put_text(text, size, &it.driver);
-    nvmlSystemGetCudaDriverVersion_v2(out: *mut c_int) => |_| put(out, 12_040);
+    nvmlSystemGetCudaDriverVersion_v2(out: *mut c_int) => |it| put(out, it.cuda);
     nvmlDeviceGetCount_v2(out: *mut c_uint) => |it| put(out, it.gpus.len() as c_uint);
     nvmlDeviceGetHandleByIndex_v2(index: c_uint, out: *mut nvmlDevice_t) => |it| {
         it.inject_fault("nvmlDeviceGetHandleByIndex_v2", Some(index as usize))?;
@@ -158,6 +159,11 @@ library! {
 device! {
     nvmlDeviceGetIndex(out: *mut c_uint) => |it| put(out, it.whole(Some(it.index as c_uint))?);
     nvmlDeviceGetMinorNumber(out: *mut c_uint) => |it| put(out, it.whole(it.gpu.minor.or(Some(it.index as c_uint)))?);
+    nvmlDeviceGetComputeMode(out: *mut c_uint) => |it| put(out, it.whole(it.gpu.compute_mode)?);
+    nvmlDeviceGetGpuFabricInfo(out: *mut nvmlGpuFabricInfo_t) => |it| {
+        let (state, status) = it.whole(it.gpu.fabric)?;
+        put(out, nvmlGpuFabricInfo_t { clusterUuid: [0; 16], status, cliqueId: 0, state })
+    };
     nvmlDeviceGetNumaNodeId(out: *mut c_uint) => |it| put(out, it.whole(it.gpu.numa_node)?);
     nvmlDeviceGetFieldValues(count: c_int, fields: *mut nvmlFieldValue_t) => |it| {
         (0..count as isize).try_for_each(|slot| fill_field(it, fields.wrapping_offset(slot)))

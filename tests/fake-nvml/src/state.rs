@@ -19,11 +19,13 @@ use serde::Deserialize;
 #[serde(default, deny_unknown_fields)]
 pub struct State {
     pub driver: String,
+    /// The driver's CUDA version, such as 12040 for 12.4.
+    pub cuda: i32,
     /// Simulates a driver older than R510, which lacks the newer functions.
     pub old_driver: bool,
     /// Size in bytes of a process list entry: 16, 24 or 32, depending on the driver version.
     pub process_entry: usize,
-    /// Injected faults, by NVML function name.
+    /// Injected faults, by the name of an NVML or CUDA function.
     pub faults: BTreeMap<String, Fault>,
     pub gpus: Vec<Gpu>,
 }
@@ -54,6 +56,10 @@ pub struct Gpu {
     /// The recovery action that the driver requests: 0 for none, 1 for a reset, 2 for a reboot.
     pub recovery_action: Option<u32>,
     pub capability: [i32; 2],
+    /// An `nvmlComputeMode_t`.
+    pub compute_mode: Option<u32>,
+    /// The `state` and `status` of `nvmlGpuFabricInfo_t`.
+    pub fabric: Option<(u8, nvmlReturn_t)>,
     /// VRAM in bytes; `null` where the GPU shares the machine's memory.
     pub memory: Option<u64>,
     /// VRAM reserved by the driver, in bytes.
@@ -113,6 +119,7 @@ impl Default for State {
     fn default() -> Self {
         State {
             driver: String::from("550.54.15"),
+            cuda: 12_040,
             old_driver: false,
             process_entry: 24,
             faults: BTreeMap::new(),
@@ -132,6 +139,8 @@ impl Default for Gpu {
             numa_node: None,
             recovery_action: None,
             capability: [8, 0],
+            compute_mode: Some(0),
+            fabric: None,
             memory: Some(40 << 30),
             reserved: 600 << 20,
             leaked: 0,
@@ -216,7 +225,7 @@ fn is_alive(pid: u32) -> bool {
 }
 
 /// Returns the library's directory. Each copy of the library simulates a separate machine.
-fn library_dir() -> &'static Path {
+pub fn library_dir() -> &'static Path {
     static HOME: OnceLock<PathBuf> = OnceLock::new();
     HOME.get_or_init(|| {
         let library =

@@ -4,8 +4,8 @@ use super::wire::{Malformed, Wire, invalid};
 use crate::api::{Consistency, SecretOwner};
 use crate::rpc::proto;
 use drigs_core::model::{
-    CudaVersion, Dataset, DatasetChange, DatasetId, DatasetRef, DatasetSource, DatasetUse,
-    Environment, GitHistory, GitState, GitTag, NewDataset, Project, Results,
+    CudaCode, CudaVersion, Dataset, DatasetChange, DatasetId, DatasetRef, DatasetSource,
+    DatasetUse, Environment, GitHistory, GitState, GitTag, NewDataset, Project, Results,
 };
 
 message!(Project <=> Project in "project." { environment, setup, datasets, min_cuda, git, left_out });
@@ -13,6 +13,7 @@ message!(Environment <=> Environment { file, python, extras, with, resolve_at: r
 message!(GitState <=> GitState { commit, dirty, history });
 message!(GitHistory <=> GitHistory { commits, time, abbrev, branch, modified, tags });
 message!(GitTag <=> GitTag { name, distance, annotated });
+message!(CudaCode <=> CudaCode { package, cuda, binaries, ptx });
 message!(CudaVersion <=> CudaVersion { major, minor });
 message!(Results <=> Results { values, error });
 

@@ -4,8 +4,8 @@ use super::wire::{Malformed, Wire, invalid};
 use crate::rpc::proto;
 use drigs_core::model::{
     BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Bytes, Capabilities, Downloads,
-    Input, InputTree, Remote, SecretChange, SecretId, Service, Setting, Settings, TreeRef,
-    UserName, is_default,
+    GpuRules, Input, InputTree, Remote, SecretChange, SecretId, Service, Setting, Settings,
+    TreeRef, UserName, is_default,
 };
 
 message!(Remote <=> Remote in "remote." {
@@ -56,7 +56,21 @@ oneof!(Setting <=> setting::Kind {
     Failover { timeout: timeout_ms },
     Protection(enabled),
     ReleaseModel(name),
+    WithholdGpu { gpu, reason },
+    CudaCheck(enabled),
 });
+convert!(
+    GpuRules,
+    Option<proto::GpuRules>,
+    |rules| (!is_default(rules)).then(|| proto::GpuRules {
+        withheld: rules.withheld.clone(),
+        skips_cuda_check: rules.skips_cuda_check,
+    }),
+    |rules, _| {
+        let proto::GpuRules { withheld, skips_cuda_check } = rules.unwrap_or_default();
+        Ok(GpuRules { withheld, skips_cuda_check })
+    }
+);
 message!((Bytes, UserName) <=> UserStorageQuota { quota_bytes, user });
 // An absent message means the default settings, because older controllers send none.
 convert!(
@@ -70,6 +84,7 @@ convert!(
         private_jobs: settings.private_jobs,
         protection: settings.protection,
         failover_ms: settings.failover.to_proto(),
+        gpus: settings.gpus.to_proto(),
     }),
     |settings, field| {
         let Some(settings) = settings else { return Ok(Settings::default()) };
@@ -81,6 +96,7 @@ convert!(
             private_jobs: settings.private_jobs,
             protection: settings.protection,
             failover: Wire::from_proto(settings.failover_ms, field)?,
+            gpus: Wire::from_proto(settings.gpus, field)?,
         })
     }
 );

@@ -100,7 +100,7 @@ convert!(
 );
 
 message!(Welcome <=> Welcome in "welcome." {
-    worker, epoch, cluster_id, term, controllers, lost_after, protection, removed_users,
+    worker, epoch, cluster_id, term, controllers, lost_after, protection, removed_users, gpus, maintenance,
     // A lease of zero would stop every job at once.
     lease: lease_ms where is_set,
 });

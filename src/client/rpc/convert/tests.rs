@@ -43,6 +43,10 @@ fn settings_round_trip() {
             max_files_size: Bytes(10),
             private_jobs: true,
             failover: Some(Millis(11)),
+            gpus: drigs_core::model::GpuRules {
+                withheld: [("GPU-a".into(), "display".into())].into(),
+                skips_cuda_check: true,
+            },
         },
         ..samples::rules()
     };

@@ -209,6 +209,8 @@ async fn session_messages_round_trip() {
         ControllerMessage::Welcome(Welcome {
             protection: true,
             removed_users: Default::default(),
+            gpus: Default::default(),
+            maintenance: true,
             worker: WorkerId(3),
             epoch: Epoch(2),
             cluster_id: "c".into(),

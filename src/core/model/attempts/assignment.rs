@@ -62,7 +62,7 @@ pub struct Assignment {
     pub user: Option<UserName>,
     /// How long the attempt may leave its GPUs idle before it is warned or stopped, as set by the job's queue.
     pub idle_gpus: IdleGpuRule,
-    /// All nodes of the attempt, in order. Empty unless the job has steps.
+    /// All nodes of the attempt, in order. Empty unless the job has steps, or 2 to 64 nodes.
     pub node_list: Vec<AllocatedNode>,
 }
 

@@ -121,6 +121,11 @@ pub struct Ending {
     #[serde(skip)]
     #[doc(hidden)]
     pub is_final: bool,
+    /// The package that caused this start failure, because it cannot use the worker's driver or GPUs. The state machine moves it
+    /// to the job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub cuda_code: Option<Box<crate::model::CudaCode>>,
     /// What the attempt wrote to its results file on one node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub results: Option<Box<Results>>,
@@ -272,6 +277,7 @@ impl Ending {
             ran_for: None,
             metrics: None,
             is_final: false,
+            cuda_code: None,
             results: None,
         }
     }

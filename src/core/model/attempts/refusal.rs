@@ -1,10 +1,20 @@
-//! The workers that could not start a job's tasks.
+//! The workers and GPUs that could not run a job's tasks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{WorkerName, counted};
+use crate::model::{CudaCode, QuickFailures, WorkerName, counted, is_default};
+
+/// What a job's attempts have shown about where it runs, besides its [`Refusals`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Findings {
+    /// The job's packages that some worker could not run.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cuda_code: BTreeSet<CudaCode>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub quick_failures: QuickFailures,
+}
 
 /// The workers that have refused a job, by name. A worker *refuses* a job when an attempt ends there with
 /// [`StartFailed`](crate::model::EndReason::StartFailed). The scheduler avoids these workers for all tasks of the job.

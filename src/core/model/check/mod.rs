@@ -540,8 +540,20 @@ fn check_setting(setting: &Setting) -> Check {
                 ),
             )
         }
+        Setting::WithholdGpu { gpu, reason } => {
+            let is_valid =
+                |text: &String| (1..=256).contains(&text.len()) && find_control(text).is_none();
+            match is_valid(gpu) && reason.iter().all(is_valid) {
+                true => Ok(()),
+                false => invalid(
+                    "reason",
+                    "the reason and the UUID must have 1 to 256 bytes, without control characters",
+                ),
+            }
+        }
         Setting::ReleaseModel(name) => check_model(name),
         Setting::Retention(_)
+        | Setting::CudaCheck(_)
         | Setting::MaxFilesSize(_)
         | Setting::Protection(_)
         | Setting::PrivateJobs(_)

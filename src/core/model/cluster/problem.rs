@@ -39,6 +39,8 @@ named_enum! {
         Queue = "queue",
         /// A worker cannot delete the data of a removed user.
         Removal = "removal",
+        /// A job avoids a worker on which its tasks fail quickly.
+        Failures = "failures",
     }
 }
 

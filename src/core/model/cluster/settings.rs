@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Bytes, Millis, UserName};
+use crate::model::{Bytes, GpuRules, Millis, UserName, is_default};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
@@ -25,6 +25,8 @@ pub struct Settings {
     /// clusters have them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub protection: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub gpus: GpuRules,
 }
 
 /// A new value for one cluster setting.
@@ -46,6 +48,13 @@ pub enum Setting {
     Protection(bool),
     /// Lets any user take the name of a model that has ended.
     ReleaseModel(String),
+    /// Withholds the GPU with this UUID from new jobs or, without a reason, offers it again.
+    WithholdGpu {
+        gpu: String,
+        reason: Option<String>,
+    },
+    /// Whether workers test that CUDA starts.
+    CudaCheck(bool),
 }
 
 /// The default settings must never change. They are not stored in the replicated state, so controllers of different versions would
@@ -60,6 +69,7 @@ impl Default for Settings {
             private_jobs: false,
             failover: None,
             protection: false,
+            gpus: GpuRules::default(),
         }
     }
 }
@@ -84,6 +94,11 @@ impl Settings {
             Setting::PrivateJobs(enabled) => self.private_jobs = enabled,
             Setting::Failover { timeout } => self.failover = timeout,
             Setting::Protection(enabled) => self.protection = enabled,
+            Setting::WithholdGpu { gpu, reason: Some(reason) } => {
+                _ = self.gpus.withheld.insert(gpu, reason)
+            }
+            Setting::WithholdGpu { gpu, reason: None } => _ = self.gpus.withheld.remove(&gpu),
+            Setting::CudaCheck(enabled) => self.gpus.skips_cuda_check = !enabled,
             // The owners of model names are not among the settings.
             Setting::ReleaseModel(_) => {}
         }
@@ -104,6 +119,9 @@ impl fmt::Display for Setting {
             Setting::Failover { timeout: Some(timeout) } => write!(f, "failover: {timeout}"),
             Setting::Failover { timeout: None } => f.write_str("failover: off"),
             Setting::Protection(enabled) => write!(f, "protection: {enabled}"),
+            Setting::WithholdGpu { gpu, reason: Some(_) } => write!(f, "withheld {gpu}"),
+            Setting::WithholdGpu { gpu, reason: None } => write!(f, "resumed {gpu}"),
+            Setting::CudaCheck(enabled) => write!(f, "CUDA check: {enabled}"),
             Setting::ReleaseModel(name) => write!(f, "released the model name {name}"),
         }
     }

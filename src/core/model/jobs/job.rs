@@ -9,8 +9,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Blockers, DependencyKind, Ending, GpuUuid, IndexSet, JobId, JobSpec, Layout, Millis, Notified,
-    NotifyEvent, Refusals, Sleep, Timestamp, UserName, is_default,
+    Blockers, DependencyKind, Ending, Findings, GpuUuid, IndexSet, JobId, JobSpec, Layout, Millis,
+    Notified, NotifyEvent, Refusals, Sleep, Timestamp, UserName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -61,6 +61,9 @@ pub struct Job {
     /// `None` if there are none. Copies of this record share them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusals: Option<Arc<Refusals>>,
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub findings: Option<Arc<Findings>>,
     /// The ids of the workers that had the job's [`HostPaths`](crate::model::HostPaths) at its submission, if others lacked them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred: Option<Arc<IndexSet>>,
@@ -142,6 +145,7 @@ impl Job {
             revision: 0,
             notified: None,
             refusals: None,
+            findings: None,
             preferred: None,
             fallback: None,
             warning: None,

@@ -16,7 +16,7 @@ pub struct Project {
     pub setup: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub datasets: Vec<DatasetUse>,
-    /// The CUDA version that the driver of the job's GPUs must support.
+    /// The CUDA version that the driver of the job's GPUs must support. [`CudaVersion::NONE`] also turns off the check of its packages.
     #[serde(default, skip_serializing_if = "is_default")]
     pub min_cuda: Option<CudaVersion>,
     /// The state of the repository from which the job's files were uploaded.
@@ -165,7 +165,7 @@ impl Project {
 
     /// Whether the settings affect where or how the job runs. A Git commit alone does not.
     pub fn affects_run(&self) -> bool {
-        self.needs_setup() || self.min_cuda.is_some()
+        self.needs_setup() || self.min_cuda > Some(CudaVersion::NONE)
     }
 
     /// Whether a dataset appears in the working directory, which must then be the job's own.

@@ -393,7 +393,7 @@ impl JobSpec {
     /// Returns the CUDA version that the job's workers must support. A job without GPUs needs no driver.
     #[doc(hidden)]
     pub fn required_cuda(&self) -> Option<CudaVersion> {
-        self.project().min_cuda.filter(|_| self.request.gpus.count > 0)
+        self.project().min_cuda.filter(|it| self.request.gpus.count > 0 && *it != CudaVersion::NONE)
     }
 
     /// Returns the job's settings for batch scripts, such as steps and output files. Most jobs have none.
@@ -634,6 +634,12 @@ impl GpuRequest {
             && self
                 .min_compute_capability
                 .is_none_or(|min| gpu.compute_capability.is_some_and(|has| has >= min))
+    }
+
+    /// Whether the request's model selects a MIG slice, such as `A100 MIG 3g.40gb`, by more than the name of its card.
+    pub(crate) fn names_slice(&self, gpu: &Gpu) -> bool {
+        let (card, _) = gpu.model.split_once(" MIG").unwrap_or_default();
+        self.model.as_ref().is_some_and(|model| !contains_ignoring_case(card, model))
     }
 }
 

@@ -1,4 +1,4 @@
-use std::{fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,15 @@ pub enum GpuHealth {
     Quarantined {
         reason: String,
     },
+}
+
+/// The cluster's settings for GPUs, which the workers apply.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuRules {
+    /// The [withheld](Gpu::withhold) GPUs by UUID, each with the admin's reason.
+    pub withheld: BTreeMap<String, String>,
+    /// Whether workers do not test that CUDA starts.
+    pub skips_cuda_check: bool,
 }
 
 /// Live GPU telemetry from the driver. Reported every second and never replicated.
@@ -65,7 +74,43 @@ pub struct ComputeCapability {
     pub minor: u32,
 }
 
+impl GpuRules {
+    pub fn apply_to(&self, gpus: &mut [Gpu]) {
+        for gpu in gpus {
+            if let Some(reason) = self.withheld.get(gpu.uuid.as_str()) {
+                gpu.withhold(reason);
+            }
+        }
+    }
+}
+
 impl Gpu {
+    /// The start of the reason of a [withheld](Self::withhold) GPU.
+    #[doc(hidden)]
+    pub const WITHHELD: &str = "withheld: ";
+    /// A worker that is drained for this reason closes the driver when its GPU jobs have ended, and withholds its GPUs for it.
+    #[doc(hidden)]
+    pub const MAINTENANCE: &str = "GPU maintenance (drigs worker maintain)";
+
+    /// Keeps new jobs off the GPU, although it has no fault. It is stored as a quarantine, which every version respects.
+    #[doc(hidden)]
+    pub fn withhold(&mut self, reason: &str) {
+        self.health = GpuHealth::Quarantined { reason: format!("{}{reason}", Self::WITHHELD) };
+    }
+
+    /// Returns why the GPU is [withheld](Self::withhold), if it is.
+    #[doc(hidden)]
+    pub fn withheld_for(&self) -> Option<&str> {
+        match &self.health {
+            GpuHealth::Healthy => None,
+            GpuHealth::Quarantined { reason } => reason.strip_prefix(Self::WITHHELD),
+        }
+    }
+
+    pub(crate) fn is_mig_slice(&self) -> bool {
+        self.uuid.as_str().starts_with("MIG-")
+    }
+
     /// Rounds the VRAM size that the driver reports (`total`) up to the size on the GPU's data sheet.
     ///
     /// Most cards report slightly less than a whole number of GiB (an 80 GB H100: 81559 MiB). ECC on GDDR memory takes another

@@ -148,7 +148,10 @@ fn shortage(state: &State, class: &JobClass) -> String {
     }
     match problems.is_empty() {
         true => String::from("no single worker has all of the requested CPUs, memory and GPUs"),
-        false => problems.join("; "),
+        false => {
+            problems.join("; ")
+                + admitted.iter().find_map(|it| class.passed_over(it)).unwrap_or_default()
+        }
     }
 }
 

@@ -147,7 +147,8 @@ pub fn explain_with(
         result.lines.extend(active.describe(None));
     }
     result.lines.extend(describe_refusals(id, job));
-    if is_waiting && job.hold.is_none() && follows_preference(state, id, job) {
+    result.lines.extend(job.findings.iter().flat_map(|it| &it.cuda_code).map(ToString::to_string));
+    if is_waiting && job.hold.is_none() && follows_preference(state, id, job, view.now) {
         let what = match job.spec.project().datasets.is_empty() {
             true => "directory and Python environment",
             false => "datasets",

@@ -110,10 +110,13 @@ pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String>
             worker.memory
         ));
     }
+    let hint = class.passed_over(worker).unwrap_or_default();
     match class.matching_gpus(worker).count() {
         count if count >= gpus.count as usize => None,
-        0 => Some(describe_gpus(0, request)),
-        count => Some(format!("only {}, {} requested", describe_gpus(count, request), gpus.count)),
+        0 => Some(describe_gpus(0, request) + hint),
+        count => {
+            Some(format!("only {}, {} requested{hint}", describe_gpus(count, request), gpus.count))
+        }
     }
 }
 
@@ -123,13 +126,17 @@ fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String
     let request @ Request { cpus, .. } = &class.request.minimum;
     let wanted = request.gpus.count as usize;
     let free = eligible_gpus(class, worker).map_or(0, |gpus| capacity.usable(request, gpus).len());
-    let quarantined = worker.gpus.iter().filter(|gpu| !gpu.is_healthy()).count();
+    let quarantined =
+        worker.gpus.iter().filter(|gpu| !gpu.is_healthy() && gpu.withheld_for().is_none()).count();
     let quarantined =
         if quarantined > 0 { format!(", {quarantined} quarantined") } else { String::new() };
     if class.layout == Layout::Anywhere {
         missing.push(format!("{} free{quarantined}", counted(free, "GPU")));
     } else if free < wanted {
-        missing.push(format!("insufficient GPUs ({wanted} requested, {free} free{quarantined})"));
+        let hint = class.passed_over(worker).unwrap_or_default();
+        missing.push(format!(
+            "insufficient GPUs ({wanted} requested, {free} free{quarantined}){hint}"
+        ));
     }
     if *cpus > capacity.cpus {
         missing.push(format!("insufficient CPUs ({cpus} requested, {} free)", capacity.cpus));

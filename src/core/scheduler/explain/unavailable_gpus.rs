@@ -49,6 +49,9 @@ fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<
     for index in eligible.iter() {
         let (gpu, vram) = (&worker.gpus[index], &capacity.gpus[index]);
         match &gpu.health {
+            GpuHealth::Quarantined { reason } if gpu.withheld_for().is_some() => {
+                lines.push((format!("gpu-{} on {name} is {reason}", gpu.index), 1));
+            }
             GpuHealth::Quarantined { reason } => {
                 quarantined.entry(reason).or_default().push(gpu.index)
             }

@@ -238,7 +238,7 @@ impl Waiting<'_> {
     /// Returns what one worker must provide to run part of the job. This is the per-node request or, for a `--nodes any` job, one
     /// GPU with its share of the CPUs and memory.
     fn per_worker_class(&self) -> JobClass {
-        let mut class = job_class(self.state, self.id, self.job);
+        let mut class = job_class(self.state, self.id, self.job, self.now);
         if class.layout == Layout::Anywhere {
             // With `--nodes any`, a worker may contribute a single GPU.
             class.request = scale_request(&class.request, 1);

@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, iter, sync::Arc};
 use crate::level::EXIT_IMPLIES_START;
 use crate::level::{
     ATTEMPTS_FROM_ONE, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LOG_TAILS,
-    MACHINE_FAULT_FIRST, OOM_CAUSES, PROJECTS_LEVEL, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
+    MACHINE_FAULT_FIRST, OOM_CAUSES, PROJECTS_LEVEL, RULES, SHARED_CLUSTER_LEVEL,
+    USABLE_GPUS_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
     Attempt, AttemptId, Batch, EndReason, Ending, Epoch, GpuFaults, Job, JobId, Millis, Part,
@@ -332,13 +333,25 @@ impl State {
         let run =
             ran_for.map(|length| run_interval(length, ending.at, attempt.placed_at, self.now()));
         let at = run.map_or(self.now(), |(_, end)| end);
-        let metrics = ending.metrics;
+        let (metrics, cuda_code) = (ending.metrics, ending.cuda_code);
         let results =
             ending.results.filter(|it| level >= PROJECTS_LEVEL && it.size() <= Results::MAX_SIZE);
-        let ending =
-            Ending { at, blameless, tail, ran_for: None, metrics: None, results, ..ending };
+        let ending = Ending {
+            at,
+            blameless,
+            tail,
+            ran_for: None,
+            metrics: None,
+            results,
+            cuda_code: None,
+            ..ending
+        };
         let failed = !has_command_succeeded(&ending, level);
-        self.record_refusal(id.task, worker, &ending);
+        match cuda_code.filter(|_| level >= USABLE_GPUS_LEVEL) {
+            // The worker may have other GPUs that suit.
+            Some(code) => self.change_findings(id.task.job, |it| _ = it.cuda_code.insert(*code)),
+            None => self.record_refusal(id.task, worker, &ending),
+        }
         // A part with an exit code or signal did run, even if its start was never reported.
         let has_run = ending.exit_code.or(ending.signal).is_some() || lacks_results(&ending, level);
         if has_run && level >= EXIT_IMPLIES_START {
@@ -421,6 +434,7 @@ impl State {
         if attempt.stop == Some(StopReason::User) && !succeeded {
             ending.reason = EndReason::User;
         }
+        self.count_quick_failure(id.task.job, &attempt, &ending);
         let is_fatal = self.count_gpu_fault(id.task.job, &attempt);
         if is_fatal {
             ending.append_message("two GPUs failed under this job, so the job is not retried; if the hardware was at fault, use `drigs requeue`");

@@ -172,7 +172,10 @@ impl State {
         // Ending a hold says nothing about the workers' paths.
         let preferred = job.preferred.clone().filter(|_| job.hold.is_some());
         let fallback = job.fallback.clone().filter(|_| job.hold.is_some());
-        self.put_job(id, Job { hold: None, refusals: None, preferred, fallback, ..job.clone() });
+        self.put_job(
+            id,
+            Job { hold: None, refusals: None, findings: None, preferred, fallback, ..job.clone() },
+        );
         Ok(vec![Event::JobReleased(id)])
     }
 
@@ -450,6 +453,7 @@ impl State {
         job.hold = None;
         job.notified = None;
         job.refusals = None;
+        job.findings = None;
         if job.spec.files.is_some() && self.counters.feature_level < REQUEUE_FILES {
             job.spec = Arc::new(job.spec.without_file_contents());
         }

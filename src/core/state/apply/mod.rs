@@ -6,6 +6,7 @@ mod conditions;
 mod datasets;
 mod failover;
 mod files;
+mod findings;
 mod generation;
 mod gpu_faults;
 mod jobs;

@@ -80,7 +80,12 @@ impl State {
         for gpu in &new.gpus {
             let GpuHealth::Quarantined { reason } = &gpu.health else { continue };
             let before = old.and_then(|old| old.gpus.iter().find(|it| it.uuid == gpu.uuid));
-            if before.is_none_or(Gpu::is_healthy) {
+            let has_fault = |it: &Gpu| {
+                let is_withheld = it.withheld_for().is_some()
+                    && self.counters.feature_level >= crate::level::USABLE_GPUS_LEVEL;
+                !it.is_healthy() && !is_withheld
+            };
+            if has_fault(gpu) && !before.is_some_and(has_fault) {
                 events.push(NotificationEvent::GpuQuarantined {
                     worker: new.name.clone(),
                     gpu: gpu.index,

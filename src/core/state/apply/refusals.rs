@@ -71,6 +71,9 @@ impl State {
 
     /// Lets a job try all workers again.
     pub(super) fn clear_refusals(&mut self, id: JobId) {
+        if let Some(job) = self.jobs.get(&id).filter(|job| job.findings.is_some()) {
+            self.put_job(id, Job { findings: None, ..job.clone() });
+        }
         if self.jobs.get(&id).is_some_and(|job| job.refusals.is_some()) {
             self.change_refusals(id, |it| it.0.clear());
         }

@@ -128,6 +128,7 @@ fn remove_from_counters(counters: &mut Counters, user: UserName) {
         private_jobs: _,
         failover: _,
         protection: _,
+        gpus: _,
     } = settings;
     users.remove(&user);
     user_storage_quotas.remove(&user);

@@ -308,13 +308,15 @@ fn gpus(words: &mut Words, name: &str) -> Vec<Gpu> {
     let capability = match model {
         "H100" => "9.0",
         "A100" => "8.0",
+        "V100" => "7.0",
         _ => "7.5",
     };
+    let prefix = if model.contains("_MIG") { "MIG" } else { "GPU" };
     (0..count.parse().expect("a number"))
         .map(|index| Gpu {
-            uuid: GpuUuid::from(format!("GPU-{name}-{model}-{index}").as_str()),
+            uuid: GpuUuid::from(format!("{prefix}-{name}-{model}-{index}").as_str()),
             index,
-            model: format!("NVIDIA {model}"),
+            model: format!("NVIDIA {model}").replace('_', " "),
             memory: Bytes::parse(memory, Bytes(1)).expect("an amount of memory"),
             compute_capability: capability.parse().ok(),
             health: GpuHealth::Healthy,
@@ -745,6 +747,10 @@ fn setting(words: &mut Words) -> Setting {
         "retention" => Setting::Retention(words.millis()),
         "files" => Setting::MaxFilesSize(words.bytes()),
         "private" => Setting::PrivateJobs(words.parse()),
+        "cuda-check" => Setting::CudaCheck(words.parse()),
+        "withhold" => {
+            Setting::WithholdGpu { gpu: words.parse(), reason: words.rest.next().map(String::from) }
+        }
         "protection" => Setting::Protection(words.parse()),
         "release-model" => Setting::ReleaseModel(words.next().to_owned()),
         word => panic!("unknown setting `{word}`"),

@@ -87,6 +87,16 @@ impl Invocation {
         let mut defaults = config.variables;
         defaults.extend(["USER", "LOGNAME"].map(|name| env_var((name, user.clone()))));
 
+        // `--nv` puts the driver's libraries there. A plain root directory lacks the script that adds them to the path.
+        if settings.has_gpus
+            && image.root.is_dir()
+            && !image.root.join(".singularity.d/env").exists()
+        {
+            defaults
+                .entry(String::from("LD_LIBRARY_PATH"))
+                .or_insert_with(|| "/.singularity.d/libs".into());
+        }
+
         let mut volumes = Vec::from_iter(instance.container.volumes.clone());
         let targets = Vec::from_iter(instance.container.volumes.values().map(|it| split(it).0));
         if !launch.env.contains_key("HOME") && !targets.contains(&Path::new(CONTAINER_HOME)) {

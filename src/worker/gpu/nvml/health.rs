@@ -60,7 +60,7 @@ pub struct Poll {
     unknown: Vec<String>,
 }
 
-const RESET_HINT: &str = "to reset the GPU, reboot the machine; or stop the worker, run `nvidia-smi -r` and delete gpus.json in the worker's data directory";
+const RESET_HINT: &str = "to reset the GPU, reboot the machine; or run `drigs worker maintain`, `nvidia-smi -r` and `drigs worker resume`";
 const MIN_COOLDOWN: Millis = Millis::from_secs(30);
 const MAX_COOLDOWN: Millis = Millis::from_secs(600);
 const NOT_LISTED: &str = "the NVIDIA driver no longer lists the GPU";
@@ -152,6 +152,11 @@ impl HealthTracker {
         let is_known = parts.peek().is_some();
         parts.for_each(|known| known.quarantine(reason));
         is_known
+    }
+
+    /// Forgets the past errors of all GPUs, because an admin resets them.
+    pub fn clear_cooldowns(&mut self) {
+        self.known.iter_mut().for_each(|known| known.cooldown = None);
     }
 
     pub fn quarantine_all(&mut self, reason: &str) {

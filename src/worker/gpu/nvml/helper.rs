@@ -19,7 +19,10 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::reader::{Cards, Reader, Unavailable};
+use super::{
+    files::DriverFiles,
+    reader::{Cards, Reader, Unavailable},
+};
 use crate::system::sys;
 
 pub const DRIVER_TIMEOUT: &str = "the NVIDIA driver is not responding";
@@ -40,6 +43,7 @@ pub enum Request {
     /// Reads the status of the physical GPU with this NVML index.
     Card(u32),
     Links(u32),
+    DriverFiles,
 }
 
 /// A failed request to the NVML helper.
@@ -84,8 +88,10 @@ fn serve(library: Option<&Path>) -> io::Result<()> {
 }
 
 fn handle_requests(mut cards: impl Cards, requests: mpsc::Receiver<Request>) -> io::Result<()> {
+    let files = DriverFiles::find();
     for request in requests {
         match request {
+            Request::DriverFiles => send(&Ok::<_, String>(files.stamp()))?,
             Request::Count => send(&cards.count())?,
             Request::CudaVersion => send(&cards.cuda_version())?,
             Request::Card(index) => send(&cards.card(index))?,

@@ -34,6 +34,11 @@ impl HungCards {
         HungCards { library, cards, alone: BTreeSet::new(), retry_task: None }
     }
 
+    /// Forgets all cards, and ends their retries.
+    pub fn clear(&mut self) {
+        *self = HungCards::new(self.library.take());
+    }
+
     pub fn contains(&self, card: u32) -> bool {
         self.cards.borrow().contains(&card)
     }

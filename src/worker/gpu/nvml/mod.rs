@@ -1,6 +1,7 @@
 //! Monitors NVIDIA GPUs. One task polls NVML every second through a killable helper process and publishes the result, so no other
 //! code waits for the driver.
 
+mod files;
 mod health;
 mod helper;
 mod hung_cards;
@@ -13,10 +14,14 @@ pub(crate) mod snapshot;
 mod xid;
 
 use std::{
+    collections::BTreeMap,
     fs,
     io::{self, Write as _},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -43,6 +48,7 @@ pub use super::snapshot::{Owner, Trace};
 use super::{
     GpuSnapshot, fake,
     guard::{Reading, User},
+    snapshot::Modes,
 };
 use crate::{
     attempt_dir::create_private,
@@ -68,6 +74,11 @@ pub struct Watcher {
     error: Option<String>,
     polled_at: BootTime,
     sender: watch::Sender<GpuSnapshot>,
+    modes: BTreeMap<GpuUuid, Modes>,
+    driver_files: u64,
+    /// While this is set, the driver is kept closed.
+    pub(super) must_close: Arc<AtomicBool>,
+    is_closed: bool,
 }
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,6 +119,10 @@ impl Watcher {
             readings: Vec::new(),
             error: None,
             polled_at: BootTime::default(),
+            modes: BTreeMap::new(),
+            driver_files: 0,
+            must_close: Arc::default(),
+            is_closed: false,
             sender,
         };
         watcher.sender.send_replace(watcher.snapshot());
@@ -118,7 +133,14 @@ impl Watcher {
     /// `poll_now` starts the next poll at once.
     pub async fn run(mut self, poll_now: Arc<Notify>) {
         loop {
-            let pause = match self.poll().await {
+            let must_close = self.must_close.load(Ordering::Relaxed);
+            let mut polled = Ok(());
+            match must_close {
+                true => self.close().await,
+                false => polled = self.poll().await,
+            }
+            self.is_closed = must_close;
+            let pause = match polled {
                 Ok(()) => POLL_INTERVAL,
                 Err(DriverError::Unavailable(Unavailable::Absent(reason)))
                     if self.tracker.is_empty() =>
@@ -139,6 +161,14 @@ impl Watcher {
                 () = self.sender.closed() => return,
             }
         }
+    }
+
+    /// Ends the helpers, which would keep a GPU from being reset, and the driver from being unloaded.
+    async fn close(&mut self) {
+        self.hung.clear();
+        self.driver.kill_helper().await;
+        self.tracker.clear_cooldowns();
+        (self.usage, self.readings, self.error) = (Vec::new(), Vec::new(), None);
     }
 
     /// Polls all cards once. A broken card does not affect the others.
@@ -164,10 +194,11 @@ impl Watcher {
         self.start().await?;
         let count: u32 = self.driver.call(Request::Count).await?;
         // A driver can only be replaced while it is not working.
-        if self.cuda.is_none() || self.error.is_some() {
+        if self.cuda.is_none() || self.error.is_some() || self.is_closed {
             self.cuda = self.driver.call(Request::CudaVersion).await.ok().or(self.cuda);
         }
         let (mut poll, mut usage, mut readings) = (Poll::default(), Vec::new(), Vec::new());
+        self.driver_files = self.driver.call(Request::DriverFiles).await?;
         let mut responded = Vec::new();
         let mut whole_cards = 0;
         for index in 0..count {
@@ -185,6 +216,7 @@ impl Watcher {
                 let reading = self.read(part);
                 whole_cards += usize::from(part.uuid == card.uuid);
                 usage.push(usage_of(&card, part, &reading));
+                self.modes.insert(reading.gpu.clone(), card.modes);
                 readings.push(reading);
             }
             responded.push((index, card.uuid));
@@ -313,6 +345,9 @@ impl Watcher {
             readings: self.readings.clone(),
             trouble: self.error.clone(),
             looked_at: self.polled_at,
+            modes: self.modes.clone(),
+            driver_files: self.driver_files,
+            is_closed: self.is_closed,
         }
     }
 

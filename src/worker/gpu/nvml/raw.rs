@@ -52,6 +52,22 @@ pub fn remapped_rows(nvml: &Nvml, device: &Device<'_>) -> Option<RemappedRows> {
     Some(RemappedRows { pending: pending != 0, failed: failed != 0 })
 }
 
+/// Returns the value of [`Modes::lacks_fabric`](crate::gpu::snapshot::Modes::lacks_fabric). Many cards of models that can have a fabric
+/// report "not supported" (leptonai/gpud#1140).
+pub fn lacks_fabric(nvml: &Nvml, device: &Device<'_>) -> bool {
+    const NOT_STARTED: u8 = 1;
+    const IN_PROGRESS: u8 = 2;
+    const COMPLETED: u8 = 3;
+    let Ok(function) = nvml.lib().nvmlDeviceGetGpuFabricInfo.as_ref() else { return false };
+    // SAFETY: all zeroes are valid for the struct, and it is the type that the function expects.
+    let (code, info) = unsafe {
+        let mut info = mem::zeroed();
+        (function(device.handle(), &mut info), info)
+    };
+    code == 0
+        && matches!((info.state, info.status), (NOT_STARTED | IN_PROGRESS, _) | (COMPLETED, 1..))
+}
+
 /// Returns the processes that use a GPU, or `None` if the driver's list is missing or implausible. `total`, the GPU's VRAM in
 /// bytes, is used to detect impossible values.
 pub fn holders(nvml: &Nvml, device: &Device<'_>, total: u64) -> Option<Vec<Holder>> {

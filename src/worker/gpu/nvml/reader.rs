@@ -11,7 +11,7 @@ use std::{
 use nvml_wrapper::{
     Device, EventSet, Nvml,
     bitmasks::event::EventTypes,
-    enum_wrappers::device::{EccCounter, MemoryError, TemperatureSensor, TopologyLevel},
+    enum_wrappers::device::{self, EccCounter, MemoryError, TemperatureSensor, TopologyLevel},
     enums::{device::SampleValue, event::XidError},
     error::NvmlError,
     structs::device::FieldId,
@@ -23,7 +23,11 @@ use super::{
     raw::{self, Holder},
     xid,
 };
-use crate::{cgroup::NVIDIA_MAJOR, system::machine};
+use crate::{
+    cgroup::NVIDIA_MAJOR,
+    gpu::snapshot::{ComputeMode, Modes},
+    system::machine,
+};
 use drigs_core::model::{ComputeCapability, CudaVersion, Gpu, topology::Link};
 
 /// The queries that a GPU vendor's driver must answer; only NVIDIA's is implemented. Polling and health tracking do not depend on
@@ -84,6 +88,8 @@ pub struct Card {
     pub reports_recovery_action: bool,
     /// The fault for which this GPU must be taken out of service, if any.
     pub fault: Option<String>,
+    #[serde(default)]
+    pub modes: Modes,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -207,6 +213,10 @@ impl Reader {
             power: optional(device.power_usage())?,
             ecc_errors: ecc.ok(),
             xids: Vec::new(),
+            modes: Modes {
+                compute: device.compute_mode().ok().map(compute_mode),
+                lacks_fabric: raw::lacks_fabric(self.nvml, device),
+            },
             reports_recovery_action: action.is_some(),
             fault: self
                 .memory_fault(device)
@@ -351,6 +361,16 @@ fn kernel_address(bus: &str) -> String {
     let bus = bus.to_lowercase();
     let (domain, rest) = bus.split_once(':').unwrap_or(("0", &bus));
     format!("{:0>4}:{rest}", domain.trim_start_matches('0'))
+}
+
+fn compute_mode(mode: device::ComputeMode) -> ComputeMode {
+    match mode {
+        device::ComputeMode::Default => ComputeMode::Shared,
+        device::ComputeMode::ExclusiveThread | device::ComputeMode::ExclusiveProcess => {
+            ComputeMode::Exclusive
+        }
+        device::ComputeMode::Prohibited => ComputeMode::Prohibited,
+    }
 }
 
 fn link(level: TopologyLevel) -> Link {

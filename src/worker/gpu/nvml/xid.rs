@@ -45,7 +45,9 @@ pub fn classify(xid: u64, reports_recovery_action: bool) -> Option<(&'static str
 pub fn recovery_reason(action: u64) -> Option<&'static str> {
     match action {
         0 => None,
-        1 | 4 => Some("the driver requires a GPU reset: stop the worker and run `nvidia-smi -r`"),
+        1 | 4 => {
+            Some("the driver requires a GPU reset: run `drigs worker maintain` and `nvidia-smi -r`")
+        }
         2 => Some("the driver requires a reboot of the machine"),
         3 => Some("the driver requires all peer-to-peer traffic on this GPU to stop"),
         _ => Some("the driver requires a recovery action: see `nvidia-smi -q`"),

@@ -64,7 +64,7 @@ pub fn require_extras(build: &Build<'_>, dir: &Path) -> Result<(), SetupError> {
 }
 
 /// Returns the `.dist-info` directories of an environment.
-fn packages(venv: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub fn packages(venv: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let list = |dir: PathBuf| dir.read_dir().into_iter().flatten().flatten().map(|it| it.path());
     let all = list(venv.join("lib")).flat_map(move |it| list(it.join("site-packages")));
     all.filter(|it| it.extension().is_some_and(|it| it == "dist-info"))

@@ -4,6 +4,8 @@
 //! into the user's cache, which [`overlay`](super::overlay) protects.
 
 mod build;
+pub mod cuda;
+mod fatbin;
 mod hints;
 mod installed;
 mod lock_tools;

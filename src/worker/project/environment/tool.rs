@@ -101,6 +101,7 @@ impl Tool {
             Some((_, Some(code))) => Err(SetupError {
                 message: format!("{name} failed"),
                 is_final: is_uv && code == 1,
+                cuda_code: None,
                 output,
             }),
             Some((status, None)) => {

@@ -76,6 +76,10 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
         ),
         ("end_part", Command::EndPart { attempt, worker, epoch, ending: outcome() }),
         (
+            "end_part_with_cuda_code",
+            Command::EndPart { attempt, worker, epoch, ending: mismatch() },
+        ),
+        (
             "end_part_blameless",
             Command::EndPart {
                 attempt,
@@ -204,6 +208,8 @@ fn remote_samples(
         ("change_rules_private_jobs", set(Setting::PrivateJobs(true))),
         ("change_rules_protection", set(Setting::Protection(true))),
         ("change_rules_release_model", set(Setting::ReleaseModel("smol".into()))),
+        ("change_rules_cuda_check", set(Setting::CudaCheck(false))),
+        ("change_rules_withhold", set(Setting::WithholdGpu { gpu: "a".into(), reason: None })),
         ("remove_user", Command::RemoveUser { user: "ann".into() }),
     ]
 }
@@ -750,6 +756,13 @@ fn placement(task: TaskId) -> Placement {
     Placement { task, slices, prefetch: true, revision: 0, pinned: [].into() }
 }
 
+fn mismatch() -> Ending {
+    let (package, ptx) = (String::from("torch 2"), "12.0".parse().ok());
+    let binaries = ["7.5".parse().unwrap()].into();
+    let code = drigs_core::model::CudaCode { package, cuda: 13, binaries, ptx };
+    Ending { cuda_code: Some(code.into()), ..outcome() }
+}
+
 fn outcome() -> Ending {
     Ending {
         reason: EndReason::OutOfMemoryGpu,
@@ -761,6 +774,7 @@ fn outcome() -> Ending {
         tail: None,
         ran_for: None,
         is_final: false,
+        cuda_code: None,
         metrics: None,
         results: None,
     }
