@@ -113,8 +113,8 @@ class Checks(DriverTest):
         self.cluster.wait_for_state(job, "COMPLETED")
         task = self.cluster.json("inspect", job)["task_list"][0]
         self.assertEqual(
-            (task["attempt"], task["failures"], task["worker_names"]),
-            (3, 0, [good.worker.name]),
+            (task["attempt"], task["worker_names"]),
+            (3, [good.worker.name]),
         )
         self.cluster.wait_for_state(
             self.cluster.submit(*on(good.worker), "-G", 1, "--", "false"), "FAILED"

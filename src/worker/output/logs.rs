@@ -82,13 +82,14 @@ impl Position {
     fn read(&self) -> Result<(Chunk, Vec<Printed>, bool), ApiError> {
         loop {
             let dir = self.dir.find(self.attempt).ok_or_else(|| not_found(self.attempt.task))?;
-            let chunk = output::read_with_head(&dir, self.rank, self.offset, CHUNK_BYTES)
-                .map_err(internal)?;
+            let rank = self.rank.or_else(|| default_rank(&dir));
+            let chunk =
+                output::read_with_head(&dir, rank, self.offset, CHUNK_BYTES).map_err(internal)?;
             let end = chunk.offset + chunk.bytes.len() as u64;
             let times = match self.times {
                 true => {
                     let otherwise = dir.exit().map_or_else(wall_clock, |exit| exit.ended_at);
-                    times::of(&dir.output_of(self.rank), chunk.offset, end, otherwise)
+                    times::of(&dir.output_of(rank), chunk.offset, end, otherwise)
                 }
                 false => Vec::new(),
             };
@@ -124,12 +125,20 @@ fn locate(data: DataDir, request: &LogRequest) -> Result<Position, ApiError> {
     };
     let dir = data.find(attempt).filter(has_part).ok_or_else(|| not_found(task))?;
     // Ranks started by an external launcher share one output file.
-    let rank = rank.filter(|_| !dir.output().exists());
+    let rank = rank.filter(|_| !dir.output().exists()).or_else(|| default_rank(&dir));
     let offset = match (from, tail) {
         (0, Some(lines)) => tail_offset(&dir, rank, lines).map_err(internal)?,
         (from, _) => from,
     };
     Ok(Position { dir: data, attempt, rank, offset, follow, times })
+}
+
+/// Returns the rank whose output a request without a rank reads, if each rank has its own file.
+fn default_rank(dir: &AttemptDir) -> Option<u32> {
+    if dir.output().exists() {
+        return None;
+    }
+    dir.prepared().ok()?.launch.ranks.first().map(|first| first.rank)
 }
 
 /// Returns the highest attempt number of `task` on this worker.
