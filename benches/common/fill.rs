@@ -149,6 +149,7 @@ impl Store<'_> {
                     prefetch: false,
                     revision: 0,
                     pinned: [].into(),
+                    lender: None,
                 }),
                 Command::StartPart { attempt, worker, epoch: EPOCH },
                 Command::EndPart { attempt, worker, epoch: EPOCH, ending },

@@ -219,9 +219,10 @@ fn placement() -> impl Strategy<Value = Command> {
         },
     );
     let pinned = prop::collection::btree_set(worker_id(), 0..2);
-    (task_id(), prop::collection::vec(slice, 0..3), any::<bool>(), pinned).prop_map(
-        |(task, slices, prefetch, pinned)| {
-            Command::PlaceTask(Placement { task, slices, prefetch, revision: 0, pinned })
+    let lender = prop::option::of(job_id());
+    (task_id(), prop::collection::vec(slice, 0..3), any::<bool>(), pinned, lender).prop_map(
+        |(task, slices, prefetch, pinned, lender)| {
+            Command::PlaceTask(Placement { task, slices, prefetch, revision: 0, pinned, lender })
         },
     )
 }

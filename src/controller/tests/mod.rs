@@ -153,6 +153,7 @@ impl TestNode {
             prefetch: false,
             revision: 0,
             pinned: [].into(),
+            lender: None,
         };
         self.run(Command::PlaceTask(placement)).await;
         let number = self.local.replica.raft.read(|state| state.tasks.get(&task).unwrap().attempts);

@@ -5,6 +5,7 @@
 //!
 //! A later job may start on reserved workers only if it leaves enough for the waiting job, or reaches its time limit before that
 //! job can start. One reservation at a time is enough: its job eventually starts, and the next job then gets the reservation.
+//! [Lending](super::lending) has the exceptions.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ use crate::model::{GpuSet, Job, JobId, Timestamp};
 pub(super) struct Reservation {
     pub job: JobId,
     /// Time by which the waiting job will fit. `None` if it needs the resources of a running attempt with no known end time.
-    at: Option<Timestamp>,
+    pub at: Option<Timestamp>,
     estimates: BTreeMap<Slot, StartEstimate>,
 }
 
@@ -32,6 +33,7 @@ pub(super) struct Reservation {
 struct StartEstimate {
     slot: Slot,
     at: Option<Timestamp>,
+    /// Number of attempts that must end. If `at` is unknown, only those without a time limit count.
     ends_awaited: usize,
     future: Capacity,
     request: NodeRequest,
@@ -71,7 +73,8 @@ impl Reservation {
         }
         parts.retain(|(slot, _)| !avoid.contains(&fleet.capacity(*slot).id));
         let needed = parts.len();
-        let mut estimates = estimate_parts(cx, candidate, parts, kept);
+        let mut estimates =
+            estimate_parts(cx, candidate, parts, |slot| cx.held_on(slot, kept, Some(candidate)));
         if is_spread && kept.is_some() && estimates.len() < needed {
             return None;
         }
@@ -100,7 +103,10 @@ impl Reservation {
 
     /// Reserves future capacity for a waiting job on workers that the caller has already chosen.
     pub fn on_workers(cx: &Context, candidate: &Candidate, parts: Requests) -> Self {
-        Self::new(candidate.id, estimate_parts(cx, candidate, parts, None))
+        Self::new(
+            candidate.id,
+            estimate_parts(cx, candidate, parts, |slot| cx.held_on(slot, None, None)),
+        )
     }
 
     fn new(job: JobId, chosen: Vec<StartEstimate>) -> Self {
@@ -155,12 +161,12 @@ fn estimate_parts(
     cx: &Context,
     candidate: &Candidate,
     parts: Requests,
-    kept: Option<&Job>,
+    held_on: impl Fn(Slot) -> Vec<(Option<Timestamp>, Resources)>,
 ) -> Vec<StartEstimate> {
     let hosts = cx.classes.hosts(candidate.subqueue.class);
     let estimate = |(slot, request)| {
         let (gpus, capacity) = (hosts.eligible(slot).unwrap_or_default(), cx.fleet.capacity(slot));
-        estimate_start(request, gpus, slot, capacity, cx.held_on(slot, kept), cx.view.now)
+        estimate_start(request, gpus, slot, capacity, held_on(slot), cx.view.now)
     };
     parts.into_iter().filter_map(estimate).collect()
 }
@@ -184,6 +190,10 @@ fn estimate_start(
         future.release(resources);
         at = *until;
         ends_awaited += 1;
+    }
+    // Otherwise the jobs that borrow a worker's GPUs would move the reservation to another worker.
+    if at.is_none() {
+        ends_awaited -= held.iter().filter(|(until, _)| until.is_some()).count();
     }
     Some(StartEstimate { slot, at, ends_awaited, future, request, eligible })
 }

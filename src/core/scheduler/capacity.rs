@@ -2,8 +2,8 @@
 
 use crate::{
     model::{
-        AttemptId, Bytes, Epoch, Gpu, GpuGrant, GpuSet, JobSpec, MilliCpus, Millis, QueueName,
-        Request, Slice, StopReason, Timestamp, UserName, Worker, WorkerId,
+        AttemptId, Bytes, Epoch, Gpu, GpuGrant, GpuSet, JobId, JobSpec, MilliCpus, Millis,
+        QueueName, Request, Slice, StopReason, Timestamp, UserName, Worker, WorkerId,
     },
     scheduler::{
         MeasuredVram, View,
@@ -67,6 +67,8 @@ pub(super) struct Allocation {
     pub deadline: Deadline,
     /// Maximum time from preempting the attempt until it has ended.
     pub grace: Millis,
+    /// Set if the attempt is a [loan](super::lending).
+    pub lender: Option<JobId>,
 }
 
 /// The latest time at which an attempt ends.
@@ -354,6 +356,7 @@ pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
             resources: Resources::from_slice(&part.slice, worker, &job.spec.request),
             deadline: Deadline::new(&job.spec, attempt.started_at, attempt.stop),
             grace: job.spec.max_stop_time(),
+            lender: attempt.lender,
         })
     };
     state.attempts_on(id).filter_map(allocation).collect()

@@ -10,7 +10,10 @@ use crate::model::{
     Backend, Bytes, Capabilities, CudaVersion, Gpu, JobSpec, Layout, NodeRequirements, Request,
     Worker, WorkerId, WorkerName, is_default,
 };
-use crate::{scheduler::gpu_choice::GpuFilter, state::State};
+use crate::{
+    scheduler::{gpu_choice::GpuFilter, lending::Borrowing},
+    state::State,
+};
 
 /// Name of the label that dedicates a worker to certain jobs, like a Kubernetes taint. A worker labelled `taint=x` accepts only
 /// jobs labelled `taint=x`. Those jobs may also run on untainted workers.
@@ -45,6 +48,7 @@ pub(super) struct JobClass {
     /// The workers and worker features that the job requires.
     pub requirements: NodeRequirements,
     pub min_cuda: Option<CudaVersion>,
+    pub borrowing: Borrowing,
 }
 
 /// The resources that a job needs on one worker: at least those of a [`Request`], and possibly all that the worker has.
@@ -93,6 +97,7 @@ impl ClassId {
         if !is_default(gpus) {
             gpus.hash(&mut hasher);
         }
+        Borrowing::new(spec).hash(&mut hasher);
         ClassId(hasher.finish())
     }
 
@@ -121,6 +126,7 @@ impl JobClass {
             avoided: Avoided::new(),
             gpus: GpuFilter::default(),
             min_cuda: spec.required_cuda(),
+            borrowing: Borrowing::new(spec),
         }
     }
 
@@ -129,6 +135,7 @@ impl JobClass {
             && self.avoided == *avoided
             && self.requirements == spec.batch().nodes
             && self.layout == spec.layout
+            && self.borrowing == Borrowing::new(spec)
             && self.min_cuda == spec.required_cuda()
             && (self.backend, self.containerized) == (spec.backend, containerized(spec))
             && self.labels == spec.labels

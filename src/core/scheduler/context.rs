@@ -14,7 +14,7 @@ use super::{
     fleet::{Fleet, Slot},
     hosts::{ClassCache, Hosts},
     ledger::{Amounts, Ledger},
-    order::{Position, SortKey},
+    order::{Position, SortKey, priority, rank},
     placement::Scorer,
     quota::gpu_quotas,
     runtime_estimator::RuntimeEstimator,
@@ -94,6 +94,26 @@ impl<'a> Context<'a> {
         SortKey { shares: (0, 0), ..self.sort_key(candidate.subqueue.group(), candidate.position) }
     }
 
+    /// Returns the sort key that a preempted attempt's job will have once it is requeued.
+    pub fn requeued_key(&self, victim: AttemptId) -> Option<SortKey> {
+        let id = victim.task.job;
+        let job = self.state.jobs.get(&id)?;
+        let position = (rank(self.state, self.estimator, id, job), id);
+        let queue_priority = Reverse(priority(self.state, job).0);
+        Some(SortKey { over_guarantee: true, queue_priority, shares: (0, 0), position })
+    }
+
+    /// Whether `held` is a [loan](super::lending) that `head`, the first job that does not fit, may preempt.
+    pub fn may_reclaim(&self, head: &Candidate, held: &Allocation) -> bool {
+        let is_ahead =
+            || self.requeued_key(held.attempt).is_some_and(|key| self.priority_key(head) < key);
+        held.lender.is_some_and(|lender| {
+            lender == head.id || (held.attempt.task.job != head.id && is_ahead())
+        }) && head.avoid.is_none()
+            && !self.uses_utility()
+            && self.state.policy().preemptions > 0
+    }
+
     /// Whether the policy orders jobs by their expected remaining GPU time instead of by priority.
     pub fn uses_utility(&self) -> bool {
         self.estimator.is_some()
@@ -145,8 +165,13 @@ impl<'a> Context<'a> {
     /// tasks placed in this scheduling round.
     ///
     /// If `except` is a job, the result leaves out that job's user's attempts in the same queue that are at least as large as the
-    /// job. Tasks placed in this round are never left out.
-    pub fn held_on(&self, slot: Slot, except: Option<&Job>) -> Vec<(Option<Timestamp>, Resources)> {
+    /// job. Tasks placed in this round are never left out. The loans that `head` may reclaim count as stopping.
+    pub fn held_on(
+        &self,
+        slot: Slot,
+        except: Option<&Job>,
+        head: Option<&Candidate>,
+    ) -> Vec<(Option<Timestamp>, Resources)> {
         let now = self.view.now;
         let planned = self.planned.get(&slot).into_iter().flatten();
         let could_replace = |job: &Job, Allocation { user, queue, resources, .. }: &Allocation| {
@@ -157,9 +182,12 @@ impl<'a> Context<'a> {
                 && resources.memory >= request.memory
         };
         let all = self.fleet.allocations(self.state, slot).iter();
-        let others = all.filter(|held| except.is_none_or(|job| !could_replace(job, held)));
+        let is_loan = |held: &Allocation| head.is_some_and(|head| self.may_reclaim(head, held));
+        let others =
+            all.filter(|held| is_loan(held) || except.is_none_or(|job| !could_replace(job, held)));
         let runs = others.map(|held| {
-            let leaves = self.stopping.contains(&held.attempt).then_some(Deadline::In(held.grace));
+            let leaves = self.stopping.contains(&held.attempt) || is_loan(held);
+            let leaves = leaves.then_some(Deadline::In(held.grace));
             (leaves.unwrap_or(held.deadline).until(now), held.resources)
         });
         runs.chain(planned.map(|(end, resources)| (end.until(now), *resources))).collect()
@@ -177,13 +205,14 @@ impl<'a> Context<'a> {
         task: TaskId,
         slices: Vec<Slice>,
         prefetch: bool,
+        lender: Option<JobId>,
     ) {
         let Candidate { id, job, subqueue, .. } = *candidate;
         let class = self.classes.class(subqueue.class);
         let pinned = self.pinned.of(self.state, (id, job), class, &slices);
         self.placed.entry(id).or_default().insert(task.index);
         let revision = job.revision;
-        self.plan.placements.push(Placement { task, slices, prefetch, revision, pinned });
+        self.plan.placements.push(Placement { task, slices, prefetch, revision, pinned, lender });
     }
 
     pub fn is_budget_spent(&self) -> bool {

@@ -22,6 +22,7 @@ mod group;
 mod hosts;
 mod idle;
 mod ledger;
+mod lending;
 mod order;
 mod placement;
 mod plan;

@@ -8,10 +8,10 @@
 //! are preempted if that clearly raises the expected rate of job completions.
 //!
 //! The same search chooses the [`idle`] tasks that go to sleep. They cost almost nothing, so they are chosen first.
+//! For the first job that does not fit, it also chooses among the [loans](super::lending).
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
-    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
 };
@@ -22,10 +22,10 @@ use super::{
     class::{ClassId, NodeRequest},
     context::{Candidate, Context},
     fleet::Slot,
-    gang::{Requests, part_requests, spread_gpus},
+    gang::{Requests, network, part_requests, spread_gpus},
     hosts::Hosts,
     idle,
-    order::{Position, SortKey, Utility, priority, rank, rank_by_service},
+    order::{Position, SortKey, Utility, priority, rank_by_service},
     subqueue::Subqueue,
 };
 use crate::{
@@ -68,6 +68,10 @@ pub(super) struct Preemptions {
     pub vacated: BTreeMap<Slot, SortKey>,
     /// The result of [`idle::any`] at the start of the round.
     pub has_idle: bool,
+    /// The first job of the round that lacked free capacity. Only it lends and reclaims GPUs.
+    pub head: Option<JobId>,
+    /// Whether loans are being preempted for `head`.
+    is_reclaiming: bool,
     /// Groups of equivalent jobs for which this round found nothing to preempt, so that the search is not repeated.
     no_victims: BTreeSet<(ClassId, Option<Subqueue>)>,
     /// The earliest time at which an attempt that is too new to preempt will have run long enough. The scheduler retries then.
@@ -88,6 +92,8 @@ struct Search<'a> {
     hosts: &'a Hosts,
     /// The workers that the waiting task avoids.
     avoid: &'a BTreeSet<WorkerId>,
+    /// Whether there are loans that the job may preempt.
+    reclaims: bool,
 }
 
 /// The result of a preemption search: what the waiting job will use on each worker, and the attempts to stop to make room.
@@ -125,7 +131,7 @@ impl Preemptions {
         let mut preemptions = Preemptions { has_idle: idle::any(cx), ..Preemptions::default() };
         for id in cx.stopping.iter().filter(|_| !cx.uses_utility()) {
             let Some(attempt) = cx.state.live_attempt(*id) else { continue };
-            let key = requeued_key(cx, *id).filter(|_| attempt.stop == Some(StopReason::Preempted));
+            let key = cx.requeued_key(*id).filter(|_| attempt.stop == Some(StopReason::Preempted));
             let Some(key) = key else { continue };
             preemptions.victim_keys.insert(key);
             let left = attempt.parts.iter().filter(|part| !part.is_live());
@@ -151,13 +157,22 @@ impl Preemptions {
         // With `srsf` and `las`, a failed search applies to the whole class, whose later jobs have less utility.
         let class = candidate.subqueue.class;
         let scope = (class, (!cx.uses_utility()).then_some(candidate.subqueue));
-        if self.no_victims.contains(&scope) || !self.may_preempt(cx, candidate.job) {
+        let reclaims =
+            *self.head.get_or_insert(candidate.id) == candidate.id && has_loans(cx, candidate);
+        if self.no_victims.contains(&scope) || !(reclaims || self.may_preempt(cx, candidate.job)) {
             return false;
         }
         let avoid = cx.avoided(candidate);
         let hosts = cx.classes.hosts(class);
-        let search = Search { cx, preemptions: self, candidate, hosts, avoid };
-        let Some((requests, victims)) = search.run() else {
+        let search = Search { cx, preemptions: self, candidate, hosts, avoid, reclaims };
+        // Loans have no limit of preemptions, so the job must be sure to start on the chosen workers.
+        let found = match reclaims && hosts.class.nodes() > 1 {
+            true => {
+                outside_networks(cx.state).iter().find_map(|avoid| Search { avoid, ..search }.run())
+            }
+            false => search.run(),
+        };
+        let Some((requests, victims)) = found else {
             self.no_victims.extend(candidate.avoid.is_none().then_some(scope));
             cx.wake_at(self.next_preemptible.get());
             return false;
@@ -166,12 +181,16 @@ impl Preemptions {
             if cx.view.idle.contains_key(victim) {
                 cx.plan.sleeps.push(*victim);
             } else {
-                self.victim_keys.extend(requeued_key(cx, *victim));
+                self.victim_keys.extend(cx.requeued_key(*victim));
                 cx.plan.preemptions.push(*victim);
             }
         }
+        // A job that only takes what a lender leaves over must not be placed before the lender.
+        if !(self.is_reclaiming && victims.is_empty()) {
+            cx.preemptors.insert(candidate.id);
+        }
+        self.is_reclaiming |= reclaims;
         cx.stopping.extend(victims);
-        cx.preemptors.insert(candidate.id);
         self.reserved.push(Reservation::on_workers(cx, candidate, requests));
         true
     }
@@ -213,7 +232,8 @@ impl Search<'_> {
         let (request, nodes) = (&hosts.class.request, hosts.class.nodes());
         // Capacity that preempted jobs left is not available to jobs behind them. `srsf` and `las` compare utilities instead.
         let first_victim = self.preemptions.victim_keys.first().filter(|_| !cx.uses_utility());
-        let is_behind = first_victim.is_some_and(|key| *key < cx.priority_key(candidate));
+        let is_behind =
+            !self.reclaims && first_victim.is_some_and(|key| *key < cx.priority_key(candidate));
         let uses_stopping = !cx.stopping.is_empty() && !is_behind;
         if hosts.class.layout == Layout::Anywhere && hosts.feasible(cx.fleet).next().is_none() {
             // The gain of a preemption can be computed only for a fixed number of nodes.
@@ -402,7 +422,9 @@ impl Search<'_> {
         let other = state.jobs.get(&held.attempt.task.job)?;
         let task = state.tasks.get(&held.attempt.task)?;
         let attempt = task.attempt()?;
-        if !may_be_preempted(state, other, task.preemptions) || cx.stopping.contains(&held.attempt)
+        let is_loan = self.reclaims && cx.may_reclaim(self.candidate, held);
+        if !(is_loan || may_be_preempted(state, other, task.preemptions))
+            || cx.stopping.contains(&held.attempt)
         {
             return None;
         }
@@ -433,10 +455,9 @@ impl Search<'_> {
             if is_fair && other.user != job.user { others.0 < own.0 } else { others < own };
         // A victim that is scheduled first after requeueing would retake the capacity and be preempted again.
         let is_lower = outranks
-            && requeued_key(cx, held.attempt)
-                .is_some_and(|it| cx.priority_key(self.candidate) < it);
+            && cx.requeued_key(held.attempt).is_some_and(|it| cx.priority_key(self.candidate) < it);
         let reclaims = is_borrowed && cx.fits_guarantee(self.candidate.subqueue.group());
-        let is_allowed = (is_lower && !is_protected) || reclaims;
+        let is_allowed = (is_lower && !is_protected) || reclaims || is_loan;
         // The cost is the work lost since the attempt started.
         is_allowed.then_some((ran.0 + 1) as Utility * (held.resources.gpus.len() + 1) as Utility)
     }
@@ -569,13 +590,20 @@ fn first_fit(capacity: &Capacity, request: &NodeRequest, eligible: GpuSet) -> Op
     Some(Resources::on_worker(capacity, request, gpus))
 }
 
-/// Returns the sort key that a preempted attempt's job will have once it is requeued.
-fn requeued_key(cx: &Context, victim: AttemptId) -> Option<SortKey> {
-    let id = victim.task.job;
-    let job = cx.state.jobs.get(&id)?;
-    let position = (rank(cx.state, cx.estimator, id, job), id);
-    let queue_priority = Reverse(priority(cx.state, job).0);
-    Some(SortKey { over_guarantee: true, queue_priority, shares: (0, 0), position })
+/// Returns the workers outside each network.
+fn outside_networks(state: &State) -> Vec<BTreeSet<WorkerId>> {
+    let names: BTreeSet<&str> = state.workers.values().filter_map(|it| network(it)).collect();
+    let outside = |name| state.workers.iter().filter(move |(_, it)| network(it) != Some(name));
+    names.into_iter().map(|name| outside(name).map(|(id, _)| *id).collect()).collect()
+}
+
+/// Whether any running attempt is a loan that `head` may preempt.
+fn has_loans(cx: &Context, head: &Candidate) -> bool {
+    let mut held =
+        cx.fleet.schedulable().flat_map(|(slot, _)| cx.fleet.allocations(cx.state, slot));
+    cx.state.preemptible_jobs().next().is_some()
+        && !cx.uses_utility()
+        && held.any(|it| cx.may_reclaim(head, it))
 }
 
 pub(super) fn is_preemptible(state: &State, job: &Job, task: TaskId) -> bool {

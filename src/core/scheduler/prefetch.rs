@@ -68,7 +68,7 @@ pub(super) fn prefetch(
             let Some(task) = waiting.next().filter(|_| !cx.is_budget_spent()) else { return };
             // The resources that the task will hold once it starts.
             let slices = vec![Resources::without_gpus(request).slice(worker, row)];
-            cx.push(candidate, task, slices, true);
+            cx.push(candidate, task, slices, true, None);
         }
     }
 }

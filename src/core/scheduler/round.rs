@@ -14,6 +14,7 @@ use super::{
     gpu_choice::common_model,
     group::Blocker,
     idle,
+    lending::{Terms, is_short, shares_quota},
     placement::gpu_sets,
     preemption::{Preemptions, is_preemptible},
     prefetch,
@@ -37,6 +38,8 @@ struct Round<'a> {
     /// The first job in this round that had to wait for free capacity. The scheduler reserves resources for it, so that backfilled
     /// jobs cannot delay it, but computes the reservation only once a later job could take those resources.
     backfill_head: Option<Candidate<'a>>,
+    /// The job of `backfill`, if it [lends](super::lending) its GPUs.
+    lender: Option<Candidate<'a>>,
 }
 
 /// Why a task could not be placed.
@@ -48,8 +51,8 @@ struct Failure {
 }
 
 /// Identifies tasks that fit on exactly the same workers, so that once one of them does not fit, the scheduling round can skip the
-/// others. It holds the task's requirements and time limit. If any workers are reserved for specific users, it also holds the
-/// task's queue and user.
+/// others. It holds the task's requirements and time limit. If any workers are reserved for specific users, or the task shares a
+/// quota with a lender, it also holds the task's queue and user.
 type FitKey = (ClassId, Option<Millis>, Option<Owner>);
 
 /// Runs one scheduling round.
@@ -62,6 +65,7 @@ pub(super) fn run(mut cx: Context) -> (Plan, Waits) {
         blocked: Vec::new(),
         backfill: None,
         backfill_head: None,
+        lender: None,
     };
     let waits = round.schedule_all();
     let reserved = round.backfill.as_ref().or(round.preemptions.reserved.first());
@@ -226,7 +230,7 @@ impl<'a> Round<'a> {
             idle::free_quota(&mut self.cx, candidate);
             return Err(WaitReason::Quota);
         }
-        let parts = self.find(candidate, task).inspect_err(|reason| {
+        let (parts, lender) = self.find_or_borrow(candidate, task).inspect_err(|reason| {
             if !self.try_preempt(candidate, *reason) {
                 self.record_failure(candidate, task, *reason);
             }
@@ -240,7 +244,8 @@ impl<'a> Round<'a> {
             }
             cx.fleet.allocate(slot, &resources);
             cx.planned.entry(slot).or_default().push((deadline, resources));
-            for reservation in self.backfill.iter_mut().chain(&mut self.preemptions.reserved) {
+            let backfill = self.backfill.iter_mut().filter(|_| lender.is_none());
+            for reservation in backfill.chain(&mut self.preemptions.reserved) {
                 reservation.allocate(slot, &resources, deadline.until(cx.view.now));
             }
             let id = cx.fleet.capacity(slot).id;
@@ -258,7 +263,7 @@ impl<'a> Round<'a> {
             });
         }
         assign_ranks(&mut slices, &job.spec);
-        cx.push(candidate, task, slices, false);
+        cx.push(candidate, task, slices, false, lender);
         Ok(())
     }
 
@@ -267,21 +272,52 @@ impl<'a> Round<'a> {
         reason.needs_capacity() && may_preempt && self.preemptions.reserve(&mut self.cx, candidate)
     }
 
+    /// Finds workers and resources for a task, among the reserved ones only if there are no others. Also returns the lender, if the
+    /// attempt will be a [loan](super::lending).
+    fn find_or_borrow(
+        &mut self,
+        candidate: &Candidate<'a>,
+        task: TaskId,
+    ) -> Result<(Parts, Option<JobId>), WaitReason> {
+        let reason = match self.find(candidate, !ignores_backfill(&self.cx, candidate, task)) {
+            Ok(parts) => return Ok((parts, None)),
+            Err(reason) => reason,
+        };
+        let (cx, job) = (&self.cx, candidate.job);
+        let lender = self.lender.filter(|lender| lender.id != candidate.id);
+        let (lender, reservation) = lender.zip(self.backfill.as_ref()).ok_or(reason)?;
+        let terms = Terms::new(cx.state, (lender.job, reservation.at), job, cx.view.now);
+        let is_loan = terms.if_preemptible && job.spec.preemptible && !cx.uses_utility();
+        if !(is_loan || terms.if_short && is_short(candidate.subqueue.limit)) {
+            return Err(reason);
+        }
+        Ok((self.find(candidate, false)?, is_loan.then_some(lender.id)))
+    }
+
     /// Finds workers and resources for a task.
-    fn find(&mut self, candidate: &Candidate<'a>, task: TaskId) -> Result<Parts, WaitReason> {
+    fn find(
+        &mut self,
+        candidate: &Candidate<'a>,
+        obeys_backfill: bool,
+    ) -> Result<Parts, WaitReason> {
         let cx = &mut self.cx;
         let (hosts, fleet) = cx.refresh_hosts(candidate.subqueue.class);
         let class = hosts.class.clone();
         // Compute the deferred backfill reservation. Nothing was placed since its job failed to fit, so the result is the same.
-        if let Some(head) = self.backfill_head.take_if(|_| hosts.offer(fleet, |_, _| true)) {
+        let may_spread = class.layout == Layout::Anywhere;
+        if let Some(head) =
+            self.backfill_head.take_if(|_| may_spread || hosts.offer(fleet, |_, _| true))
+        {
             self.backfill = Reservation::backfill(cx, &head);
+            let lends = self.preemptions.head == Some(head.id) && head.avoid.is_none();
+            self.lender = lends.then_some(head);
         }
         let avoid = cx.avoided(candidate);
         let (state, fleet, now) = (cx.state, &*cx.fleet, cx.view.now);
         let (window, key) = (cx.window(candidate), cx.priority_key(candidate));
         let until = candidate.subqueue.limit.map(|limit| now + limit);
         let (request, nodes) = (&class.request, class.nodes());
-        let backfill = self.backfill.as_ref().filter(|_| !ignores_backfill(cx, candidate, task));
+        let backfill = self.backfill.as_ref().filter(|_| obeys_backfill);
         // The worker must be available for the whole time limit, and no reserved job may be delayed.
         let is_allowed = |slot: Slot, resources: &Resources| {
             let mut reservations = backfill.into_iter().chain(&self.preemptions.reserved);
@@ -359,7 +395,9 @@ impl<'a> Round<'a> {
     }
 
     fn fit_key(&self, subqueue: &Subqueue) -> FitKey {
-        let per_owner = !self.cx.state.rules().bookings.is_empty();
+        let (state, (queue, user)) = (self.cx.state, self.cx.subqueues.owner(subqueue.owner));
+        let per_owner = !state.rules().bookings.is_empty()
+            || self.lender.is_some_and(|lender| shares_quota(state, lender.job, queue, user));
         (subqueue.class, subqueue.limit, per_owner.then_some(subqueue.owner))
     }
 

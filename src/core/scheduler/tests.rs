@@ -9,6 +9,7 @@ mod explaining;
 mod fair_share;
 mod fairness;
 mod gangs;
+mod lending;
 mod liveness;
 mod nodes;
 mod placing;
@@ -164,7 +165,8 @@ impl Fixture {
         let slices: Vec<String> =
             placement.slices.iter().map(|slice| show_slice(&self.world.state, slice)).collect();
         let prefetch = if placement.prefetch { " (prefetch)" } else { "" };
-        format!("{} -> {}{prefetch}", placement.task, slices.join(" + "))
+        let loan = placement.lender.map(|job| format!(" (lent by {job})")).unwrap_or_default();
+        format!("{} -> {}{prefetch}{loan}", placement.task, slices.join(" + "))
     }
 
     fn explain(&self, target: &str) -> String {

@@ -49,7 +49,7 @@ convert!(
     |set, _| Vec::<TaskState>::from_proto(set.states, "states").map(StateSet::from)
 );
 
-message!(Placement <=> Placement in "placement." { task, slices, prefetch, revision, pinned });
+message!(Placement <=> Placement in "placement." { task, slices, prefetch, revision, pinned, lender });
 message!(Slice <=> Slice {
     worker, epoch, gpus, first_rank, ranks,
     cpus: milli_cpus,

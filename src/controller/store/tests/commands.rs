@@ -87,6 +87,7 @@ fn place(task: TaskId, worker: WorkerId, prefetch: bool) -> Command {
         prefetch,
         revision: 0,
         pinned: [].into(),
+        lender: None,
     })
 }
 

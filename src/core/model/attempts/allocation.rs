@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Bytes, Epoch, GpuUuid, MilliCpus, TaskId, WorkerId, is_default};
+use crate::model::{Bytes, Epoch, GpuUuid, JobId, MilliCpus, TaskId, WorkerId, is_default};
 
 /// The CPUs, memory and GPUs that one attempt holds on one worker. A multi-node attempt has one such slice on each of its workers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,4 +41,7 @@ pub struct Placement {
     /// The workers in `slices` without which the cluster could not run the task. The attempt gets no run lease on them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pinned: BTreeSet<WorkerId>,
+    /// The attempt's [lender](crate::model::Attempt::lender).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lender: Option<JobId>,
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Bytes, Metrics, Millis, ParseIdError, Results, Slice, Timestamp, WorkerId, is_default,
+    Bytes, JobId, Metrics, Millis, ParseIdError, Results, Slice, Timestamp, WorkerId, is_default,
 };
 
 /// The status and retry counters of a task that has been assigned to a worker at least once. Before that, a task has no record of
@@ -74,6 +74,9 @@ pub struct Attempt {
     /// Whether the attempt is being stopped because its service goes to sleep.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sleeps: bool,
+    /// The waiting job on whose reserved GPUs the attempt started. The policy's limit of preemptions does not apply to such an attempt.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lender: Option<JobId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

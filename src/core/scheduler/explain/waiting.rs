@@ -17,6 +17,7 @@ use crate::{
         capacity::{Allocation, allocations},
         class::JobClass,
         gang::scale_request,
+        lending::Terms,
         quota::gpu_quotas,
         time_window::TimeWindow,
     },
@@ -218,9 +219,13 @@ impl Waiting<'_> {
         let (workers, job) = (names(self.state, &reserved.workers), reserved.job);
         let start = reserved.at.map(|at| format!(" and starts {}", latest_time(at, self.now)));
         let start = start.unwrap_or_default();
-        vec![format!(
+        let summary = format!(
             "resources on {workers} are reserved for job {job}, which is ahead in the queue{start}"
-        )]
+        );
+        let advice = self.state.jobs.get(&job).and_then(|lender| {
+            Terms::new(self.state, (lender, reserved.at), self.job, self.now).advice(&self.job.spec)
+        });
+        [summary].into_iter().chain(advice).collect()
     }
 
     fn obstacles(&self) -> Vec<String> {

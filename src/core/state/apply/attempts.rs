@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, iter, sync::Arc};
 
 use crate::level::EXIT_IMPLIES_START;
 use crate::level::{
-    ATTEMPTS_FROM_ONE, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LOG_TAILS,
-    MACHINE_FAULT_FIRST, OOM_CAUSES, PROJECTS_LEVEL, RULES, SHARED_CLUSTER_LEVEL,
+    ATTEMPTS_FROM_ONE, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LENDING_LEVEL,
+    LOG_TAILS, MACHINE_FAULT_FIRST, OOM_CAUSES, PROJECTS_LEVEL, RULES, SHARED_CLUSTER_LEVEL,
     USABLE_GPUS_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
@@ -28,7 +28,7 @@ pub const MAX_PREFETCHED: usize = 256;
 
 impl State {
     pub(super) fn place_task(&mut self, placement: Placement) -> Outcome {
-        let Placement { task: id, slices, prefetch, revision, pinned } = placement;
+        let Placement { task: id, slices, prefetch, revision, pinned, lender } = placement;
         let job = self.job(id.job)?;
         if revision != job.revision {
             return Err(Conflict::StalePlacement(id.job).into());
@@ -69,6 +69,7 @@ impl State {
             adjustable,
             reinstated: false,
             sleeps: false,
+            lender: lender.filter(|_| self.counters.feature_level >= LENDING_LEVEL),
         };
         job.queued.remove(id.index);
         job.highest_attempt = job.highest_attempt.max(number);
@@ -279,7 +280,7 @@ impl State {
         let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
         let may_stop = attempt.stop.is_none() && !attempt.prefetched;
         let task = self.tasks.get(&id.task).expect("a live attempt has a row");
-        let below_limit = task.preemptions < self.policy().preemptions;
+        let below_limit = attempt.lender.is_some() || task.preemptions < self.policy().preemptions;
         if !(may_stop && below_limit && self.job(id.task.job)?.spec.preemptible) {
             return Err(Rejection::NotPreemptible(id));
         }
@@ -616,7 +617,7 @@ fn next_retry(
         Some(StopReason::Preempted) if ending.reason != EndReason::Success => {
             // A recalled attempt never started, so it does not count as preempted.
             if let Some(started) = attempt.started_at.filter(|_| level >= RULES) {
-                task.preemptions += 1;
+                task.preemptions += u32::from(attempt.lender.is_none());
                 task.served = Millis(task.served.0 + end.since(started).0);
             }
             return Some(now);

@@ -634,7 +634,7 @@ fn place(words: &mut Words, state: &State) -> Command {
             word => panic!("unknown placement option `{word}`"),
         }
     }
-    Command::PlaceTask(Placement { task, slices, prefetch, revision, pinned })
+    Command::PlaceTask(Placement { task, slices, prefetch, revision, pinned, lender: None })
 }
 
 /// Parses an optional `on WORKER` and `epoch N`. Defaults to the first worker on which the attempt has not ended.

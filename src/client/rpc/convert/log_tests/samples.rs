@@ -269,6 +269,7 @@ fn update_samples(task: TaskId) -> Vec<(&'static str, Command)> {
             "place_task_on_pinned_worker",
             Command::PlaceTask(Placement { pinned: [WorkerId(2)].into(), ..placement(task) }),
         ),
+        ("place_loan", Command::PlaceTask(Placement { lender: Some(JobId(2)), ..placement(task) })),
         (
             "requeue_in_states",
             Command::RequeueInStates {
@@ -753,7 +754,7 @@ fn placement(task: TaskId) -> Placement {
         ranks: 1,
     };
     let slices = vec![slice(7, 0, vec![whole]), slice(8, 1, vec![shared])];
-    Placement { task, slices, prefetch: true, revision: 0, pinned: [].into() }
+    Placement { task, slices, prefetch: true, revision: 0, pinned: [].into(), lender: None }
 }
 
 fn mismatch() -> Ending {
