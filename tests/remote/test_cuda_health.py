@@ -126,6 +126,8 @@ class Checks(DriverTest):
         job = self.hold(driver)
         before = driver.contexts(0)
         driver.install(faults={"cuInit": {"code": 802}})
+        driver.wait_for("QQ", "nvidia-fabricmanager")
+        driver.install(faults={CONTEXT: {"code": 214}})
         driver.wait_for("HQ")
         driver.install(
             faults={
@@ -236,6 +238,8 @@ class Administration(DriverTest):
         self.assertTrue(is_open() and command.poll() is None)
         cluster.drigs("cancel", job)
         self.assertEqual((command.wait(), is_open()), (0, False))
+        cluster.drigs("worker", "drain", name, "--reason", "until noon")
+        self.assertIn("maintain): until noon", json.dumps(cluster.json("workers")))
         driver.install(cuda=13000)
         cluster.drigs("worker", "resume", name)
         cluster.drigs("run", *on(driver.worker), "-G", 2, "--min-cuda", 13, *TRAIN)

@@ -34,7 +34,9 @@ pub async fn set(
             Failure::not_found(format!("{worker} has no GPU `{text}`; `drigs gpus` lists them"))
         })
     };
-    let chosen = wanted.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+    let named = wanted.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+    let chosen =
+        Vec::from_iter(all.iter().filter(|gpu| named.iter().any(|it| it.uuid == gpu.uuid)));
     let withheld = session.api.rules(Linearizable).await?.settings.gpus.withheld;
     for gpu in &chosen {
         if let Some(cause) =

@@ -39,7 +39,7 @@ impl State {
     pub fn is_in_maintenance(&self, worker: WorkerId) -> bool {
         use crate::model::{Gpu, Mode};
         let mode = self.workers.get(&worker).map(|it| &it.mode);
-        matches!(mode, Some(Mode::Draining { reason, .. }) if reason == Gpu::MAINTENANCE)
+        matches!(mode, Some(Mode::Draining { reason, .. }) if reason.starts_with(Gpu::MAINTENANCE))
     }
 
     /// Returns the jobs that have tasks waiting to start, in order of submission. Includes jobs that are held or wait for a

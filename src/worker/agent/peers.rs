@@ -51,9 +51,9 @@ impl Peers {
         let check = async move {
             let answers = join_all(peers.iter().map(|(_, at)| reachability::obstacle(*at))).await;
             let blocked = peers.into_iter().zip(answers).find_map(|((peer, at), cause)| {
-                let cause = format!("{} cannot connect to {peer} ({})", own.name, cause?);
+                let cause = format!("other nodes cannot connect to {peer} ({})", cause?);
                 let commands = Firewall::allow_in_any(&Vec::from_iter(nodes.iter().map(|it| it.1).filter(|it| *it != at)));
-                let remedy = format!("a firewall is the likely cause, and ranks use any port; on {peer}, run {commands}; `drigs doctor` checks the other machines");
+                let remedy = format!("a firewall is the likely cause, and ranks use any port; on {peer}, run {commands}; until then, submit with `--exclude {peer}`");
                 Some(Blocked { peer, cause, remedy })
             });
             (attempt, blocked)

@@ -41,7 +41,7 @@ pub async fn checks(own: Option<&WorkerView>, all: &[WorkerView]) -> Vec<Check> 
         checks.push(Check::ok(
             NAME,
             format!(
-                "ranks on this machine can connect to {}",
+                "ranks on this machine can connect to {}; `drigs doctor` there tests the other direction",
                 counted(peers.len(), "other machine")
             ),
         ));
@@ -60,7 +60,11 @@ fn own_rules(mut sources: Vec<IpAddr>) -> Option<Check> {
         "{} is active, and may block the lab's other machines; `drigs doctor` on one of them tests that",
         firewall.name()
     );
-    let each = if is_alone { ", with the address of each other machine" } else { "" };
+    let each = if is_alone {
+        " with the address of each other machine, unless you have; this check knows them only with a login"
+    } else {
+        ""
+    };
     let fix = format!(
         "run `{}`{each}. Users need only a controller's ports, by default 7070 and 8000",
         firewall.allow(&sources)

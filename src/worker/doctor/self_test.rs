@@ -36,7 +36,7 @@ pub async fn run(api: &dyn Api, user: UserName, worker: String, is_local: bool) 
     let jobs = TestJobs { api, user, worker, submitted: Vec::new() };
     let mut test = SelfTest { jobs, gpus: Vec::new(), checks: Vec::new() };
     if let Err(error) = test.run(is_local).await {
-        let fix = "log in on a worker's machine, run `drigs doctor`, and repeat the test when a GPU is idle";
+        let fix = "log in on a worker's machine, run `drigs doctor`, and repeat the test when the worker is READY and a GPU is idle";
         test.checks.push(Check::error("self-test", format!("{error:#}"), fix));
     }
     test.jobs.cancel_all().await;

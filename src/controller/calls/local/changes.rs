@@ -18,7 +18,7 @@ use drigs_core::level::{
     BATCH_LEVEL, ENVIRONMENTS_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL,
 };
 use drigs_core::model::{
-    JobId, JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, Setting, TaskId,
+    Gpu, JobId, JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, Setting, TaskId,
     TokenChange, TreeRef, UserName, Worker, WorkerId, check_queue, check_token, check_user,
     submit_context, typos,
 };
@@ -224,7 +224,12 @@ impl Changes {
 
     pub async fn act_on_worker(&self, name: String, action: WorkerAction) -> Result<(), ApiError> {
         let worker = self.replica.raft.read(|state| find_worker(state, &name))?;
+        let is_in_maintenance = self.replica.raft.read(|state| state.is_in_maintenance(worker));
         let command = match action {
+            // Only `Resume` ends a maintenance.
+            WorkerAction::Drain { reason } if is_in_maintenance && reason != Gpu::MAINTENANCE => {
+                Command::DrainWorker { worker, reason: format!("{}: {reason}", Gpu::MAINTENANCE) }
+            }
             WorkerAction::Drain { reason } => Command::DrainWorker { worker, reason },
             WorkerAction::Resume => Command::ResumeWorker { worker },
             WorkerAction::Forget => {

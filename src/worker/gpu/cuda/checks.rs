@@ -9,7 +9,10 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use super::probe::{Answer, Depth, Probe, Verdict, judge};
+use super::{
+    library::Error,
+    probe::{Answer, Depth, Probe, Verdict, concerns_all_gpus, judge},
+};
 use crate::gpu::snapshot::{GpuSnapshot, Modes};
 use drigs_core::model::{Gpu, GpuUuid, Problem, ProblemKind};
 
@@ -22,6 +25,7 @@ pub struct Checks {
 #[derive(Debug, Default)]
 struct Check {
     index: u32,
+    is_in_use: bool,
     /// A change of these two makes a probe due.
     driver_files: u64,
     modes: Modes,
@@ -55,6 +59,7 @@ impl Checks {
         self.gpus.retain(|uuid, _| gpus.iter().any(|(it, _)| it.uuid == *uuid));
         for (gpu, is_in_use) in gpus {
             let check = self.gpus.entry(gpu.uuid.clone()).or_default();
+            check.is_in_use = *is_in_use;
             let before = check.verdict();
             let current = (
                 gpu.index,
@@ -90,21 +95,29 @@ impl Checks {
         }
     }
 
-    /// Makes a probe due.
+    /// Makes a probe due, unless the last one got no answer from the driver. Each failed job would then wait for the timeout.
     pub fn request(&mut self, gpu: &GpuUuid) {
-        self.gpus.get_mut(gpu).into_iter().for_each(Check::request);
+        let check = self.gpus.get_mut(gpu);
+        check
+            .filter(|it| !matches!(it.answer, Some(Err(Error::Other(_)))))
+            .into_iter()
+            .for_each(Check::request);
     }
 
     pub fn is_pending(&self, gpu: &GpuUuid) -> bool {
         self.gpus.get(gpu).is_some_and(|it| it.running.is_some() || !it.has_started)
     }
 
-    /// Returns why a GPU is unusable, with the remedy.
+    /// Returns why a GPU is unusable, with the remedy. A GPU in use gets no probe, so it shares the others' errors of the whole machine.
     pub fn fault(&self, gpu: &GpuUuid) -> Option<String> {
-        let Verdict::Unusable { cause, remedy } = self.gpus.get(gpu)?.verdict() else {
-            return None;
-        };
-        Some(format!("{cause}; {remedy}"))
+        let own = self.gpus.get(gpu)?;
+        let others = self.gpus.values().filter(|it| {
+            own.is_in_use && !it.is_in_use && it.answer.as_ref().is_some_and(concerns_all_gpus)
+        });
+        [own].into_iter().chain(others).find_map(|check| match check.verdict() {
+            Verdict::Unusable { cause, remedy } => Some(format!("{cause}; {remedy}")),
+            Verdict::Usable | Verdict::Unknown(_) => None,
+        })
     }
 
     /// Reports the first answer that proves nothing.

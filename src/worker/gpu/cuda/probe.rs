@@ -136,6 +136,11 @@ pub fn run_if_asked() {
     sys::exit_now(writeln!(io::stdout(), "\n{answer}").is_err().into())
 }
 
+/// Whether the answer is an error of the driver's installation, and so applies to every GPU of the machine.
+pub fn concerns_all_gpus(answer: &Answer) -> bool {
+    matches!(answer, Err(Error::Code { code: 34 | 802 | 803, .. }))
+}
+
 /// Only what `cuda.h` and `nvml.h` describe as a state of the machine makes a GPU unusable.
 pub fn judge(answer: &Answer, modes: Modes) -> Verdict {
     if modes.compute == Some(ComputeMode::Prohibited) {

@@ -29,11 +29,13 @@ pub fn check(
         return Ok(());
     };
     let mismatch = |code: &CudaCode| {
-        if let Some(driver) = target.driver.filter(|_| !code.runs_under(target.driver)) {
-            return Some(format!("the worker's driver supports only CUDA {driver}"));
-        }
-        let gpu = target.gpus.iter().find(|it| !code.runs_on(it.compute_capability))?;
-        Some(format!("the worker's {} has {}", gpu.model, gpu.compute_capability?))
+        let driver = target.driver.filter(|_| !code.runs_under(target.driver));
+        let driver = driver.map(|it| format!("the worker's driver supports only CUDA {it}"));
+        let gpu = target.gpus.iter().find(|it| !code.runs_on(it.compute_capability));
+        let gpu = gpu.and_then(|it| {
+            Some(format!("the worker's {} has {}", it.model, it.compute_capability?))
+        });
+        driver.into_iter().chain(gpu).reduce(|driver, gpu| format!("{driver}, and {gpu}"))
     };
     // A `--min-cuda` below what the lock implies says that the user knows better.
     let is_overridden = || {
