@@ -16,6 +16,7 @@ use super::{
     context::{Candidate, Context},
     fleet::Slot,
     gang::{Requests, network, part_requests},
+    lending::MAX_DELAY,
 };
 use crate::model::{GpuSet, Job, JobId, Timestamp};
 
@@ -191,9 +192,17 @@ fn estimate_start(
         at = *until;
         ends_awaited += 1;
     }
-    // Otherwise the jobs that borrow a worker's GPUs would move the reservation to another worker.
     if at.is_none() {
-        ends_awaited -= held.iter().filter(|(until, _)| until.is_some()).count();
+        let limited = held.iter().filter_map(|(until, resources)| Some(((*until)?, resources)));
+        // Otherwise the jobs that borrow a worker's GPUs would move the reservation to another worker.
+        ends_awaited -= limited.clone().count();
+        // The start may come at any moment, so it counts on a distant end only if it must.
+        for (_, resources) in limited.rev().filter(|(until, _)| *until > now + MAX_DELAY) {
+            future.allocate(resources);
+            if !future.fits(&request, eligible) {
+                future.release(resources);
+            }
+        }
     }
     Some(StartEstimate { slot, at, ends_awaited, future, request, eligible })
 }

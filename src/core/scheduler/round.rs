@@ -68,7 +68,8 @@ pub(super) fn run(mut cx: Context) -> (Plan, Waits) {
         lender: None,
     };
     let waits = round.schedule_all();
-    let reserved = round.backfill.as_ref().or(round.preemptions.reserved.first());
+    let all = round.backfill.iter().chain(&round.preemptions.reserved);
+    let reserved = all.min_by_key(|it| Some(it.job) != round.preemptions.head);
     (Plan { reserved: reserved.map(Reservation::summary), ..round.cx.plan }, waits)
 }
 

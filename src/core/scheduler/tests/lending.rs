@@ -17,7 +17,7 @@ const WAITING: &str = "worker a cpus 8 gpus 4xT4:16G
 
 fn fixture(script: &str) -> Fixture {
     let mut fixture = Fixture::default();
-    run(&mut fixture, script);
+    run(&mut fixture, &format!("level 20\n{script}"));
     fixture
 }
 
@@ -65,7 +65,8 @@ fn runs(fixture: &Fixture, job: u64) -> bool {
 fn a_loan_is_preempted_only_once_the_lender_can_start() {
     check(
         &format!(
-            "{WAITING}
+            "level 20
+             {WAITING}
              job plain gpus 1
              explain 3
              job sweep gpus 1 array 0-3 preemptible
@@ -79,7 +80,43 @@ fn a_loan_is_preempted_only_once_the_lender_can_start() {
              end 4.2.1 exit 1
              follow"
         ),
-        expect![[""]],
+        expect![[r#"
+            feature level 20
+            1.0 -> a gpu 0
+            3: QUEUED RESERVED, 1 ahead
+              resources on a are reserved for job 2, which is ahead in the queue
+              with --preemptible or a time limit (-t) of at most 10m, this job could use them now
+              1 worker (a): resources available
+              the start time is unknown: it depends on jobs without a time limit (--time)
+            4.0 -> a gpu 1 (lent by 2)
+            4.1 -> a gpu 2 (lent by 2)
+            4.2 -> a gpu 3 (lent by 2)
+            1 wait: RESOURCES
+            1 wait: PRIORITY
+            1 wait: RESERVED
+            a reserved for 2 until some time
+            3 wait: RESOURCES
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            preempt 4.0.1
+            preempt 4.1.1
+            preempt 4.2.1
+            1 wait: RESOURCES
+            2 wait: RESERVED
+            a reserved for 2 until 12:00:30
+            4.0.1 ended: EXIT 1
+            task 4.0 waits again
+            1 wait: RESOURCES
+            2 wait: RESERVED
+            a reserved for 2 until 12:00:30
+            4.1.1 ended: EXIT 1
+            task 4.1 waits again
+            4.2.1 ended: EXIT 1
+            task 4.2 waits again
+            2.0 -> a gpu 0 gpu 1 gpu 2 gpu 3
+            2 wait: PRIORITY
+        "#]],
     );
 }
 

@@ -369,6 +369,7 @@ fn gang_placement_is_all_or_nothing() {
             1 wait: RESOURCES
             1 wait: PRIORITY
             1 wait: INFEASIBLE
+            a b reserved for 2 until some time
             1 three: STARTING
             2 two: RESOURCES
             3 four: INFEASIBLE
