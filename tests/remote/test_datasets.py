@@ -42,6 +42,15 @@ class Datasets(DatasetTest):
         self.assertEqual(first[0], ".gitignore a empty link uploaded single")
         self.assertEqual(first, second)
 
+    def test_the_quota_limits_an_upload_and_the_limit_of_files_does_not(self):
+        self.write({"set/rows": "large\n", "set/padding": "x" * (3 << 20)})
+        self.addCleanup(self.cluster.drigs, "storage", "settings", "--max-files-size", "2G", "--quota", "none")
+        self.cluster.drigs("storage", "settings", "--max-files-size", "1M", "--quota", "2M")
+        self.assertIn("storage quota of 2M", self.cluster.error("dataset", "create", "large", "set"))
+        self.cluster.drigs("storage", "settings", "--quota", "none")
+        self.create("large", "set")
+        self.assertEqual(self.got(self.read("large", *on(self.first))), ["large"])
+
     def test_artifacts_outlast_their_job_as_a_dataset(self):
         job = self.cluster.submit(*on(self.first), "--artifacts", "out", *sh("mkdir -p out/part; echo made >out/part/rows; touch out/log"))
         self.finish(job)

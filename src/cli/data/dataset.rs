@@ -122,11 +122,16 @@ async fn upload(
 ) -> Result<TreeRef, Failure> {
     let unreadable = |error| Failure::usage(format!("cannot read `{}`: {error}", path.display()));
     let real = path.canonicalize().map_err(unreadable)?;
-    let limit = session.api.rules(session.consistency).await?.settings.max_files_size;
+    let quota = session.api.rules(session.consistency).await?.settings.quota_of(owner);
+    let most = Bytes(Limits::default().size);
+    let (limit, name, remedy) = match quota.filter(|quota| *quota < most) {
+        Some(quota) => (quota, "storage quota", "ask an admin to raise the quota"),
+        None => (most, "upload limit", "split it"),
+    };
     let mut size = 0;
     if measure(&real, &mut size, limit).map_err(unreadable)? {
         return Err(Failure::usage(format!(
-            "`{}` is larger than the upload limit of {limit}, and every controller stores a copy; use --command or --worker-path, or ask an admin to raise the limit",
+            "`{}` is larger than the {name} of {limit}, and every controller stores a copy; use --command or --worker-path, or {remedy}",
             path.display()
         )));
     }

@@ -115,7 +115,7 @@ impl Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { entries: 1_000_000, size: 512 << 30 }
+        Limits { entries: 2_000_000, size: 512 << 30 }
     }
 }
 

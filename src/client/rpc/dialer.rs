@@ -96,6 +96,11 @@ impl Dialer {
         self.lock().preferred = Some(address.to_owned());
     }
 
+    /// Returns the controller addresses that were learned from the cluster.
+    pub(super) fn members(&self) -> Vec<String> {
+        self.lock().members.clone()
+    }
+
     /// Replaces the controller addresses that were learned from the cluster.
     pub fn set_members(&self, members: Vec<String>) {
         self.lock().members = members;

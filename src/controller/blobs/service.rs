@@ -105,11 +105,16 @@ impl Storage {
         })
     }
 
-    /// Checks on the leader that the files uploaded for a job submission are stored durably and have the size that the client
-    /// stated.
-    pub async fn verify(&self, owner: &UserName, tree: TreeRef) -> Result<Verified, ApiError> {
+    /// Checks on the leader that the files uploaded for a job or a dataset are stored durably and have the size that the client
+    /// stated, which may be at most `limit`.
+    pub async fn verify(
+        &self,
+        owner: &UserName,
+        tree: TreeRef,
+        limit: drigs_core::model::Bytes,
+    ) -> Result<Verified, ApiError> {
         let Service { submissions, node, .. } = self.service()?;
-        let verified = submissions.verify(node, (owner.clone(), tree.root)).await?;
+        let verified = submissions.verify(node, ((owner.clone(), tree.root), limit)).await?;
         if verified.tree != tree {
             let (actual, stated) = (verified.tree.size.0, tree.size.0);
             return Err(invalid(format!(

@@ -41,7 +41,10 @@ pub struct Verified {
 /// Checks that the uploaded files of submitted jobs are stored durably. A large upload can take longer to check than the submit
 /// request's timeout, so the check continues in the background, and the client's retry gets the result.
 #[derive(Default)]
-pub struct SubmissionVerifier(Mutex<BTreeMap<Root, Verification>>);
+pub struct SubmissionVerifier(Mutex<BTreeMap<Upload, Verification>>);
+
+/// A tree, and the size that it may have.
+type Upload = (Root, Bytes);
 
 struct Verification {
     requested_at: Instant,
@@ -80,40 +83,41 @@ impl std::fmt::Debug for Verified {
 }
 
 impl SubmissionVerifier {
-    pub async fn verify(&self, node: &Arc<Node>, root: Root) -> Result<Verified, ApiError> {
-        let pending = self.join(node, &root)?;
+    pub async fn verify(&self, node: &Arc<Node>, upload: Upload) -> Result<Verified, ApiError> {
+        let pending = self.join(node, &upload)?;
         let result = pending.clone().await;
         self.lock().retain(|_, it| !it.result.ptr_eq(&pending));
         result
     }
 
-    fn join(&self, node: &Arc<Node>, root: &Root) -> Result<Shared<Answer<Verified>>, ApiError> {
+    fn join(
+        &self,
+        node: &Arc<Node>,
+        upload: &Upload,
+    ) -> Result<Shared<Answer<Verified>>, ApiError> {
         let mut running = self.lock();
         running.retain(|_, it| it.requested_at.elapsed() < MAX_IDLE);
-        if running.len() >= MAX_VERIFICATIONS && !running.contains_key(root) {
+        if running.len() >= MAX_VERIFICATIONS && !running.contains_key(upload) {
             return Err(ApiError::new(
                 ErrorKind::Overloaded,
                 "too many uploads are being verified; retry later",
             ));
         }
         let verification = running
-            .entry(root.clone())
-            .or_insert_with(|| Verification::start(node.clone(), root.clone()));
+            .entry(upload.clone())
+            .or_insert_with(|| Verification::start(node.clone(), upload.clone()));
         verification.requested_at = Instant::now();
         Ok(verification.result.clone())
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Root, Verification>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Upload, Verification>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Verification {
-    fn start(node: Arc<Node>, (owner, root): Root) -> Verification {
-        let result = async move {
-            let limit = node.peers.replica.raft.read(|state| state.settings().max_files_size);
-            verify_within(&node, &owner, root, limit).await
-        };
+    fn start(node: Arc<Node>, ((owner, root), limit): Upload) -> Verification {
+        let result = async move { verify_within(&node, &owner, root, limit).await };
         let result = result.boxed().shared();
         let pending = result.clone();
         let task = tokio::spawn(async move {

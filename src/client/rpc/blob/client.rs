@@ -8,7 +8,10 @@ use prost::Message as _;
 use rand::RngExt as _;
 use tokio::time::{Instant, sleep};
 
-use super::link::{CLIENT_PATH, Links, PEER_PATH};
+use super::{
+    balancer::Balancer,
+    link::{CLIENT_PATH, Links, PEER_PATH},
+};
 use crate::api::{
     ApiError, ErrorKind,
     blob::{Blobs, Operation, PeerRequest, Request, Response},
@@ -28,10 +31,24 @@ const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// connection settings' timeout (`Dialer::timeout`) has passed since its first failure.
 pub fn over(dialer: Dialer) -> Blobs {
     let links = Arc::new(Links::new(dialer, CLIENT_PATH));
+    let balancer = Balancer::new(links.clone());
     Blobs::new(move |request| {
-        let wanted = if let Request::Get { hash, .. } = &request { Some(*hash) } else { None };
+        let (scope, wanted) = match &request {
+            Request::Get { scope, hash } => (Some(scope.clone()), Some(*hash)),
+            Request::Put { scope, .. } => (Some(scope.clone()), None),
+            _ => (None, None),
+        };
         let message: proto::BlobRequest = request.to_proto();
-        Box::pin(call(links.clone(), message.encode_to_vec().into(), wanted))
+        let (links, balancer, body) =
+            (links.clone(), balancer.clone(), message.encode_to_vec().into());
+        Box::pin(async move {
+            if let Some(scope) = scope
+                && let Some(response) = balancer.call(&scope, &body, wanted).await
+            {
+                return Ok(response);
+            }
+            call(links, body, wanted).await
+        })
     })
 }
 

@@ -1,6 +1,7 @@
 //! gRPC transport for blob storage, where the controllers keep job files. It uses dedicated connections, so that large transfers do
 //! not delay other calls.
 
+mod balancer;
 mod client;
 mod link;
 mod server;

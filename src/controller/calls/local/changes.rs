@@ -159,7 +159,8 @@ impl Changes {
                 .propose_all(jobs.into_iter().map(Box::new).map(Command::SubmitJob).collect())
                 .await;
         };
-        let verified = Box::pin(self.storage.verify(&user, files)).await?;
+        let limit = self.replica.raft.read(|state| state.settings().max_files_size);
+        let verified = Box::pin(self.storage.verify(&user, files, limit)).await?;
         let gc_epoch = verified.epoch;
         let command = |submission| Command::SubmitJobWithFiles { submission, gc_epoch };
         let applied =

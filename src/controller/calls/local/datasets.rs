@@ -5,8 +5,9 @@ use crate::{
     calls::replica::{Replica, invalid},
 };
 use drigs_client::api::{ApiError, ErrorKind};
+use drigs_client::blob::Limits;
 use drigs_core::level::PROJECTS_LEVEL;
-use drigs_core::model::{Dataset, DatasetChange, NewDataset, UserName, check_user};
+use drigs_core::model::{Bytes, Dataset, DatasetChange, NewDataset, UserName, check_user};
 use drigs_core::state::{Command, State};
 
 /// Returns the datasets that `user` can use.
@@ -23,8 +24,15 @@ pub(super) async fn create(
     check_user(owner.as_str()).map_err(invalid)?;
     dataset.check().map_err(|error| invalid(error.message))?;
     replica.require_level(PROJECTS_LEVEL).await?;
+    let limit = Bytes(Limits::default().size);
     let verified = match dataset.source.tree() {
-        Some(tree) => Some(storage.verify(&owner, tree).await?),
+        Some(tree) if tree.size > limit => {
+            return Err(invalid(format!(
+                "the dataset has {}, and the limit is {limit}; split it, or use --command or --worker-path",
+                tree.size
+            )));
+        }
+        Some(tree) => Some(storage.verify(&owner, tree, limit).await?),
         None => None,
     };
     let (name, key) = (dataset.name.clone(), dataset.key.clone());
