@@ -38,18 +38,12 @@ def job_lines(trace: Path, seed: int) -> str:
 def measure(program: str, jobs: str) -> dict[str, float]:
     command = [program, "simulate", "-", "--cluster=8x8xV100", "--order=fifo", "-ojson"]
     (report,), users = (
-        json.loads(
-            subprocess.run(
-                command + flags, input=jobs, capture_output=True, text=True, check=True
-            ).stdout
-        )
+        json.loads(subprocess.run(command + flags, input=jobs, capture_output=True, text=True, check=True).stdout)
         for flags in ([], ["--by-user"])
     )
     wide = next(it for it in users if it["user"] == "wide")
     return {
-        "% of GPUs allocated while jobs wait": statistics.mean(
-            it["used"] for it in report["timeline"] if it["waiting"] >= 1
-        ),
+        "% of GPUs allocated while jobs wait": statistics.mean(it["used"] for it in report["timeline"] if it["waiting"] >= 1),
         "mean wait of wide jobs, h": wide["wait_ms"]["mean"] / 3.6e6,
         "mean time to completion, h": report["jct_ms"]["mean"] / 3.6e6,
         "preemptions": report["preemptions"],

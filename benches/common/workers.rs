@@ -314,6 +314,8 @@ impl Worker {
         Report {
             problems: Vec::new(),
             without_room: Vec::new(),
+            releasable: Vec::new(),
+            activities: Vec::new(),
             number,
             attempts: self.attempts.iter().map(report).collect(),
             gpus: None,

@@ -32,7 +32,7 @@
 /// - 18: the [protection](crate::model::Settings::protection) setting, the removal of users, and service names for each user.
 /// - 19: more lock files, an environment's Python version, extras and packages, a commit's tags, and the paths that an upload left out.
 /// - 20: a job avoids the GPUs that its packages cannot use, and the workers on which its tasks fail quickly. GPUs can be withheld.
-///   Reserved GPUs are lent to other jobs.
+///   Reserved GPUs are lent to other jobs. An attempt releases its GPUs before its upload, and workers prepare the next jobs.
 pub const FEATURE_LEVEL: u32 = 20;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
@@ -127,3 +127,5 @@ pub const ENVIRONMENTS_LEVEL: u32 = 19;
 pub const USABLE_GPUS_LEVEL: u32 = 20;
 /// First feature level at which other jobs may use the GPUs that are reserved for a waiting job.
 pub const LENDING_LEVEL: u32 = 20;
+/// First feature level at which a job's transfers overlap with the commands of other jobs on its GPUs.
+pub const OVERLAP_LEVEL: u32 = 20;

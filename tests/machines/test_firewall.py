@@ -39,46 +39,19 @@ class Firewall(MachinesTest):
         a.shell(FIREWALL % "reject")
         line = a.init()
         self.assertRegex(a.log.read_text(), r"WARNING +firewall +nftables is active")
-        a.shell(
-            remedy(
-                b.error(
-                    "join", "-", "--foreground", *b.resources, root=True, input=line
-                )
-            )
-        )
+        a.shell(remedy(b.error("join", "-", "--foreground", *b.resources, root=True, input=line)))
         b.shell(FIREWALL % "tcp dport 7070 accept")
         self.assertIn(a.host, remedy(b.start("join", line)))
 
-        for closed, other, action in (
-            (b, a, "drop"),
-            (a, b, "reject"),
-            (b, a, "reject with icmpx admin-prohibited"),
-        ):
+        for closed, other, action in ((b, a, "drop"), (a, b, "reject"), (b, a, "reject with icmpx admin-prohibited")):
             closed.shell(FIREWALL % f"tcp dport 7070 accept; {action}")
-            error = " ".join(
-                a.error(*JOB, "--", "/usr/bin/python3", "-c", RANK).split()
-            )
-            self.assertEqual(
-                error.count(
-                    f"on {closed.name}, run `sudo ufw allow from {other.host}`"
-                ),
-                1,
-                error,
-            )
-            self.assertEqual(
-                [remedy(it["fix"]) for it in doctor(other)], [remedy(error)]
-            )
+            error = " ".join(a.error(*JOB, "--", "/usr/bin/python3", "-c", RANK).split())
+            self.assertEqual(error.count(f"on {closed.name}, run `sudo ufw allow from {other.host}`"), 1, error)
+            self.assertEqual([remedy(it["fix"]) for it in doctor(other)], [remedy(error)])
             closed.shell(remedy(error))
-            self.assertIn(
-                "hello", a.drigs(*JOB, "--", "/usr/bin/python3", "-c", RANK).stdout
-            )
+            self.assertIn("hello", a.drigs(*JOB, "--", "/usr/bin/python3", "-c", RANK).stdout)
             self.assertEqual([it["status"] for it in doctor(other)], ["ok"])
 
         for machine in a, b:
             machine.shell(FIREWALL % "tcp dport { 7070, 29500 } accept")
-        self.assertIn(
-            "hello",
-            a.drigs(
-                *JOB, "-e", "MASTER_PORT=29500", "--", "/usr/bin/python3", "-c", RANK
-            ).stdout,
-        )
+        self.assertIn("hello", a.drigs(*JOB, "-e", "MASTER_PORT=29500", "--", "/usr/bin/python3", "-c", RANK).stdout)

@@ -18,6 +18,7 @@ class Links(MachinesTest):
         self.user = self.voters[0]
         self.user.wait_for_roles(a="voter", b="voter", c="voter")
         self.worker = self.network.add("d")
+        self.worker.env["DRIGS_CACHE_SIZE"] = "0"
         self.worker.start("join", self.line, "--worker-only")
 
     def job(self, worker, *args):
@@ -25,27 +26,13 @@ class Links(MachinesTest):
         before = [sent(it) for it in self.voters]
         job = self.user.submit("-l", f"worker={worker}", *args)
         self.user.wait_for_state(job, "COMPLETED")
-        return job, [
-            (sent(it) - old) / SIZE for it, old in zip(self.voters, before, strict=True)
-        ]
+        return job, [(sent(it) - old) / SIZE for it, old in zip(self.voters, before, strict=True)]
 
     def write(self, worker):
-        return self.job(
-            worker, "--artifacts", "data", "--artifacts", "sum", "--", "sh", "-c", WRITE
-        )
+        return self.job(worker, "--artifacts", "data", "--artifacts", "sum", "--", "sh", "-c", WRITE)
 
     def read(self, worker, job):
-        return self.job(
-            worker,
-            "--input",
-            f"{job}:data=.",
-            "--input",
-            f"{job}:sum=.",
-            "--",
-            "sha256sum",
-            "-c",
-            "sum",
-        )[1]
+        return self.job(worker, "--input", f"{job}:data=.", "--input", f"{job}:sum=.", "--", "sha256sum", "-c", "sum")[1]
 
     def test_transfers_are_spread_and_survive_a_blocked_controller(self):
         job, shares = self.write("d")

@@ -9,11 +9,11 @@ from subprocess import DEVNULL
 from drigs_testing import TIMEOUT, wait_for
 
 
-def add_docker_worker(cluster):
+def add_docker_worker(cluster, args=()):
     """Starts a worker whose daemon has the BusyBox image `small`. Does not wait for the worker to join."""
     if not shutil.which("dockerd") or not Path("/bin/busybox").exists():
         raise unittest.SkipTest("needs dockerd: apt-get install docker.io busybox-static")
-    worker = cluster.add_worker(start=False)
+    worker = cluster.add_worker(args, start=False)
     host = worker.env["DOCKER_HOST"] = f"unix://{worker.dir}/docker.sock"
     # An empty /run keeps this daemon away from the machine's own containerd.
     script = f"""mount -t tmpfs run /run; echo {{}} >docker.json

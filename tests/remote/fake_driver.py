@@ -12,25 +12,14 @@ LIBRARIES = ("libnvidia-ml.so.1", "libcuda.so.1")
 
 
 def card(name="NVIDIA GeForce RTX 4090", gib=24, capability=(8, 9), **more):
-    return {
-        "uuid": f"GPU-{uuid.uuid4()}",
-        "name": name,
-        "memory": gib << 30,
-        "capability": capability,
-        **more,
-    }
+    return {"uuid": f"GPU-{uuid.uuid4()}", "name": name, "memory": gib << 30, "capability": capability, **more}
 
 
 class Driver:
     """Create it before the worker starts, which needs `--gpus auto`."""
 
     def __init__(self, cluster, worker, gpus, **state):
-        self.cluster, self.worker, self.gpus, self.dir = (
-            cluster,
-            worker,
-            gpus,
-            worker.dir / "driver",
-        )
+        self.cluster, self.worker, self.gpus, self.dir = (cluster, worker, gpus, worker.dir / "driver")
         (self.dir / "procs").mkdir(parents=True)
         (self.dir / "contexts").touch()
         for name in "procs", "contexts":
@@ -48,10 +37,7 @@ class Driver:
         self.set(**state)
         built = [DRIGS.parent / it / "libfake_nvml.so" for it in ("deps", ".")]
         for name in LIBRARIES:
-            os.rename(
-                shutil.copy(next(it for it in built if it.exists()), self.dir / "new"),
-                self.dir / name,
-            )
+            os.rename(shutil.copy(next(it for it in built if it.exists()), self.dir / "new"), self.dir / name)
 
     def add_nodes(self, mode, group=0):
         """Gives the machine its own `/dev`, with a node for each GPU."""
@@ -81,8 +67,6 @@ class Driver:
 
         def matches():
             views = self.views()
-            return "".join(it["state"][0] for it in views) == states and any(
-                reason in (it["reason"] or "") for it in views
-            )
+            return "".join(it["state"][0] for it in views) == states and any(reason in (it["reason"] or "") for it in views)
 
         wait_for(lambda: f"{states} with {reason!r}: {self.views()}", matches)

@@ -12,21 +12,14 @@ from project_helpers import on
 from test_accounts import PRIVATE_FILES
 
 CONTEXT = "cuDevicePrimaryCtxRetain"
-TRAIN = [
-    "--",
-    "/usr/bin/python3",
-    "-c",
-    "import ctypes; exit(ctypes.CDLL('libcuda.so.1').cuInit(0) != 0)",
-]
+TRAIN = ["--", "/usr/bin/python3", "-c", "import ctypes; exit(ctypes.CDLL('libcuda.so.1').cuInit(0) != 0)"]
 
 
 class DriverTest(ClusterTest):
     options = {"controllers": 1, "workers": 0}
 
     def machine(self, gpus, *args, prepare=lambda driver: None, **state):
-        worker = self.cluster.add_worker(
-            ["--gpus", "auto", "--label", f"test={self.id()[-40:]}", *args], start=False
-        )
+        worker = self.cluster.add_worker(["--gpus", "auto", "--label", f"test={self.id()[-40:]}", *args], start=False)
         self.addCleanup(worker.destroy)
         prepare(driver := Driver(self.cluster, worker, gpus, **state))
         worker.start()
@@ -35,17 +28,10 @@ class DriverTest(ClusterTest):
         return driver
 
     def problems(self, driver):
-        return " ".join(
-            it["cause"]
-            for it in self.cluster.json("status")["problems"]
-            if it["machine"] == driver.worker.name
-        )
+        return " ".join(it["cause"] for it in self.cluster.json("status")["problems"] if it["machine"] == driver.worker.name)
 
     def wait_for_problem(self, driver, text):
-        wait_for(
-            lambda: f"{text!r} in {self.problems(driver)!r}",
-            lambda: text in self.problems(driver),
-        )
+        wait_for(lambda: f"{text!r} in {self.problems(driver)!r}", lambda: text in self.problems(driver))
 
     def hold(self, driver):
         job = self.cluster.submit(*on(driver.worker), "-G", 1, "--", "sleep", 600)
@@ -70,16 +56,8 @@ class Checks(DriverTest):
 
     def test_modes(self):
         """A fabric that is "not supported" is no fault (leptonai/gpud#1147, #1206); one that is stuck is (NVIDIA/NVSentinel#883)."""
-        exclusive = card(
-            compute_mode=3, processes=[{"pid": 77, "ghost": True, "memory": 1 << 20}]
-        )
-        driver = self.machine(
-            [
-                card(compute_mode=2),
-                exclusive,
-                *(card(fabric=it) for it in [(0, 0), (3, 0), (2, 0), (3, 999)]),
-            ]
-        )
+        exclusive = card(compute_mode=3, processes=[{"pid": 77, "ghost": True, "memory": 1 << 20}])
+        driver = self.machine([card(compute_mode=2), exclusive, *(card(fabric=it) for it in [(0, 0), (3, 0), (2, 0), (3, 999)])])
         self.use(driver, 5)
         driver.wait_for("QHHHHH", "nvidia-smi -c DEFAULT")
         self.assertNotIn("may not start", self.problems(driver))
@@ -96,29 +74,18 @@ class Checks(DriverTest):
         driver.install(faults={CONTEXT: {"hang_ms": 600_000}})
         self.wait_for_problem(driver, "no answer within")
         self.use(driver, 1)
-        self.assertNotIn(
-            "QUARANTINED",
-            self.cluster.drigs("events", "--worker", driver.worker.name).stdout,
-        )
+        self.assertNotIn("QUARANTINED", self.cluster.drigs("events", "--worker", driver.worker.name).stdout)
 
     def test_a_job_survives_two_broken_drivers_without_a_retry(self):
-        broken, good = (
-            [self.machine([card(gib=it)]) for it in (16, 20)],
-            self.machine([card()]),
-        )
+        broken, good = ([self.machine([card(gib=it)]) for it in (16, 20)], self.machine([card()]))
         for driver in broken:
             self.use(driver, 1)
             driver.set(faults={"cuInit": {"code": 803}})
         job = self.cluster.submit("-l", f"test={self.id()[-40:]}", "-G", 1, *TRAIN)
         self.cluster.wait_for_state(job, "COMPLETED")
         task = self.cluster.json("inspect", job)["task_list"][0]
-        self.assertEqual(
-            (task["attempt"], task["worker_names"]),
-            (3, [good.worker.name]),
-        )
-        self.cluster.wait_for_state(
-            self.cluster.submit(*on(good.worker), "-G", 1, "--", "false"), "FAILED"
-        )
+        self.assertEqual((task["attempt"], task["worker_names"]), (3, [good.worker.name]))
+        self.cluster.wait_for_state(self.cluster.submit(*on(good.worker), "-G", 1, "--", "false"), "FAILED")
 
     def test_a_held_gpu_gets_no_context(self):
         """ComputationalRadiationPhysics/picongpu#860"""
@@ -129,19 +96,11 @@ class Checks(DriverTest):
         driver.wait_for("QQ", "nvidia-fabricmanager")
         driver.install(faults={CONTEXT: {"code": 214}})
         driver.wait_for("HQ")
-        driver.install(
-            faults={
-                "cuInit": {"code": 803},
-                "nvmlInit_v2": {"code": 18},
-                "nvmlInitWithFlags": {"code": 18},
-            }
-        )
+        driver.install(faults={"cuInit": {"code": 803}, "nvmlInit_v2": {"code": 18}, "nvmlInitWithFlags": {"code": 18}})
         driver.wait_for("QQ", "reboot")
         driver.install()
         driver.wait_for("QH")
-        self.assertEqual(
-            (driver.contexts(0), self.cluster.state(job)), (before, "RUNNING")
-        )
+        self.assertEqual((driver.contexts(0), self.cluster.state(job)), (before, "RUNNING"))
         self.cluster.drigs("cancel", job)
         driver.wait_for("HH")
 
@@ -166,58 +125,28 @@ class Checks(DriverTest):
         driver, token = machine(4444), self.cluster.token("ann")
         self.use(driver, 1, token=token)
         self.assertEqual(set(driver.contexts(0)), {pwd.getpwnam("nobody").pw_uid})
-        self.assertNotIn(
-            "4444",
-            self.cluster.drigs(
-                "run", *on(driver.worker), "--", "id", "-G", token=token
-            ).stdout.split(),
-        )
+        self.assertNotIn("4444", self.cluster.drigs("run", *on(driver.worker), "--", "id", "-G", token=token).stdout.split())
         machine(0).wait_for("Q", "may open /dev/nvidia")
 
 
 class Administration(DriverTest):
     def test_withheld_gpus_get_no_jobs_and_are_no_problem(self):
-        cluster, driver = (
-            self.cluster,
-            self.machine([card(), card(), card()], "--withhold-gpus", "0"),
-        )
+        cluster, driver = (self.cluster, self.machine([card(), card(), card()], "--withhold-gpus", "0"))
         name, job = driver.worker.name, self.hold(driver)
-        self.assertIn(
-            "has no GPU `7`", cluster.error("worker", "drain", name, "--gpu", "2,7")
-        )
-        self.assertIn(
-            "--withhold-gpus", cluster.error("worker", "resume", name, "--gpu", "0")
-        )
-        self.assertIn(
-            "admin",
-            cluster.error(
-                "worker", "drain", name, "--gpu", "2", token=cluster.token("bob")
-            ),
-        )
-        cluster.drigs(
-            "worker",
-            "drain",
-            name,
-            "--gpu",
-            f"1,{driver.gpus[2]['uuid']}",
-            "--reason",
-            "noisy fan",
-        )
+        self.assertIn("has no GPU `7`", cluster.error("worker", "drain", name, "--gpu", "2,7"))
+        self.assertIn("--withhold-gpus", cluster.error("worker", "resume", name, "--gpu", "0"))
+        self.assertIn("admin", cluster.error("worker", "drain", name, "--gpu", "2", token=cluster.token("bob")))
+        cluster.drigs("worker", "drain", name, "--gpu", f"1,{driver.gpus[2]['uuid']}", "--reason", "noisy fan")
         waiting = cluster.submit(*on(driver.worker), "-G", 1, *TRAIN)
         driver.worker.kill()
         driver.worker.start()
         cluster.drigs("run", *on(driver.worker), "--", "true")
         self.assertIn("withheld: noisy fan", cluster.drigs("explain", waiting).stdout)
-        self.assertEqual(
-            (cluster.state(job), self.problems(driver), driver.contexts(0)),
-            ("RUNNING", "", []),
-        )
+        self.assertEqual((cluster.state(job), self.problems(driver), driver.contexts(0)), ("RUNNING", "", []))
         cluster.drigs("worker", "resume", name, "--gpu", "gpu-2")
         cluster.wait_for_state(waiting, "COMPLETED")
         self.assertEqual(cluster.json("inspect", waiting)["task_list"][0]["attempt"], 1)
-        self.wait_for_problem(
-            self.machine([card()], "--withhold-gpus", "3"), "names `3`"
-        )
+        self.wait_for_problem(self.machine([card()], "--withhold-gpus", "3"), "names `3`")
 
     def test_maintenance_closes_the_driver_and_clears_old_errors(self):
         cluster, driver = self.cluster, self.machine([card(), card()])
@@ -247,52 +176,22 @@ class Administration(DriverTest):
     def test_a_worker_that_fails_an_array_is_avoided_and_listed(self):
         bad, _ = self.machine([card(gib=16)]), self.machine([card()])
         script = f'[ "$DRIGS_WORKER_ID" != {bad.worker.name} ] && sleep 600'
-        job = self.cluster.submit(
-            "-l",
-            f"test={self.id()[-40:]}",
-            "-G",
-            1,
-            "-a",
-            "0-23",
-            "--",
-            "sh",
-            "-c",
-            script,
-        )
+        job = self.cluster.submit("-l", f"test={self.id()[-40:]}", "-G", 1, "-a", "0-23", "--", "sh", "-c", script)
         self.wait_for_problem(bad, f"job {job} avoids it")
         self.use(bad, 1)
         self.assertEqual(self.cluster.json("inspect", job)["tasks"]["failed"], 3)
 
     def test_nccl_conf_wins_over_the_default_but_not_over_the_job(self):
-        worker = self.machine(
-            [card()],
-            prepare=lambda it: it.worker.shell(
-                PRIVATE_FILES.format(it.worker.dir / "etc")
-            ),
-        ).worker
+        worker = self.machine([card()], prepare=lambda it: it.worker.shell(PRIVATE_FILES.format(it.worker.dir / "etc"))).worker
 
         def interface(*args):
-            job = [
-                *on(worker),
-                "--backend",
-                "distributed",
-                "-G",
-                1,
-                *args,
-                "--",
-                "printenv",
-                "NCCL_SOCKET_IFNAME",
-            ]
+            job = [*on(worker), "--backend", "distributed", "-G", 1, *args, "--", "printenv", "NCCL_SOCKET_IFNAME"]
             return self.cluster.drigs("run", *job).stdout.split()[-1]
 
         self.assertEqual(interface(), "=eth0")
-        worker.shell(
-            "printf '#NCCL_SOCKET_IFNAME=no\\nNCCL_SOCKET_IFNAME==ib0\\n' >/etc/nccl.conf"
-        )
+        worker.shell("printf '#NCCL_SOCKET_IFNAME=no\\nNCCL_SOCKET_IFNAME==ib0\\n' >/etc/nccl.conf")
         self.assertEqual(interface(), "=ib0")
-        worker.shell(
-            f"cd {worker.dir}; echo NCCL_SOCKET_IFNAME=ib1 >.nccl.conf; echo NCCL_SOCKET_IFNAME=ib2 >other"
-        )
+        worker.shell(f"cd {worker.dir}; echo NCCL_SOCKET_IFNAME=ib1 >.nccl.conf; echo NCCL_SOCKET_IFNAME=ib2 >other")
         self.assertEqual(interface(), "ib1")
         self.assertEqual(interface("-e", f"NCCL_CONF_FILE={worker.dir}/other"), "ib2")
         self.assertEqual(interface("-e", "NCCL_SOCKET_IFNAME==eth0"), "=eth0")
@@ -300,55 +199,25 @@ class Administration(DriverTest):
 
 class SelfTest(DriverTest):
     def report(self, driver):
-        command = [
-            *driver.worker.prefix,
-            DRIGS,
-            "doctor",
-            "--self-test",
-            "--name",
-            driver.worker.name,
-            "-o",
-            "json",
-        ]
-        done = self.cluster.run(
-            *command, env={"LD_LIBRARY_PATH": str(driver.dir)}, check=False
-        )
+        command = [*driver.worker.prefix, DRIGS, "doctor", "--self-test", "--name", driver.worker.name, "-o", "json"]
+        done = self.cluster.run(*command, env={"LD_LIBRARY_PATH": str(driver.dir)}, check=False)
         for secret in self.cluster.secret, driver.worker.name, "10.77.", "GPU-":
             self.assertNotIn(secret, done.stdout)
         checks = json.loads(done.stdout)
         self.assertEqual(done.returncode, any(it["status"] == "error" for it in checks))
-        return "\n".join(
-            f"{it['status']} {it['name']} {it['message']}" for it in checks
-        )
+        return "\n".join(f"{it['status']} {it['name']} {it['message']}" for it in checks)
 
     def test_a_working_machine_passes_and_a_busy_gpu_is_left_alone(self):
-        driver = self.machine(
-            [card(), card(), card("NVIDIA T400", 2)],
-            prepare=lambda it: it.add_nodes(0o666),
-        )
+        driver = self.machine([card(), card(), card("NVIDIA T400", 2)], prepare=lambda it: it.add_nodes(0o666))
         self.hold(driver)
         before, report = driver.contexts(0), self.report(driver)
-        each = [
-            f"ok {name} gpu-{gpu}"
-            for name in ("card", "isolation", "vram", "pause")
-            for gpu in (1, 2)
-        ]
-        for line in (
-            "skipped card gpu-0 is in use",
-            *each,
-            "ok vram-limit",
-            "ok sweeper",
-        ):
+        each = [f"ok {name} gpu-{gpu}" for name in ("card", "isolation", "vram", "pause") for gpu in (1, 2)]
+        for line in ("skipped card gpu-0 is in use", *each, "ok vram-limit", "ok sweeper"):
             self.assertIn(line, report)
         self.assertEqual(driver.contexts(0), before)
 
     def test_faults_are_reported(self):
         driver = self.machine([card(), card()], "--vram-guard", "off")
-        self.assertRegex(
-            self.report(driver),
-            r"(?s)warning isolation .* saw 2 devices.*skipped vram-limit",
-        )
+        self.assertRegex(self.report(driver), r"(?s)warning isolation .* saw 2 devices.*skipped vram-limit")
         driver.set(faults={"cuMemcpyDtoH_v2": {"code": 719}})
-        self.assertRegex(
-            self.report(driver), "error card .*cuMemcpyDtoH_v2 returned error 719"
-        )
+        self.assertRegex(self.report(driver), "error card .*cuMemcpyDtoH_v2 returned error 719")

@@ -68,6 +68,11 @@ pub enum Command {
         worker: u64,
         epoch: u64,
     },
+    ReleasePart {
+        attempt: AttemptId,
+        worker: u64,
+        epoch: u64,
+    },
     EndPart {
         attempt: AttemptId,
         worker: u64,

@@ -75,6 +75,8 @@ pub struct Part {
     pub running: bool,
     pub end: Option<End>,
     is_given_up: bool,
+    /// It only uploads, and has no resources.
+    is_released: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -200,6 +202,14 @@ impl Model {
             Command::EndPart { attempt, worker, epoch, ending } => {
                 self.live_part(*attempt, *worker, Some(*epoch))?;
                 self.close(*attempt, *worker, ending);
+                self.promote(*worker);
+            }
+            Command::ReleasePart { attempt, worker, epoch } => {
+                let part = self.live_part(*attempt, *worker, Some(*epoch))?;
+                if !part.running {
+                    return Err(String::from("the part has not started"));
+                }
+                part.is_released = true;
                 self.promote(*worker);
             }
             Command::GiveUpAttempt { attempt, worker } => {
@@ -374,6 +384,7 @@ impl Model {
             running: false,
             end: None,
             is_given_up: false,
+            is_released: false,
         });
         let attempt = Attempt {
             placed: self.index,
@@ -420,7 +431,7 @@ impl Model {
         let mut grants: Vec<&Grant> = Vec::new();
         for id in &self.active {
             let attempt = &self.attempts[id];
-            let live = attempt.parts.iter().filter(|part| part.end.is_none());
+            let live = attempt.parts.iter().filter(|part| part.end.is_none() && !part.is_released);
             for part in
                 live.filter(|part| part.slice.worker == slice.worker && attempt.waits.is_none())
             {
@@ -460,7 +471,7 @@ impl Model {
         let has_started = attempt.parts.iter().any(Part::has_run);
         let part = attempt.parts.iter_mut().find(|it| it.slice.worker == worker && it.is_given_up);
         let part = part.filter(|it| it.slice.epoch == epoch).ok_or("the part was not given up")?;
-        if !self.worker(worker, epoch)?.connected || !self.fits(&part.slice) {
+        if !self.worker(worker, epoch)?.connected || !(part.is_released || self.fits(&part.slice)) {
             return Err(String::from("the worker is unreachable or full"));
         }
         (part.end, part.is_given_up, part.running) = (None, false, has_started);

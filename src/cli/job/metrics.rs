@@ -7,7 +7,7 @@ use drigs_client::api::{
     ErrorKind, TargetRef,
     metrics::{JobUsageFilter, JobUsageReport, MAX_ATTEMPTS, MetricsFilter, MetricsReport},
 };
-use drigs_core::model::{AttemptUsage, JobUsage, MetricsSummary, UsageTotal};
+use drigs_core::model::{AttemptUsage, JobUsage, MetricsSummary, PhaseTimes, UsageTotal};
 
 /// A job or task with the usage of its attempts, as `drigs inspect` prints it in JSON and YAML.
 #[derive(Serialize)]
@@ -40,21 +40,29 @@ pub async fn usage_by_job(
     filter: JobUsageFilter,
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
-    let report = session.api.job_usage(filter, session.consistency).await?;
+    let mut report = session.api.job_usage(filter, session.consistency).await?;
     let screen = &mut session.screen;
     if screen.format == Format::Csv {
+        // Scripts read CSV by column.
+        report.rows.iter_mut().for_each(|row| row.total.phases = PhaseTimes::default());
         return screen.show(&report.rows, |_| String::new());
     }
     screen.show(&report, |screen| jobs_table(&report, screen))?;
     if screen.is_table() {
         let (since, until) = (screen.time(report.since_at), screen.time(report.until_at));
         screen.note(format!("(attempts that ran between {since} and {until}; usage covers each attempt's entire run)"));
+        describe_phases(report.total.phases).into_iter().for_each(|it| screen.note(it));
         if report.more > 0 {
             screen
                 .note(format!("(number of rows not shown: {}; use -n to show more)", report.more));
         }
     }
     Ok(())
+}
+
+/// Returns a line about the phases, if any are known.
+pub fn describe_phases(times: PhaseTimes) -> Option<String> {
+    (times != PhaseTimes::default()).then(|| format!("GPU time of finished attempts: {times}"))
 }
 
 /// Fetches the resource usage of each run of a job or task. Returns `None` if the controllers are too old to report it, or if the
@@ -92,7 +100,8 @@ fn attempts_table(report: &MetricsReport, screen: &Screen<'_>) -> String {
         0 => String::new(),
         more => format!("number of rows not shown: {more}; the (all) row includes them\n"),
     };
-    format!("\n{}{more}", summary_columns(table, |row| row.1).draw(screen))
+    let phases = describe_phases(report.total.phases).map(|it| it + "\n").unwrap_or_default();
+    format!("\n{phases}{}{more}", summary_columns(table, |row| row.1).draw(screen))
 }
 
 fn jobs_table(report: &JobUsageReport, screen: &Screen<'_>) -> String {

@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use crate::{Cell, Failure, Format, Screen, Session, Table, job::metrics, screen::hours};
 use drigs_client::api::{UsageFilter, UsageReport, metrics::JobUsageFilter};
 use drigs_client::spec;
-use drigs_core::model::{Millis, Timestamp, UsageBy};
+use drigs_core::model::{Millis, PhaseTimes, Timestamp, UsageBy};
 
 #[derive(Args, Clone, Debug)]
 pub struct UsageArgs {
@@ -68,10 +68,13 @@ pub async fn run(args: UsageArgs, session: &mut Session<'_>) -> Result<(), Failu
         }
     };
     let filter = UsageFilter { since, until, by, user, limit };
-    let report = session.api.usage(filter, session.consistency).await?;
+    let mut report = session.api.usage(filter, session.consistency).await?;
     match session.screen.format {
-        // CSV omits the total, which would look like an ordinary row.
-        Format::Csv => session.screen.show(&report.rows, |_| String::new())?,
+        // CSV omits the total, which would look like an ordinary row, and the phases, because scripts read it by column.
+        Format::Csv => {
+            report.rows.iter_mut().for_each(|row| row.usage.phases = PhaseTimes::default());
+            session.screen.show(&report.rows, |_| String::new())?
+        }
         _ => session.screen.show(&report, |screen| table(&report, screen))?,
     }
     notes(&report, session);
@@ -116,6 +119,7 @@ fn notes(report: &UsageReport, session: &mut Session<'_>) {
     let since = screen.time(known.unwrap_or(report.since_at));
     let start_note = if known.is_some() { ", when accounting began" } else { "" };
     screen.note(format!("(since {since}{start_note}, until {})", screen.time(report.until_at)));
+    metrics::describe_phases(report.total.phases).into_iter().for_each(|it| screen.note(it));
     if report.more > 0 {
         screen.note(format!("(number of rows not shown: {}; use -n to show more)", report.more));
     }

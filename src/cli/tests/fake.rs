@@ -494,6 +494,7 @@ impl Api for Fake {
 
     fn usage(&self, filter: UsageFilter, _: Consistency) -> Answer<UsageReport> {
         let usage = |tenths: u64| Usage {
+            phases: Default::default(),
             attempts: tenths,
             gpu_hours_asked: Millis(tenths * 360_000),
             gpu_hours_measured: Millis(tenths * 300_000),

@@ -28,7 +28,7 @@ pub struct WalkOptions {
 
 /// The report of a directory walk: what it sent and what it left out. A problem with one file does not stop the others from being
 /// sent.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Walked {
     /// The requested paths that do not exist.
     pub missing: Vec<PathBuf>,

@@ -411,6 +411,7 @@ pub fn usage_filter() -> UsageFilter {
 
 pub fn usage() -> UsageReport {
     let usage = Usage {
+        phases: drigs_core::model::PhaseTimes([1, 2, 3, 4].map(Millis)),
         attempts: 1,
         gpu_hours_asked: Millis(2),
         gpu_hours_measured: Millis(3),
@@ -620,6 +621,7 @@ pub fn order(index: u32, spec: Arc<JobSpec>) -> Assignment {
         master: Some(Master { address: "10.0.0.1".into(), port: 20_001 }),
         idle_gpus: Default::default(),
         node_list: Vec::new(),
+        read_ahead: Vec::new(),
         user: Some("ann".into()),
     }
 }

@@ -102,6 +102,10 @@ pub struct Report {
     pub problems: Vec<Problem>,
     /// The attempts whose results wait for room in the store.
     pub without_room: Vec<AttemptId>,
+    /// The attempts that only upload, and whose resources other jobs may have, each with the time since its exit.
+    pub releasable: Vec<(AttemptId, Millis)>,
+    /// What attempts are doing before and after their command, worded to follow "is".
+    pub activities: Vec<(AttemptId, String)>,
 }
 
 /// A message from a controller to a worker.

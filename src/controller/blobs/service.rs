@@ -36,6 +36,7 @@ use drigs_client::rpc::{
 use drigs_core::model::{
     AttemptId, BlobChange, BlobCommit, Epoch, Problem, Role, TreeRef, UserName, WorkerId,
 };
+use drigs_core::scheduler::preparation;
 use drigs_core::state::{Command, State};
 
 /// A controller's blob storage. The default value, which simulations use, fails every request as unsupported.
@@ -186,6 +187,11 @@ impl Service {
         }
         peers.require_support().await?;
         match request {
+            // A worker probes the controllers like this.
+            Request::Missing { scope, hashes } if hashes.is_empty() && is_preparation(&scope) => {
+                self.owner(principal, scope).await?;
+                Ok(Response::Missing { hashes, put_bytes: self.node.put_bytes() })
+            }
             Request::Missing { scope, hashes } => {
                 let quorum = self.writable(principal, scope).await?;
                 let hashes = quorum.hold(hashes, ChunkHold::Upload).await?;
@@ -315,6 +321,9 @@ impl Service {
         if let Scope::Job(job) = scope {
             return Err(invalid(format!("the stored data of job {job} is read-only")));
         }
+        if is_preparation(&scope) {
+            return Err(invalid("the data of a waiting job is read-only"));
+        }
         if let Scope::Dataset { .. } = scope {
             return Err(invalid("a dataset is read-only"));
         }
@@ -344,6 +353,29 @@ impl Service {
                 })?;
                 principal.require_owner(&owner, "read the job data")?;
                 Ok(owner)
+            }
+            Scope::Attempt { worker, attempt } | Scope::Dataset { worker, attempt, .. }
+                if attempt.is_preparation() =>
+            {
+                principal.require_acts_for(worker)?;
+                let dataset =
+                    if let Scope::Dataset { index, .. } = scope { Some(index) } else { None };
+                let found = self.look_up(|state| {
+                    let job = preparation::permitted(
+                        state,
+                        attempt.task.job,
+                        state.worker_of(worker)?.0,
+                    )?;
+                    let Some(index) = dataset else { return Some(job.user.clone()) };
+                    let used = preparation::stored_datasets(&job.spec).nth(index as usize)?;
+                    Some(used.resolved.as_ref()?.id.owner.clone())
+                });
+                found.await?.ok_or_else(|| {
+                    ApiError::new(
+                        ErrorKind::Denied,
+                        format!("job {} does not wait for this worker", attempt.task.job),
+                    )
+                })
             }
             Scope::Attempt { worker, attempt } => {
                 principal.require_acts_for(worker)?;
@@ -391,6 +423,10 @@ impl Service {
         peers.catch_up().boxed().await?;
         Ok(peers.replica.raft.read(find))
     }
+}
+
+fn is_preparation(scope: &Scope) -> bool {
+    matches!(scope, Scope::Attempt { attempt, .. } if attempt.is_preparation())
 }
 
 fn check_limits(request: &Request) -> Result<(), ApiError> {

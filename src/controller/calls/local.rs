@@ -89,6 +89,7 @@ impl LocalApi {
                 storage: storage.clone(),
             },
             jobs: JobQueries {
+                sessions: sessions.clone(),
                 replica: replica.clone(),
                 planner,
                 estimates: Default::default(),

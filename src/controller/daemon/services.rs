@@ -20,7 +20,7 @@ use crate::{
     history::events::EventFeed,
     leadership::{
         leader::{self, SharedPlanner},
-        upgrade,
+        preparer, upgrade,
     },
     machines::Autopilot,
     monitoring::metrics::Metrics,
@@ -117,6 +117,10 @@ impl ControllerServices {
             move || clock.now()
         });
         let replica = Replica { raft: raft.clone(), terms: terms.clone(), clock: clock.clone() };
+        if storage.is_some() {
+            let preparing = preparer::run(replica.clone(), planner.clone());
+            tokio::spawn(stopping.clone().run_until_cancelled_owned(preparing));
+        }
         let storage = Storage::start(
             storage,
             replica.clone(),

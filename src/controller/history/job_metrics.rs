@@ -131,6 +131,7 @@ impl LiveMetrics {
                 let metrics = Metrics {
                     summary: latest.map(|it| it.summary).unwrap_or_default(),
                     series: latest.filter(|_| with_series).and_then(|it| it.series.clone()),
+                    ..Metrics::default()
                 };
                 rows.extend(state.attempt_usage(id, attempt, node, metrics, now));
             }

@@ -39,7 +39,7 @@ const MIN_BACKOFF: Duration = Duration::from_micros(500);
 const MAX_CLOCK_JUMP: Millis = Millis::from_secs(1);
 /// If the data directory has a file of this name when a term begins, the leader does not run the planner. An operator can then
 /// cancel a job on which the planner panics.
-const PAUSE_FILE: &str = "pause-scheduling";
+pub(super) const PAUSE_FILE: &str = "pause-scheduling";
 /// Delay before a new leader tries again to commit the empty log entry that begins its term.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
 

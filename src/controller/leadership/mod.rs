@@ -4,6 +4,7 @@
 mod autoscaler;
 pub(crate) mod leader;
 mod left_out;
+pub(crate) mod preparer;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod reconcile;
 pub(crate) mod term;

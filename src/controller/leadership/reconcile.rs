@@ -9,7 +9,7 @@ use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{
     AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange, BlobKind,
     Capabilities, EndReason, Hold, Job, JobSpec, LostAfter, Master, Millis, Part, PartStatus,
-    Phase, RenewalGrant, RunLease, Timestamp, Worker, WorkerId, submit_context,
+    Phase, RenewalGrant, RunLease, StopReason, Timestamp, Worker, WorkerId, submit_context,
 };
 use drigs_core::scheduler::{Destinations, Planner, View, has_other_gpus, may_try_elsewhere};
 use drigs_core::state::{Command, State};
@@ -17,6 +17,10 @@ use drigs_core::state::{Command, State};
 /// Approximate maximum number of expired uploads (logs, artifacts and so on) that the leader deletes in one round of its reconcile
 /// loop. The limit is checked between jobs, so a round can exceed it.
 const EXPIRED_PER_ROUND: usize = 512;
+
+/// How long an exited attempt keeps its resources if it uploads only its log, or if other tasks wait for its end. After a short
+/// upload, those then compete for the resources by their priority.
+const RELEASE_DELAY: Millis = Millis::from_secs(10);
 
 /// Limits on the work per reconcile round and on the history kept in memory.
 #[derive(Clone, Copy, Debug)]
@@ -134,6 +138,29 @@ pub(crate) fn unpausable_commands(
 ) -> Vec<Command> {
     let leased = unpausable.iter().copied().filter(|it| run_lease(state, *it, worker).is_some());
     let commands = leased.map(|attempt| Command::DropRunLease { attempt, worker });
+    commands.filter(|command| state.counters.feature_level >= command.level()).collect()
+}
+
+/// Returns the commands for a worker's [`releasable`](drigs_client::rpc::session::Report::releasable) attempts.
+pub(crate) fn release_commands(
+    state: &State,
+    worker: WorkerId,
+    releasable: &[(AttemptId, Millis)],
+) -> Vec<Command> {
+    let commands = releasable.iter().filter_map(|&(id, since_exit)| {
+        let (attempt, spec) = (state.live_attempt(id)?, &state.jobs.get(&id.task.job)?.spec);
+        let epoch = attempt
+            .part_on(worker)
+            .filter(|it| it.is_allocated() && !it.slice.gpus.is_empty())?
+            .slice
+            .epoch;
+        let has_results = spec.remote().checkpoint_sync || !spec.remote().artifacts.is_empty();
+        let is_awaited = state.has_dependents(id.task.job)
+            || attempt.stop == Some(StopReason::Requeue)
+            || spec.array.as_ref().is_some_and(|it| it.max_running.is_some());
+        (since_exit >= RELEASE_DELAY || has_results && !is_awaited)
+            .then_some(Command::ReleasePart { attempt: id, worker, epoch })
+    });
     commands.filter(|command| state.counters.feature_level >= command.level()).collect()
 }
 
@@ -286,6 +313,7 @@ fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Op
         master: master(state, attempt_id, attempt),
         user: Some(job.user.clone()),
         idle_gpus: state.queues.get(&job.spec.queue).map(|it| it.idle_gpus).unwrap_or_default(),
+        read_ahead: Vec::new(),
         node_list: match job.spec.batch().steps.is_some()
             || (2..=MAX_CHECKED_NODES).contains(&attempt.parts.len())
         {

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -20,6 +20,7 @@ use crate::{
 };
 use drigs_client::{api::services::TrafficReport, rpc::session::Report};
 use drigs_core::model::{Millis, Timestamp, WorkerId};
+use drigs_core::scheduler::preparation::Preparations;
 use drigs_core::state::{Command, Outcome};
 
 /// One period in which this controller is the leader, starting when its first log entry commits. All worker sessions close when
@@ -34,6 +35,7 @@ pub struct Term {
     pub lease: Lease,
     leases: Mutex<Arc<Leases>>,
     pub wakeups: Wakeups,
+    pub(crate) preparations: watch::Sender<Preparations>,
     /// Starts a reconcile round before its time.
     pub(crate) replan: Notify,
     rounds: AtomicU64,
@@ -75,6 +77,7 @@ impl Term {
             leases,
             wakeups,
             replan: Notify::new(),
+            preparations: watch::Sender::default(),
             rounds,
             ended,
         }

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use rusqlite::{Connection, Row, params};
 
+use super::phases::{self, PHASE_SUMS};
 use drigs_core::model::{
     AttemptId, AttemptUsage, Bytes, JobId, JobUsage, MetricsSummary, Millis, QueueName, Series,
     TaskId, Timestamp, UsageTotal, UserName,
@@ -40,6 +41,8 @@ const SUMS: &str = "total(node = 0), total(gpu_ms), total(gpu_ms * (gpu_percent 
     total(gpu_ms * gpu_percent / 100), total(cpu_ms), sum(cpu_time_ms * 1.0), \
     max(peak_memory_bytes), max(peak_vram_bytes)";
 
+const TABLES: &str = "attempt_usage LEFT JOIN attempt_phases USING (job, idx, attempt, node)";
+
 /// Stores the usage of attempts that have ended.
 pub(super) fn insert(connection: &Connection, parts: &[AttemptUsage]) -> rusqlite::Result<()> {
     insert_keeping(connection, parts, MAX_SERIES)
@@ -53,8 +56,8 @@ pub(super) fn attempts(
 ) -> rusqlite::Result<UsageRows<AttemptUsage>> {
     let filter = filter(query);
     let select = format!(
-        "SELECT attempt_usage.*, CASE WHEN ?3 THEN series END \
-         FROM attempt_usage LEFT JOIN attempt_series USING (job, idx, attempt, node) {filter} \
+        "SELECT attempt_usage.*, CASE WHEN ?3 THEN series END, download, setup, command, upload \
+         FROM {TABLES} LEFT JOIN attempt_series USING (job, idx, attempt, node) {filter} \
          ORDER BY job, idx, attempt, node LIMIT ?2"
     );
     let mut select = connection.prepare(&select)?;
@@ -70,7 +73,7 @@ pub(super) fn jobs(
 ) -> rusqlite::Result<UsageRows<JobUsage>> {
     let (filter, running) = (filter(query), running_jobs(query));
     let select = format!(
-        "SELECT top.*, name, user, queue FROM (SELECT job, {SUMS} FROM attempt_usage {filter} GROUP BY job \
+        "SELECT top.*, name, user, queue FROM (SELECT job, {SUMS}, {PHASE_SUMS} FROM {TABLES} {filter} GROUP BY job \
          ORDER BY job IN ({running}) DESC, total(gpu_ms) DESC, total(cpu_ms) DESC, job LIMIT ?2) AS top \
          JOIN jobs ON jobs.id = top.job"
     );
@@ -78,9 +81,9 @@ pub(super) fn jobs(
         Ok(JobUsage {
             job_id: JobId(row.get::<_, i64>(0)? as u64),
             total: total(row)?,
-            name: row.get(9)?,
-            user: UserName::new(row.get::<_, String>(10)?),
-            queue: QueueName::new(row.get::<_, String>(11)?),
+            name: row.get(13)?,
+            user: UserName::new(row.get::<_, String>(14)?),
+            queue: QueueName::new(row.get::<_, String>(15)?),
         })
     };
     let limit = i64::from(query.limit) + query.running.len() as i64;
@@ -114,6 +117,13 @@ fn insert_keeping(
             part.summary.peak_vram.map(|it| integer(it.0)),
             part.summary.gpu_utilization,
         ])?;
+        if let Some([download, setup, command, upload]) = phases::columns(part.phases) {
+            let insert =
+                "INSERT OR REPLACE INTO attempt_phases VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
+            let values =
+                params![integer(job.0), index, number, part.node, download, setup, command, upload];
+            connection.prepare_cached(insert)?.execute(values)?;
+        }
         if let Some(series) = &part.series {
             let insert = "INSERT OR REPLACE INTO attempt_series VALUES (NULL, ?1, ?2, ?3, ?4, ?5)";
             let values = params![integer(job.0), index, number, part.node, compress(series)];
@@ -163,7 +173,8 @@ fn with_total<T>(
     rows: Vec<T>,
     counted: &str,
 ) -> rusqlite::Result<UsageRows<T>> {
-    let select = format!("SELECT count({counted}), {SUMS} FROM attempt_usage {}", filter(query));
+    let select =
+        format!("SELECT count({counted}), {SUMS}, {PHASE_SUMS} FROM {TABLES} {}", filter(query));
     connection.query_row(&select, [&query.user], |row| {
         Ok(UsageRows { rows, count: row.get::<_, i64>(0)? as u64, total: total(row)? })
     })
@@ -178,6 +189,7 @@ fn total(row: &Row<'_>) -> rusqlite::Result<UsageTotal> {
         gpu_hours_measured: Millis(sum(3)?),
         gpu_hours_used: Millis(sum(4)?),
         cpu_hours: Millis(sum(5)?),
+        phases: phases::read(row, 9)?,
         summary: MetricsSummary {
             cpu_time: row.get::<_, Option<f64>>(6)?.map(|sum| Millis(sum as u64)),
             peak_memory: optional(row, 7)?.map(Bytes),
@@ -199,6 +211,7 @@ fn attempt(row: &Row<'_>) -> rusqlite::Result<AttemptUsage> {
         ended_at: Some(Timestamp(number(6)?)),
         gpu_hours_asked: Millis(number(7)?),
         cpu_hours: Millis(number(8)?),
+        phases: phases::read(row, 14)?,
         summary: MetricsSummary {
             cpu_time: optional(row, 9)?.map(Millis),
             peak_memory: optional(row, 10)?.map(Bytes),
@@ -239,6 +252,7 @@ mod tests {
     fn part(id: &str, node: u32, hour: u64, gpus: u64, percent: Option<u32>) -> AttemptUsage {
         let sample = Sample { gpu_percent: percent, ..Sample::default() };
         AttemptUsage {
+            phases: drigs_core::model::PhaseTimes([1, 2, 3, 4].map(|it| Millis(it * gpus))),
             attempt: id.parse().unwrap(),
             node,
             worker: String::from("a"),
@@ -269,6 +283,7 @@ mod tests {
     fn database(max_series: i64) -> Connection {
         let connection = Connection::open_in_memory().unwrap();
         connection.execute_batch(include_str!("migrations/state_attempt_usage.sql")).unwrap();
+        connection.execute_batch(include_str!("migrations/state_phases.sql")).unwrap();
         let jobs = "CREATE TABLE jobs (id INTEGER PRIMARY KEY, name, user, queue); \
             INSERT INTO jobs VALUES (1, 'a', 'ann', 'q'), (2, 'b', 'o''neil', 'q'), (3, 'c', 'ann', 'q')";
         connection.execute_batch(jobs).unwrap();

@@ -18,6 +18,7 @@ mod load;
 mod log_db;
 mod log_size;
 mod name_index;
+mod phases;
 mod removal;
 pub(crate) mod reserve;
 mod rows;

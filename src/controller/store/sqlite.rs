@@ -42,6 +42,7 @@ pub(super) const STATE: Schema = Schema {
         USAGE_BY_OWNER,
         include_str!("migrations/state_name_index.sql"),
         include_str!("migrations/state_machines.sql"),
+        include_str!("migrations/state_phases.sql"),
     ],
 };
 pub(super) const LOCAL_USAGE: Schema =

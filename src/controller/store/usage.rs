@@ -5,7 +5,11 @@ use std::{collections::BTreeMap, path::Path};
 
 use rusqlite::{Connection, Row, params};
 
-use crate::store::{Error, sqlite};
+use crate::store::{
+    Error,
+    phases::{self, PHASE_SUMS},
+    sqlite,
+};
 use drigs_core::model::{Account, Millis, Timestamp, Usage, UsageBy};
 
 /// Time range, grouping and user filter of a usage report.
@@ -60,6 +64,23 @@ pub(super) fn add(
             usage.gpu_hours_waited.0 as i64,
             usage.cpu_hours.0 as i64,
         ])?;
+        if let Some([download, setup, command, upload]) = phases::columns(usage.phases) {
+            let Account { quarter, user, queue, name } = account;
+            let mut add = connection.prepare_cached(
+                "INSERT INTO usage_phases VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8) ON CONFLICT DO UPDATE SET \
+                 download = download + ?5, setup = setup + ?6, command = command + ?7, upload = upload + ?8",
+            )?;
+            add.execute(params![
+                quarter.0 as i64,
+                user.as_str(),
+                queue.as_str(),
+                name,
+                download,
+                setup,
+                command,
+                upload
+            ])?;
+        }
     }
     Ok(())
 }
@@ -95,7 +116,20 @@ pub(super) fn sums(
         })?
         .collect::<Result<_, _>>()?;
     let known_since = known_since.map(|at| Timestamp(at as u64));
-    Ok(UsageSums { known_since, groups, count: all.0, total: all.1 })
+    let mut sums = UsageSums { known_since, groups, count: all.0, total: all.1 };
+    // The local usage database has no phases.
+    if connection.table_exists(None, "usage_phases")? {
+        let mut select = connection.prepare_cached(&format!(
+            "SELECT {by}, {PHASE_SUMS} FROM usage_phases {FILTER} GROUP BY {by}"
+        ))?;
+        let mut rows = select.query(params![since, until, query.user])?;
+        while let Some(row) = rows.next()? {
+            let times = phases::read(row, 1)?;
+            sums.total.phases += times;
+            sums.groups.entry(row.get(0)?).and_modify(|it| it.phases = times);
+        }
+    }
+    Ok(sums)
 }
 
 /// Reads the usage totals from an SQL result row, starting at its second column.
@@ -109,6 +143,7 @@ fn usage(row: &Row<'_>) -> Result<Usage, rusqlite::Error> {
         gpu_hours_wasted: length(5)?,
         gpu_hours_waited: length(6)?,
         cpu_hours: length(7)?,
+        ..Usage::default()
     })
 }
 

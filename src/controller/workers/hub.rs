@@ -31,10 +31,11 @@ use drigs_client::rpc::{
 };
 use drigs_core::level::RECORDED_LEASES;
 use drigs_core::model::{
-    AssignmentStamp, Assignments, AttemptId, Capabilities, GpuUsage, HostStatus, IndexSet,
+    AssignmentStamp, Assignments, AttemptId, Capabilities, GpuUsage, HostStatus, IndexSet, JobId,
     Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     lineage::{Relation, relation},
 };
+use drigs_core::scheduler::preparation;
 use drigs_core::state::{Command, Event, Rejection, State};
 
 /// The worker sessions of this controller.
@@ -58,11 +59,14 @@ pub struct ConnectedWorker {
     /// The worker's wall clock minus this controller's, in milliseconds.
     pub clock_ahead: i64,
     pub(crate) host: Option<HostStatus>,
+    /// See [`Report::activities`].
+    activities: Vec<(AttemptId, String)>,
     outbound: mpsc::Sender<ControllerMessage>,
 }
 
 /// Capacity of the outgoing message queue of each worker session.
 const OUTBOUND_CAPACITY: usize = 64;
+const MAX_ACTIVITIES: usize = 5;
 /// Time allowed for a worker's first message, so that idle connections cannot stay open.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Worker clock skew above which the controller logs a warning.
@@ -84,6 +88,30 @@ impl Sessions {
 
     pub fn live(&self, worker: WorkerId) -> Option<ConnectedWorker> {
         self.connections().get(&worker).cloned()
+    }
+
+    /// Describes what the first attempts of a job or a task are doing, other than running their command.
+    pub(crate) fn activities(&self, job: JobId, index: Option<u32>) -> Vec<String> {
+        let mut found = Vec::new();
+        for (worker, live) in self.connections().iter() {
+            let own = live.activities.iter().filter(|(id, _)| id.task.job == job);
+            found.extend(own.map(|(id, text)| (*id, *worker, text.clone())));
+        }
+        found.sort();
+        self.raft.read(|state| {
+            let lines = found.into_iter().filter_map(|(id, worker, text)| {
+                let name = &state.workers.get(&worker)?.name;
+                if id.is_preparation() {
+                    return preparation::permitted(state, job, worker)
+                        .map(|_| format!("{name} prepares the job in advance, and is {text}"));
+                }
+                state
+                    .assigned_node(id, worker)
+                    .filter(|_| index.is_none_or(|it| it == id.task.index))?;
+                Some(format!("{id} on {name} is {text}"))
+            });
+            lines.take(MAX_ACTIVITIES).collect()
+        })
     }
 
     pub fn connected(&self) -> Vec<WorkerId> {
@@ -148,6 +176,7 @@ impl Sessions {
             last_report: Instant::now(),
             clock_ahead: clock_ahead(&hello),
             host: None,
+            activities: Vec::new(),
             outbound: outbound.clone(),
         };
         if live.clock_ahead.unsigned_abs() > CLOCK_TOLERANCE_MS {
@@ -358,6 +387,7 @@ impl Session {
         // The membership may have changed since the `Welcome` was built.
         members.mark_changed();
         let mut sent = Sent::default();
+        let mut preparations = self.term.preparations.subscribe();
         loop {
             tokio::select! {
                 biased;
@@ -388,6 +418,11 @@ impl Session {
                 },
                 changed = wakeups.changed() => {
                     if changed.is_err() || self.was_revoked() || !self.send_changes(&mut sent).await {
+                        break;
+                    }
+                }
+                Ok(()) = preparations.changed() => {
+                    if self.was_revoked() || !self.send_assignments(&mut sent).await {
                         break;
                     }
                 }
@@ -431,6 +466,7 @@ impl Session {
             let mut commands = Vec::from_iter(vacancy);
             commands.extend(reconcile::warning_commands(state, self.worker, &report.warnings));
             commands.extend(reconcile::commands_for(state, self.worker, &report.attempts));
+            commands.extend(reconcile::release_commands(state, self.worker, &report.releasable));
             commands.extend(reconcile::unpausable_commands(state, self.worker, &report.unpausable));
             commands.extend(reconcile::room_commands(
                 state,
@@ -489,7 +525,12 @@ impl Session {
         let index = *self.hub.raft.applied().borrow();
         let lease = self.term.lease;
         let members = self.hub.raft.members().borrow().clone();
+        let mut preparations =
+            self.term.preparations.borrow().get(&self.worker).cloned().unwrap_or_default();
         let read = self.hub.raft.read(|state| {
+            preparations.retain(|it| {
+                preparation::permitted(state, it.attempt.task.job, self.worker).is_some()
+            });
             let version = state.assignment_version(self.worker);
             let row = state.workers.get(&self.worker)?;
             let is_recorded = !records_leases(state) || row.lease >= lease.length;
@@ -501,7 +542,8 @@ impl Session {
         // End the session so that the worker registers again. Either it was forgotten and would stay idle forever, or its lease
         // length is not recorded and a later leader could not respect it.
         let Some((orders, renewal, version)) = read else { return false };
-        let Some(orders) = orders else { return true };
+        let Some(mut orders) = orders else { return true };
+        orders.append(&mut preparations);
         // The settings are read after the assignments, so the worker knows all that preceded those.
         if !self.send_settings().await {
             return false;
@@ -548,6 +590,7 @@ impl Session {
         {
             live.last_report = Instant::now();
             live.host.clone_from(&report.host);
+            live.activities.clone_from(&report.activities);
         }
     }
 }

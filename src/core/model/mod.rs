@@ -13,6 +13,7 @@ mod machines;
 pub use self::accounting::metrics::{
     AttemptUsage, JobUsage, Metrics, MetricsSummary, Sample, Series, UsageTotal,
 };
+pub use self::accounting::phases::PhaseTimes;
 pub use self::accounting::share::{
     HalfLife, PastUsage, ResourceTime, ShareKey, Standing, Standings,
 };

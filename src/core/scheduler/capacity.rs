@@ -346,7 +346,7 @@ pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
     let Some(worker) = state.workers.get(&id) else { return Vec::new() };
     let allocation = |attempt_id: AttemptId| {
         let attempt = state.live_attempt(attempt_id).filter(|attempt| !attempt.prefetched)?;
-        let part = attempt.part_on(id).filter(|part| part.is_live())?;
+        let part = attempt.part_on(id).filter(|part| part.is_allocated())?;
         let job = state.jobs.get(&attempt_id.task.job)?;
         Some(Allocation {
             attempt: attempt_id,

@@ -88,7 +88,7 @@ impl<'a> RecentUsage<'a> {
         for (id, _, attempt) in state.active_tasks().filter(|it| !it.2.prefetched) {
             let Some(job) = state.jobs.get(&id.job) else { continue };
             let mut usage = state.decayed_usage(attempt, now);
-            for part in attempt.parts.iter().filter(|part| part.is_live()) {
+            for part in attempt.parts.iter().filter(|part| part.is_allocated()) {
                 usage += state.usage_rate(&part.slice).times(LOOKAHEAD);
             }
             recent.add(&job.spec.queue, &job.user, usage);

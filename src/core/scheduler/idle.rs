@@ -45,7 +45,7 @@ pub(super) fn free_quota(cx: &mut Context, candidate: &Candidate) {
         else {
             continue;
         };
-        let parts = attempt.parts.iter().filter(|part| part.is_live());
+        let parts = attempt.parts.iter().filter(|part| part.is_allocated());
         let gpus: u64 = parts.map(|part| part.slice.gpus.len() as u64).sum();
         let counts = [other.spec.queue == *queue, other.user == *user];
         let left = [0, 1].map(|i| excess[i].saturating_sub(if counts[i] { gpus } else { 0 }));

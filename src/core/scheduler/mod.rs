@@ -29,6 +29,7 @@ mod plan;
 mod planner;
 mod preemption;
 mod prefetch;
+pub mod preparation;
 mod quota;
 mod reason;
 mod rings;

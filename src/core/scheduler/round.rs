@@ -280,7 +280,8 @@ impl<'a> Round<'a> {
         candidate: &Candidate<'a>,
         task: TaskId,
     ) -> Result<(Parts, Option<JobId>), WaitReason> {
-        let reason = match self.find(candidate, !ignores_backfill(&self.cx, candidate, task)) {
+        let reason = match self.find(candidate, task, !ignores_backfill(&self.cx, candidate, task))
+        {
             Ok(parts) => return Ok((parts, None)),
             Err(reason) => reason,
         };
@@ -292,13 +293,14 @@ impl<'a> Round<'a> {
         if !(is_loan || terms.if_short && is_short(candidate.subqueue.limit)) {
             return Err(reason);
         }
-        Ok((self.find(candidate, false)?, is_loan.then_some(lender.id)))
+        Ok((self.find(candidate, task, false)?, is_loan.then_some(lender.id)))
     }
 
     /// Finds workers and resources for a task.
     fn find(
         &mut self,
         candidate: &Candidate<'a>,
+        task: TaskId,
         obeys_backfill: bool,
     ) -> Result<Parts, WaitReason> {
         let cx = &mut self.cx;
@@ -331,6 +333,7 @@ impl<'a> Round<'a> {
         // Quotas are checked against the requested GPUs, so further GPUs could exceed a quota.
         let quotas = || gpu_quotas(state, &candidate.job.spec.queue, &candidate.job.user);
         let takes_all_gpus = request.exclusive && quotas() == [None, None];
+        let preferred = state.worker_with_data(task, candidate.job.spec.remote());
         let mut by_model: BTreeMap<Option<&str>, usize> = BTreeMap::new();
         let hosts = cx.classes.hosts_mut(candidate.subqueue.class);
         hosts.offer(fleet, |slot, eligible| {
@@ -350,14 +353,20 @@ impl<'a> Round<'a> {
             if !is_allowed(slot, &resources) {
                 return false;
             }
-            found.push((slot, resources));
-            nodes == 1 || {
-                let model =
-                    state.workers.get(&capacity.id).and_then(|it| common_model(it, resources.gpus));
-                let alike = by_model.entry(model).or_default();
-                *alike += 1;
-                *alike == nodes && !fleet.has_network_constraints && required == 0
+            if nodes == 1 {
+                let is_preferred = preferred.is_none_or(|it| it == capacity.id);
+                if is_preferred || found.is_empty() {
+                    found.clear();
+                    found.push((slot, resources));
+                }
+                return is_preferred;
             }
+            found.push((slot, resources));
+            let model =
+                state.workers.get(&capacity.id).and_then(|it| common_model(it, resources.gpus));
+            let alike = by_model.entry(model).or_default();
+            *alike += 1;
+            *alike == nodes && !fleet.has_network_constraints && required == 0
         });
         let found = match (nodes, class.layout) {
             (1, Layout::Anywhere) if found.is_empty() => {

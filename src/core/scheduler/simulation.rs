@@ -9,7 +9,7 @@ use super::{MeasuredVram, Planner, View, capacity::Deadline};
 use crate::{
     model::{
         Attempt, AttemptId, Bytes, EndReason, Ending, GpuUuid, Job, Millis, Part, PartStatus,
-        StopReason, TaskId, Timestamp,
+        StopReason, TaskId, Timestamp, WorkerId,
     },
     state::{Command, Event, State},
 };
@@ -29,6 +29,8 @@ pub(super) type AssumedEnd<'a> = &'a dyn Fn(&Job, Timestamp) -> Option<Timestamp
 pub(super) struct Schedule {
     /// The first simulated start of each task.
     pub starts: BTreeMap<TaskId, Timestamp>,
+    /// The simulated starts with GPUs, in order.
+    pub gpu_starts: Vec<(Timestamp, TaskId, WorkerId)>,
     /// The first time at which an attempt ended as [`AssumedEnd`] said. Starts from then on may depend on that assumption.
     pub assumed_from: Option<Timestamp>,
     /// Whether an attempt without a time limit ran.
@@ -66,8 +68,8 @@ impl<'a> Simulation<'a> {
         Simulation { state, planner, view, assumed_end, ends, timers, placements: 0, schedule }
     }
 
-    /// Runs until no task waits, nothing more happens, or a limit is reached. Calls `is_time_up` before each scheduling round.
-    pub fn run(mut self, is_time_up: &dyn Fn() -> bool) -> Schedule {
+    /// Runs until no task waits, nothing more happens, or a limit is reached. Calls `should_stop` before each scheduling round.
+    pub fn run(mut self, should_stop: &dyn Fn(&Schedule) -> bool) -> Schedule {
         let horizon = self.view.now + HORIZON;
         self.state.advance(self.view.now);
         let active = self.state.active_tasks();
@@ -76,7 +78,10 @@ impl<'a> Simulation<'a> {
             self.start(id);
         }
         while self.has_waiting() {
-            if self.view.now >= horizon || self.placements >= MAX_PLACEMENTS || is_time_up() {
+            if self.view.now >= horizon
+                || self.placements >= MAX_PLACEMENTS
+                || should_stop(&self.schedule)
+            {
                 self.schedule.cut_off_at = Some(self.view.now);
                 break;
             }
@@ -133,6 +138,10 @@ impl<'a> Simulation<'a> {
         let attempt = self.state.live_attempt(id).filter(|it| !it.prefetched && it.stop.is_none());
         let parts = attempt.iter().flat_map(|attempt| &attempt.parts);
         let assigned = parts.filter(|part| part.status == PartStatus::Assigned);
+        let with_gpus = assigned.clone().filter(|part| !part.slice.gpus.is_empty());
+        self.schedule
+            .gpu_starts
+            .extend(with_gpus.map(|it| (self.view.now, id.task, it.slice.worker)));
         let assigned: Vec<_> = assigned.map(|part| (part.slice.worker, part.slice.epoch)).collect();
         for (worker, epoch) in assigned {
             self.schedule.starts.entry(id.task).or_insert(self.view.now);
@@ -148,6 +157,9 @@ impl<'a> Simulation<'a> {
         if prefetched {
             // A recalled attempt has no process to stop.
             return self.ends.extend(stop.map(|_| ((now, id), false)));
+        }
+        if !attempt.parts.iter().any(Part::is_allocated) {
+            return self.ends.extend([((now, id), false)]);
         }
         let deadline = |stop| Deadline::new(&job.spec, started_at, stop).until(now);
         if let Some(end) = deadline(None).into_iter().chain(deadline(stop)).min() {
@@ -198,7 +210,7 @@ impl<'a> Simulation<'a> {
 /// use more than its allocation. Clearing the rest saves work, because a changed measurement makes the planner compare all GPUs.
 fn vram_of_shares(state: &State, view: &View) -> Arc<BTreeMap<GpuUuid, MeasuredVram>> {
     let parts = state.active_tasks().flat_map(|(_, _, attempt)| &attempt.parts);
-    let grants = parts.filter(|part| part.is_live()).flat_map(|part| &part.slice.gpus);
+    let grants = parts.filter(|part| part.is_allocated()).flat_map(|part| &part.slice.gpus);
     let shared: BTreeSet<_> = grants.filter(|it| it.share.is_some()).map(|it| &it.gpu).collect();
     let mut vram = (*view.vram).clone();
     for (_, measured) in vram.iter_mut().filter(|(gpu, _)| !shared.contains(gpu)) {

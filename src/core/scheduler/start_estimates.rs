@@ -10,7 +10,7 @@ use super::{
     simulation::{Schedule, Simulation},
 };
 use crate::{
-    model::{Job, JobId, Millis, StartBasis, TaskId, Timestamp, UserName},
+    model::{Job, JobId, Millis, StartBasis, TaskId, Timestamp, UserName, WorkerId},
     state::State,
 };
 
@@ -72,6 +72,40 @@ impl Scenario {
         }
     }
 
+    /// Returns the GPU tasks that each worker will probably start next: one for each GPU task that it has, and at least one.
+    #[doc(hidden)]
+    pub fn next_tasks(self, is_time_up: &dyn Fn() -> bool) -> BTreeMap<WorkerId, Vec<TaskId>> {
+        let Scenario { state: Some(mut state), planner, view, .. } = self else {
+            return BTreeMap::new();
+        };
+        state.rebuild();
+        let (mut busy, mut longest) = (BTreeMap::<WorkerId, usize>::new(), Millis(0));
+        for (_, _, attempt) in state.active_tasks() {
+            longest = longest.max(view.now.since(attempt.placed_at));
+            for part in
+                attempt.parts.iter().filter(|it| it.is_allocated() && !it.slice.gpus.is_empty())
+            {
+                *busy.entry(part.slice.worker).or_default() += 1;
+            }
+        }
+        let enough = 3 * state
+            .workers
+            .values()
+            .map(|it| it.gpus.len())
+            .sum::<usize>()
+            .max(busy.values().sum());
+        // Tasks without a time limit end in the order of their starts.
+        let in_order = |_: &Job, start: Timestamp| Some(start + longest + Millis::from_hours(1));
+        let schedule = Simulation::new(state, &planner, &view, &in_order)
+            .run(&|it| it.gpu_starts.len() > enough || is_time_up());
+        let mut next = BTreeMap::<WorkerId, Vec<TaskId>>::new();
+        for (_, task, worker) in schedule.gpu_starts.into_iter().filter(|it| it.0 > view.now) {
+            let tasks = next.entry(worker).or_default();
+            tasks.extend((tasks.len() < *busy.get(&worker).unwrap_or(&1)).then_some(task));
+        }
+        next
+    }
+
     /// Computes the estimates. Once `is_time_up` returns true, the remaining tasks get a lower bound.
     pub fn estimate(self, is_time_up: &dyn Fn() -> bool) -> StartEstimates {
         let Scenario { state, planner, view, last_job } = self;
@@ -85,8 +119,8 @@ impl Scenario {
         let as_earlier = |job: &Job, start: Timestamp| {
             Some(start + run_times.mean(job)?).filter(|end| *end > view.now)
         };
-        let Schedule { starts, assumed_from, has_unlimited, has_waiting, mut cut_off_at } =
-            Simulation::new(state.clone(), &planner, &view, &as_earlier).run(is_time_up);
+        let Schedule { starts, assumed_from, has_unlimited, has_waiting, mut cut_off_at, .. } =
+            Simulation::new(state.clone(), &planner, &view, &as_earlier).run(&|_| is_time_up());
         let estimate = |at: Timestamp| match assumed_from.is_some_and(|from| from <= at) {
             true => Estimate::At(at, StartBasis::EarlierRunTimes),
             false => Estimate::At(at, StartBasis::TimeLimits),
@@ -95,7 +129,7 @@ impl Scenario {
             starts.into_iter().map(|(task, at)| (task, estimate(at))).collect();
         if has_unlimited && has_waiting {
             let at_once = |_: &Job, start: Timestamp| Some(start);
-            let soonest = Simulation::new(state, &planner, &view, &at_once).run(is_time_up);
+            let soonest = Simulation::new(state, &planner, &view, &at_once).run(&|_| is_time_up());
             for (task, at) in soonest.starts {
                 tasks.entry(task).or_insert(Estimate::NotBefore(at, Unknown::NoTimeLimit));
             }

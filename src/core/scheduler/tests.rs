@@ -12,6 +12,7 @@ mod gangs;
 mod lending;
 mod liveness;
 mod nodes;
+mod overlap;
 mod placing;
 mod policies;
 mod prefetch;

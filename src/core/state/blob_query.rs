@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 
 use crate::model::{
-    AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, JobId, TaskId,
-    Timestamp, TreeRef, UserName, WorkerId,
+    AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, JobId, Remote,
+    TaskId, Timestamp, TreeRef, UserName, WorkerId,
 };
 use crate::state::{Rejection, State};
 
@@ -111,6 +111,19 @@ impl State {
             inputs,
             checkpoints: checkpoints.iter().map(|(_, blob)| blob.tree).collect(),
         })
+    }
+
+    /// Returns the worker that uploaded the largest of a task's checkpoint and inputs, unless that is too small to matter. Of an
+    /// input from several tasks, only the last counts.
+    pub(crate) fn worker_with_data(&self, task: TaskId, remote: &Remote) -> Option<WorkerId> {
+        let inputs =
+            remote.inputs.iter().map(|it| key_range(it.job, Some(BlobKind::Artifacts), it.task));
+        let checkpoint = remote
+            .checkpoint_sync
+            .then(|| key_range(task.job, Some(BlobKind::Checkpoint), Some(task.index)));
+        let blobs =
+            inputs.chain(checkpoint).filter_map(|keys| Some(self.blobs.range(keys).next_back()?.1));
+        blobs.max_by_key(|it| it.tree.size).filter(|it| it.tree.size >= Bytes::from_mib(1))?.worker
     }
 
     /// Returns the stored artifacts of another job that a job's `input` refers to. Fails if there are none.

@@ -7,9 +7,9 @@ use uuid::Uuid;
 
 use crate::level::{
     BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CONTAINER_OPTIONS, ENVIRONMENTS_LEVEL,
-    EXACT_RESULTS_LEVEL, GANGS, LAB_LEVEL, OOM_CAUSES, PROJECTS_LEVEL, PROTECTION_LEVEL,
-    REMOTE_LEVEL, RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, TOKENS,
-    USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
+    EXACT_RESULTS_LEVEL, GANGS, LAB_LEVEL, OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL,
+    PROTECTION_LEVEL, REMOTE_LEVEL, RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL,
+    TOKENS, USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
 };
 use crate::model::{
     AttemptId, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending, Epoch, Gpu,
@@ -125,6 +125,13 @@ pub enum Command {
         worker: WorkerId,
         controllers: BTreeSet<u64>,
         confirmed: u64,
+    },
+    /// Frees the resources of a part whose processes have ended, while its uploads continue.
+    #[doc(hidden)]
+    ReleasePart {
+        attempt: AttemptId,
+        worker: WorkerId,
+        epoch: Epoch,
     },
     /// Removes an attempt's run lease on a worker that cannot pause it. The attempt is then given up only after its `lost_after`.
     DropRunLease {
@@ -342,6 +349,7 @@ impl Command {
             Command::DropRunLease { .. }
             | Command::ReinstateAttempt { .. }
             | Command::RecordSilence { .. } => WORKER_FAULTS_LEVEL,
+            Command::ReleasePart { .. } => OVERLAP_LEVEL,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::UpdateJob { update, .. } if update.changes_description() => {
                 EXACT_RESULTS_LEVEL

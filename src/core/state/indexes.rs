@@ -162,7 +162,7 @@ impl Indexes {
             toggle_in(&mut self.on_worker, worker, attempt_id, add);
             if attempt.prefetched {
                 toggle_in(&mut self.prefetched, worker, (attempt.placed_at, attempt_id), add);
-            } else {
+            } else if part.is_allocated() {
                 self.update_used(&part.slice, add);
             }
         }

@@ -141,7 +141,7 @@ impl State {
                     "attempt {id} is assigned to an earlier incarnation (epoch) of worker {}",
                     slice.worker
                 );
-                if !attempt.prefetched {
+                if !attempt.prefetched && part.is_allocated() {
                     held.entry(slice.worker).or_default().add(slice);
                 }
             }
@@ -166,7 +166,9 @@ impl State {
         let mut added = Used::default();
         let attempts = self.attempts_on(id).filter_map(|attempt| self.live_attempt(attempt));
         for attempt in attempts.filter(|it| !it.prefetched && it.placed_at > worker.registered_at) {
-            added.add(&attempt.part_on(id).expect("the attempt is on this worker").slice);
+            if let Some(part) = attempt.part_on(id).filter(|it| it.is_allocated()) {
+                added.add(&part.slice);
+            }
         }
         added
     }

@@ -2,7 +2,7 @@
 //! reports: scheduling does not use them, and replicas leave them out when they compare their state.
 
 use crate::level::SHARED_CLUSTER_LEVEL;
-use crate::model::{Attempt, AttemptId, AttemptUsage, Metrics, Timestamp, WorkerId};
+use crate::model::{Attempt, AttemptId, AttemptUsage, Metrics, PhaseTimes, Timestamp, WorkerId};
 use crate::state::{State, usage::allocations};
 
 impl State {
@@ -29,6 +29,7 @@ impl State {
             cpu_hours: allocated.cpu_hours,
             summary: metrics.summary,
             series: metrics.series,
+            phases: PhaseTimes::default(),
         })
     }
 
@@ -38,15 +39,15 @@ impl State {
         id: AttemptId,
         attempt: &Attempt,
         worker: WorkerId,
-        metrics: Option<Box<Metrics>>,
+        metrics: Metrics,
+        phases: PhaseTimes,
     ) {
         if self.counters.feature_level < SHARED_CLUSTER_LEVEL {
             return;
         }
-        let metrics = metrics.map(|metrics| *metrics).unwrap_or_default();
         let node = attempt.parts.iter().position(|part| part.slice.worker == worker);
         let usage =
             node.and_then(|it| self.attempt_usage(id, attempt, it, metrics, self.counters.now));
-        self.new_attempt_usage.extend(usage);
+        self.new_attempt_usage.extend(usage.map(|it| AttemptUsage { phases, ..it }));
     }
 }

@@ -154,6 +154,7 @@ impl State {
             | Command::ReconnectWorker { .. }
             | Command::SetRenewers { .. }
             | Command::DropRunLease { .. }
+            | Command::ReleasePart { .. }
             | Command::RecordWarning { .. }
             | Command::RecordSilence { .. }
             | Command::GiveUpAttempt { .. }

@@ -152,6 +152,13 @@ impl State {
         self.counters.skipped_jobs.last().is_some_and(|last| job.0 > u64::from(last))
     }
 
+    /// Whether another job waits for `job` or one of its tasks.
+    #[doc(hidden)]
+    pub fn has_dependents(&self, job: JobId) -> bool {
+        let next_waiter = self.indexes.waiters.range((job, None, JobId(0))..).next();
+        self.indexes.dependents.contains_key(&job) || next_waiter.is_some_and(|it| it.0 == job)
+    }
+
     /// Returns the number of tasks of `job` that have an active attempt.
     pub fn active_of(&self, job: JobId) -> u32 {
         self.indexes.active.get(&job).copied().unwrap_or(0)
@@ -217,7 +224,9 @@ impl State {
         self.attempts_on(worker)
             .filter_map(|id| {
                 let attempt = self.live_attempt(id)?;
-                let part = attempt.part_on(worker).filter(|_| !attempt.prefetched)?;
+                let part = attempt
+                    .part_on(worker)
+                    .filter(|it| it.is_allocated() && !attempt.prefetched)?;
                 let grant = part.slice.gpus.iter().find(|grant| grant.gpu == *gpu)?;
                 Some((id, grant.share))
             })

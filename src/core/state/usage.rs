@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::model::{
     Account, Attempt, AttemptId, Bytes, Dependency, Ending, GpuGrant, GpuUsage, Job, JobId, Millis,
-    Slice, Task, TaskStatus, Timestamp, Usage, WorkerId, quarter_of, quarters,
+    PhaseTimes, Slice, Task, TaskStatus, Timestamp, Usage, WorkerId, quarter_of, quarters,
 };
 use crate::state::State;
 
@@ -20,6 +20,36 @@ impl State {
             parts.extend(quarters(from, to).map(part));
         }
         self.add_usage(account(job), parts);
+    }
+
+    /// Records and returns the phases of a part that has ended. Its processes ran from `start` to `exit`, including the `setup`.
+    pub(super) fn charge_phases(
+        &mut self,
+        id: JobId,
+        attempt: &Attempt,
+        worker: WorkerId,
+        (start, exit): (Timestamp, Timestamp),
+        setup: Millis,
+    ) -> PhaseTimes {
+        let (mut total, mut buckets) = (PhaseTimes::default(), Vec::new());
+        let Some((job, part)) = self.jobs.get(&id).zip(attempt.part_on(worker)) else {
+            return total;
+        };
+        let end = part.released_at.unwrap_or(exit);
+        let bounds = [attempt.placed_at, start, start + setup.min(exit.since(start)), exit, end];
+        for (phase, pair) in bounds.map(|at| at.min(end)).windows(2).enumerate() {
+            for (quarter, length) in quarters(pair[0], pair[1]) {
+                let mut usage = Usage::default();
+                usage.phases.0[phase] = scale(length, self.milli_gpus(&part.slice));
+                total += usage.phases;
+                buckets.push((quarter, usage));
+            }
+        }
+        // A reinstated attempt was charged when it was given up.
+        if !attempt.reinstated {
+            self.add_usage(account(job), buckets);
+        }
+        total
     }
 
     /// Adds the time that a newly placed task waited in the queue, multiplied by its number of GPUs, to the usage totals.
@@ -175,7 +205,7 @@ pub(super) fn allocations(
     now: Timestamp,
 ) -> impl Iterator<Item = (&Slice, Timestamp, Timestamp)> {
     attempt.parts.iter().map(move |part| {
-        let end = part.ending().map_or(now, |ending| ending.at);
+        let end = part.released_at.or(part.ending().map(|ending| ending.at)).unwrap_or(now);
         let from = match part.slice.gpus.is_empty() {
             true => attempt.started_at.unwrap_or(end),
             false => attempt.placed_at,

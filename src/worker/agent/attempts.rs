@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
-use super::tails::TailLimiter;
+use super::{preparations, tails::TailLimiter};
 use crate::{
     agent::reconcile::{Action, Capacity, Local, reconcile},
     attempt_dir::{Found, FoundState, Held, Launch, outcome_now},
@@ -13,11 +13,13 @@ use crate::{
     system::{clock::BootTime, process::Process},
 };
 use drigs_core::model::{
-    Assignment, AttemptId, AttemptReport, EndReason, Ending, Epoch, Millis, Phase,
+    Assignment, AttemptId, AttemptReport, Bytes, EndReason, Ending, Epoch, MilliCpus, Millis, Phase,
 };
 
 /// How long the report of a start waits, in case the attempt ends. The leader then commits once instead of twice.
 const START_REPORT_DELAY: Duration = Duration::from_millis(10);
+/// Maximum number of attempts that upload after they have released the same GPU. The next one keeps it until one of them ends.
+const MAX_BACKLOG: usize = 2;
 
 #[derive(Default)]
 pub struct Attempts {
@@ -27,6 +29,7 @@ pub struct Attempts {
     pub start_report_at: Option<Instant>,
     entries: BTreeMap<AttemptId, Entry>,
     assignments: Vec<Assignment>,
+    preparations: Vec<Assignment>,
     /// Whether the list of attempts assigned to this worker was received since the worker last connected to the leader.
     is_current: bool,
     /// Number of attempts that have finished since the last status report.
@@ -50,12 +53,16 @@ struct Entry {
     outcome: Option<Ending>,
     /// The job's own result, without details, while it is uploaded.
     uploading: Option<Ending>,
+    /// When the results of an attempt with GPUs were [captured](crate::staging::Event::Captured).
+    captured_at: Option<BootTime>,
+    /// Whether its resources are offered to other jobs.
+    is_released: bool,
     /// The time limit that the worker last wrote to the attempt's directory. The outer `None` means that the value is unknown, as
     /// after a worker restart. `Some(None)` means that the job has no limit.
     time_limit: Option<Option<Millis>>,
 }
 
-/// The stage of an unfinished attempt: downloading, executing or uploading. The attempt holds its resources in every stage.
+/// The stage of an unfinished attempt: downloading, executing or uploading.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Stage {
     /// The job's input data is being downloaded. An attempt also stays in this stage after the download, until the leader confirms
@@ -97,6 +104,7 @@ impl Attempts {
     pub fn begin_session(&mut self, is_new_cluster: bool) {
         if is_new_cluster {
             self.assignments.clear();
+            self.preparations.clear();
         }
         self.is_current = false;
         self.needs_report = true;
@@ -109,19 +117,26 @@ impl Attempts {
                 self.set_stopping(new.attempt, false);
             }
         }
-        self.assignments = assignments;
+        (self.preparations, self.assignments) =
+            assignments.into_iter().partition(|it| it.attempt.is_preparation());
         // The leader may be waiting to learn that this worker is reconciled.
         self.needs_report |= !self.is_current;
         self.is_current = true;
     }
 
     pub fn assignment(&self, attempt: AttemptId) -> Option<&Assignment> {
-        self.assignments.iter().find(|assignment| assignment.attempt == attempt)
+        self.assignments
+            .iter()
+            .chain(&self.preparations)
+            .find(|assignment| assignment.attempt == attempt)
     }
 
     /// Returns the attempts that the leader has assigned to this worker and that the worker has not yet begun.
     pub fn waiting(&self) -> impl Iterator<Item = &Assignment> {
-        self.assignments.iter().filter(|it| !self.entries.contains_key(&it.attempt))
+        self.assignments
+            .iter()
+            .chain(&self.preparations)
+            .filter(|it| !self.entries.contains_key(&it.attempt))
     }
 
     /// Whether the next status report can wait for more results, because the worker will not run out of work meanwhile. That is so
@@ -153,22 +168,69 @@ impl Attempts {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.entries.keys().all(|it| it.is_preparation())
     }
 
     /// Whether this worker agrees with the leader: it has received its list of assigned attempts in the current session, and every
     /// unfinished local attempt is on that list.
     pub fn is_reconciled(&self) -> bool {
-        self.is_current && self.live().all(|(id, _)| self.assignment(id).is_some())
+        self.is_current
+            && self.live().all(|(id, _)| id.is_preparation() || self.assignment(id).is_some())
     }
 
     pub fn plan(&self, capacity: Capacity) -> Vec<Action> {
-        let local = |Entry { held, stopping, outcome, .. }: &Entry| match outcome {
+        let local = |Entry { held, stopping, outcome, is_released, .. }: &Entry| match outcome {
             Some(_) => Local::Ended,
+            None if *is_released => {
+                Local::Live { cpus: MilliCpus(0), memory: Bytes(0), stopping: *stopping }
+            }
             None => Local::Live { cpus: held.cpus, memory: held.memory, stopping: *stopping },
         };
-        let local = self.entries.iter().map(|(id, entry)| (*id, local(entry))).collect();
-        reconcile(&self.assignments, &local, capacity)
+        let (preparing, local) = self
+            .entries
+            .iter()
+            .map(|(id, entry)| (*id, local(entry)))
+            .partition(|(id, _)| id.is_preparation());
+        let mut actions = reconcile(&self.assignments, &local, capacity);
+        actions.extend(preparations::plan(
+            &self.preparations,
+            &preparing,
+            &self.assignments,
+            capacity,
+        ));
+        actions
+    }
+
+    pub fn set_captured(&mut self, attempt: AttemptId) {
+        if let Some(entry) = self.entries.get_mut(&attempt).filter(|it| !it.held.gpus.is_empty()) {
+            entry.captured_at = Some(BootTime::now());
+            self.needs_report = true;
+        }
+    }
+
+    /// Releases what the backlog allows, and returns [`Report::releasable`](drigs_client::rpc::session::Report::releasable).
+    pub fn release(&mut self) -> Vec<(AttemptId, Millis)> {
+        let uploading = self.entries.iter_mut().filter(|(_, it)| it.outcome.is_none());
+        let mut captured =
+            Vec::from_iter(uploading.filter_map(|(id, it)| Some((it.captured_at?, *id, it))));
+        captured.sort_by_key(|(at, _, it)| (!it.is_released, *at));
+        let (mut backlog, mut released) = (Vec::new(), Vec::new());
+        for (at, id, entry) in captured {
+            entry.is_released |= entry
+                .held
+                .gpus
+                .iter()
+                .all(|gpu| backlog.iter().filter(|it| *it == gpu).count() < MAX_BACKLOG);
+            if entry.is_released {
+                backlog.extend(entry.held.gpus.iter().cloned());
+                released.push((id, BootTime::now().since(at)));
+            }
+        }
+        released
+    }
+
+    pub fn has_gpus(&self, attempt: AttemptId) -> bool {
+        self.entries.get(&attempt).is_some_and(|it| !it.held.gpus.is_empty())
     }
 
     /// Returns the attempts that are executing and still assigned to this worker, each with its allocated GPUs.
@@ -186,7 +248,7 @@ impl Attempts {
     }
 
     pub fn reports(&self) -> impl Iterator<Item = AttemptReport> + '_ {
-        self.entries.iter().filter_map(|(attempt, entry)| {
+        self.entries.iter().filter(|(id, _)| !id.is_preparation()).filter_map(|(attempt, entry)| {
             let running = entry.running.then_some(Phase::Running);
             let uploading = || entry.uploading.clone().map(Phase::Uploading);
             let phase = entry.outcome.clone().map(Phase::Ended).or_else(uploading).or(running)?;
@@ -306,6 +368,9 @@ impl Attempts {
     }
 
     pub fn finish(&mut self, attempt: AttemptId, mut outcome: Ending) {
+        if attempt.is_preparation() {
+            tracing::info!(job = %attempt.task.job, %outcome, output = outcome.tail.take().map(|it| it.text), "preparation ended");
+        }
         if let Some(entry) = self.entries.get_mut(&attempt) {
             self.tails.apply(&mut outcome, BootTime::now());
             entry.outcome = Some(outcome);

@@ -5,9 +5,15 @@ use std::sync::Arc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
 
-use crate::attempt_dir::{self, DataDir, Retention};
-use crate::{cgroup::Groups, cleanup::sweep, project::cache, system::clock::BootTime};
-use drigs_core::model::{IndexSet, Millis};
+use crate::attempt_dir::{self, DataDir, Retention, remove_tmp, remove_tree};
+use crate::{
+    cgroup::Groups,
+    cleanup::sweep,
+    project::{self, cache},
+    staging, supervisor,
+    system::clock::BootTime,
+};
+use drigs_core::model::{AttemptId, IndexSet, Millis};
 
 #[derive(Default)]
 pub struct Cleaner {
@@ -81,4 +87,27 @@ impl Cleaner {
             }));
         }
     }
+}
+
+/// Waits until `moved` has archived the attempts, and deletes what only running attempts need.
+pub async fn archive(
+    moved: impl Future<Output = Result<(), supervisor::Error>>,
+    attempts: Vec<AttemptId>,
+    dir: DataDir,
+    groups: Arc<Groups>,
+) {
+    if let Err(error) = moved.await {
+        warn!(%error, "cannot archive the directories of finished attempts; the worker will report their results again after its next restart");
+    }
+    spawn_blocking(move || {
+        groups.remove(&attempts);
+        for attempt in attempts {
+            let path = dir.finished().join(attempt.to_string());
+            remove_tmp(&path);
+            // What remains is deleted with the attempt's output.
+            let _ = [project::ENV_DIR, project::CHANGES_DIR, staging::CAPTURED_ARTIFACTS]
+                .map(|it| remove_tree(&path.join(it)));
+            let _ = attempt.is_preparation().then(|| remove_tree(&path));
+        }
+    });
 }

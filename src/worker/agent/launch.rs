@@ -127,7 +127,9 @@ impl LaunchBuilder {
 
     pub fn capabilities(&self) -> Capabilities {
         let apptainer = self.apptainer.as_ref().map(|_| Capabilities::APPTAINER);
-        project::programs::capabilities() | apptainer.unwrap_or_default()
+        project::programs::capabilities()
+            | Capabilities::PREPARATION
+            | apptainer.unwrap_or_default()
     }
 
     /// Builds the command, environment and limits with which an assigned attempt starts. If the attempt cannot start here, returns
@@ -141,6 +143,12 @@ impl LaunchBuilder {
         health: &mut Health,
     ) -> Result<Launch, Ending> {
         let Assignment { attempt, spec, slice, .. } = assignment;
+        // The programs may depend on what a prolog sets up for the job.
+        if attempt.is_preparation()
+            && (self.config.hooks.prolog.is_some() || !super::preparations::needs_programs(spec))
+        {
+            return Err(outcome_now(EndReason::Success, "the data is downloaded"));
+        }
         if let Some(gpu) = gpus.removed(&slice.gpus) {
             return Err(outcome_now(EndReason::NodeLost, &format!("{gpu} was removed")));
         }
@@ -259,7 +267,10 @@ impl LaunchBuilder {
         if self.protection == Some(true) {
             launch.scratch = self.scratch.plan(&self.cluster, spec, &launch);
         }
-        Ok(self.groups.confine(Launch { hooks: self.config.hooks.clone(), ..launch }))
+        if !attempt.is_preparation() {
+            launch.hooks = self.config.hooks.clone();
+        }
+        Ok(self.groups.confine(launch))
     }
 
     /// Looks up the Unix account that a job runs as. If the lookup fails, returns the failure to report for the attempt.

@@ -9,12 +9,14 @@ mod health;
 mod launch;
 mod membership;
 mod peers;
+mod preparations;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod reconcile;
 mod removals;
 mod renewal;
 mod runner;
 mod scratch;
+mod setup;
 mod shortages;
 mod startup;
 mod tails;

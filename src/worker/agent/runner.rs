@@ -10,12 +10,13 @@ use tracing::{error, info, warn};
 
 use super::{
     attempts::{Attempts, Stage},
-    cleanup::Cleaner,
+    cleanup::{self, Cleaner},
     disk::Disk,
     health::Health,
     launch::LaunchBuilder,
     peers::{Blocked, Peers, Reaction},
     removals::{Removals, UserData},
+    setup,
     shortages::Shortages,
     startup,
     termination::Termination,
@@ -23,10 +24,7 @@ use super::{
 };
 use crate::{
     agent::reconcile::{Action, Capacity, StopCause},
-    attempt_dir::{
-        DataDir, Ended, Exit, Found, FoundState, Intent, Launch, outcome_now, remove_tmp,
-        remove_tree,
-    },
+    attempt_dir::{DataDir, Ended, Exit, Found, FoundState, Intent, Launch, outcome_now},
     cgroup,
     config::Config,
     connection::{
@@ -38,10 +36,10 @@ use crate::{
         GpuSnapshot, Gpus, ReportedGpus,
         guard::Verdict,
         idle::{IdleGuard, Observation},
+        unused::UnusedGpus,
     },
     metrics::Recorder,
     pressure::{self, Pressure},
-    project,
     staging::{self, Failure, Staged, Transfers, needs_staging},
     supervisor::{Event, Events, Supervisor},
     system::{clock::BootTime, logind, machine},
@@ -74,6 +72,7 @@ pub struct Runner {
     shortages: Shortages,
     metrics: Recorder,
     idle_guard: IdleGuard,
+    unused_gpus: UnusedGpus,
     host: HostStatus,
 }
 
@@ -115,6 +114,7 @@ impl Runner {
             peers: Peers::default(),
             metrics: Recorder::start(dir, found),
             idle_guard: IdleGuard::default(),
+            unused_gpus: UnusedGpus::default(),
             host: machine::host_status(),
             staged: BTreeMap::new(),
             boot_id: boot_id.clone(),
@@ -218,8 +218,16 @@ impl Runner {
         waits.iter().for_each(|(attempt, reason)| self.attempts.add_warning(*attempt, reason));
         let problems =
             self.shortages.problems().chain(self.pressure.problem()).chain(self.removals.problem());
+        let executing =
+            self.attempts.live().filter(|it| self.attempts.stage(it.0) == Stage::Executing);
+        let in_setup = executing
+            .filter_map(|it| self.attempts.assignment(it.0))
+            .filter(|it| setup::is_pending(self.dir(), it));
+        let in_setup = in_setup.map(|it| (it.attempt, String::from("in its setup")));
         Report {
             number,
+            activities: self.transfers.activities().chain(in_setup).collect(),
+            releasable: self.attempts.release(),
             problems: problems.chain(self.gpus.problems()).collect(),
             without_room: waits.into_iter().map(|(attempt, _)| attempt).collect(),
             host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),
@@ -355,6 +363,9 @@ impl Runner {
                 self.health = Health::default();
                 return;
             }
+            Event::Ended { attempt, exit } if attempt.is_preparation() => {
+                self.finish(attempt, exit.to_ending())
+            }
             Event::Ended { attempt, exit } => {
                 self.metrics.on_exit(attempt, &exit);
                 exit.warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
@@ -395,6 +406,7 @@ impl Runner {
         match event {
             staging::Event::Downloaded(staged) => _ = self.staged.insert(attempt, staged),
             staging::Event::DownloadFailed(failure) => self.fail_start(attempt, failure),
+            staging::Event::Captured => self.attempts.set_captured(attempt),
             staging::Event::Uploaded(outcome) => {
                 // A successful attempt's message lists what was not stored. As a warning, it also appears outside `inspect`.
                 if let (EndReason::Success, Some(message)) = (outcome.reason, &outcome.message) {
@@ -438,6 +450,11 @@ impl Runner {
     /// Handles an attempt that has exited: queues its outcome for the leader, or first starts uploading its results if it has any.
     fn finish(&mut self, attempt: AttemptId, mut outcome: Ending) {
         outcome.metrics = self.metrics.remove(attempt);
+        if self.attempts.has_gpus(attempt)
+            && let Some(time) = setup::duration(&self.dir().attempt(attempt), &outcome)
+        {
+            outcome.metrics.get_or_insert_default().setup = time;
+        }
         let assignment = self.attempts.assignment(attempt);
         if assignment.is_none() && self.attempts.is_current() {
             self.transfers.cancel(attempt);
@@ -530,7 +547,7 @@ impl Runner {
             admitted.err().into_iter().for_each(|outcome| self.attempts.skip(attempt, outcome));
             return None;
         }
-        if needs_staging(&assignment.spec) {
+        if needs_staging(&assignment.spec) || attempt.is_preparation() {
             let assignment = assignment.clone();
             let account = self.builder.account(&assignment, &mut self.health).await;
             let account = account.map_err(|outcome| self.attempts.skip(attempt, outcome)).ok()?;
@@ -605,22 +622,12 @@ impl Runner {
         self.attempts.remove(&attempts);
         attempts.iter().for_each(|attempt| _ = self.metrics.remove(*attempt));
         let forget = self.supervisor.forget(attempts.clone());
-        let (groups, dir) = (self.builder.groups.clone(), self.dir().clone());
-        tokio::spawn(async move {
-            if let Err(error) = forget.await {
-                warn!(%error, "cannot archive the directories of finished attempts; the worker will report their results again after its next restart");
-            }
-            spawn_blocking(move || {
-                groups.remove(&attempts);
-                for attempt in attempts {
-                    let path = dir.finished().join(attempt.to_string());
-                    remove_tmp(&path);
-                    // If this fails, the environment is deleted with the attempt's output.
-                    let _ = [project::ENV_DIR, project::CHANGES_DIR]
-                        .map(|it| remove_tree(&path.join(it)));
-                }
-            });
-        });
+        tokio::spawn(cleanup::archive(
+            forget,
+            attempts,
+            self.dir().clone(),
+            self.builder.groups.clone(),
+        ));
     }
 
     /// Stops all attempts as preempted, because the machine will shut down after the time `left`. Does not wait for the
@@ -702,21 +709,21 @@ impl Runner {
     pub async fn guard_idle_gpus(&mut self) {
         let snapshot = self.gpus.now();
         let running = self.attempts.tenants().into_iter().filter(|tenant| tenant.shim.is_some());
-        let observations = running.filter_map(|tenant| {
-            let Assignment { idle_gpus: rule, spec, .. } =
-                self.attempts.assignment(tenant.attempt)?;
-            let has = |name| self.dir().attempt(tenant.attempt).path().join(name).exists();
-            // A container has a setup if it runs in Apptainer.
-            let has_setup =
-                || spec.project().needs_setup() || (spec.uses_container() && has(project::ENV_DIR));
-            let rule = Some(*rule).filter(|it| {
-                it.warn_after().is_none() || !has_setup() || has(project::SETUP_DONE)
-            })?;
-            let utilization =
-                snapshot.utilization_of(&tenant.gpus).and_then(|it| it.into_iter().max());
-            Some(Observation { attempt: tenant.attempt, rule, utilization })
-        });
-        for (attempt, verdict) in self.idle_guard.check(observations.collect(), BootTime::now()) {
+        let assigned = running.filter_map(|tenant| self.attempts.assignment(tenant.attempt));
+        let seen = Vec::from_iter(assigned.filter_map(|it| {
+            let is_watched = !it.slice.gpus.is_empty() && !setup::is_pending(self.dir(), it);
+            Some((it, snapshot.utilization_of(&it.slice.gpus).filter(|_| is_watched)?))
+        }));
+        let observations = Vec::from_iter(seen.iter().map(|(it, percents)| Observation {
+            attempt: it.attempt,
+            rule: it.idle_gpus,
+            utilization: percents.iter().max().copied(),
+        }));
+        for (attempt, text) in self.unused_gpus.check(&seen, BootTime::now()) {
+            self.attempts.add_warning(attempt, &text);
+            self.append_notice(attempt, &text);
+        }
+        for (attempt, verdict) in self.idle_guard.check(observations, BootTime::now()) {
             self.enforce(attempt, verdict, EndReason::Timeout, Millis(u64::MAX)).await;
         }
     }

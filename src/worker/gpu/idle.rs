@@ -31,10 +31,10 @@ struct IdlePeriod {
 }
 
 /// The highest utilization, in percent, at which a GPU counts as idle.
-const MAX_IDLE_PERCENT: u32 = 1;
+pub(super) const MAX_IDLE_PERCENT: u32 = 1;
 /// Maximum time between two utilization checks. After a longer gap, idle time is counted from zero again, because the GPUs may have
 /// been busy meanwhile.
-const MAX_GAP: Millis = Millis::from_secs(10);
+pub(super) const MAX_GAP: Millis = Millis::from_secs(10);
 
 impl IdleGuard {
     /// Returns the attempts to warn or stop because their GPUs have been idle too long. An attempt that must stop is returned at

@@ -14,6 +14,7 @@ mod reported;
 mod simulated;
 mod snapshot;
 mod unclaimed;
+pub(crate) mod unused;
 
 use std::{
     path::Path,

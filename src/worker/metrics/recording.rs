@@ -99,7 +99,7 @@ impl Recording {
         let samples = self.intervals.iter().copied().map(Interval::to_sample);
         let series = (self.intervals.len() >= MIN_SAMPLES)
             .then(|| Series { step: self.step, samples: samples.collect() });
-        Metrics { summary, series }
+        Metrics { summary, series, ..Metrics::default() }
     }
 
     /// Returns the index of the time series interval that covers `elapsed` since the attempt's start. Adds and merges intervals as
@@ -168,7 +168,7 @@ mod tests {
             let vram = Bytes::from_gib(if is_spike { 9 } else { 1 });
             recording.add_gpus(now, Some(vram), Some(if second <= 21_600 { 100 } else { 0 }));
         }
-        let Metrics { summary, series } = recording.to_metrics();
+        let Metrics { summary, series, .. } = recording.to_metrics();
         let expected = MetricsSummary {
             cpu_time: Some(Millis::from_hours(36)),
             peak_memory: Some(Bytes::from_mib(900)),
@@ -188,7 +188,7 @@ mod tests {
         let mut recording = Recording::new(BootTime(1000));
         recording.add_processes(BootTime(7000), usage(3000, 10));
         recording.add_processes(BootTime(9000), usage(2500, 10));
-        let Metrics { summary, series } = recording.to_metrics();
+        let Metrics { summary, series, .. } = recording.to_metrics();
         let cpus: Vec<_> = series.unwrap().samples.iter().map(|it| it.milli_cpus).collect();
         assert_eq!(cpus, [500, 500, 500, 0].map(Some));
         assert_eq!((summary.cpu_time, summary.gpu_utilization), (Some(Millis(3000)), None));

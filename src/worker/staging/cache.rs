@@ -1,4 +1,4 @@
-//! A size-bounded disk cache of downloaded chunks (content-addressed pieces of job files). They are stored as `cache/OWNER/CHUNK`;
+//! A size-bounded disk cache of transferred chunks (content-addressed pieces of job files). They are stored as `cache/OWNER/CHUNK`;
 //! both names are hashes. Each user has a separate directory, so that a job cannot read another user's chunk by knowing its hash.
 //! After a cache error, the chunk is simply downloaded. The same directories hold whole [large files](super::large_files).
 
@@ -16,7 +16,10 @@ use rustix::fs::{ioctl_ficlone, statvfs};
 use tempfile::{NamedTempFile, TempPath, tempfile_in};
 use tokio::task::spawn_blocking;
 
-use crate::{attempt_dir::create_private, system::clock::boot_id};
+use crate::{
+    attempt_dir::create_private,
+    system::{clock::boot_id, space::Space},
+};
 use drigs_client::api::{
     Answer,
     blob::{ChunkStore, MAX_CHUNK_SIZE},
@@ -51,6 +54,17 @@ impl Cache {
     /// Returns a chunk store that reads from the given user's disk cache first, and from `source` if a chunk is not cached.
     pub fn wrap(self: &Arc<Self>, owner: &str, source: Arc<dyn ChunkStore>) -> Arc<dyn ChunkStore> {
         Arc::new(CachedStore { cache: self.clone(), dir: self.dir_of(owner), source })
+    }
+
+    /// Adds chunks that this worker has uploaded. Blocks.
+    pub fn add(&self, owner: &str, chunks: &[Bytes]) {
+        let dir = self.dir_of(owner);
+        let _ = chunks.iter().try_for_each(|it| self.insert(&dir, BlobHash::of(it), it));
+    }
+
+    /// Returns a lower bound for the bytes that the cache can hold. Blocks.
+    pub fn capacity(&self) -> u64 {
+        self.limit.min(Space::spare_bytes(&self.root.with_file_name("")) / DISK_DIVISOR)
     }
 
     /// Whether the cache's file system has reflinks. Blocks.

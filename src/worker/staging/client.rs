@@ -1,6 +1,13 @@
 //! Calls the controllers on behalf of one attempt, and retries through elections and outages.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use tokio::{
@@ -10,6 +17,7 @@ use tokio::{
 use tracing::debug;
 use uuid::Uuid;
 
+use super::cache::Cache;
 use crate::system::clock::BootTime;
 use drigs_client::api::{
     Answer, ApiError, ErrorKind, SecretValue,
@@ -40,6 +48,12 @@ pub struct Client {
     /// How long a failing call to the controllers is retried while the worker stays connected to the same leader. While there is no
     /// leader, calls wait without a time limit, because a failure could not be reported anyway.
     pub retry_for: watch::Receiver<Duration>,
+    /// The bytes of chunks that were sent or received.
+    pub transferred: Arc<AtomicU64>,
+    /// Each read of an attempt on this worker holds a receiver. Preparations read only while there is none.
+    pub reads: watch::Sender<()>,
+    /// The cache that keeps the uploaded chunks, and their owner.
+    pub keep_in: Option<(Arc<Cache>, String)>,
 }
 
 impl Connection {
@@ -143,12 +157,28 @@ impl ChunkStore for Client {
     }
 
     fn put(&self, chunks: Vec<Bytes>) -> Answer<()> {
-        self.retry(move |it, attempt| it.chunks(attempt, None).put(chunks.clone()))
+        let (Client { transferred, keep_in, .. }, sent) = (self.clone(), chunks.clone());
+        let put = self.retry(move |it, attempt| it.chunks(attempt, None).put(sent.clone()));
+        Box::pin(async move {
+            put.await?;
+            transferred.fetch_add(chunks.iter().map(|it| it.len() as u64).sum(), Relaxed);
+            if let Some((cache, owner)) = keep_in {
+                let _ = tokio::task::spawn_blocking(move || cache.add(&owner, &chunks)).await;
+            }
+            Ok(())
+        })
     }
 
     fn get(&self, hash: BlobHash) -> Answer<Bytes> {
-        let dataset = self.dataset;
-        self.retry(move |it, attempt| it.chunks(attempt, dataset).get(hash))
+        let Client { attempt, dataset, transferred, reads, .. } = self.clone();
+        let get = self.retry(move |it, attempt| it.chunks(attempt, dataset).get(hash));
+        Box::pin(async move {
+            let reading = (!attempt.is_preparation()).then(|| reads.subscribe());
+            if reading.is_none() {
+                reads.closed().await;
+            }
+            get.await.inspect(|it| _ = transferred.fetch_add(it.len() as u64, Relaxed))
+        })
     }
 
     fn put_bytes(&self) -> usize {

@@ -26,6 +26,7 @@ use super::{
     large_files,
     merge::{Merge, MergeRules},
     plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
+    read_ahead,
     space::Shortfall,
     user::{self, io_error},
 };
@@ -97,6 +98,11 @@ pub struct Download {
 impl Download {
     pub async fn run(self) -> Result<Staged, Failure> {
         let owner = self.assignment.user.as_ref().map(UserName::as_str);
+        if self.assignment.attempt.is_preparation() {
+            return Box::pin(self.prepare(owner))
+                .await
+                .map_err(|it| Failure::Job(format!("{it:#}")));
+        }
         let (mut result, _) = self.stage_and_measure(owner).await;
         if !lacks_space(&result) {
             return result.map_err(|error| classify(&error));
@@ -115,6 +121,17 @@ impl Download {
             }
             margin = margin.saturating_mul(4);
         }
+    }
+
+    /// Unlike an attempt, a preparation deletes nothing to make room.
+    async fn prepare(&self, owner: Option<&str>) -> anyhow::Result<Staged> {
+        let (dir, spec, cache) =
+            (self.dir.clone(), self.assignment.spec.clone(), self.cache.clone());
+        let (has_room, capacity) =
+            spawn_blocking(move || (read_ahead::has_room(&dir, &spec), cache.capacity())).await?;
+        anyhow::ensure!(has_room, "the disk has too little spare space");
+        read_ahead::read(&self.store(owner), &self.assignment.read_ahead, capacity / 2).await?;
+        self.stage_and_measure(owner).await.0
     }
 
     /// Tries the download once. If the disk of the data directory is too full, also returns how much is known to be missing, after
@@ -214,8 +231,13 @@ impl Download {
                     spec.uses_container() || account.is_some(),
                 );
                 if let Some(own) = snapshots.first() {
-                    let restored =
-                        Box::pin(self.restore_outputs(*own, &plan, &draft, &results_file));
+                    let restored = Box::pin(self.restore_outputs(
+                        self.store(owner),
+                        *own,
+                        &plan,
+                        &draft,
+                        &results_file,
+                    ));
                     let context = "cannot restore the artifacts and results of the earlier attempt";
                     match restored.await.map_err(|error| explain_denial(error, &plan)) {
                         // The job can still resume from its checkpoint.
@@ -227,7 +249,7 @@ impl Download {
                 }
                 (setup.results_file, setup.interval) =
                     (Some(results_file), spec.checkpoint.as_ref().map(|it| it.interval));
-                let (store, enter) = (self.client.store(), draft.clone().checkpoint_opener(path));
+                let (store, enter) = (self.store(owner), draft.clone().checkpoint_opener(path));
                 let restored = checkpoint::restore(&store, &snapshots, enter, is_new, &mut setup);
                 checkpoint_notices.extend(
                     restored.await.context("cannot restore the job's checkpoint directory")?,
@@ -254,15 +276,13 @@ impl Download {
 
     async fn restore_outputs(
         &self,
+        store: Arc<dyn ChunkStore>,
         snapshot: TreeRef,
         plan: &Plan,
         draft: &Arc<Draft>,
         results_file: &Path,
     ) -> blob::Result<()> {
-        let (store, dirs) = (
-            self.client.store(),
-            [plan.working_dir.clone(), results_file.parent().map(Path::to_owned)],
-        );
+        let dirs = [plan.working_dir.clone(), results_file.parent().map(Path::to_owned)];
         for (output, path) in Output::ALL.into_iter().zip(dirs) {
             let (draft, Some(path)) = (draft.clone(), path) else { continue };
             let own = path.strip_prefix(draft.target.path()).map(|it| draft.path.join(it)).ok();
@@ -339,8 +359,10 @@ impl Download {
             let dataset = used.resolved.as_ref().context("a dataset of the job has no version")?;
             let failed = || format!("cannot provide the dataset {}", dataset.id);
             if let Some(entry) = project::datasets::entry(&self.dir, dataset) {
-                let held = entry.clone();
-                locks.push(spawn_blocking(move || held.hold()).await?.with_context(failed)?);
+                let (held, owner) = (entry.clone(), dataset.id.owner.clone());
+                let hold =
+                    move || held.hold().and_then(|it| held.set_owner(owner.as_str()).map(|()| it));
+                locks.push(spawn_blocking(hold).await?.with_context(failed)?);
                 if let DatasetSource::Stored { tree, path: part } = dataset.source.clone() {
                     let (account, shortfall) = (self.account.clone(), draft.shortfall.clone());
                     let shared = dataset.shared;

@@ -3,6 +3,7 @@
 
 mod artifacts;
 mod cache;
+mod capture;
 mod checkpoint;
 mod client;
 mod datasets;
@@ -14,6 +15,7 @@ mod log;
 mod merge;
 pub mod path_check;
 mod plan;
+mod read_ahead;
 mod room;
 mod space;
 mod transfers;
@@ -23,6 +25,7 @@ mod working_dir;
 
 pub use self::{
     cache::Cache,
+    capture::ARCHIVE as CAPTURED_ARTIFACTS,
     checkpoint::sweep as sweep_checkpoints,
     client::Connection,
     download::{Failure, Staged},

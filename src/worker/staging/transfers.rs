@@ -3,12 +3,15 @@
 use std::{
     collections::BTreeMap,
     fs,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use tokio::{
-    sync::{Mutex, oneshot, watch},
+    sync::{Mutex, mpsc, oneshot, watch},
     task::{AbortHandle, JoinSet, spawn_blocking},
 };
 use tracing::info;
@@ -27,9 +30,9 @@ use super::{
 use crate::{
     attempt_dir::{DataDir, KEEP, create_private, remove_tree},
     config::Config,
-    system::account::Account,
+    system::{account::Account, clock::wall_clock},
 };
-use drigs_core::model::{Assignment, AttemptId, EndReason, Ending, JobId};
+use drigs_core::model::{Assignment, AttemptId, Bytes, EndReason, Ending, JobId};
 
 /// How long the download of a job's input data is retried while the cluster's file store is failing. Giving up early is cheap,
 /// because the job has not started yet and its task is simply scheduled again.
@@ -52,7 +55,11 @@ pub struct Transfers {
     checkpoint_budget: u64,
     connection: watch::Sender<Option<Arc<Connection>>>,
     tasks: JoinSet<Option<(AttemptId, Event)>>,
-    active: BTreeMap<AttemptId, (AbortHandle, Phase)>,
+    active: BTreeMap<AttemptId, (AbortHandle, Phase, Arc<AtomicU64>)>,
+    /// See [`Client::reads`].
+    reads: watch::Sender<()>,
+    /// Each attempt sends at most once.
+    captured: (mpsc::UnboundedSender<AttemptId>, mpsc::UnboundedReceiver<AttemptId>),
     /// One lock per job. It makes the tasks of a job array download one at a time, so that all but the first find the data in the
     /// cache.
     turns: BTreeMap<JobId, Weak<Mutex<()>>>,
@@ -61,6 +68,8 @@ pub struct Transfers {
 pub enum Event {
     Downloaded(Box<Staged>),
     DownloadFailed(Failure),
+    /// The attempt has exited, and other jobs can no longer affect what it uploads.
+    Captured,
     /// The attempt's final uploads have ended, so the agent can report this outcome to the leader.
     Uploaded(Ending),
 }
@@ -93,6 +102,8 @@ impl Transfers {
             room: Arc::default(),
             active: BTreeMap::new(),
             turns: BTreeMap::new(),
+            reads: watch::Sender::default(),
+            captured: mpsc::unbounded_channel(),
             dir,
         }
     }
@@ -119,7 +130,7 @@ impl Transfers {
         self.turns.insert(attempt.task.job, Arc::downgrade(&turn));
         let (dir, cache) = (self.dir.clone(), self.cache.clone());
         let client = self.client(attempt, watch::channel(DOWNLOAD_RETRY).1);
-        let checkpoint_budget = self.checkpoint_budget;
+        let (checkpoint_budget, transferred) = (self.checkpoint_budget, client.transferred.clone());
         let download = Download { assignment, account, dir, client, cache, checkpoint_budget };
         let download = Box::pin(download.run());
         let task = self.tasks.spawn(async move {
@@ -127,11 +138,14 @@ impl Transfers {
             let staged = download.await.map(Box::new);
             Some((attempt, staged.map_or_else(Event::DownloadFailed, Event::Downloaded)))
         });
-        self.active.insert(attempt, (task, Phase::Downloading));
+        self.active.insert(attempt, (task, Phase::Downloading, transferred));
     }
 
     /// Begins the uploads of an attempt that is starting. `has_results` says that it has artifacts or checkpoints.
     pub fn watch(&mut self, attempt: AttemptId, has_results: bool) {
+        if attempt.is_preparation() {
+            return;
+        }
         let retry_for = watch::Sender::new(UPLOAD_RETRY);
         let upload = Upload {
             data_dir: self.dir.clone(),
@@ -139,13 +153,18 @@ impl Transfers {
             client: self.client(attempt, retry_for.subscribe()),
             budget: self.budget.clone(),
             room: self.room.clone(),
+            cache: self.cache.clone(),
+            captured: self.captured.0.clone(),
             has_results,
         };
-        let (exit, exited) = oneshot::channel();
-        let task = self
-            .tasks
-            .spawn(async move { Some((attempt, Event::Uploaded(upload.run(exited).await?))) });
-        self.active.insert(attempt, (task, Phase::Running { exit, has_results, retry_for }));
+        let ((exit, exited), transferred) = (oneshot::channel(), upload.client.transferred.clone());
+        let task = self.tasks.spawn(async move {
+            let mut outcome = upload.run(exited).await?;
+            outcome.metrics.get_or_insert_default().upload = wall_clock().since(outcome.at);
+            Some((attempt, Event::Uploaded(outcome)))
+        });
+        self.active
+            .insert(attempt, (task, Phase::Running { exit, has_results, retry_for }, transferred));
     }
 
     /// Resumes the uploads of an attempt that was started before the worker daemon restarted.
@@ -175,7 +194,7 @@ impl Transfers {
 
     /// Shortens the time for which an attempt's final uploads are retried. Used when the attempt is cancelled or preempted.
     pub fn shorten_retries(&self, attempt: AttemptId) {
-        if let Some((_, Phase::Uploading { retry_for, .. })) = self.active.get(&attempt) {
+        if let Some((_, Phase::Uploading { retry_for, .. }, _)) = self.active.get(&attempt) {
             retry_for.send_replace(STOPPING_RETRY);
         }
     }
@@ -188,7 +207,7 @@ impl Transfers {
         outcome: Ending,
         assignment: Option<&Assignment>,
     ) -> Option<Ending> {
-        let Some((task, Phase::Running { exit, has_results, retry_for })) =
+        let Some((task, Phase::Running { exit, has_results, retry_for }, transferred)) =
             self.active.remove(&attempt)
         else {
             return Some(self.without_upload(attempt, outcome));
@@ -199,14 +218,18 @@ impl Transfers {
         if !has_results && !stores_log {
             return Some(outcome);
         }
+        transferred.store(0, Relaxed);
+        if !has_results {
+            let _ = self.captured.0.send(attempt);
+        }
         exit.send((outcome.clone(), stores_log)).expect("an upload task runs until its job exits");
-        self.active.insert(attempt, (task, Phase::Uploading { outcome, retry_for }));
+        self.active.insert(attempt, (task, Phase::Uploading { outcome, retry_for }, transferred));
         None
     }
 
     /// Cancels an attempt's downloads and uploads. If it has exited and was waiting for its uploads, returns the outcome to report.
     pub fn cancel(&mut self, attempt: AttemptId) -> Option<Ending> {
-        let (task, phase) = self.active.remove(&attempt)?;
+        let (task, phase, _) = self.active.remove(&attempt)?;
         task.abort();
         match phase {
             Phase::Uploading { outcome, .. } => Some(self.without_upload(attempt, outcome)),
@@ -216,12 +239,28 @@ impl Transfers {
 
     /// Whether a running attempt has artifacts or checkpoints to upload when it exits.
     pub fn has_results(&self, attempt: AttemptId) -> bool {
-        matches!(self.active.get(&attempt), Some((_, Phase::Running { has_results: true, .. })))
+        matches!(self.active.get(&attempt), Some((_, Phase::Running { has_results: true, .. }, _)))
     }
 
-    /// Waits until a download or the last upload of an attempt ends. Cancel safe.
+    /// Describes the downloads and the last uploads that are in progress.
+    pub fn activities(&self) -> impl Iterator<Item = (AttemptId, String)> {
+        self.active.iter().filter_map(|(attempt, (_, phase, transferred))| {
+            let doing = match phase {
+                Phase::Downloading => "downloading its data",
+                Phase::Uploading { .. } => "uploading its results",
+                Phase::Running { .. } => return None,
+            };
+            Some((*attempt, format!("{doing} ({} so far)", Bytes(transferred.load(Relaxed)))))
+        })
+    }
+
+    /// Waits for the next event. Cancel safe.
     pub async fn next(&mut self) -> (AttemptId, Event) {
-        while let Some(joined) = self.tasks.join_next_with_id().await {
+        loop {
+            let joined = tokio::select! {
+                Some(joined) = self.tasks.join_next_with_id() => joined,
+                Some(attempt) = self.captured.1.recv() => return (attempt, Event::Captured),
+            };
             match joined {
                 // A task may have completed just before it was cancelled.
                 Ok((id, Some((attempt, event))))
@@ -234,11 +273,18 @@ impl Transfers {
                 Ok(_) | Err(_) => {}
             }
         }
-        std::future::pending().await
     }
 
     fn client(&self, attempt: AttemptId, retry_for: watch::Receiver<Duration>) -> Client {
-        Client { attempt, dataset: None, connection: self.connection.subscribe(), retry_for }
+        Client {
+            attempt,
+            dataset: None,
+            connection: self.connection.subscribe(),
+            retry_for,
+            transferred: Arc::default(),
+            reads: self.reads.clone(),
+            keep_in: None,
+        }
     }
 }
 

@@ -2,22 +2,27 @@
 
 use std::{fs, sync::Arc};
 
-use tokio::{sync::oneshot, task::spawn_blocking};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::spawn_blocking,
+};
 use tracing::{info, warn};
 
 use super::{
     artifacts::{self, record_problem},
-    checkpoint,
+    cache::Cache,
+    capture, checkpoint,
     client::Client,
     log,
     plan::Plan,
     room::RoomWaits,
 };
 use crate::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
+use crate::driver::env::JOB_USER;
 use crate::system::space::Space;
 use drigs_client::api::blob::is_incomplete;
 use drigs_client::blob::{self, Progress, Sink, Walked};
-use drigs_core::model::{BlobKind, EndReason, Ending};
+use drigs_core::model::{AttemptId, BlobKind, EndReason, Ending};
 
 /// Name of an empty marker file in the attempt's directory, which is created once all artifacts are uploaded.
 pub const UPLOADED: &str = "uploaded";
@@ -35,6 +40,9 @@ pub struct Upload {
     pub room: Arc<RoomWaits>,
     /// Whether the attempt has artifacts or checkpoints to upload.
     pub has_results: bool,
+    pub cache: Arc<Cache>,
+    /// Gets the attempt once its results are [captured](capture).
+    pub captured: mpsc::UnboundedSender<AttemptId>,
 }
 
 impl Upload {
@@ -42,20 +50,28 @@ impl Upload {
     ///
     /// The caller signals the exit through the channel `exit`, sending the job's outcome and whether to upload the rest of its
     /// output. Returns the outcome to report, or `None` if the channel is closed without a message.
-    pub async fn run(self, exit: oneshot::Receiver<(Ending, bool)>) -> Option<Ending> {
+    pub async fn run(mut self, exit: oneshot::Receiver<(Ending, bool)>) -> Option<Ending> {
         let dir = self.data_dir.attempt(self.client.attempt);
-        let (plan, started) = match self.has_results {
+        let (plan, started, prepared) = match self.has_results {
             true => {
                 let dir = dir.clone();
                 let read = move || {
                     let launch = fs::metadata(dir.path().join("launch.json"));
-                    (Plan::read(&dir).ok().flatten(), launch.and_then(|it| it.modified()).ok())
+                    (
+                        Plan::read(&dir).ok().flatten(),
+                        launch.and_then(|it| it.modified()).ok(),
+                        dir.prepared().ok().map(|mut it| {
+                            (it.launch.env.remove(JOB_USER), !it.launch.held.gpus.is_empty())
+                        }),
+                    )
                 };
                 spawn_blocking(read).await.unwrap_or_default()
             }
-            false => (Some(Plan::default()), None),
+            false => (Some(Plan::default()), None, None),
         };
         let mut log = log::Uploader::new(self.client.clone(), dir.clone(), self.budget.clone());
+        let (owner, has_gpus) = prepared.unwrap_or_default();
+        self.client.keep_in = owner.map(|it| (self.cache.clone(), it));
         let mut checkpoints = checkpoint::Uploader::new(
             self.client.clone(),
             plan.clone(),
@@ -81,6 +97,12 @@ impl Upload {
         let has_sync = checkpoints.is_some();
         let results = Box::pin(async {
             let mut is_uploaded = true;
+            let mut uncaptured = plan.as_ref().filter(|_| has_gpus);
+            if let Some(plan) = uncaptured
+                && self.capture(&dir, plan, has_sync).await
+            {
+                uncaptured = None;
+            }
             // The checkpoint goes first, because the machine may be about to terminate.
             if let Some(checkpoints) = &mut checkpoints
                 && let Err(error) = checkpoints.finish(&outcome).await
@@ -88,6 +110,9 @@ impl Upload {
                 is_uploaded = false;
                 mark(&dir, KEEP).await;
                 outcome.append_message(&format!("cannot upload the last checkpoint: {error}"));
+            }
+            if let Some(plan) = uncaptured.filter(|_| has_sync) {
+                self.capture(&dir, plan, false).await;
             }
             let notes = self.store_results(&dir, plan, checkpoints.as_mut(), &mut outcome).await;
             if let Some(checkpoints) = checkpoints {
@@ -108,6 +133,20 @@ impl Upload {
             }
         }
         Some(outcome)
+    }
+
+    /// Announces that other jobs can no longer affect the results, if that can be arranged. Returns whether it did. A pending
+    /// snapshot reads the checkpoints and the artifacts in place.
+    async fn capture(&self, dir: &AttemptDir, plan: &Plan, is_snapshot_pending: bool) -> bool {
+        let (is_own, copy) = (capture::has_own_artifacts(dir, plan), (dir.clone(), plan.clone()));
+        let is_possible = spawn_blocking(move || {
+            let (dir, plan) = &copy;
+            (!is_snapshot_pending || is_own && capture::has_own_checkpoints(dir, plan))
+                && capture::leaves_room(dir, plan)
+        });
+        is_possible.await.unwrap_or(false)
+            && (is_own || capture::copy(dir, plan).await.is_ok())
+            && self.captured.send(self.client.attempt).is_ok()
     }
 
     /// Uploads the artifacts, and records any problem in `outcome`. Returns notes for the job's output.
@@ -188,7 +227,7 @@ impl Upload {
         ));
     }
 
-    /// Waits for room as long as for a store that fails. The wait has a limit, because the attempt keeps its GPUs.
+    /// Waits for room as long as for a store that fails. The wait has a limit, because the attempt may still have its resources.
     async fn store_when_room(&self, dir: &AttemptDir, plan: &Plan) -> blob::Result<Walked> {
         let (began, mut wait) = (tokio::time::Instant::now(), None);
         loop {
@@ -226,8 +265,9 @@ impl Upload {
     }
 
     async fn try_store_artifacts(&self, plan: Plan) -> blob::Result<Walked> {
-        let fill = move |sink: &mut dyn Sink| artifacts::read(plan, sink);
         let attempt = self.client.attempt;
+        let dir = self.data_dir.attempt(attempt);
+        let fill = move |sink: &mut dyn Sink| capture::read(&dir, plan, sink);
         info!(%attempt, "uploading artifacts");
         let (summary, walked) =
             blob::upload(&self.client.store(), &Progress::default(), fill).await?;

@@ -44,6 +44,11 @@ impl Space {
         })
     }
 
+    /// Returns the bytes that can be written at `path` before its file system is low, or 0 if that is unknown.
+    pub fn spare_bytes(path: &Path) -> u64 {
+        Space::of(path).map_or(0, |it| it.free.less(it.minimum).bytes)
+    }
+
     pub fn is_low(self) -> bool {
         !self.minimum.less(self.free).is_zero()
     }

@@ -265,6 +265,8 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
     Report {
         problems: Vec::new(),
         without_room: Vec::new(),
+        releasable: Vec::new(),
+        activities: Vec::new(),
         number,
         attempts,
         gpus: None,

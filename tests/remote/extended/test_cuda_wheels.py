@@ -15,18 +15,11 @@ SUPPORTED = {
     "torch==2.5.1": {"12.8": "1080 V100 4090", "13.0": "1080 V100 4090"},
     "torch==2.8.0": {"12.8": "V100 4090 5090", "13.0": "V100 4090 5090"},
     "torch==2.16.0": {"12.8": "", "13.0": "4090 5090"},
-    "jax[cuda12]==0.10.2": {
-        "12.8": "1080 V100 4090 5090",
-        "13.0": "1080 V100 4090 5090",
-    },
+    "jax[cuda12]==0.10.2": {"12.8": "1080 V100 4090 5090", "13.0": "1080 V100 4090 5090"},
     "jax[cuda13]==0.10.2": {"12.8": "", "13.0": "4090 5090"},
 }
 TIMEOUT = 3600
-UV_SETTINGS = [
-    f"--env={name}={value}"
-    for name, value in os.environ.items()
-    if name.startswith("UV_")
-]
+UV_SETTINGS = [f"--env={name}={value}" for name, value in os.environ.items() if name.startswith("UV_")]
 
 
 def install_driver(lab, version):
@@ -37,46 +30,22 @@ def install_driver(lab, version):
         gpu.update(name=name, capability=capability)
     path.write_text(json.dumps({**state, "cuda": DRIVERS[version]}))
     lab.drigs("worker", "resume", "worker-1")
-    wait_for(
-        "the driver",
-        lambda: lab.json("workers")[0]["labels"]["cuda-version"] == version,
-    )
+    wait_for("the driver", lambda: lab.json("workers")[0]["labels"]["cuda-version"] == version)
 
 
 class Wheels(unittest.TestCase):
     def starts(self, lab, file, card):
         done = lab.drigs(
-            "run",
-            "--strict",
-            "--project-file",
-            file,
-            *UV_SETTINGS,
-            "-G",
-            f"{card}:1",
-            "--",
-            "true",
-            check=False,
-            timeout=TIMEOUT,
+            "run", "--strict", "--project-file", file, *UV_SETTINGS, "-G", f"{card}:1", "--", "true", check=False, timeout=TIMEOUT
         )
         if done.returncode:
-            self.assertRegex(
-                " ".join(done.stderr.split()), "is built for CUDA|the job needs CUDA"
-            )
+            self.assertRegex(" ".join(done.stderr.split()), "is built for CUDA|the job needs CUDA")
         return done.returncode == 0
 
     def test_locked_and_unlocked(self):
         env = {**os.environ, "PATH": f"{tool('uv').parent}:{os.environ['PATH']}"}
         for package, supported in SUPPORTED.items():
-            with (
-                self.subTest(package),
-                Lab(
-                    "--controllers=1",
-                    "--workers=1",
-                    "--fake-nvml",
-                    "--gpus=simulated:4xT4",
-                    env=env,
-                ) as lab,
-            ):
+            with self.subTest(package), Lab("--controllers=1", "--workers=1", "--fake-nvml", "--gpus=simulated:4xT4", env=env) as lab:
                 lab.cwd = lab.dir / "project"
                 lab.cwd.mkdir()
                 (lab.cwd / "requirements.txt").write_text(package)
@@ -86,8 +55,4 @@ class Wheels(unittest.TestCase):
                 for version, cards in supported.items():
                     install_driver(lab, version)
                     for file in "uv.lock", "requirements.txt":
-                        self.assertEqual(
-                            [it for it in CARDS if self.starts(lab, file, it)],
-                            cards.split(),
-                            (version, file),
-                        )
+                        self.assertEqual([it for it in CARDS if self.starts(lab, file, it)], cards.split(), (version, file))

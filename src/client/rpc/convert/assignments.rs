@@ -180,6 +180,7 @@ fn body(order: &Assignment, spec: u64) -> proto::OrderBody {
         master: order.master.to_proto(),
         idle_gpus: order.idle_gpus.to_proto(),
         node_list: order.node_list.to_proto(),
+        read_ahead: order.read_ahead.to_proto(),
     }
 }
 
@@ -273,6 +274,7 @@ impl Decoder {
             user: user.clone(),
             idle_gpus: Wire::from_proto(body.idle_gpus, "order.idle_gpus")?,
             node_list: Wire::from_proto(body.node_list, "order.node_list")?,
+            read_ahead: Wire::from_proto(body.read_ahead, "order.read_ahead")?,
         };
         Ok(Cached { order, spec: body.spec })
     }

@@ -450,7 +450,7 @@ message!(UsageReport <=> UsageReport {
 });
 message!(UsageRow <=> UsageRow in "row." { name, usage });
 message!(Usage <=> Usage {
-    attempts,
+    attempts, phases,
     gpu_hours_asked: gpu_ms_asked,
     gpu_hours_measured: gpu_ms_measured,
     gpu_hours_used: gpu_ms_used,

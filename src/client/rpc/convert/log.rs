@@ -63,6 +63,7 @@ oneof!(Command <=> command::Kind {
     SetRenewers { worker, controllers, confirmed },
     RecordSilence { worker, connection, silence },
     GiveUpAttempt { attempt, worker },
+    ReleasePart { attempt, worker, epoch },
     DropRunLease { attempt, worker },
     RecordWarning { attempt, worker, text },
     ReinstateAttempt { attempt, worker, epoch },

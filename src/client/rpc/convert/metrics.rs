@@ -8,12 +8,12 @@ use crate::api::{
 };
 use crate::rpc::proto;
 use drigs_core::model::{
-    AttemptId, AttemptUsage, IdleGpuRule, JobUsage, Metrics, MetricsSummary, Millis, Sample,
-    Series, UsageTotal, is_default,
+    AttemptId, AttemptUsage, IdleGpuRule, JobUsage, Metrics, MetricsSummary, Millis, PhaseTimes,
+    Sample, Series, UsageTotal, is_default,
 };
 
 // Measurements out of range are clamped, because rejecting them would also reject the outcome that they come with.
-message!(Metrics <=> Metrics in "metrics." { summary, series });
+message!(Metrics <=> Metrics in "metrics." { summary, series, setup: setup_ms, upload: upload_ms });
 message!(MetricsSummary <=> MetricsSummary {
     cpu_time: cpu_time_ms,
     peak_memory: peak_memory_bytes,
@@ -31,14 +31,14 @@ message!(MetricsFilter + Consistency <=> MetricsRequest {
 } + stale);
 message!(MetricsReport <=> MetricsReport { attempts, total, more });
 message!(AttemptUsage <=> AttemptUsage {
-    attempt, node, worker, summary, series,
+    attempt, node, worker, summary, series, phases,
     started_at: started_at_ms,
     ended_at: ended_at_ms,
     gpu_hours_asked: gpu_ms_asked,
     cpu_hours: cpu_ms,
 });
 message!(UsageTotal <=> UsageTotal {
-    attempts, summary,
+    attempts, summary, phases,
     gpu_hours_asked: gpu_ms_asked,
     gpu_hours_measured: gpu_ms_measured,
     gpu_hours_used: gpu_ms_used,
@@ -56,6 +56,13 @@ message!(JobUsageReport <=> JobUsageReport {
     until_at: until_ms,
 });
 message!(JobUsage <=> JobUsage { job_id, name, user, queue, total });
+
+convert!(
+    PhaseTimes,
+    Vec<u64>,
+    |times| if is_default(times) { Vec::new() } else { times.0.map(|it| it.0).into() },
+    |times, _| Ok(PhaseTimes(std::array::from_fn(|at| Millis(*times.get(at).unwrap_or(&0)))))
+);
 
 // An absent message means no rule, because older versions send none.
 convert!(
@@ -91,14 +98,14 @@ mod tests {
     fn metrics_take_little_space_in_the_log_and_are_clamped() {
         let (cpu_time, peak_memory) = (Some(Millis(3)), Some(Bytes::from_mib(5)));
         let summary = MetricsSummary { cpu_time, peak_memory, ..MetricsSummary::default() };
-        let short: proto::Metrics = Metrics { summary, series: None }.to_proto();
+        let short: proto::Metrics = Metrics { summary, ..Metrics::default() }.to_proto();
         assert_eq!(short.encoded_len(), 9);
 
         let large = Some(1 << 20);
         let sample =
             Sample { milli_cpus: large, memory_mib: large, vram_mib: large, gpu_percent: large };
         let series = Some(Series { step: Millis(2000), samples: vec![sample; 1000] });
-        let sent: proto::Metrics = Metrics { summary, series }.to_proto();
+        let sent: proto::Metrics = Metrics { summary, series, ..Metrics::default() }.to_proto();
         let received = Metrics::from_proto(sent, "metrics").unwrap();
         let samples = &received.series.as_ref().unwrap().samples;
         assert_eq!(*samples, [Sample { gpu_percent: Some(100), ..sample }; Series::MAX_SAMPLES]);

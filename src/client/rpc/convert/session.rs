@@ -11,7 +11,7 @@ use crate::rpc::{
 };
 use drigs_core::model::{
     AttemptId, AttemptReport, Bytes, Ending, Gpu, GpuHealth, GpuUsage, HostPaths, HostStatus,
-    MilliCpus, MissingPaths, Phase, Problem, Removal, TokenHash, UserName, VramGuard,
+    MilliCpus, Millis, MissingPaths, Phase, Problem, Removal, TokenHash, UserName, VramGuard,
 };
 use drigs_core::state::RegisterWorker;
 
@@ -31,6 +31,7 @@ message!(HostPaths <=> HostPaths { directory, environments, dataset_paths, cache
 message!(PathReport <=> PathReport { id, missing, has_account });
 message!(MissingPaths <=> MissingPaths { directory, environments, dataset_paths, cached_datasets });
 message!((AttemptId, String) <=> AttemptWarning { attempt, text });
+message!((AttemptId, Millis) <=> Releasable { attempt, since_exit_ms });
 message!(Hello <=> Hello in "hello." {
     registration where plausible_worker,
     incarnation, cluster_id, is_pinned, owed,
@@ -39,6 +40,8 @@ message!(Hello <=> Hello in "hello." {
 });
 message!(Report <=> Report {
     number, attempts, settled, leaving, confinement, renewal, metrics, unpausable, warnings, without_room,
+    releasable,
+    activities where bounded_activities,
     problems where bounded_problems,
     host where printable_host,
     gpus where plausible_update,
@@ -151,6 +154,13 @@ fn check_gpus(gpus: &[Gpu]) -> Checked<()> {
 /// Drops a description that cannot be shown. It is no reason to reject a heartbeat.
 fn printable_host(host: Option<HostStatus>, field: &'static str) -> Checked<Option<HostStatus>> {
     Ok(host.filter(|it| printable(&it.arch, field).and(printable(&it.os, field)).is_ok()))
+}
+
+fn bounded_activities(
+    all: Vec<(AttemptId, String)>,
+    field: &'static str,
+) -> Checked<Vec<(AttemptId, String)>> {
+    Ok(all.into_iter().filter(|(_, text)| printable(text, field).is_ok()).take(MAX_GPUS).collect())
 }
 
 fn bounded_problems(problems: Vec<Problem>, field: &'static str) -> Checked<Vec<Problem>> {

@@ -102,6 +102,8 @@ fn wire_bytes_are_stable() {
     let report = Report {
         problems: Vec::new(),
         without_room: Vec::new(),
+        releasable: Vec::new(),
+        activities: Vec::new(),
         number: 3,
         attempts,
         gpus: Some(Vec::new()),

@@ -162,6 +162,8 @@ async fn session_messages_round_trip() {
         WorkerMessage::Report(Report {
             problems: Vec::new(),
             without_room: Vec::new(),
+            releasable: Vec::new(),
+            activities: Vec::new(),
             number: 1,
             attempts: Vec::new(),
             gpus: None,
@@ -180,6 +182,8 @@ async fn session_messages_round_trip() {
         WorkerMessage::Report(Report {
             problems: Vec::new(),
             without_room: Vec::new(),
+            releasable: Vec::new(),
+            activities: Vec::new(),
             number: 2,
             attempts: vec![AttemptReport {
                 attempt: samples::attempt(),

@@ -32,6 +32,7 @@ pub struct JobQueries {
     pub planner: SharedPlanner,
     pub(super) estimates: EstimateCache,
     pub events: EventFeed,
+    pub sessions: Arc<crate::workers::hub::Sessions>,
 }
 
 /// The result of a job lookup.
@@ -240,6 +241,7 @@ impl JobQueries {
                 (explanation, failed_task(job, &stored, None), stored.warning.clone())
             }
         };
+        explanation.lines.extend(self.sessions.activities(job, index));
         explanation.lines.extend(warning.map(|it| format!("{WARNING_PREFIX}{it}")));
         if let (TaskState::Failed, Some((task, name))) = (explanation.state, failed) {
             // If the store cannot be read, the rest of the explanation is still useful.

@@ -10,7 +10,7 @@ import { section } from "./parts.js";
 /** @typedef {{ milli_cpus: number | null, memory_mib: number | null, vram_mib: number | null, gpu_percent: number | null }} Sample */
 /** @typedef {{ cpu_seconds: number | null, peak_memory_bytes: number | null, peak_vram_bytes: number | null, gpu_utilization_percent: number | null }} Summary */
 /** @typedef {Summary & { attempt_id: string, node: number, worker: string, ended_at: string | null, series?: { step_ms: number, samples: Sample[] } }} NodeUsage */
-/** @typedef {{ attempts: NodeUsage[], total: Summary, more: number }} Report */
+/** @typedef {{ attempts: NodeUsage[], total: Summary & { gpu_seconds_by_phase?: Record<string, number> }, more: number }} Report */
 /**
  * @typedef {object} Measure
  * @property {string} name
@@ -24,6 +24,8 @@ const WIDTH = 1000;
 const HEIGHT = 100;
 const MAX_NODES = 64;
 const MIB = 2 ** 20;
+/** @type {(seconds: number) => string} */
+const time = (seconds) => (seconds < 10 ? `${seconds.toFixed(1)} s` : duration(1000 * seconds));
 
 /**
  * Reads the measurements of one attempt of `task`, by default its latest. Returns null if there are none.
@@ -58,6 +60,7 @@ export function metricsSection(job, { attempts: nodes, total, more }) {
   const lines = nodes.length > 1 ? `, one line for each of ${more ? "the first " : ""}${many(nodes.length, "node")}` : ` on ${nodes[0].worker}`;
   return section("Resource usage",
     h("p.under", {}, `Attempt ${nodes[0].attempt_id}${lines}`),
+    total.gpu_seconds_by_phase && h("p.under", {}, `Allocated GPU time: ${Object.entries(total.gpu_seconds_by_phase).map(([name, seconds]) => `${name} ${time(seconds)}`).join(", ")}`),
     measured.length > 0
       ? h("div.metrics", {}, measured.map((measure) => figure(measure, nodes)))
       : h("p.quiet", {}, isRunning ? "No measurements yet." : "The worker reported no measurements."));
@@ -71,8 +74,6 @@ export function metricsSection(job, { attempts: nodes, total, more }) {
 function measures(job, { cpu_seconds: cpu, peak_memory_bytes: memory, peak_vram_bytes: vram, gpu_utilization_percent: gpu }) {
   /** @type {(mebibytes: number) => string} */
   const size = (mebibytes) => bytes(mebibytes * MIB);
-  /** @type {(seconds: number) => string} */
-  const time = (seconds) => (seconds < 10 ? `${seconds.toFixed(1)} s` : duration(1000 * seconds));
   return [
     { name: "GPU utilization", field: "gpu_percent", summary: gpu === null ? null : `${gpu} % on average`, allocated: 100, format: (value) => `${value} %` },
     { name: "VRAM per GPU", field: "vram_mib", summary: vram === null ? null : `${bytes(vram)} at peak`, allocated: 0, format: size },

@@ -5,7 +5,8 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::model::{
-    AttemptId, Bytes, JobId, Millis, QueueName, Timestamp, UserName, accounting::usage::hours,
+    AttemptId, Bytes, JobId, Millis, PhaseTimes, QueueName, Timestamp, UserName,
+    accounting::usage::hours, is_default,
 };
 
 /// The measured resource usage of one attempt on one worker.
@@ -14,6 +15,12 @@ pub struct Metrics {
     pub summary: MetricsSummary,
     /// The usage over time. `None` for short attempts.
     pub series: Option<Series>,
+    /// The part of a finished attempt's run time before its command.
+    #[doc(hidden)]
+    pub setup: Millis,
+    /// The time from its exit to the end of its uploads.
+    #[doc(hidden)]
+    pub upload: Millis,
 }
 
 /// The total and peak resource usage of one or more attempts. A value is `None` if it was not measured.
@@ -67,6 +74,9 @@ pub struct AttemptUsage {
     /// Allocated CPU time.
     #[serde(serialize_with = "hours")]
     pub cpu_hours: Millis,
+    #[serde(rename = "gpu_seconds_by_phase", skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub phases: PhaseTimes,
     #[serde(flatten)]
     pub summary: MetricsSummary,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -90,6 +100,9 @@ pub struct UsageTotal {
     /// Allocated CPU time.
     #[serde(serialize_with = "hours")]
     pub cpu_hours: Millis,
+    #[serde(rename = "gpu_seconds_by_phase", skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub phases: PhaseTimes,
     #[serde(flatten)]
     pub summary: MetricsSummary,
 }
@@ -133,6 +146,7 @@ impl From<&AttemptUsage> for UsageTotal {
             gpu_hours_used: Millis(allocated.0.saturating_mul(percent.unwrap_or(0).into()) / 100),
             cpu_hours: part.cpu_hours,
             summary: part.summary,
+            phases: part.phases,
         }
     }
 }
@@ -144,6 +158,7 @@ impl AddAssign for UsageTotal {
         self.gpu_hours_measured += other.gpu_hours_measured;
         self.gpu_hours_used += other.gpu_hours_used;
         self.cpu_hours += other.cpu_hours;
+        self.phases += other.phases;
         let (own, other) = (&mut self.summary, other.summary);
         own.cpu_time = own.cpu_time.into_iter().chain(other.cpu_time).reduce(|sum, it| sum + it);
         own.peak_memory = own.peak_memory.max(other.peak_memory);

@@ -4,7 +4,7 @@ use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::model::{Millis, QueueName, Timestamp, UserName};
+use crate::model::{Millis, PhaseTimes, QueueName, Timestamp, UserName, is_default};
 
 /// The key under which GPU and CPU hours are added up: a 15-minute period, a user, a queue and a job name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +40,9 @@ pub struct Usage {
     pub gpu_hours_waited: Millis,
     #[serde(serialize_with = "hours")]
     pub cpu_hours: Millis,
+    #[serde(rename = "gpu_seconds_by_phase", skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub phases: PhaseTimes,
 }
 
 /// The grouping of a usage report.
@@ -90,7 +93,9 @@ impl AddAssign for Usage {
             gpu_hours_wasted,
             gpu_hours_waited,
             cpu_hours,
+            phases,
         } = other;
+        self.phases += phases;
         self.attempts += attempts;
         self.gpu_hours_asked += gpu_hours_asked;
         self.gpu_hours_measured += gpu_hours_measured;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    AllocatedNode, AttemptId, Ending, Epoch, IdleGpuRule, JobSpec, LostAfter, Millis, RenewalGrant,
-    Slice, StopReason, UserName,
+    AllocatedNode, AttemptId, Ending, Epoch, IdleGpuRule, InputTree, JobSpec, LostAfter, Millis,
+    RenewalGrant, Slice, StopReason, UserName,
 };
 
 /// A worker's desired state: all attempts that the leader has assigned to it. Attempts that are queued on the worker (prefetched)
@@ -64,6 +64,9 @@ pub struct Assignment {
     pub idle_gpus: IdleGpuRule,
     /// All nodes of the attempt, in order. Empty unless the job has steps, or 2 to 64 nodes.
     pub node_list: Vec<AllocatedNode>,
+    /// The inputs and checkpoints that a [preparation](AttemptId::is_preparation) reads into the worker's cache.
+    #[doc(hidden)]
+    pub read_ahead: Vec<InputTree>,
 }
 
 /// The rendezvous address at which rank 0 listens for the other ranks.

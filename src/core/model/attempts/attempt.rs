@@ -88,6 +88,10 @@ pub struct Part {
     /// contact with the leader (`lost_after`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_lease: Option<Millis>,
+    /// When a part with GPUs gave up its resources, if it had uploads after its exit. It stays live until those have ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub released_at: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -235,6 +239,12 @@ impl Attempt {
 impl Part {
     pub fn is_live(&self) -> bool {
         self.ending().is_none()
+    }
+
+    /// Whether the part is live and has not [released](Self::released_at) its resources.
+    #[doc(hidden)]
+    pub fn is_allocated(&self) -> bool {
+        self.is_live() && self.released_at.is_none()
     }
 
     pub fn ending(&self) -> Option<&Ending> {

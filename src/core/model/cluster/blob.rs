@@ -60,6 +60,10 @@ pub struct BlobRef {
     /// memory.
     #[serde(default, skip_serializing_if = "is_default")]
     pub array: bool,
+    /// The worker that uploaded these artifacts or checkpoints, and so probably has them in its cache.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub worker: Option<WorkerId>,
 }
 
 /// A request to record that an attempt has uploaded data to the blob store. The leader has verified that the data is durable.

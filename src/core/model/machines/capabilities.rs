@@ -44,6 +44,9 @@ impl Capabilities {
     /// The worker builds the environments of feature level 19.
     #[doc(hidden)]
     pub const ENVIRONMENTS: Self = Self(8192);
+    /// The worker runs [preparations](crate::model::AttemptId::is_preparation). No job needs that.
+    #[doc(hidden)]
+    pub const PREPARATION: Self = Self(16_384);
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0

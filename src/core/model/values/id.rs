@@ -129,6 +129,25 @@ pub struct AttemptId {
     pub number: u32,
 }
 
+impl AttemptId {
+    const FIRST_PREPARATION: u32 = 1 << 31;
+
+    #[doc(hidden)]
+    pub fn preparation(job: JobId, serial: u32) -> AttemptId {
+        AttemptId {
+            task: TaskId { job, index: u32::MAX },
+            number: serial | Self::FIRST_PREPARATION,
+        }
+    }
+
+    /// Whether this is a *preparation*, which fills a worker's caches for a waiting job. The worker runs it like an attempt, but it
+    /// has no GPUs, is not reported, and is not in the state.
+    #[doc(hidden)]
+    pub fn is_preparation(self) -> bool {
+        self.task.index == u32::MAX && self.number >= Self::FIRST_PREPARATION
+    }
+}
+
 impl fmt::Display for TaskId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.job, self.index)

@@ -59,7 +59,9 @@ impl Active<'_> {
             ),
         };
         let end = Deadline::new(&self.job.spec, attempt.started_at, None).until(now);
-        if let Some(end) = end.filter(|_| running) {
+        if reachable.iter().all(|part| !part.is_allocated()) {
+            line += "; its command has ended, and its GPUs are free for other jobs";
+        } else if let Some(end) = end.filter(|_| running) {
             line += &format!(", reaches its time limit {}", expected_time(end, now));
         }
         if let Some(stop) = attempt.stop {

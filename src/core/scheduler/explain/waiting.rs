@@ -146,7 +146,8 @@ impl Waiting<'_> {
         let state = self.state;
         let tasks =
             state.active_tasks().filter(|(id, ..)| state.jobs.get(&id.job).is_some_and(&by));
-        let parts = tasks.flat_map(|(_, _, attempt)| &attempt.parts).filter(|part| part.is_live());
+        let parts =
+            tasks.flat_map(|(_, _, attempt)| &attempt.parts).filter(|part| part.is_allocated());
         parts.map(|part| part.slice.gpus.len() as u64).sum()
     }
 

@@ -1,4 +1,6 @@
 //! Reserved GPUs run other jobs, which delay the waiting job by no more than their time to stop or their short time limit.
+//!
+//! Similar reports: ROCm/spur#871, #872 and #881, kubernetes-retired/kube-batch#821, kubernetes-sigs/kueue#14468.
 
 use expect_test::expect;
 use proptest::{prelude::*, sample::select};
@@ -15,13 +17,13 @@ const WAITING: &str = "worker a cpus 8 gpus 4xT4:16G
     follow
     job wide gpus 4";
 
-fn fixture(script: &str) -> Fixture {
+pub(super) fn fixture(script: &str) -> Fixture {
     let mut fixture = Fixture::default();
     run(&mut fixture, &format!("level 20\n{script}"));
     fixture
 }
 
-fn run(fixture: &mut Fixture, script: &str) {
+pub(super) fn run(fixture: &mut Fixture, script: &str) {
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let output = fixture.run(line);
         assert!(!output.contains("NO,"), "{line}: {output}");

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, iter, sync::Arc};
 use crate::level::EXIT_IMPLIES_START;
 use crate::level::{
     ATTEMPTS_FROM_ONE, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LENDING_LEVEL,
-    LOG_TAILS, MACHINE_FAULT_FIRST, OOM_CAUSES, PROJECTS_LEVEL, RULES, SHARED_CLUSTER_LEVEL,
-    USABLE_GPUS_LEVEL, WORKER_TIMES,
+    LOG_TAILS, MACHINE_FAULT_FIRST, OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL, RULES,
+    SHARED_CLUSTER_LEVEL, USABLE_GPUS_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
     Attempt, AttemptId, Batch, EndReason, Ending, Epoch, GpuFaults, Job, JobId, Millis, Part,
@@ -62,6 +62,7 @@ impl State {
                     run_lease: self.run_lease_for(&job.spec, slice, &slices, &pinned),
                     slice: slice.clone(),
                     status: PartStatus::Assigned,
+                    released_at: None,
                 })
                 .collect(),
             stop: None,
@@ -231,6 +232,25 @@ impl State {
         self.jobs.get(&id.task.job).expect("a task's job is in memory").spec.batch()
     }
 
+    pub(super) fn release_part(
+        &mut self,
+        id: AttemptId,
+        worker: WorkerId,
+        epoch: Epoch,
+    ) -> Outcome {
+        let mut task = self.task_with_live_part(id, worker, epoch)?;
+        let TaskStatus::Active(attempt) = &mut task.status else { unreachable!("checked above") };
+        let part = part_mut(attempt, worker);
+        if part.status != PartStatus::Running || part.slice.gpus.is_empty() {
+            return Err(Rejection::NoSuchPart(id, worker));
+        }
+        part.released_at.get_or_insert(self.now());
+        self.put_task(id.task, task);
+        let mut events = Vec::new();
+        self.promote_prefetched(worker, &mut events);
+        Ok(events)
+    }
+
     pub(super) fn end_part(
         &mut self,
         id: AttemptId,
@@ -334,7 +354,8 @@ impl State {
         let run =
             ran_for.map(|length| run_interval(length, ending.at, attempt.placed_at, self.now()));
         let at = run.map_or(self.now(), |(_, end)| end);
-        let (metrics, cuda_code) = (ending.metrics, ending.cuda_code);
+        let (metrics, cuda_code) =
+            (ending.metrics.map(|it| *it).unwrap_or_default(), ending.cuda_code);
         let results =
             ending.results.filter(|it| level >= PROJECTS_LEVEL && it.size() <= Results::MAX_SIZE);
         let ending = Ending {
@@ -366,8 +387,16 @@ impl State {
         if let Some((start, _)) = run {
             self.correct_start(id.task.job, attempt, start);
         }
-        part_mut(attempt, worker).status = PartStatus::Ended(ending);
-        self.record_metrics(id, attempt, worker, metrics);
+        let part = part_mut(attempt, worker);
+        part.status = PartStatus::Ended(ending);
+        let has_phases = level >= OVERLAP_LEVEL && !part.slice.gpus.is_empty();
+        if has_phases && metrics.upload > Millis(0) {
+            part.released_at.get_or_insert(at + metrics.upload.min(self.now().since(at)));
+        }
+        let start = run.map(|(start, _)| start).or(attempt.started_at).unwrap_or(at);
+        let phases = has_phases
+            .then(|| self.charge_phases(id.task.job, attempt, worker, (start, at), metrics.setup));
+        self.record_metrics(id, attempt, worker, metrics, phases.unwrap_or_default());
         if attempt.parts.iter().any(Part::is_live) {
             self.put_task(id.task, task);
             // A job with steps has its only command on the first node. Its other nodes run until they are stopped.

@@ -1,6 +1,6 @@
 //! Commands that record and delete uploads in the blob store.
 
-use crate::level::{PROTECTION_LEVEL, WORKER_FAULTS_LEVEL};
+use crate::level::{OVERLAP_LEVEL, PROTECTION_LEVEL, WORKER_FAULTS_LEVEL};
 use crate::model::{
     BlobChange, BlobCommit, BlobKey, BlobKind, BlobRef, Bytes, Hold, JobId, TreeRef, UserName,
 };
@@ -75,7 +75,12 @@ impl State {
         if let Some(old) = previous.map(|(old, _)| *old).or_else(evicted) {
             self.delete_blob(old);
         }
-        self.insert_blob(key, BlobRef { owner, tree, at: self.now(), sequence, complete, array });
+        let is_cached = kind != BlobKind::Log && self.counters.feature_level >= OVERLAP_LEVEL;
+        let worker = is_cached.then_some(worker);
+        self.insert_blob(
+            key,
+            BlobRef { owner, tree, at: self.now(), sequence, complete, array, worker },
+        );
         let hold = self.job(key.job)?.hold.as_ref();
         if kind == BlobKind::Artifacts
             && self.counters.feature_level >= PROTECTION_LEVEL

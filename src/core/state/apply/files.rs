@@ -41,7 +41,7 @@ impl State {
         let (owner, at, array) = (job.user.clone(), self.now(), job.spec.array.is_some());
         self.insert_blob(
             BlobKey::files(id),
-            BlobRef { owner, tree, at, sequence: 0, complete: true, array },
+            BlobRef { owner, tree, at, sequence: 0, complete: true, array, worker: None },
         );
     }
 

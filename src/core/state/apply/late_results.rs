@@ -57,7 +57,7 @@ impl State {
         if part.slice.epoch != epoch {
             return Err(Rejection::StaleEpoch(worker));
         }
-        if !self.fits_now(part) {
+        if part.released_at.is_none() && !self.fits_now(part) {
             return Err(Rejection::NoRoom { task: id.task, worker });
         }
         part.status = if has_started { PartStatus::Running } else { PartStatus::Assigned };

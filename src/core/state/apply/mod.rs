@@ -81,6 +81,9 @@ impl State {
             Command::EndPart { attempt, worker, epoch, ending } => {
                 self.end_part(attempt, worker, epoch, ending)
             }
+            Command::ReleasePart { attempt, worker, epoch } => {
+                self.release_part(attempt, worker, epoch)
+            }
             Command::UpdateGpus { worker, epoch, gpus } => self.update_gpus(worker, epoch, gpus),
             Command::PlaceTask(placement) => self.place_task(placement),
             Command::SilenceWorker { worker, epoch } => self.mark_unreachable(worker, epoch),

@@ -109,6 +109,11 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let (worker, epoch) = part(&mut words, state, attempt);
             Command::StartPart { attempt, worker, epoch }
         }
+        "uploading" => {
+            let attempt = words.parse();
+            let (worker, epoch) = part(&mut words, state, attempt);
+            Command::ReleasePart { attempt, worker, epoch }
+        }
         "end" => {
             let attempt = words.parse();
             let (worker, epoch) = part(&mut words, state, attempt);
@@ -283,6 +288,7 @@ fn worker(words: &mut Words, state: &State) -> Command {
             "label" => registration.labels.extend([label(words)]),
             "docker" => drop(registration.backends.insert(Backend::Docker)),
             "capable" => registration.capabilities = Capabilities::ALL,
+            "prepares" => registration.capabilities = Capabilities::ALL | Capabilities::PREPARATION,
             "ephemeral" => registration.ephemeral = true,
             // Rows of a lower triangular matrix, such as `NV2/SYS,PIX`.
             "topology" => {

@@ -276,6 +276,7 @@ fn full_table_evicts_logs_and_rejects_other_uploads() {
     let mut state = world.state;
     let tree = TreeRef { root: BlobHash::of(b"x"), size: Bytes(1) };
     let blob = BlobRef {
+        worker: None,
         owner: "ann".into(),
         tree,
         at: world.now,

@@ -34,7 +34,7 @@ pub fn launch(settings: Settings, work: &Work, container: Container) -> Launch {
         cache: work.cache.clone(),
         working_dir: work.working_dir.clone(),
         // The entry point would take the wrapper of a job with steps as its own arguments.
-        uses_entrypoint: work.steps.is_none(),
+        uses_entrypoint: work.steps.is_none() && !work.attempt.is_preparation(),
         step_variables: None,
     };
     Launch {

@@ -181,6 +181,9 @@ impl Docker {
         if work.gang.is_some() || work.steps.is_some() {
             flag("network", String::from("host"));
         }
+        if work.attempt.is_preparation() {
+            flag("entrypoint", String::new());
+        }
         if let Some(steps) = &work.steps {
             // The image's entry point would take the wrapper command as its own arguments.
             flag("entrypoint", String::new());

@@ -15,6 +15,8 @@ pub struct Build<'a> {
     /// The dependency file, or the empty string if there is none.
     pub file: &'a str,
     pub is_locked: bool,
+    /// Set in a preparation. A package that is built without the job's GPUs may lack support for them, and would stay in the cache.
+    pub only_wheels: bool,
     /// The time after which packages are ignored, unless a lock file has them.
     pub cutoff: Option<String>,
     /// A hash of the dependency files and the options.

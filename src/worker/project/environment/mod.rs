@@ -82,6 +82,11 @@ fn build_from(
             .get(name)
             .ok_or_else(|| format!("this worker has no {name}; see `drigs doctor` there"))
     };
+    let only_wheels = launch.attempt.is_preparation();
+    if only_wheels && (manager != PackageManager::Uv || matches!(format, Some(Format::ToolLock(_))))
+    {
+        return Err(String::from("its tool cannot be kept from building packages").into());
+    }
     let program = find(manager.program())?;
     let cache = launch.dirs.as_ref().and_then(|it| it.cache.as_ref());
     let cache =
@@ -90,6 +95,7 @@ fn build_from(
         wanted,
         file,
         is_locked: dependency_file::lock_of(here, file).is_some(),
+        only_wheels,
         cutoff: wanted.resolve_at.map(|at| rfc3339(at.0)),
         key: key(file, wanted)?,
         idle_timeout: tool::idle_timeout(&launch.env)?,

@@ -51,7 +51,7 @@ pub fn install_package(build: &Build<'_>) -> Result<(), SetupError> {
                 .arg(build.project_dir())
                 .args(groups.iter().map(|it| format!("--group={it}")))
         };
-        match manifest.is_virtual() {
+        match manifest.is_virtual() || build.only_wheels {
             true => install().arg("-r").arg(&pyproject).args(build.extras("--extra")).run(),
             false => install_editable(&install, &pyproject, &build.wanted.extras),
         }
@@ -68,7 +68,7 @@ pub fn install_package(build: &Build<'_>) -> Result<(), SetupError> {
         }
         result => result?,
     }
-    match manifest.is_virtual() {
+    match manifest.is_virtual() || build.only_wheels {
         true if manifest.is_package => try_own_package(build, false),
         true => {}
         false => installed::require_extras(build, &build.project_dir())?,
@@ -85,7 +85,8 @@ pub fn install_requirements(build: &mut Build<'_>) -> Result<(), SetupError> {
     create_venv(build, false)?;
     install(build).arg("-r").arg(build.path()).run()?;
     let package = dependency_file::package_of(Path::new("."), build.file);
-    let Some(package) = package.filter(|_| !build.wanted.extras.is_empty()) else {
+    let Some(package) = package.filter(|_| !build.wanted.extras.is_empty() && !build.only_wheels)
+    else {
         try_own_package(build, true);
         return Ok(());
     };
@@ -98,9 +99,9 @@ pub fn install_requirements(build: &mut Build<'_>) -> Result<(), SetupError> {
 pub fn try_own_package(build: &Build<'_>, with_dependencies: bool) {
     let package =
         dependency_file::package_of(Path::new("."), build.file).map(|it| Path::new(".").join(it));
-    let Some(package) =
-        package.filter(|it| installed::from_dir(build, &it.with_file_name("")).is_none())
-    else {
+    let Some(package) = package.filter(|it| {
+        !build.only_wheels && installed::from_dir(build, &it.with_file_name("")).is_none()
+    }) else {
         return;
     };
     let install = || install(build).args((!with_dependencies).then_some("--no-deps"));
@@ -120,7 +121,11 @@ pub fn install_additional(build: &Build<'_>) -> Result<(), SetupError> {
 }
 
 pub fn install(build: &Build<'_>) -> Tool {
-    build.manager("pip install").arg("--python").arg(build.python())
+    build
+        .manager("pip install")
+        .arg("--python")
+        .arg(build.python())
+        .args(build.only_wheels.then_some("--no-build"))
 }
 
 /// Installs a package as a link to its files. Build backends from before 2022 can only install a copy.

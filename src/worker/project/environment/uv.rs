@@ -48,6 +48,9 @@ pub fn configure(build: &mut Build<'_>) {
 pub fn sync(build: &Build<'_>, is_script: bool) -> Result<(), SetupError> {
     // `--frozen` would accept a stale lock.
     let sync = build.manager("sync").args(build.is_locked.then_some("--locked"));
+    let sync = sync
+        .args(build.only_wheels.then_some("--no-build"))
+        .args((build.only_wheels && !is_script).then_some("--no-install-local"));
     run_with_python(
         build,
         match is_script {

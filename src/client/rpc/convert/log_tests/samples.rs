@@ -102,6 +102,7 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
         ("silence_worker", Command::SilenceWorker { worker, epoch }),
         ("reconnect_worker", Command::ReconnectWorker { worker, epoch }),
         ("give_up_attempt", Command::GiveUpAttempt { attempt, worker }),
+        ("release_part", Command::ReleasePart { attempt, worker, epoch }),
         ("drop_run_lease", Command::DropRunLease { attempt, worker }),
         ("record_warning", Command::RecordWarning { attempt, worker, text: "no venv".into() }),
         (
@@ -421,6 +422,7 @@ pub(super) fn name_of(command: &Command) -> &'static str {
         Command::PlaceTask(_) => "place_task",
         Command::SilenceWorker { .. } => "silence_worker",
         Command::ReconnectWorker { .. } => "reconnect_worker",
+        Command::ReleasePart { .. } => "release_part",
         Command::DropRunLease { .. } => "drop_run_lease",
         Command::RecordWarning { .. } => "record_warning",
         Command::GiveUpAttempt { .. } => "give_up_attempt",
