@@ -369,7 +369,8 @@ impl Attempts {
 
     pub fn finish(&mut self, attempt: AttemptId, mut outcome: Ending) {
         if attempt.is_preparation() {
-            tracing::info!(job = %attempt.task.job, %outcome, output = outcome.tail.take().map(|it| it.text), "preparation ended");
+            let output = outcome.tail.take().map(|it| it.text);
+            tracing::info!(job = %attempt.task.job, %outcome, output, "preparation ended");
         }
         if let Some(entry) = self.entries.get_mut(&attempt) {
             self.tails.apply(&mut outcome, BootTime::now());

@@ -25,7 +25,7 @@ convert!(BlobHash, bytes::Bytes, |hash| bytes::Bytes::copy_from_slice(&hash.0), 
 message!(TreeRef <=> TreeRef in "tree." { root, size: size_bytes });
 enumeration!(BlobKind { Files, Artifacts, Checkpoint, Log });
 message!(BlobKey <=> BlobKey in "key." { job, kind, task, attempt, node });
-message!(BlobRef <=> BlobRef in "blob." { owner, tree, sequence, complete, array, at: at_ms });
+message!(BlobRef <=> BlobRef in "blob." { owner, tree, sequence, complete, array, worker, at: at_ms });
 message!(Downloads <=> Downloads { inputs, checkpoints });
 message!(InputTree <=> InputTree in "input." { job, tree, path, directory });
 message!(BlobCommit <=> blob_change::Commit in "commit." {
