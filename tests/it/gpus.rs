@@ -224,10 +224,12 @@ fn report_19_35_36_gpus_that_come_while_the_worker_runs_are_offered_and_one_that
     wait_until("the hung GPU is reported", || {
         lab.worker("worker-1").reason.is_some_and(|reason| reason.contains("GPU 2 is unavailable"))
     });
-    let spec = with_gpu(
+    let mut spec = with_gpu(
         "slice",
         "echo $CUDA_VISIBLE_DEVICES; exit $(test $CUDA_VISIBLE_DEVICES = MIG-a; echo $?)",
     );
+    // Only a job that names a size gets a small GPU beside a large one.
+    spec.request.gpus.memory = Some(Bytes::from_gib(4));
     let job = lab.submit(spec);
     lab.wait_for_state(job, TaskState::Completed);
 }

@@ -131,7 +131,7 @@ class Checks(DriverTest):
 
 class Administration(DriverTest):
     def test_withheld_gpus_get_no_jobs_and_are_no_problem(self):
-        cluster, driver = (self.cluster, self.machine([card(), card(), card()], "--withhold-gpus", "0"))
+        cluster, driver = self.cluster, self.machine([card(), card(), card()], "--withhold-gpus", "0")
         name, job = driver.worker.name, self.hold(driver)
         self.assertIn("has no GPU `7`", cluster.error("worker", "drain", name, "--gpu", "2,7"))
         self.assertIn("--withhold-gpus", cluster.error("worker", "resume", name, "--gpu", "0"))

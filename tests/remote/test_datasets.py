@@ -44,10 +44,10 @@ class Datasets(DatasetTest):
 
     def test_the_quota_limits_an_upload_and_the_limit_of_files_does_not(self):
         self.write({"set/rows": "large\n", "set/padding": "x" * (3 << 20)})
-        self.addCleanup(self.cluster.drigs, "storage", "settings", "--max-files-size", "2G", "--quota", "none")
-        self.cluster.drigs("storage", "settings", "--max-files-size", "1M", "--quota", "2M")
+        self.addCleanup(self.cluster.drigs, "storage", "settings", "--max-files-size", "2G", "--quota", "none", token=self.cluster.secret)
+        self.cluster.drigs("storage", "settings", "--max-files-size", "1M", "--quota", "2M", token=self.cluster.secret)
         self.assertIn("storage quota of 2M", self.cluster.error("dataset", "create", "large", "set"))
-        self.cluster.drigs("storage", "settings", "--quota", "none")
+        self.cluster.drigs("storage", "settings", "--quota", "none", token=self.cluster.secret)
         self.create("large", "set")
         self.assertEqual(self.got(self.read("large", *on(self.first))), ["large"])
 

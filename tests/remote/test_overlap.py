@@ -186,4 +186,4 @@ class Preparations(OverlapTest):
         subprocess.run(["sh", "-ec", script], env=self.worker.env, cwd=self.worker.dir, check=True, capture_output=True)
         self.cluster.wait_for_worker(self.worker)
         self.occupy()
-        self.assertIn("SUCCESS (exit code 0)", self.preparation(self.submit("--image", "failing", "--", "true")))
+        self.assertIn("SUCCESS (exit code 0)", self.preparation(self.submit("--container", "failing", "--", "true")))

@@ -67,7 +67,9 @@ impl BlobClient {
             let recent = self.jobs.iter().rev().nth(self.rng.random_range(0..6));
             let seeds = [recent.map_or(0, |(_, seeds)| seeds[1]), self.submitted];
             let name = format!("blobs-{}", self.submitted);
-            if let Some(job) = self.artifacts.submit(&name, seeds, &[]).await? {
+            // Jobs with GPUs are prepared while they wait, and release them before their upload.
+            let flags = ["--gpus", ["0", "1", "4"][self.submitted as usize % 3]];
+            if let Some(job) = self.artifacts.submit(&name, seeds, &flags).await? {
                 self.jobs.push((BlobJob { job, ..BlobJob::default() }, seeds));
             }
             self.chunks.extend(self.chunk_files());

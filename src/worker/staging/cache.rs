@@ -29,6 +29,8 @@ use drigs_core::model::BlobHash;
 /// The cache may use at most 1/N of the available disk space, where N is this value. Space that the cache already uses counts as
 /// available.
 const DISK_DIVISOR: u64 = 4;
+/// With less spare disk space, the next job could fill the disk before the cache gives way.
+const MIN_SPARE_FOR_UPLOADS: u64 = 1 << 30;
 const BLOCK_SIZE: u64 = 4096;
 
 pub struct Cache {
@@ -58,6 +60,9 @@ impl Cache {
 
     /// Adds chunks that this worker has uploaded. Blocks.
     pub fn add(&self, owner: &str, chunks: &[Bytes]) {
+        if Space::spare_bytes(&self.root.with_file_name("")) < MIN_SPARE_FOR_UPLOADS {
+            return;
+        }
         let dir = self.dir_of(owner);
         let _ = chunks.iter().try_for_each(|it| self.insert(&dir, BlobHash::of(it), it));
     }

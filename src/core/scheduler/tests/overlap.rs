@@ -47,7 +47,10 @@ fn a_released_gpu_goes_to_the_next_job_but_not_to_a_dependent() {
 
 #[test]
 fn the_phases_add_up_to_the_allocated_time() {
-    for (release, upload) in [("", 8), ("uploading 1.0.1", 3)] {
+    let released = "uploading 1.0.1";
+    for (release, clock_error, download, upload) in
+        [("", 0, 10, 8), (released, 0, 10, 3), (released, 7, 13, 0)]
+    {
         let mut it =
             fixture("worker a gpus 2xT4:16G\njob j gpus 2\nfollow\n+10m\nstart 1.0.1\n+20m");
         let (exit, minutes) = (it.world.now, |count: u64| Millis(count * 60_000));
@@ -56,7 +59,7 @@ fn the_phases_add_up_to_the_allocated_time() {
         let ending = Ending {
             ran_for: Some(minutes(20)),
             metrics: Some(metrics.into()),
-            ..Ending::new(EndReason::Success, exit)
+            ..Ending::new(EndReason::Success, exit + minutes(clock_error))
         };
         let state = &mut it.world.state;
         let (attempt, worker) = ("1.0.1".parse().unwrap(), WorkerId(1));
@@ -65,8 +68,8 @@ fn the_phases_add_up_to_the_allocated_time() {
         state.apply(Command::EndPart { attempt, worker, epoch, ending }).unwrap();
         let mut total = Usage::default();
         state.take_changes().usage.values().for_each(|usage| total += *usage);
-        assert_eq!(total.phases.0, [10, 7, 13, upload].map(|it| minutes(2 * it)));
-        assert_eq!(total.gpu_hours_asked, minutes(2 * (30 + upload)));
+        assert_eq!(total.phases.0, [download, 7, 13, upload].map(|it| minutes(2 * it)));
+        assert_eq!(total.gpu_hours_asked, minutes(2 * (download + 20 + upload)));
     }
 }
 
@@ -146,7 +149,13 @@ proptest! {
         let (mut jobs, mut prepared) = (jobs.into_iter(), Preparations::new());
         for (step, choice) in (0..1000).zip(choices.into_iter().cycle()) {
             jobs.next().into_iter().for_each(|job| run(&mut it, &format!("job j {job} files x 1M")));
-            run(&mut it, "+1s\nfollow");
+            run(&mut it, "+1s");
+            // `follow` would compare with a new planner, which does not know who has preempted.
+            let plan = it.planner.borrow_mut().plan(&it.world.state, &it.view(), 100);
+            let stops = plan.preemptions.into_iter().map(|attempt| Command::PreemptAttempt { attempt });
+            for command in stops.chain(plan.placements.into_iter().map(Command::PlaceTask)) {
+                it.world.apply(command).unwrap();
+            }
             prepared = prepare(&it, &prepared, step * 100);
             let (state, mut busy, mut steps) = (&it.world.state, BTreeSet::new(), Vec::new());
             for (task, _, attempt) in state.active_tasks() {

@@ -351,8 +351,9 @@ impl State {
         let blameless = ending.blameless && level >= OOM_CAUSES;
         let tail = ending.tail.filter(|it| level >= LOG_TAILS && it.text.len() <= Tail::MAX_LEN);
         let ran_for = ending.ran_for.filter(|_| level >= WORKER_TIMES);
+        let latest_end = part_mut(attempt, worker).released_at.unwrap_or(self.now());
         let run =
-            ran_for.map(|length| run_interval(length, ending.at, attempt.placed_at, self.now()));
+            ran_for.map(|length| run_interval(length, ending.at, attempt.placed_at, latest_end));
         let at = run.map_or(self.now(), |(_, end)| end);
         let (metrics, cuda_code) =
             (ending.metrics.map(|it| *it).unwrap_or_default(), ending.cuda_code);

@@ -270,7 +270,10 @@ fn update_samples(task: TaskId) -> Vec<(&'static str, Command)> {
             "place_task_on_pinned_worker",
             Command::PlaceTask(Placement { pinned: [WorkerId(2)].into(), ..placement(task) }),
         ),
-        ("place_loan", Command::PlaceTask(Placement { lender: Some(JobId(2)), ..placement(task) })),
+        (
+            "place_task_loan",
+            Command::PlaceTask(Placement { lender: Some(JobId(2)), ..placement(task) }),
+        ),
         (
             "requeue_in_states",
             Command::RequeueInStates {
