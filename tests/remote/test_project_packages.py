@@ -154,6 +154,7 @@ class Packages(RealToolsTest):
             ("[tool.pdm.version]\nsource = 'scm'\n" + backend("pdm.backend", "pdm-backend"), ""),
             ("[tool.versioningit]\n" + backend(SETUPTOOLS, "setuptools", "versioningit"), ""),
             (versioneer + backend(SETUPTOOLS, "setuptools", "versioneer"), "version=__import__('versioneer').get_version()"),
+            (backend(SETUPTOOLS, "setuptools"), "version='1.2.3+%s' % __import__('os').path.isdir('.git')"),
         ]:
             with self.subTest(text):
                 self.new_directory()

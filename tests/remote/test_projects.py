@@ -252,6 +252,7 @@ class Environments(ProjectTest):
             ({"main.py": ""}, [], "this directory has no uv.lock"),
             ({"uv.lock": "version = ["}, [], "`uv.lock` is not valid TOML"),
             ({"pixi.toml": ""}, [], "run `pixi lock`"),
+            ({"pyproject.toml": pyproject(more="[tool.pixi.tasks]")}, [], "`--project-file pyproject.toml`"),
             ({"uv.lock": "", "pixi.lock": ""}, [], "choose one with --project-file"),
             ({"main.py": ""}, ["--project-file", "gpu.txt"], "`gpu.txt` does not exist"),
             ({"requirements.txt": ""}, ["--container", "small"], "cannot be combined with a container"),

@@ -211,7 +211,9 @@ fn find_in(dir: &(impl Source + ?Sized), prefix: &str) -> Result<Option<String>,
     }
     let manifest = Manifest::read(dir, prefix)?;
     if first(&["pixi.toml"]).is_some() || manifest.has_tool("pixi") {
-        return Err(String::from("the pixi project has no pixi.lock; run `pixi lock`"));
+        let pip = format!(", or install what pip would with `--project-file {prefix}{PYPROJECT}`");
+        let pip = if manifest.has_project() { pip.as_str() } else { "" };
+        return Err(format!("the pixi project has no pixi.lock; run `pixi lock`{pip}"));
     }
     let list = first(&["requirements.txt", "environment.yml", "environment.yaml"]);
     let own = match manifest.has_project() || manifest.has_tool("poetry") {

@@ -11,7 +11,7 @@ use drigs_core::model::GitState;
 /// An empty file that stands for the submitter's untracked files, which some backends count as changes.
 const UNTRACKED: &str = ".drigs-untracked";
 
-/// Creates the repository beside the environment, and the file `.git` that points to it.
+/// Creates the repository beside the environment, and the link `.git` that points to it.
 pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError> {
     let Some(history) = git.history.as_ref().filter(|_| !Path::new(".git").is_dir()) else {
         return Ok(());

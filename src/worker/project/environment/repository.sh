@@ -11,6 +11,8 @@ export GIT_AUTHOR_NAME=drigs GIT_AUTHOR_EMAIL='' GIT_COMMITTER_NAME=drigs GIT_CO
 repository=$dir/git
 rm -f .git "$untracked"
 git init --quiet --template= --separate-git-dir "$repository" .
+# Some builds ask Git only if this is a directory.
+ln -sf "$repository" .git
 printf '[core]\nabbrev = %s\nfsync = none\ncompression = 0\n' "$abbrev" >>"$repository/config"
 git fast-import --quiet <"$dir/commits"
 
