@@ -162,7 +162,8 @@ class Environments(ProjectTest):
         self.write_requirements("ranked")
         setup = "python -c 'import ranked' && echo x >>prepared"
         script = f"python main.py; echo got $(cat prepared) $RANK; {until_exists('ranks')}"
-        job = self.cluster.submit("--project", "--setup", setup, "-N", "2", "--ranks", "4", *sh(script))
+        # These workers accept no connections, which only a job with its own port tolerates.
+        job = self.cluster.submit("--project", "--setup", setup, "-N", "2", "--ranks", "4", "-e", "MASTER_PORT=29500", *sh(script))
         wait_for(lambda: f"four ranks: {self.logs(job)}", lambda: self.cluster.drigs("logs", job, check=False).stdout.count("got x") == 4)
         self.assertEqual(self.cluster.drigs("exec", job, *sh("python main.py; cat prepared")).stdout, "got 1.0\nx\n")
         for worker in self.first, self.second:

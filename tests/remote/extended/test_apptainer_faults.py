@@ -170,7 +170,7 @@ class Features(ApptainerTest):
 
     def test_torchrun_starts_in_the_container_of_each_node(self):
         image, _ = self.push("torch", {"bin/torchrun": '#!/bin/sh\necho "$APPTAINER_NAME $*"\n'})
-        lines = self.output(self.submit("--backend", "distributed", "-N2", "--", "train.py", image=image))
+        lines = self.output(self.submit("--backend", "distributed", "-N2", "-e", "MASTER_PORT=29500", "--", "train.py", image=image))
         self.assertEqual(len([line for line in lines if re.search(r"root --.* train.py$", line)]), 2, lines)
 
     def test_steps_of_a_job_in_a_container(self):
