@@ -36,7 +36,7 @@ pub async fn run(replica: Replica, planner: SharedPlanner) {
     }
 }
 
-/// Returns the next serial number.
+/// Recomputes the term's preparations, numbering new ones after `serial`. Returns the last number used.
 fn update(replica: &Replica, planner: &SharedPlanner, term: &Arc<Term>, mut serial: u32) -> u32 {
     let scenario = replica.raft.read(|state| {
         let mut waiting = state.pending().take(MAX_EXAMINED).filter_map(|id| state.jobs.get(&id));

@@ -51,7 +51,7 @@ impl Terms {
     }
 }
 
-/// What of a job's settings decides whether it can borrow GPUs. Part of its [class](super::class::JobClass).
+/// The settings that decide whether a job can borrow GPUs. Part of its [class](super::class::JobClass).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Borrowing {
     IfShort,

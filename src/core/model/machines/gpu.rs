@@ -32,7 +32,7 @@ pub enum GpuHealth {
 pub struct GpuRules {
     /// The [withheld](Gpu::withhold) GPUs by UUID, each with the admin's reason.
     pub withheld: BTreeMap<String, String>,
-    /// Whether workers do not test that CUDA starts.
+    /// Whether the workers' test that CUDA starts is turned off.
     pub skips_cuda_check: bool,
 }
 
