@@ -230,7 +230,7 @@ impl Worker {
                             unacked.retain(|number| *number > answers);
                             self.assign(orders, answers > 0);
                         }
-                        ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } | ControllerMessage::DeletedJobs(_) => {}
+                        ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } | ControllerMessage::DeletedJobs(_) | ControllerMessage::HandOver(_) => {}
                         ControllerMessage::CheckPaths(query) => {
                             let report = drigs_client::rpc::session::PathReport { has_account: false, id: query.id, missing: Some(Default::default()) };
                             ensure!(outbound.send(WorkerMessage::Paths(report)).await.is_ok(), "the connection to the controller was closed");
@@ -315,6 +315,7 @@ impl Worker {
             problems: Vec::new(),
             without_room: Vec::new(),
             releasable: Vec::new(),
+            slow_datasets: Vec::new(),
             activities: Vec::new(),
             number,
             attempts: self.attempts.iter().map(report).collect(),

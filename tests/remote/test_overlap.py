@@ -102,6 +102,43 @@ class Uploads(OverlapTest):
             self.assertNotIn("gpu_seconds", self.cluster.drigs("usage", "--by", by, "-o", "csv").stdout)
 
 
+class Handovers(OverlapTest):
+    def cold_job(self):
+        name = f"d{uuid.uuid4().hex}"
+        (self.dir / "rows").write_bytes(os.urandom(SIZE))
+        self.cluster.drigs("dataset", "create", name, "rows")
+        self.cluster.drigs("dataset", "create", f"{name}-first", "--command", "true")
+        flags = ["--dataset", f"{name}-first", "--dataset", f"{name}=set", "--artifacts", "runs"]
+        job = self.submit(*flags, *sh(f"echo x >>/var/tmp/{name}; touch runs; echo got $(cat /var/tmp/{name}) $(wc -c <set/rows)"))
+        self.wait_for_explanation(job, "is downloading")
+        return job
+
+    def partial(self):
+        """Identifies the unfinished downloads."""
+        return [(it, it.parent.stat().st_mtime_ns) for it in self.worker.data.glob("**/partial")]
+
+    def test_other_jobs_run_during_a_slow_download_which_does_not_restart(self):
+        with slow_link(self.worker):
+            job = self.cold_job()
+            begun = wait_for("the download", self.partial)
+            self.finish(self.submit("--", "true"))
+            other = self.occupy()
+            self.assertIn("other jobs got its GPUs", self.explain(job))
+            self.assertEqual((self.status(job), self.partial()), ("QUEUED", begun))
+        self.preparation(job)
+        self.assertLess(self.received_for(["cancel", other], job), 0.05 * SIZE)
+        self.assertEqual(self.got(job), [f"x {SIZE}"])
+
+    def test_the_download_ends_with_its_job(self):
+        with slow_link(self.worker):
+            job = self.cold_job()
+            self.occupy()
+            self.cluster.drigs("cancel", job)
+            self.finish(job, "CANCELLED")
+            ((partial, _),) = self.partial()
+        wait_for("the download to be deleted", lambda: not partial.parent.exists())
+
+
 class Preparations(OverlapTest):
     def dataset(self, command):
         name = f"d{uuid.uuid4().hex}"

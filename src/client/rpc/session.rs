@@ -106,6 +106,8 @@ pub struct Report {
     pub releasable: Vec<(AttemptId, Millis)>,
     /// What attempts are doing before and after their command, worded to follow "is".
     pub activities: Vec<(AttemptId, String)>,
+    /// The directory names of the datasets whose download will still take long.
+    pub slow_datasets: Vec<String>,
 }
 
 /// A message from a controller to a worker.
@@ -127,6 +129,8 @@ pub enum ControllerMessage {
     DeletedJobs(IndexSet),
     /// Asks the worker for a [`PathReport`].
     CheckPaths(PathQuery),
+    /// Asks the worker to end an attempt for a [handover](drigs_core::scheduler::handover), unless its download has ended.
+    HandOver(AttemptId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -118,7 +118,7 @@ impl ControllerServices {
         });
         let replica = Replica { raft: raft.clone(), terms: terms.clone(), clock: clock.clone() };
         if storage.is_some() {
-            let preparing = preparer::run(replica.clone(), planner.clone());
+            let preparing = preparer::run(replica.clone(), planner.clone(), sessions.clone());
             tokio::spawn(stopping.clone().run_until_cancelled_owned(preparing));
         }
         let storage = Storage::start(

@@ -11,7 +11,9 @@ use drigs_core::model::{
     Capabilities, EndReason, Hold, Job, JobSpec, LostAfter, Master, Millis, Part, PartStatus,
     Phase, RenewalGrant, RunLease, StopReason, Timestamp, Worker, WorkerId, submit_context,
 };
-use drigs_core::scheduler::{Destinations, Planner, View, has_other_gpus, may_try_elsewhere};
+use drigs_core::scheduler::{
+    Destinations, Planner, View, handover, has_other_gpus, may_try_elsewhere,
+};
 use drigs_core::state::{Command, State};
 
 /// Approximate maximum number of expired uploads (logs, artifacts and so on) that the leader deletes in one round of its reconcile
@@ -114,7 +116,14 @@ pub fn commands_for(state: &State, worker: WorkerId, reports: &[AttemptReport]) 
     // Ended attempts go first, because they free the capacity that prefetched attempts start in.
     reports.sort_by_key(|report| !matches!(report.phase, Phase::Ended(_)));
     let updates = reports.into_iter().flat_map(|report| {
-        [reinstatement(state, worker, report), command_for(state, worker, report)]
+        let end = command_for(state, worker, report);
+        let requeue = match &end {
+            Some(Command::EndPart { attempt, ending, .. }) => {
+                handover::requeue(state, *attempt, ending)
+            }
+            Some(_) | None => None,
+        };
+        [reinstatement(state, worker, report), requeue, end]
     });
     let updates = updates.flatten();
     reconnect.into_iter().chain(updates).collect()

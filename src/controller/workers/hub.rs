@@ -9,7 +9,7 @@ use std::{
 
 use futures::StreamExt;
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{Notify, mpsc, watch},
     time::Instant,
 };
 use tracing::{Instrument, info, info_span, warn};
@@ -35,7 +35,7 @@ use drigs_core::model::{
     Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     lineage::{Relation, relation},
 };
-use drigs_core::scheduler::preparation;
+use drigs_core::scheduler::{handover::Handover, preparation};
 use drigs_core::state::{Command, Event, Rejection, State};
 
 /// The worker sessions of this controller.
@@ -48,6 +48,8 @@ pub struct Sessions {
     pub meter: Meter,
     pub metrics: LiveMetrics,
     pub paths: PathQueries,
+    /// Notified for each report with [`Report::slow_datasets`].
+    pub(crate) slow_download: Notify,
 }
 
 /// A worker that is currently connected to this controller.
@@ -61,12 +63,17 @@ pub struct ConnectedWorker {
     pub(crate) host: Option<HostStatus>,
     /// See [`Report::activities`].
     activities: Vec<(AttemptId, String)>,
+    slow_datasets: Vec<String>,
+    /// The last handover that the worker was asked for, and when.
+    handover: Option<(Handover, Instant)>,
     outbound: mpsc::Sender<ControllerMessage>,
 }
 
 /// Capacity of the outgoing message queue of each worker session.
 const OUTBOUND_CAPACITY: usize = 64;
 const MAX_ACTIVITIES: usize = 5;
+/// Time after which a handover's placements are outdated.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for a worker's first message, so that idle connections cannot stay open.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Worker clock skew above which the controller logs a warning.
@@ -83,6 +90,7 @@ impl Sessions {
             meter,
             metrics: LiveMetrics::default(),
             paths: PathQueries::default(),
+            slow_download: Notify::new(),
         })
     }
 
@@ -112,6 +120,32 @@ impl Sessions {
             });
             lines.take(MAX_ACTIVITIES).collect()
         })
+    }
+
+    pub(crate) fn slow_datasets(&self) -> Vec<(WorkerId, Vec<String>)> {
+        let all = self.connections();
+        let slow = all.iter().filter(|(_, live)| !live.slow_datasets.is_empty());
+        slow.map(|(id, live)| (*id, live.slow_datasets.clone())).collect()
+    }
+
+    pub(crate) fn hand_over(&self, worker: WorkerId, handover: Handover) {
+        if let Some(live) = self.connections().get_mut(&worker) {
+            let _ = live.outbound.try_send(ControllerMessage::HandOver(handover.attempt));
+            live.handover = Some((handover, Instant::now()));
+        }
+    }
+
+    /// Returns the placements of the worker's handover, if `commands` end its attempt.
+    fn successors(&self, worker: WorkerId, commands: &[Command]) -> Option<Vec<Command>> {
+        let is_ended = |(handover, _): &mut (Handover, Instant)| {
+            let id = handover.attempt;
+            commands
+                .iter()
+                .any(|it| matches!(it, Command::EndPart { attempt, .. } if *attempt == id))
+        };
+        let (handover, at) = self.connections().get_mut(&worker)?.handover.take_if(is_ended)?;
+        (at.elapsed() < HANDOVER_TIMEOUT)
+            .then(|| handover.placements.into_iter().map(Command::PlaceTask).collect())
     }
 
     pub fn connected(&self) -> Vec<WorkerId> {
@@ -177,6 +211,8 @@ impl Sessions {
             clock_ahead: clock_ahead(&hello),
             host: None,
             activities: Vec::new(),
+            slow_datasets: Vec::new(),
+            handover: None,
             outbound: outbound.clone(),
         };
         if live.clock_ahead.unsigned_abs() > CLOCK_TOLERANCE_MS {
@@ -478,6 +514,7 @@ impl Session {
             commands.extend(reconcile::capabilities_command(state, self.worker, self.capabilities));
             commands
         });
+        commands.extend(self.hub.successors(self.worker, &commands).unwrap_or_default());
         self.clock.correct_end_times(&mut commands);
         if let Some(gpus) = &report.gpus
             && raft
@@ -591,6 +628,10 @@ impl Session {
             live.last_report = Instant::now();
             live.host.clone_from(&report.host);
             live.activities.clone_from(&report.activities);
+            live.slow_datasets.clone_from(&report.slow_datasets);
+            if !report.slow_datasets.is_empty() {
+                self.hub.slow_download.notify_one();
+            }
         }
     }
 }

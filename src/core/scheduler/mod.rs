@@ -19,6 +19,7 @@ mod fragmentation;
 mod gang;
 mod gpu_choice;
 mod group;
+pub mod handover;
 mod hosts;
 mod idle;
 mod ledger;

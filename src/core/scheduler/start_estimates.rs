@@ -21,9 +21,9 @@ pub(super) const MAX_UNFINISHED: usize = 50_000;
 #[derive(Debug)]
 pub struct Scenario {
     /// A copy without indexes. `None` if the state exceeds [`MAX_UNFINISHED`].
-    state: Option<State>,
-    planner: Planner,
-    view: View,
+    pub(super) state: Option<State>,
+    pub(super) planner: Planner,
+    pub(super) view: View,
     last_job: JobId,
 }
 

@@ -9,6 +9,7 @@ mod explaining;
 mod fair_share;
 mod fairness;
 mod gangs;
+mod handover;
 mod lending;
 mod liveness;
 mod nodes;

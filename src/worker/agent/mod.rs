@@ -300,6 +300,7 @@ impl Agent {
                         ControllerMessage::Orders { answers, orders } => self.on_assignments(answers, orders, &mut unacked).await,
                         ControllerMessage::OpenLog { stream, request } => logs::send(runner.dir().clone(), hub.clone(), stream, request),
                         ControllerMessage::DeletedJobs(jobs) => runner.delete_jobs(jobs),
+                        ControllerMessage::HandOver(attempt) => runner.hand_over(attempt),
                         ControllerMessage::CheckPaths(query) => path_check::answer(&self.config, query, outbound.clone()),
                         ControllerMessage::Redirect { leader } => return Ok(SessionEnd::Redirect(leader)),
                         ControllerMessage::Refused { reason, retry } => return Ok(SessionEnd::Refused { reason, retry }),

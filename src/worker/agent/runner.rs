@@ -228,6 +228,7 @@ impl Runner {
             number,
             activities: self.transfers.activities().chain(in_setup).collect(),
             releasable: self.attempts.release(),
+            slow_datasets: self.transfers.fills.slow(),
             problems: problems.chain(self.gpus.problems()).collect(),
             without_room: waits.into_iter().map(|(attempt, _)| attempt).collect(),
             host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),
@@ -639,6 +640,15 @@ impl Runner {
             for attempt in self.attempts.live().map(|(id, _)| id).collect::<Vec<_>>() {
                 self.stop(attempt, StopCause::Ordered(StopReason::Preempted)).await;
             }
+        }
+    }
+
+    /// Only the worker knows for certain that the command has not begun, so the leader does not stop the attempt itself.
+    pub fn hand_over(&mut self, attempt: AttemptId) {
+        if self.transfers.is_downloading(attempt) {
+            self.transfers.cancel(attempt);
+            let message = "other jobs got its GPUs while its dataset is being downloaded";
+            self.attempts.finish(attempt, outcome_now(EndReason::Preempted, message));
         }
     }
 

@@ -105,6 +105,7 @@ impl Link<'_> {
             ControllerMessage::Orders { .. }
             | ControllerMessage::OpenLog { .. }
             | ControllerMessage::CheckPaths(_)
+            | ControllerMessage::HandOver(_)
             | ControllerMessage::DeletedJobs(_) => Err(failed(format!(
                 "protocol error: controller {address} sent a request before it accepted this worker's registration"
             ))),

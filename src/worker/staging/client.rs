@@ -43,6 +43,8 @@ pub struct Client {
     pub attempt: AttemptId,
     /// The index of the job's dataset whose chunks are read, or `None` for the chunks of the job's owner.
     pub dataset: Option<u32>,
+    /// The client that reads once the receiver is closed, because the attempt no longer waits.
+    pub fallback: Option<(watch::Receiver<()>, Arc<Client>)>,
     /// The current connection to the controllers; `None` while the worker has no session with a leader.
     pub connection: watch::Receiver<Option<Arc<Connection>>>,
     /// How long a failing call to the controllers is retried while the worker stays connected to the same leader. While there is no
@@ -170,14 +172,23 @@ impl ChunkStore for Client {
     }
 
     fn get(&self, hash: BlobHash) -> Answer<Bytes> {
-        let Client { attempt, dataset, transferred, reads, .. } = self.clone();
+        let Client { attempt, dataset, transferred, reads, fallback, .. } = self.clone();
         let get = self.retry(move |it, attempt| it.chunks(attempt, dataset).get(hash));
         Box::pin(async move {
+            let instead = || fallback.as_ref().filter(|(waits, _)| waits.has_changed().is_err());
+            if let Some((_, client)) = instead() {
+                return client.get(hash).await;
+            }
             let reading = (!attempt.is_preparation()).then(|| reads.subscribe());
             if reading.is_none() {
                 reads.closed().await;
             }
-            get.await.inspect(|it| _ = transferred.fetch_add(it.len() as u64, Relaxed))
+            let result = get.await;
+            drop(reading);
+            match instead().filter(|_| result.is_err()) {
+                Some((_, client)) => client.get(hash).await,
+                None => result.inspect(|it| _ = transferred.fetch_add(it.len() as u64, Relaxed)),
+            }
         })
     }
 

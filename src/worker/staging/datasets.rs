@@ -9,9 +9,11 @@ use std::{
     time::Duration,
 };
 
-use tokio::task::spawn_blocking;
+use tokio::{sync::watch, task::spawn_blocking};
 
 use super::{
+    client::Client,
+    fills::Fills,
     space::{Limited, Shortfall},
     user::{self, io_error},
 };
@@ -23,7 +25,6 @@ use crate::{
     },
     system::account::Account,
 };
-use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
 use drigs_core::model::{Bytes, TreeRef};
 
@@ -32,6 +33,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A download into the worker's cache of datasets.
 pub struct DatasetDownload {
     pub entry: Entry,
+    pub name: String,
+    pub fills: Arc<Fills>,
     pub tree: TreeRef,
     pub part: String,
     pub shared: bool,
@@ -41,10 +44,18 @@ pub struct DatasetDownload {
 }
 
 impl DatasetDownload {
-    /// Downloads the dataset, unless the worker has it. The caller must [hold](Entry::hold) the entry.
-    pub async fn run(self, store: &Arc<dyn ChunkStore>) -> anyhow::Result<()> {
+    /// Downloads the dataset, unless the worker has it. `held` [holds](Entry::hold) the entry.
+    ///
+    /// If the caller is cancelled, the download continues with the client of a `preparation`, for as long as the controllers permit.
+    pub async fn run(self, held: File, client: Client, preparation: Client) -> anyhow::Result<()> {
         let Some(lock) = self.lock().await? else { return Ok(()) };
-        let tree = Tree::open(store, self.tree.root).await?;
+        let (_caller, waits) = watch::channel(());
+        let client = Client { fallback: Some((waits, Arc::new(preparation))), ..client };
+        tokio::spawn(self.fill([held, lock], client)).await?
+    }
+
+    async fn fill(self, lock: [File; 2], client: Client) -> anyhow::Result<()> {
+        let tree = Tree::open(&client.store(), self.tree.root).await?;
         let selection = tree.select(Path::new(&self.part)).await?;
         let part = selection.path.clone();
         // The thread owns the lock, because it can outlive a cancelled task.
@@ -83,7 +94,7 @@ impl DatasetDownload {
         let dir = user::open_dir(&partial)?;
         self.shortfall.ensure_space(&dir, size)?;
         let mut extractor = Extractor::new(&dir, Limits::with_size(self.tree.size.0))?;
-        download.copy_to(&mut Limited(&mut extractor))?;
+        download.copy_to(&mut Limited(&mut extractor, &self.fills.add(&self.name, size.0)))?;
         extractor.finish()?;
         let publish = || {
             let selected = partial.join(part);

@@ -23,6 +23,7 @@ use super::{
     checkpoint::{self, Output, Setup, TaskDir},
     client::{Client, is_store_failure},
     datasets::{self, DatasetDownload},
+    fills::Fills,
     large_files,
     merge::{Merge, MergeRules},
     plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
@@ -40,7 +41,7 @@ use drigs_client::api::{ErrorKind, blob::ChunkStore};
 use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
 use drigs_client::rpc::{dialer::Dialer, secret_service::JOB_TOKEN};
 use drigs_core::model::{
-    Assignment, Bytes, DatasetSource, Downloads, InputTree, TreeRef, UserName,
+    Assignment, AttemptId, Bytes, DatasetSource, Downloads, InputTree, TreeRef, UserName,
     submit_context::SUBMIT_DIR,
 };
 
@@ -92,6 +93,7 @@ pub struct Download {
     pub dir: DataDir,
     pub client: Client,
     pub cache: Arc<Cache>,
+    pub fills: Arc<Fills>,
     pub checkpoint_budget: u64,
 }
 
@@ -354,7 +356,7 @@ impl Download {
 
     /// Downloads the job's stored datasets, and links those that have a directory. Returns the locks that keep them on this worker.
     async fn fetch_datasets(&self, draft: &Arc<Draft>) -> anyhow::Result<Vec<File>> {
-        let mut locks = Vec::new();
+        let (mut locks, mut stored) = (Vec::new(), 0..);
         for (index, used) in (0..).zip(&self.assignment.spec.project().datasets) {
             let dataset = used.resolved.as_ref().context("a dataset of the job has no version")?;
             let failed = || format!("cannot provide the dataset {}", dataset.id);
@@ -362,14 +364,26 @@ impl Download {
                 let (held, owner) = (entry.clone(), dataset.id.owner.clone());
                 let hold =
                     move || held.hold().and_then(|it| held.set_owner(owner.as_str()).map(|()| it));
-                locks.push(spawn_blocking(hold).await?.with_context(failed)?);
+                let held = spawn_blocking(hold).await?.with_context(failed)?;
+                locks.push(held.try_clone()?);
                 if let DatasetSource::Stored { tree, path: part } = dataset.source.clone() {
                     let (account, shortfall) = (self.account.clone(), draft.shortfall.clone());
-                    let shared = dataset.shared;
-                    let download =
-                        DatasetDownload { entry, tree, part, shared, account, shortfall };
-                    let store = Client { dataset: Some(index), ..self.client.clone() }.store();
-                    Box::pin(download.run(&store)).await.with_context(failed)?;
+                    let (name, shared, fills) =
+                        (dataset.directory_name(), dataset.shared, self.fills.clone());
+                    let download = DatasetDownload {
+                        entry,
+                        name,
+                        fills,
+                        tree,
+                        part,
+                        shared,
+                        account,
+                        shortfall,
+                    };
+                    let own = Client { dataset: Some(index), ..self.client.clone() };
+                    let attempt = AttemptId::preparation(own.attempt.task.job, 0);
+                    let preparation = Client { attempt, dataset: stored.next(), ..own.clone() };
+                    Box::pin(download.run(held, own, preparation)).await.with_context(failed)?;
                 }
             }
             if let Some(name) = used.link().map(str::to_owned) {

@@ -9,6 +9,7 @@ mod client;
 mod datasets;
 mod download;
 pub mod files_stream;
+mod fills;
 mod glob;
 mod large_files;
 mod log;

@@ -22,6 +22,7 @@ use super::{
     checkpoint,
     client::{Client, Connection},
     download::{Download, Failure, Staged},
+    fills::Fills,
     log,
     plan::Plan,
     room::RoomWaits,
@@ -51,6 +52,7 @@ pub struct Transfers {
     worker: String,
     pub cache: Arc<Cache>,
     pub room: Arc<RoomWaits>,
+    pub fills: Arc<Fills>,
     budget: Arc<log::Budget>,
     checkpoint_budget: u64,
     connection: watch::Sender<Option<Arc<Connection>>>,
@@ -100,6 +102,7 @@ impl Transfers {
             connection: watch::Sender::new(None),
             tasks: JoinSet::new(),
             room: Arc::default(),
+            fills: Arc::default(),
             active: BTreeMap::new(),
             turns: BTreeMap::new(),
             reads: watch::Sender::default(),
@@ -128,10 +131,11 @@ impl Transfers {
         self.turns.retain(|_, turn| turn.strong_count() > 0);
         let turn = self.turns.get(&attempt.task.job).and_then(Weak::upgrade).unwrap_or_default();
         self.turns.insert(attempt.task.job, Arc::downgrade(&turn));
-        let (dir, cache) = (self.dir.clone(), self.cache.clone());
+        let (dir, cache, fills) = (self.dir.clone(), self.cache.clone(), self.fills.clone());
         let client = self.client(attempt, watch::channel(DOWNLOAD_RETRY).1);
         let (checkpoint_budget, transferred) = (self.checkpoint_budget, client.transferred.clone());
-        let download = Download { assignment, account, dir, client, cache, checkpoint_budget };
+        let download =
+            Download { assignment, account, dir, client, cache, fills, checkpoint_budget };
         let download = Box::pin(download.run());
         let task = self.tasks.spawn(async move {
             let _turn = if uses_cache { Some(turn.lock().await) } else { None };
@@ -237,6 +241,10 @@ impl Transfers {
         }
     }
 
+    pub fn is_downloading(&self, attempt: AttemptId) -> bool {
+        matches!(self.active.get(&attempt), Some((_, Phase::Downloading, _)))
+    }
+
     /// Whether a running attempt has artifacts or checkpoints to upload when it exits.
     pub fn has_results(&self, attempt: AttemptId) -> bool {
         matches!(self.active.get(&attempt), Some((_, Phase::Running { has_results: true, .. }, _)))
@@ -279,6 +287,7 @@ impl Transfers {
         Client {
             attempt,
             dataset: None,
+            fallback: None,
             connection: self.connection.subscribe(),
             retry_for,
             transferred: Arc::default(),

@@ -266,6 +266,7 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
         problems: Vec::new(),
         without_room: Vec::new(),
         releasable: Vec::new(),
+        slow_datasets: Vec::new(),
         activities: Vec::new(),
         number,
         attempts,

@@ -71,6 +71,7 @@ impl Encoder {
                 Kind::OpenLog((stream, request).to_proto())
             }
             ControllerMessage::DeletedJobs(jobs) => Kind::DeletedJobs(jobs.to_proto()),
+            ControllerMessage::HandOver(attempt) => Kind::HandOver(attempt.to_proto()),
             ControllerMessage::CheckPaths(query) => Kind::CheckPaths(query.to_proto()),
             ControllerMessage::Orders { answers, orders } => return self.orders(answers, orders),
         };
@@ -210,6 +211,7 @@ impl Decoder {
             Kind::DeletedJobs(jobs) => {
                 ControllerMessage::DeletedJobs(Wire::from_proto(jobs, "deleted_jobs")?)
             }
+            Kind::HandOver(id) => ControllerMessage::HandOver(Wire::from_proto(id, "hand_over")?),
             Kind::CheckPaths(query) => {
                 ControllerMessage::CheckPaths(Wire::from_proto(query, "check_paths")?)
             }

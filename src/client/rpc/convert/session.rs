@@ -40,7 +40,7 @@ message!(Hello <=> Hello in "hello." {
 });
 message!(Report <=> Report {
     number, attempts, settled, leaving, confinement, renewal, metrics, unpausable, warnings, without_room,
-    releasable,
+    releasable, slow_datasets,
     activities where bounded_activities,
     problems where bounded_problems,
     host where printable_host,

@@ -103,6 +103,7 @@ fn wire_bytes_are_stable() {
         problems: Vec::new(),
         without_room: Vec::new(),
         releasable: Vec::new(),
+        slow_datasets: Vec::new(),
         activities: Vec::new(),
         number: 3,
         attempts,

@@ -163,6 +163,7 @@ async fn session_messages_round_trip() {
             problems: Vec::new(),
             without_room: Vec::new(),
             releasable: Vec::new(),
+            slow_datasets: Vec::new(),
             activities: Vec::new(),
             number: 1,
             attempts: Vec::new(),
@@ -183,6 +184,7 @@ async fn session_messages_round_trip() {
             problems: Vec::new(),
             without_room: Vec::new(),
             releasable: Vec::new(),
+            slow_datasets: Vec::new(),
             activities: Vec::new(),
             number: 2,
             attempts: vec![AttemptReport {
