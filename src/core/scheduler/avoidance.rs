@@ -12,8 +12,8 @@ use crate::{
         View,
         capacity::{Capacity, eligible_gpus},
         class::{Avoided, JobClass},
-        explain::infeasible_class,
         gpu_choice::{GpuFilter, can_run, small_size},
+        infeasible::infeasible_class,
     },
     state::State,
 };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::format::{MAX_LISTED, expected_time, more, names, relative_time};
+use crate::scheduler::format::{MAX_LISTED, expected_time, more, names, relative_time};
 use crate::{
     model::{
         Attempt, AttemptId, Job, JobId, Link, LostAfter, Millis, PartStatus, StopReason, Task,

@@ -1,17 +1,12 @@
 //! Builds the output of `drigs explain`: why a job or task is in its current state.
 
 mod active;
-mod format;
-mod infeasible;
-mod obstacle;
 mod standing;
 mod start;
 mod unavailable_gpus;
 mod waiting;
 
 use self::active::Active;
-pub(super) use self::infeasible::infeasible_class;
-pub use self::infeasible::{beyond_quota, infeasible};
 use self::waiting::Waiting;
 use crate::{
     model::{

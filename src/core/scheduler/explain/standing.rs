@@ -1,6 +1,6 @@
 //! Explains where the `fair-share` order puts a waiting job's queue and user.
 
-use super::format::MAX_LISTED;
+use crate::scheduler::format::MAX_LISTED;
 use crate::{
     model::{Job, QueueOrder, Standing, Timestamp, counted},
     scheduler::fair_share::standings,

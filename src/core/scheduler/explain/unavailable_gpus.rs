@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::format::MAX_LISTED;
+use crate::scheduler::format::MAX_LISTED;
 use crate::{
     model::{Bytes, GpuHealth, Layout, WorkerId, counted},
     scheduler::{

@@ -1,11 +1,6 @@
 //! Explains why a job's tasks have not been placed yet.
 
-use super::{
-    format::{MAX_LISTED, expected_time, latest_time, more, names, relative_time},
-    infeasible::infeasible,
-    obstacle::{Obstacle, grouped, obstacle},
-    unavailable_gpus::unavailable_gpus,
-};
+use super::unavailable_gpus::unavailable_gpus;
 use crate::{
     model::{
         Blocker, Condition, Job, JobId, Layout, Reservation, TaskId, TaskStatus, Timestamp,
@@ -16,8 +11,11 @@ use crate::{
         avoidance::job_class,
         capacity::{Allocation, allocations},
         class::JobClass,
+        format::{MAX_LISTED, expected_time, latest_time, more, names, relative_time},
         gang::scale_request,
+        infeasible::infeasible,
         lending::Terms,
+        obstacle::{Obstacle, grouped, obstacle},
         quota::gpu_quotas,
         time_window::TimeWindow,
     },

@@ -35,7 +35,7 @@ pub fn beyond_quota(state: &State, user: &UserName, spec: &JobSpec) -> Option<St
     Some(format!("the job requests {gpus}, but the GPU quota of {owner} is {max}"))
 }
 
-pub(in crate::scheduler) fn infeasible_class(state: &State, class: &JobClass) -> Option<String> {
+pub(super) fn infeasible_class(state: &State, class: &JobClass) -> Option<String> {
     let nodes = class.nodes();
     // Every submission is checked, so the common case stops at the first suitable worker.
     let needs_any_worker = nodes == 1 && class.requirements.required.is_empty();
