@@ -9,7 +9,7 @@ use std::{
     ops::ControlFlow,
     panic::resume_unwind,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     thread::{self, JoinHandle},
@@ -17,6 +17,7 @@ use std::{
 };
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, task::AbortHandle};
 
 /// Runs blocking work on threads or, in simulation, on the current runtime.
@@ -193,7 +194,7 @@ async fn run_simulated<R: 'static>(
 
 impl<R: 'static> SimulatedActor<R> {
     fn queue(&self) -> MutexGuard<'_, VecDeque<R>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     fn has_requests(&self) -> bool {
@@ -203,7 +204,7 @@ impl<R: 'static> SimulatedActor<R> {
     /// Runs the actor once on its queue, from which it takes one or more requests. If the actor stops, the remaining requests are
     /// discarded.
     fn serve(&self) {
-        let mut actor = self.actor.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut actor = self.actor.lock();
         let Some(first) = self.queue().pop_front() else { return };
         let mut rest = std::iter::from_fn(|| self.queue().pop_front());
         if actor.serve(first, &mut rest).is_break() {
@@ -235,7 +236,7 @@ impl<R: 'static> Mailbox<R> {
     pub fn wait(&self) {
         match &*self.inner {
             Inner::Thread { thread, .. } => {
-                let thread = thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let thread = thread.lock().take();
                 if let Some(thread) = thread {
                     let _ = thread.join();
                 }

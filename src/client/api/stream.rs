@@ -7,12 +7,13 @@ use std::{
     future::poll_fn,
     io,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     task::{Context, Poll, Waker, ready},
 };
 
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
@@ -316,7 +317,7 @@ fn wake(waker: &mut Option<Waker>) {
 
 impl Pipe {
     fn buffer(&self, side: usize) -> MutexGuard<'_, Buffer> {
-        self.buffers[side].lock().unwrap_or_else(PoisonError::into_inner)
+        self.buffers[side].lock()
     }
 
     fn abort(&self, error: ApiError) {

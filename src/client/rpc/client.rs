@@ -5,11 +5,7 @@ mod retry;
 mod route;
 mod sender;
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use futures::TryFutureExt as _;
 use tokio::time::Instant;
@@ -83,7 +79,7 @@ impl Client {
         let bearer = token.as_deref().map(transport::bearer).transpose()?;
         let dialer = Dialer::new(connector.clone(), controllers.clone(), token.as_deref())?;
         let route = Route::new(controllers, connector)?;
-        let listener = Mutex::new(None);
+        let listener = parking_lot::Mutex::new(None);
         let sender = Arc::new(Sender { route, bearer, deadline, forwarding, listener });
         Ok(Client { sender, dialer: dialer.with_timeout(deadline) })
     }

@@ -1,12 +1,9 @@
 //! Opens dedicated connections to controllers, so that bulk data never delays API calls or heartbeats.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{
     Request, Status,
@@ -150,7 +147,7 @@ impl Dialer {
     }
 
     fn lock(&self) -> MutexGuard<'_, Addresses> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.addresses.lock()
     }
 }
 

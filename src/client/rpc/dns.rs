@@ -8,12 +8,12 @@ use std::{
     collections::BTreeMap,
     io,
     net::{SocketAddr, ToSocketAddrs as _},
-    sync::{Mutex, PoisonError},
     thread,
     time::{Duration, Instant},
 };
 
 use futures::future::{select_all, select_ok};
+use parking_lot::Mutex;
 use tokio::{net::TcpStream, sync::watch, time};
 
 /// How long to wait for a new DNS lookup before falling back to cached addresses or to another host name.
@@ -102,7 +102,7 @@ impl NameState {
 
 fn start_lookup(name: &str) -> watch::Receiver<NameState> {
     let state = {
-        let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = NAMES.lock();
         if names.len() > MAX_NAMES {
             names.retain(|_, state| state.borrow().threads > 0);
         }
@@ -143,7 +143,7 @@ pub async fn resolve(name: &str, timeout: Duration) -> Resolved {
 /// Whether resolving `name` would give an answer without waiting for DNS: it is an IP address, or an earlier lookup has succeeded
 /// or failed. Otherwise starts a lookup in the background and returns `false`.
 pub fn is_answered(name: &str) -> bool {
-    let state = NAMES.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
+    let state = NAMES.lock().get(name).cloned();
     let answered = name.parse::<SocketAddr>().is_ok()
         || state.is_some_and(|state| state.borrow().result() != Err(LookupError::Pending));
     if !answered {

@@ -1,11 +1,8 @@
 //! The gRPC client and server for [managed machines](crate::api::machines).
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status, service::Routes};
 use uuid::Uuid;
@@ -71,7 +68,7 @@ macro_rules! calls {
                 let mut stub = $stub::new(channel.clone());
                 let call = stub.$name(self.dialer.request::<proto::$input>(request.to_proto()));
                 let reply = with_timeout(Duration::from_secs($seconds), &address, call).await?;
-                self.channels.lock().unwrap_or_else(PoisonError::into_inner).insert(address, channel);
+                self.channels.lock().insert(address, channel);
                 Ok(Wire::from_proto(reply.into_inner(), "reply")?)
             })+)+
         }
@@ -150,7 +147,7 @@ impl MachineClient {
 
     /// Returns a connection, which is used again only if its call succeeds.
     fn take_channel(&self, address: &str) -> Result<GrpcChannel, ApiError> {
-        let open = self.channels.lock().unwrap_or_else(PoisonError::into_inner).remove(address);
+        let open = self.channels.lock().remove(address);
         open.map_or_else(|| self.dialer.channel(address), Ok)
     }
 }

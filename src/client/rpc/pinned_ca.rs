@@ -1,9 +1,10 @@
 //! Verifies controllers when only the fingerprint of the cluster's CA is known. Controllers send the CA certificate in the TLS
 //! handshake, so it is checked before the connection can carry a token.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use rustls::{
     DigitallySignedStruct, Error, OtherError, RootCertStore, SignatureScheme,
@@ -49,7 +50,7 @@ impl PinnedCa {
 
     /// Saves the certificates in `chain` that match a trusted fingerprint, and returns all certificates saved so far.
     pub(super) fn learn(&self, chain: &[CertificateDer<'_>]) -> Vec<CertificateDer<'static>> {
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut received = self.received.lock();
         for ca in chain.iter().filter(|it| self.fingerprints.contains(&fingerprint(it))) {
             let ca = ca.clone().into_owned();
             if !received.contains(&ca) {

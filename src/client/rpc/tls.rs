@@ -5,13 +5,14 @@ use std::{
     fmt, fs,
     io::{self, Cursor},
     path::{Path, PathBuf},
-    sync::{Arc, LazyLock, Mutex, PoisonError},
+    sync::{Arc, LazyLock},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context as _, anyhow, bail};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
+use parking_lot::Mutex;
 use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, RootCertStore, ServerConfig,
     client::{
@@ -177,7 +178,7 @@ impl Tls {
             Source::Pinned(_, configs) => return configs.clone(),
         };
         let now = file_versions(ca, identity.as_ref());
-        let mut loaded = read.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = read.lock();
         if loaded.0 != now {
             loaded.0 = now;
             match Configs::read(ca, identity.as_ref()) {

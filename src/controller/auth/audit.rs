@@ -6,11 +6,12 @@ use std::{
     fmt,
     net::IpAddr,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
 
@@ -95,7 +96,7 @@ impl AuditLog {
             Err(_) => return,
         };
         let at = (self.clock)();
-        let mut records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.buffer.records.lock();
         let next = records.back().map_or(0, |last| last.number).max(self.complete_after()) + 1;
         if records.len() == MAX_RECORDS
             && let Some(dropped) = records.pop_front()
@@ -115,7 +116,7 @@ impl AuditLog {
         limit: usize,
         matches: impl Fn(&AuditRecord) -> bool,
     ) -> Vec<AuditRecord> {
-        let records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let records = self.buffer.records.lock();
         let matching = records.iter().filter(|it| matches(it));
         match after {
             Some(after) => matching.filter(|it| it.number > after).take(limit).cloned().collect(),
@@ -147,7 +148,7 @@ impl AuditLog {
 
     /// Returns the audit log's current sequence number. Every future record gets a higher one.
     pub fn latest(&self) -> u64 {
-        let records = self.buffer.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let records = self.buffer.records.lock();
         records.back().map_or(0, |last| last.number).max(self.complete_after())
     }
 

@@ -4,10 +4,11 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv6Addr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Limits each caller's request rate with GCRA, a form of token bucket. A caller may send ten seconds' worth of requests at once.
@@ -52,7 +53,7 @@ impl<K: Ord + Clone> RateLimiter<K> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<K, Instant>> {
-        self.refilled_at.lock().unwrap_or_else(PoisonError::into_inner)
+        self.refilled_at.lock()
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     io,
     ops::Range,
     path::PathBuf,
-    sync::{Arc, Mutex, Once, PoisonError},
+    sync::{Arc, Once},
     time::{Duration, Instant},
 };
 
@@ -14,6 +14,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use object_store::{
     ObjectMeta, ObjectStore, ObjectStoreExt as _, PutPayload, local::LocalFileSystem, path::Path,
 };
+use parking_lot::Mutex;
 
 use super::{
     directory::Directory,
@@ -276,7 +277,7 @@ pub async fn blocking<T: Send + 'static>(
 pub fn failed(cause: impl Display) -> ApiError {
     static WARNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
     let cause = cause.to_string().replace('\n', " ");
-    let mut warned_at = WARNED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut warned_at = WARNED_AT.lock();
     if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
         *warned_at = Some(Instant::now());
         tracing::warn!(error = cause, "chunk storage I/O failed");

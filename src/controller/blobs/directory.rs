@@ -5,8 +5,9 @@ use std::{
     io,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
 };
+
+use parking_lot::Mutex;
 
 use drigs_core::model::Bytes;
 
@@ -40,7 +41,7 @@ impl Directory {
 
     /// Durably creates the parent directories of the file `relative`.
     pub fn create_parents(&self, relative: &str) -> io::Result<()> {
-        let _guard = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.creating.lock();
         create_synced(&self.path.join(relative).with_file_name(""))
     }
 

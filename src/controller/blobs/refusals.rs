@@ -2,9 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 use drigs_core::model::{Bytes, JobId, Problem, ProblemKind, UserName};
 use drigs_core::state::State;
@@ -32,7 +33,7 @@ impl Refusals {
     }
 
     fn current(&self, state: &State) -> MutexGuard<'_, BTreeMap<UserName, (Instant, Bytes)>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|user, (at, stored)| {
             at.elapsed() < LISTED_FOR && state.stored_by(user) >= *stored
         });

@@ -1,14 +1,12 @@
 //! Finds chunks without a repository's index: on a follower, under a former cluster ID, in a pack that a former leader has
 //! rewritten, or in a data directory that is being backed up.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     backend::{Backend, CONCURRENT_HEADERS, Key, Object, Pack, Place, failed},
@@ -107,7 +105,7 @@ impl PackSearch {
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::Shared, stream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedRwLockReadGuard;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -111,7 +112,7 @@ impl SubmissionVerifier {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Upload, Verification>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -123,7 +124,7 @@ impl Verification {
         let task = tokio::spawn(async move {
             let Ok(verified) = pending.await else { return };
             tokio::time::sleep(PICKUP_TIMEOUT).await;
-            *verified.commits.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *verified.commits.lock() = None;
         });
         Verification { requested_at: Instant::now(), result, _task: AbortOnDropHandle::new(task) }
     }

@@ -3,11 +3,12 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use rand::RngExt;
 use tokio::{sync::watch, time::Instant};
 
@@ -292,7 +293,7 @@ impl Forwarder {
     }
 
     fn client(&self, address: &str, deadline: Duration) -> Result<Client, ApiError> {
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.lock();
         let key = (address.to_owned(), deadline);
         if let Some(client) = clients.get(&key) {
             return Ok(client.clone());

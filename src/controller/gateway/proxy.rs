@@ -1,9 +1,6 @@
 //! Forwards one HTTP request to a ready task of a service.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     Json,
@@ -13,6 +10,7 @@ use axum::{
     response::{IntoResponse as _, Redirect, Response},
 };
 use hyper::upgrade::{self, OnUpgrade, Upgraded};
+use parking_lot::{Mutex, MutexGuard};
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tokio::time::Instant;
@@ -316,7 +314,7 @@ impl Proxy {
     }
 
     fn state(&self) -> MutexGuard<'_, ConnectionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

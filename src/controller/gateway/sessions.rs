@@ -6,13 +6,10 @@
 //! All services share one web origin, so a page of one service can send requests to any other. To limit that, a browser has only
 //! one session, which is valid only for the services that one user owns.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, time::Duration};
 
 use axum::http::HeaderMap;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::headers::{SESSION_COOKIE_PREFIX, cookies};
@@ -68,7 +65,7 @@ impl Sessions {
         }
         let cookie =
             format!("{start}{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
-        let mut sessions = self.by_hash.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.by_hash.lock();
         sessions.retain(|_, session| session.created.elapsed() < LIFETIME);
         let own = sessions.iter().filter(|(_, other)| other.principal.user() == principal.user());
         let own: Vec<_> = own.map(|(hash, session)| (*hash, session.created)).collect();
@@ -86,7 +83,7 @@ impl Sessions {
     pub fn find(&self, headers: &HeaderMap) -> Option<Session> {
         // Browsers list cookies with longer paths first, so one that a script set for its own path cannot hide the real one.
         let hash = blake3::hash(self.cookies(headers).last()?);
-        let sessions = self.by_hash.lock().unwrap_or_else(PoisonError::into_inner);
+        let sessions = self.by_hash.lock();
         sessions.get(&hash).filter(|session| session.created.elapsed() < LIFETIME).cloned()
     }
 

@@ -1,11 +1,9 @@
 //! Reports the resource usage of attempts. The measurements of running attempts come from the workers' reports and are only in the
 //! leader's memory; those of finished attempts are in the database.
 
-use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::calls::replica::{Replica, store_error};
 use crate::store::{AttemptQuery, UsageRows};
@@ -140,7 +138,7 @@ impl LiveMetrics {
     }
 
     fn lock(&self) -> MutexGuard<'_, ByWorker> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

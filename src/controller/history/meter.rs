@@ -1,12 +1,9 @@
 //! Accumulates the utilization of allocated GPUs from worker reports. The data changes too often to replicate through Raft, so each
 //! controller stores what it measured while it was the leader, and usage reports add up the data of all controllers.
 
-use std::{
-    collections::BTreeMap,
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
+use parking_lot::{Mutex, MutexGuard};
 use tracing::warn;
 
 use crate::blocking::BlockingExecutor;
@@ -102,7 +99,7 @@ impl Meter {
     }
 
     fn buffer(&self) -> MutexGuard<'_, Buffer> {
-        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.buffer.lock()
     }
 }
 

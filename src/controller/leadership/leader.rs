@@ -1,10 +1,8 @@
 //! The leader's reconcile loop: compares actual with desired state and proposes commands to close the gap.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -184,7 +182,7 @@ impl Leader {
             let decide = |state: &State| {
                 // Read after the state, so that the leases include every report that was answered before that state.
                 let (now, leases) = (term.now(), term.leases_now());
-                let mut planner = self.planner.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut planner = self.planner.lock();
                 reconcile::reconcile(&mut planner, state, &leases, now, limits)
             };
             let commands =

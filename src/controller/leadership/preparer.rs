@@ -1,9 +1,6 @@
 //! Keeps the [preparations](preparation) of a term current and starts [handovers](handover), outside the leader's loop.
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
 
@@ -67,9 +64,7 @@ fn scenario(
 ) -> Option<Scenario> {
     let view = reconcile::view(state, &term.leases(), term.now());
     let is_paused = replica.raft.dir().join(super::leader::PAUSE_FILE).exists();
-    (!is_paused).then(|| {
-        Scenario::new(&planner.lock().unwrap_or_else(PoisonError::into_inner), state, &view)
-    })
+    (!is_paused).then(|| Scenario::new(&planner.lock(), state, &view))
 }
 
 /// Recomputes the term's preparations, numbering new ones after `serial`. Returns the last number used.

@@ -1,10 +1,11 @@
 //! The state that a controller holds only while it is the leader.
 
 use std::sync::{
-    Arc, Mutex, PoisonError,
+    Arc,
     atomic::{AtomicU64, Ordering},
 };
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -172,7 +173,7 @@ impl Term {
     /// state before the leases and others after. The first change while a snapshot exists copies the leases of all workers, so
     /// worker sessions take no snapshots.
     pub fn leases(&self) -> Arc<Leases> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.leases.lock().clone()
     }
 
     /// Returns an up-to-date snapshot of the worker leases, for deciding whether the leader may assign work or renew a lease. That
@@ -184,7 +185,7 @@ impl Term {
 
     /// Runs a closure that modifies the worker leases under their lock. The closure must not block.
     fn change_leases<T>(&self, change: impl FnOnce(&mut Leases) -> T) -> T {
-        let mut leases = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leases = self.leases.lock();
         change(Arc::make_mut(&mut leases))
     }
 

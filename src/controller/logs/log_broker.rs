@@ -2,13 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
 };
 
 use futures::{StreamExt, stream::BoxStream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
 use drigs_client::api::{ApiError, ErrorKind, LogChunk};
@@ -77,7 +75,7 @@ impl LogBroker {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Reader>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 }
 

@@ -8,11 +8,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tracing::{info, warn};
 
@@ -110,7 +111,7 @@ impl Clock {
         self.update(readings);
     }
 
-    fn update(&self, mut readings: std::sync::MutexGuard<'_, Readings>) {
+    fn update(&self, mut readings: parking_lot::MutexGuard<'_, Readings>) {
         let own = readings.own;
         readings.offsets.insert(own, self.steady.offset_to(self.wall()));
         let Some(quorum_time) = quorum_time(&readings.voters, &readings.offsets) else { return };
@@ -122,8 +123,8 @@ impl Clock {
         self.ahead.fetch_max(ahead, Ordering::AcqRel);
     }
 
-    fn readings(&self) -> std::sync::MutexGuard<'_, Readings> {
-        self.readings.lock().unwrap_or_else(PoisonError::into_inner)
+    fn readings(&self) -> parking_lot::MutexGuard<'_, Readings> {
+        self.readings.lock()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
-    sync::{Arc, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -210,7 +210,7 @@ impl Raft {
             return Some(Duration::ZERO);
         }
         let acknowledged = metrics.last_quorum_acked?.into_inner();
-        let mut age = self.inner.quorum_age.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut age = self.inner.quorum_age.lock();
         Some(age.of(acknowledged, Reading::of(&self.inner.config.clock)))
     }
 

@@ -6,13 +6,14 @@ use std::{
     io,
     ops::{Bound, RangeBounds},
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use openraft::{
     OptionalSend,
     storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::blocking::BlockingExecutor;
@@ -103,7 +104,7 @@ impl LogStorage {
     }
 
     fn cache(&self) -> MutexGuard<'_, LogCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 
     async fn durably(&self, request: impl FnOnce(&LogDb, Done)) -> io::Result<()> {
@@ -283,7 +284,7 @@ impl RaftLogStorage<Types> for LogStorage {
             records,
             Box::new(move |result| {
                 if let (Ok(()), Some(last)) = (&result, last) {
-                    let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut cache = cache.lock();
                     cache.mark_durable(last, truncations);
                 }
                 callback.io_completed(result);

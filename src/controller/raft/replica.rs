@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::Context as _;
 use openraft::SnapshotPolicy;
+use parking_lot::Mutex;
 use tokio::{
     runtime::{Handle, Runtime},
     sync::watch,
@@ -227,7 +228,7 @@ impl RaftRuntime {
 
     /// Stops the Raft core's tokio runtime without blocking, so this is safe to call from an async task.
     fn stop(&self) {
-        if let Some(runtime) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(runtime) = self.0.lock().take() {
             runtime.shutdown_background();
         }
     }

@@ -8,7 +8,7 @@ use std::{
     ops::ControlFlow,
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard,
+        Arc, PoisonError, RwLock, RwLockReadGuard,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
 };
@@ -19,6 +19,7 @@ use openraft::{
     EntryPayload, OptionalSend,
     storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::blocking::{Actor, BlockingExecutor, Mailbox};
@@ -199,7 +200,7 @@ impl Shared {
     }
 
     pub fn stored(&self) -> MutexGuard<'_, Stored> {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stored.lock()
     }
 
     pub fn feature_level(&self) -> u32 {
@@ -234,7 +235,7 @@ impl Shared {
     }
 
     fn hashes(&self) -> MutexGuard<'_, VecDeque<(u64, [u8; 32])>> {
-        self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hashes.lock()
     }
 
     fn record_hash(&self, index: u64, hash: [u8; 32]) {
@@ -248,14 +249,14 @@ impl Shared {
     /// Runs a closure on the cluster state. Returns its result and the ID of the last log entry that the state includes.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> (T, Option<LogId>) {
         let state = self.state();
-        let at = *self.in_memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = *self.in_memory.lock();
         (read(&state), at)
     }
 
     /// Runs the planner's closure on the cluster state. A panic logs the newest entries since its last run.
     pub fn plan<T>(&self, plan: impl FnOnce(&State) -> T) -> T {
         let state = self.state();
-        let at = *self.in_memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = *self.in_memory.lock();
         let entries: Vec<Logged> = self.unplanned().drain(..).collect();
         let _context = Context::enter(Stage::Plan, at.map_or(0, |at| at.index), entries);
         panic_log::plant(Stage::Plan, &state);
@@ -263,7 +264,7 @@ impl Shared {
     }
 
     fn unplanned(&self) -> MutexGuard<'_, VecDeque<Logged>> {
-        self.unplanned.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unplanned.lock()
     }
 
     fn replace(&self, state: State, at: Option<LogId>) {
@@ -273,7 +274,7 @@ impl Shared {
     }
 
     fn set_applied(&self, at: Option<LogId>) {
-        *self.in_memory.lock().unwrap_or_else(PoisonError::into_inner) = at;
+        *self.in_memory.lock() = at;
     }
 }
 

@@ -3,10 +3,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -64,7 +65,7 @@ const REASON: &str =
 
 impl LegacyAgents {
     fn live(&self) -> MutexGuard<'_, BTreeMap<String, LegacyAgent>> {
-        let mut agents = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut agents = self.0.lock();
         agents.retain(|_, agent| agent.last_seen.elapsed() < HEARTBEAT_TTL);
         agents
     }

@@ -4,7 +4,9 @@
 //! every controller can check one without a leader. The job's submission time distinguishes jobs that have the same id in two
 //! clusters that were restored from one backup.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::{key::Key, keyring::Keyring};
 use crate::calls::{attempts, replica::unavailable};
@@ -114,12 +116,12 @@ impl JobTokens {
     /// Returns the cluster's current key, or `None` if this controller's state names no key.
     async fn key(&self) -> Result<Option<Key>, ApiError> {
         let Some(id) = self.keyring.current_id() else { return Ok(None) };
-        let cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let cached = self.cached.lock().clone();
         if let Some(key) = cached.filter(|key| key.id() == id) {
             return Ok(Some(key));
         }
         let key = self.keyring.get(&id).await.map_err(|error| unavailable(error.message))?;
-        *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = Some(key.clone());
+        *self.cached.lock() = Some(key.clone());
         Ok(Some(key))
     }
 }

@@ -4,12 +4,13 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU32, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use rusqlite::{self, Connection, ErrorCode, config::DbConfig};
 
 use crate::blocking::{BlockingExecutor, PeriodicTask};
@@ -63,7 +64,7 @@ impl Checkpointer {
             if let Err(error) = checkpoint(&connection, "PASSIVE") {
                 failed = true;
                 let error = Error::sqlite("checkpoint", &owned)(error);
-                *failure_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+                *failure_slot.lock() = Some(error);
             }
         };
         let task = executor
@@ -90,7 +91,7 @@ impl Checkpointer {
     }
 
     fn check(&self) -> Result<(), Error> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).take().map_or(Ok(()), Err)
+        self.failure.lock().take().map_or(Ok(()), Err)
     }
 }
 

@@ -5,14 +5,12 @@ use std::{
     io::{Read as _, Write as _},
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::{
     fs::{FlockOperation, flock},
     io::Errno,
@@ -284,7 +282,7 @@ impl DataDir {
 
     /// Releases the directory lock. `clean` means that all files were flushed and closed.
     pub fn close(&self, clean: bool) -> Result<(), Error> {
-        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let lock = self.lock.lock().take();
         if lock.is_none() || !clean || self.check_pending.load(Ordering::SeqCst) {
             return Ok(());
         }
@@ -294,7 +292,7 @@ impl DataDir {
     }
 
     fn identity(&self) -> MutexGuard<'_, Identity> {
-        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.identity.lock()
     }
 }
 

@@ -1,10 +1,8 @@
 //! In-memory buffer of recent cluster events. Events derive from the Raft log, so they are the same on every controller.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, VecDeque};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use drigs_core::model::{ClusterEvent, EventKind, Note, Timestamp};
@@ -164,7 +162,7 @@ impl EventBuffer {
     }
 
     fn rings(&self) -> MutexGuard<'_, Rings> {
-        self.rings.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rings.lock()
     }
 }
 

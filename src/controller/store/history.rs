@@ -3,11 +3,12 @@
 use std::{
     path::PathBuf,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
+use parking_lot::Mutex;
 use rusqlite::{Connection, OptionalExtension as _, ToSql, params};
 use tokio::sync::{Semaphore, watch};
 
@@ -221,7 +222,7 @@ struct Reader {
 impl Pool {
     fn read<T>(&self, query: impl FnOnce(&Reader) -> Result<T, Error>) -> Result<T, Error> {
         let path = self.files.current();
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         // Installing a snapshot replaces the file, which makes older connections stale.
         idle.retain(|reader| reader.path == path);
         let known = idle.pop();
@@ -231,7 +232,7 @@ impl Pool {
             None => Reader { connection: sqlite::open_reader(&path)?, path },
         };
         let result = query(&reader);
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(reader);
+        self.idle.lock().push(reader);
         result
     }
 }

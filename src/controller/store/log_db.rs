@@ -9,10 +9,11 @@ use std::{
     ops::ControlFlow,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 
 use crate::blocking::{Actor, BlockingExecutor, Mailbox};
@@ -160,7 +161,7 @@ impl LogDb {
 
     /// Records the last Raft log entry known to be committed. To save an fsync, it reaches the disk only with the next log write.
     pub fn hint_committed(&self, committed: Option<Position>) {
-        *self.shared.committed.lock().unwrap_or_else(PoisonError::into_inner) = Some(committed);
+        *self.shared.committed.lock() = Some(committed);
     }
 
     pub fn truncate_after(&self, last: Option<u64>, done: Done) {
@@ -182,7 +183,7 @@ impl LogDb {
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Record>, Error> {
         let path = &self.shared.path;
         let fault = Error::sqlite("read", path);
-        let connection = self.shared.reader.lock().unwrap_or_else(PoisonError::into_inner);
+        let connection = self.shared.reader.lock();
         let mut select = connection
             .prepare_cached(
                 "SELECT idx, term, checksum, body FROM entries WHERE idx >= ?1 AND idx < ?2 ORDER BY idx",
@@ -206,7 +207,7 @@ impl LogDb {
     }
 
     fn request(&self, write: Write, done: Done) {
-        let committed = self.shared.committed.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let committed = self.shared.committed.lock().take();
         if let Err(refused) = self.shared.writer.send(Request { committed, write, done }) {
             let closed = Error::Closed { path: self.shared.path.clone() };
             (refused.done)(Err(closed.into()));

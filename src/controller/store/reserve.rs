@@ -10,12 +10,13 @@ use std::{
     path::Path,
     ptr,
     sync::{
-        Arc, Mutex, MutexGuard, Once, PoisonError, Weak,
+        Arc, Once, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::ffi;
 use rustix::fs::{FallocateFlags, fallocate, fstat, fstatvfs};
 use tracing::warn;
@@ -115,5 +116,5 @@ impl Reserve {
 }
 
 fn reserves() -> MutexGuard<'static, Vec<Weak<Reserve>>> {
-    RESERVES.lock().unwrap_or_else(PoisonError::into_inner)
+    RESERVES.lock()
 }

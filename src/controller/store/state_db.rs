@@ -7,9 +7,10 @@ use std::{
     fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use rusqlite::{Connection, params};
 
 use crate::blocking::BlockingExecutor;
@@ -222,7 +223,7 @@ impl StateFiles {
     }
 
     pub(super) fn current(&self) -> PathBuf {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.lock().clone()
     }
 
     fn next(&self) -> PathBuf {
@@ -241,7 +242,7 @@ impl StateFiles {
         symlink(name, &draft).map_err(Error::io("create", &draft))?;
         fs::rename(&draft, &self.link).map_err(Error::io("replace", &self.link))?;
         sqlite::sync_dir(self.link.parent().expect("the path is in the data directory"))?;
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = path.to_owned();
+        *self.current.lock() = path.to_owned();
         Ok(())
     }
 }

@@ -3,11 +3,12 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use futures::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, mpsc, watch},
     time::Instant,
@@ -158,7 +159,7 @@ impl Sessions {
     }
 
     fn connections(&self) -> MutexGuard<'_, BTreeMap<WorkerId, ConnectedWorker>> {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
+        self.live.lock()
     }
 
     /// Runs one worker session. The error is the rejection or redirect to send to the worker.

@@ -5,9 +5,10 @@ use std::{
     fs::{self, File},
     io::{self, Write as _},
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
@@ -131,12 +132,12 @@ impl RunLeaseHandler for Renewer {
 
 impl Inner {
     fn renewals(&self) -> MutexGuard<'_, Renewals> {
-        self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.renewals.lock()
     }
 
     /// Atomically rewrites `fences.json`, the list of leases that this controller refuses to renew, if the list has changed.
     fn save(&self) -> io::Result<()> {
-        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut saved = self.saved.lock();
         let fences = self.renewals().fences().clone();
         if fences == *saved {
             return Ok(());

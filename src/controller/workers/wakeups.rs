@@ -1,11 +1,9 @@
 //! Wakes only the worker sessions that a change of the cluster state concerns. If every session watched the state itself, each log
 //! entry would cost time in proportion to the number of workers.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use drigs_core::model::WorkerId;
@@ -55,7 +53,7 @@ impl Wakeups {
     }
 
     fn lock(&self) -> MutexGuard<'_, Subscriptions> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -8,8 +8,10 @@ use std::{
     fs::{self, OpenOptions},
     io::{self, ErrorKind, Write},
     process::{Command, Stdio},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Group, Kind, ParentCgroup, bpf, group};
 use drigs_core::model::{AttemptId, Bytes, MilliCpus};
@@ -76,7 +78,7 @@ impl DeviceFilter {
     }
 
     fn installed(&self) -> MutexGuard<'_, BTreeSet<AttemptId>> {
-        self.installed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.installed.lock()
     }
 }
 

@@ -7,11 +7,12 @@ use std::{
     io::{self, Read as _, Write as _},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::SystemTime,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustix::fs::{ioctl_ficlone, statvfs};
 use tempfile::{NamedTempFile, TempPath, tempfile_in};
 use tokio::task::spawn_blocking;
@@ -102,7 +103,7 @@ impl Cache {
     pub fn keep(&self, drafts: Vec<(TempPath, PathBuf)>) {
         drafts.into_iter().for_each(|(draft, path)| _ = draft.persist(path));
         // An eviction counts only what is on disk, so it may have dropped the drafts' reservations.
-        *self.used.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.used.lock() = None;
         self.trim();
     }
 
@@ -122,14 +123,14 @@ impl Cache {
 
     /// Deletes the chunks and files of `owner`. Blocks.
     pub fn remove_owner(&self, owner: &str) -> io::Result<()> {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         *used = None;
         crate::system::tree::remove(&self.dir_of(owner))
     }
 
     /// Empties the cache. Blocks.
     pub fn clear(&self) {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         *used = Some(self.evict(0));
     }
 
@@ -144,7 +145,7 @@ impl Cache {
 
     /// Evicts cached chunks as needed to make space for `size` more bytes, and returns whether they fit.
     fn reserve(&self, size: u64) -> io::Result<bool> {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         let disk = statvfs(&self.root)?;
         let used = used.get_or_insert_with(|| self.evict(u64::MAX));
         let limit = self.limit.min((disk.f_bavail * disk.f_frsize + *used) / DISK_DIVISOR);

@@ -2,11 +2,13 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 /// Remaining time from which a download is slow.
 const SLOW: Duration = Duration::from_secs(30);
@@ -34,13 +36,13 @@ impl Fills {
     pub fn add(&self, name: &str, size: u64) -> Arc<Fill> {
         let (name, written) = (name.to_owned(), AtomicU64::new(0));
         let fill = Arc::new(Fill { name, size, began: Instant::now(), written });
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&fill));
+        self.0.lock().push(Arc::downgrade(&fill));
         fill
     }
 
     /// Returns [`Report::slow_datasets`](drigs_client::rpc::session::Report::slow_datasets).
     pub fn slow(&self) -> Vec<String> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|it| it.strong_count() > 0);
         let slow = all
             .iter()

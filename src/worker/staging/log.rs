@@ -5,12 +5,13 @@ use std::{
     collections::BTreeMap,
     io,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep},
@@ -85,8 +86,7 @@ impl Budget {
     pub fn admits_last_batch(&self, is_short: bool) -> bool {
         let now = BootTime::now();
         now.0 >= self.paused_until.load(Ordering::Relaxed)
-            && (!is_short
-                || self.short_jobs.lock().unwrap_or_else(PoisonError::into_inner).try_acquire(now))
+            && (!is_short || self.short_jobs.lock().try_acquire(now))
     }
 }
 
@@ -132,12 +132,7 @@ impl Uploader {
             (self.stored, self.offsets) = (None, Offsets::new());
         }
         if !is_last && (self.is_behind(&ends) || !self.is_committed) {
-            let wait = self
-                .budget
-                .batches
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .reserve(BootTime::now());
+            let wait = self.budget.batches.lock().reserve(BootTime::now());
             sleep(wait.to_duration()).await;
         }
         let result = self.send(header, ends, is_last).await;

@@ -3,10 +3,12 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 use drigs_core::model::AttemptId;
 
@@ -39,6 +41,6 @@ impl RoomWaits {
     }
 
     fn reasons(&self) -> MutexGuard<'_, BTreeMap<AttemptId, Weak<str>>> {
-        self.reasons.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reasons.lock()
     }
 }

@@ -3,9 +3,9 @@
 use std::{
     io::{self, Read, Write as _},
     path::Path,
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{Dev, fstat, fstatvfs, stat};
 
 use super::fills::Fill;
@@ -78,6 +78,6 @@ impl Shortfall {
     }
 
     fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -10,11 +10,11 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream},
     os::fd::AsFd as _,
     path::PathBuf,
-    sync::{Mutex, PoisonError},
     thread,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::sockets::{OpenSockets, PortTable};
@@ -79,7 +79,7 @@ impl Container {
     /// Looks up the running container of the job that the process `shim` supervises. The result is cached while the container runs.
     fn find(container: &Contained, shim: Process) -> io::Result<Container> {
         static CACHE: Mutex<BTreeMap<Process, Container>> = Mutex::new(BTreeMap::new());
-        let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || CACHE.lock();
         cache().retain(|_, cached| cached.init.is_alive());
         if let Some(cached) = cache().get(&shim) {
             return Ok(cached.clone());

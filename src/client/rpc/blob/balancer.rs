@@ -1,13 +1,9 @@
 //! Spreads a worker's chunk transfers over the controllers, each of which has a copy of the job data and its own network link.
 
-use std::{
-    collections::BTreeMap,
-    net::UdpSocket,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::UdpSocket, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use tokio::{net::lookup_host, time::Instant};
 
@@ -126,6 +122,6 @@ impl Balancer {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Controller>> {
-        self.controllers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.controllers.lock()
     }
 }

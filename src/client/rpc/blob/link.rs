@@ -1,13 +1,10 @@
 //! gRPC connections for blob storage (job file) requests. During a request, the controller is probed to distinguish a slow transfer
 //! from a controller that has stopped responding.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, client::Grpc, codegen::http::uri::PathAndQuery};
 
@@ -133,7 +130,7 @@ impl Links {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Option<Arc<Link>>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 

@@ -1,13 +1,8 @@
 //! Chooses the controller to call. Clones of a client share the choice, so when one clone fails over, all of them do.
 
-use std::{
-    collections::VecDeque,
-    fmt,
-    net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::api::{ApiError, ErrorKind, services::without_port};
@@ -69,7 +64,7 @@ impl Connection {
     }
 
     fn last(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.last_response.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_response.lock()
     }
 }
 
@@ -116,7 +111,7 @@ impl Route {
         if let Some(connection) = &*self.lock() {
             return Ok(connection.clone());
         }
-        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let members = self.members.lock().clone();
         let connection = search.next(&members, skipped).await?;
         *self.lock() = Some(connection.clone());
         Ok(connection)
@@ -124,7 +119,7 @@ impl Route {
 
     /// Records the list of all controllers' addresses that came with a response.
     pub(super) fn set_members(&self, latest: &str) {
-        let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut members = self.members.lock();
         if *members != latest {
             latest.clone_into(&mut members);
         }
@@ -132,7 +127,7 @@ impl Route {
 
     /// Returns the controller addresses from the latest response.
     pub(super) fn members(&self) -> Vec<String> {
-        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let members = self.members.lock();
         members.split_terminator(',').map(str::to_owned).collect()
     }
 
@@ -151,7 +146,7 @@ impl Route {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Connection>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 }
 
@@ -193,7 +188,7 @@ impl Search {
         members: &str,
         mut skipped: impl FnMut(FailedTry),
     ) -> Result<(), TryError> {
-        if self.last_response.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
+        if self.last_response.lock().take().is_some() {
             self.tried = 0;
         }
         let is_new = |member: &&str| !member.is_empty() && self.names.iter().all(|it| it != member);

@@ -1,16 +1,14 @@
 //! Sends one API call, retrying it and trying other controllers when one fails or is slow. Calls are encoded first, so this code
 //! is the same for all of them.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream, FuturesUnordered},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tonic::{
     Request, Response, Status,
     metadata::{Ascii, MetadataValue},
@@ -152,7 +150,7 @@ impl Sender {
     }
 
     pub(super) fn listener(&self) -> MutexGuard<'_, Option<Listener>> {
-        self.listener.lock().unwrap_or_else(PoisonError::into_inner)
+        self.listener.lock()
     }
 
     /// Sends a hedged request: whenever the controller tried last stays silent, the call also goes to the next one, and the first

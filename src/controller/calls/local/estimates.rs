@@ -1,9 +1,6 @@
 //! Computes start estimates when a query asks for them, outside the leader's loop, and caches them.
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use tokio::{sync::Mutex, time::Instant};
 
@@ -67,7 +64,7 @@ impl Computed {
         let (began, term) = (Instant::now(), replica.term());
         let (scenario, position) = replica.raft.read_at(|state| {
             let view = views::scheduler_view(state, term.as_deref(), replica.clock.now());
-            Scenario::new(&planner.lock().unwrap_or_else(PoisonError::into_inner), state, &view)
+            Scenario::new(&planner.lock(), state, &view)
         });
         let estimates = Arc::new(scenario.estimate(&|| began.elapsed() >= TIME_LIMIT));
         Computed { estimates, index: position.index, began, ended: Instant::now() }

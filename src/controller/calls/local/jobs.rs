@@ -1,10 +1,8 @@
 //! Queries about jobs. Unfinished and recently finished jobs are in memory; older jobs are archived in the database.
 
-use std::{
-    sync::{Arc, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
 use super::{estimates::EstimateCache, tasks};
@@ -48,7 +46,7 @@ const TASKS_WITH_JOB: u32 = 20;
 impl JobQueries {
     /// Locks the scheduler's planner. To avoid deadlock, call this only while holding the read lock of the cluster state.
     fn planner(&self) -> MutexGuard<'_, Planner> {
-        self.planner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.planner.lock()
     }
 
     /// Returns the start estimates, if one of `jobs` has tasks that wait and are not held. An empty list stands for all jobs.

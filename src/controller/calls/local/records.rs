@@ -1,6 +1,6 @@
 //! Lists many jobs with their tasks. Unfinished tasks come from memory, and the details of finished tasks from the database.
 
-use std::{cmp::Reverse, collections::BTreeMap, path::Path, sync::PoisonError};
+use std::{cmp::Reverse, collections::BTreeMap, path::Path};
 
 use super::jobs::JobQueries;
 use crate::store::{self, JobQuery, TaskQuery};
@@ -37,7 +37,7 @@ pub(super) async fn list(jobs: &JobQueries, filter: RecordFilter) -> Result<Reco
     let (now, term, store) = (replica.clock.now(), replica.term(), replica.raft.store());
     let (mut entries, unknown_ids) = replica.raft.read(|state| {
         let view = views::scheduler_view(state, term.as_deref(), now);
-        let mut planner = planner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut planner = planner.lock();
         in_memory(state, &planner.reasons(state, &view), estimates.as_deref(), &filter)
     });
     if filter.archived && filter.finished_since.is_some() {

@@ -1,10 +1,9 @@
 //! Tracks the log entries that members have acknowledged to this leader. A member with a shorter log has lost data that the
 //! leader relies on, and must not vote again.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::raft::NodeId;
 
@@ -34,7 +33,7 @@ impl Acknowledged {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Upto>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,10 +1,9 @@
 //! Ensures that this controller does not vote for two processes with the same controller ID in one Raft term. Such processes can
 //! exist if a data directory was copied, and both could otherwise become the leader.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
+
+use parking_lot::Mutex;
 
 use crate::raft::NodeId;
 
@@ -18,7 +17,7 @@ impl Claims {
     /// controller ID in the same Raft term. A controller that merely restarted is not rejected, because it always asks in a later
     /// term.
     pub fn admit(&self, candidate: NodeId, term: u64, incarnation: u64) -> bool {
-        let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claims = self.0.lock();
         let claim = claims.entry(candidate).or_insert((term, incarnation));
         if claim.0 < term {
             *claim = (term, incarnation);

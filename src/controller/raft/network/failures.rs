@@ -1,9 +1,8 @@
 //! Keeps the last replication error of each member, to explain why it is unreachable.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::raft::NodeId;
 
@@ -24,6 +23,6 @@ impl Failures {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

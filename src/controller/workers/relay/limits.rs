@@ -2,9 +2,10 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use drigs_client::api::{ApiError, ErrorKind, stream::StreamTarget};
@@ -62,7 +63,7 @@ impl Limits {
             None => Vec::new(),
         };
         scopes.extend([Scope::Worker(worker), Scope::Controller]);
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         for scope in &scopes {
             let (holder, limit) = match scope {
                 Scope::Commands(user) => (user.as_str(), MAX_COMMANDS_PER_USER),
@@ -95,7 +96,7 @@ impl Limits {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut counts = self.limits.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.limits.0.lock();
         for scope in self.scopes.drain(..) {
             if let Entry::Occupied(open) = counts.entry(scope).and_modify(|open| *open -= 1)
                 && *open.get() == 0
@@ -125,7 +126,7 @@ mod tests {
         assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [128, 0, 384, 512, 512, 512, 0]);
         assert!(limits.acquire(Some(&ann), Uuid::from_u128(1), &StreamTarget::Exec).is_ok());
         drop(held);
-        assert!(limits.0.lock().unwrap().is_empty());
+        assert!(limits.0.lock().is_empty());
     }
 
     #[test]
