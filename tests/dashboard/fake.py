@@ -34,6 +34,8 @@ class Cluster:
         self.token = None
         self.streams = True
         self.acts, self.problems = [], []
+        # Fixed responses by path. They replace the generated ones.
+        self.responses = {"/v1/services": [], "/v1/datasets": []}
         self.jobs = [self.job(number, jobs - number) for number in range(jobs, 0, -1)]
         self.by_id = {job["job_id"]: job for job in self.jobs}
         self.gpus = self.make_gpus()
@@ -68,7 +70,7 @@ class Cluster:
             "completed_at": stamp(max(started - 600, 5)) if status in OVER else None, "tasks": tasks, "cpus": 8, "memory": 32 * GIB,
             "gpus": (gpus := pick([1, 1, 2, 4])), "gpus_per_node": gpus, "nodes": 1, "is_array": array, "workers": [pick(MACHINES)[0]] if status == "RUNNING" else [],
             "ended": ended and {"signal": None, **ended}, "time_limit": 14_400,
-            "spec": {"name": name, "resources": {"gpus": 1, "gpu_memory": "16G"}, "execution": {"command": command, "env": {"SEED": "7"}}, "time_limit": "4h"},
+            "spec": {"name": name, "resources": {"gpus": 1, "gpu_memory": "16G"}, "execution": {"entrypoint": command, "env": {"SEED": "7"}}, "time_limit": "4h"},
             "allocation": None, "error_message": None,
         }
 
@@ -174,6 +176,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.json({"status": "ok" if leader else "no leader", "id": 2, "term": self.cluster.term, "leader": leader, "applied": self.cluster.applied}, 200 if leader else 503)
         if not self.is_let_in():
             return None
+        if url.path in self.cluster.responses:
+            return self.json(self.cluster.responses[url.path])
         if url.path == "/v1/watch":
             return self.watch()
         if url.path == "/v1/events":
@@ -212,7 +216,7 @@ class Handler(BaseHTTPRequestHandler):
         if part == "metrics":
             summary = {"cpu_seconds": 5400.0, "peak_memory_bytes": 12 << 30, "peak_vram_bytes": 34 << 30, "gpu_utilization_percent": 61}
             samples = [{"milli_cpus": 900, "memory_mib": 100 * at, "vram_mib": 34 << 10, "gpu_percent": None if at == 7 else at % 100} for at in range(120)]
-            node = {**summary, "attempt_id": f"{id}.{index}.1", "node": 0, "worker": "hopper-1", "ended_at": None, "series": {"step_ms": 64_000, "samples": samples}}
+            node = {**summary, "attempt_id": f"{id}.{index}.1", "node": 0, "worker": "hopper-1", "started_at": job["started_at"], "ended_at": None, "series": {"step_ms": 64_000, "samples": samples}}
             return self.json({"attempts": [node], "total": summary, "more": 0})
         if part == "logs":
             return self.logs(job)
@@ -287,7 +291,7 @@ class Handler(BaseHTTPRequestHandler):
                 self.cluster.changed.wait(timeout=1)
             is_heard = self.send_text(f": still there\n\ndata: still at it, entry {self.cluster.applied}\n\n")
         if is_heard:
-            self.send_text("event: end\ndata: \n\n")
+            self.send_text("event: end\n\n")
 
     def send_text(self, text):
         """Whether anybody still listens."""

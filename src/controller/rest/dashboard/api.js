@@ -38,6 +38,12 @@ export async function get(path, signal) {
   return (await ask(path, { signal, patience: PATIENCE })).json();
 }
 
+/**
+ * Like `get`, but returns null if the controller rejects the request, as one of an older version may.
+ * @type {(path: string, signal: AbortSignal) => Promise<any>}
+ */
+export const getOptional = (path, signal) => get(path, signal).catch((error) => (error.status < 500 ? null : Promise.reject(error)));
+
 /** One page of a list, and the cursor of the next where there is one. */
 export async function getPage(path, signal) {
   const response = await ask(path, { signal, patience: PATIENCE });
@@ -117,8 +123,8 @@ export async function* events(body) {
       if (done) return;
       const whole = (text + value).split("\n\n");
       text = whole.pop();
-      // What has no data only keeps the connection.
-      yield* whole.map(parse).filter(({ data }) => data !== undefined);
+      // An event without a name or data only keeps the connection. `end` has a name, but no data.
+      yield* whole.map(parse).filter(({ type, data }) => type !== "message" || data !== undefined);
     }
   } finally {
     reader.cancel().catch(() => {});
