@@ -12,10 +12,12 @@ import { rememberLeader } from "./memory.js";
 import * as overview from "./overview.js";
 import { place } from "./parts.js";
 import * as queues from "./queues.js";
+import { datasets, services } from "./remote.js";
+import { comparison } from "./results.js";
 import * as workers from "./workers.js";
 
-/** In the order of the keys 1 to 6. Each view has a `title`, says what it must `read`, and how to `draw` that. */
-const VIEWS = { "": overview, jobs, workers, gpus, queues, cluster };
+/** In the order of the keys 1 to 8. Each view has a `title`, says what it must `read`, and how to `draw` that. */
+const VIEWS = { "": overview, jobs, workers, gpus, queues, cluster, services, datasets };
 
 // Under load something changes all the time; nobody reads faster than this.
 const READ_AGAIN_AFTER = 1000;
@@ -35,7 +37,7 @@ function open() {
   const stop = new AbortController();
   const query = Object.fromEntries(new URLSearchParams(search));
   const isNew = visit.path !== path;
-  visit = { path, name, id, query, stop, isNew, view: id ? job : VIEWS[name] ?? overview };
+  visit = { path, name, id, query, stop, isNew, view: id ? job : { ...VIEWS, results: comparison }[name] ?? overview };
   document.title = `${visit.view.title(visit)} · DRIGS`;
   drawNavigation();
   if (isNew) {
@@ -122,7 +124,7 @@ function press(event) {
     if (key === "Escape") target.blur();
     return;
   }
-  const action = KEYS[key] ?? (/^[1-6]$/.test(key) ? () => (location.hash = place(Object.keys(VIEWS)[key - 1])) : null);
+  const action = KEYS[key] ?? (/^[1-8]$/.test(key) ? () => (location.hash = place(Object.keys(VIEWS)[key - 1])) : null);
   if (!action) return;
   event.preventDefault();
   action();

@@ -4,7 +4,7 @@ import { get } from "./api.js";
 import { h } from "./dom.js";
 import { ago, count, duration } from "./format.js";
 import { seenLeaders } from "./memory.js";
-import { badge, section, table } from "./parts.js";
+import { badge, byName, factList, place, section, table } from "./parts.js";
 
 const COLUMNS = [["Controller"], ["Role"], ["Reachable"], ["Lag", "number from-medium"], ["Version", "from-medium"], ["State hash", "from-wide"]];
 
@@ -23,11 +23,23 @@ export function draw(cluster, { servedBy }) {
     h("div.head", {}, h("h1", {}, "Cluster")),
     h("p.quiet", {}, cluster.waits_for ? `Waiting for the cluster to form: ${cluster.waits_for}` : reserve(members)),
     table("Controllers", COLUMNS, members.map((member) => row(member, servedBy))),
+    section("Machines", machines(members, Object.values(cluster.workers ?? {}).sort(byName))),
     section("Leaders since this tab was opened", h("ol.lines", {}, seenLeaders().map(change))),
     cluster.events.length > 0 && section("Cluster events", h("ol.lines", {}, cluster.events.map(event))),
-    section("About", h("dl.facts", {}, [["Cluster", id], ["Generation", generation], ["Feature level", level], ["Term", count(cluster.term)], ["Last log index", cluster.last_log && count(cluster.last_log)]]
-      .filter(([, value]) => value).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]))),
+    section("About", factList([["Cluster", id], ["Generation", generation], ["Feature level", level], ["Term", count(cluster.term)], ["Last log index", cluster.last_log && count(cluster.last_log)]])),
   ];
+}
+
+/**
+ * Lists the controllers and workers at each address. A controller's address may be a worker's name.
+ * @type {(members: { id: number, address: string }[], workers: { name: string, ip_address: string, state: string }[]) => Element}
+ */
+function machines(members, workers) {
+  const hosts = members.map(({ address }) => address.replace(/^\[|\]?:\d+$/g, "")).map((host) => workers.find(({ name }) => name === host)?.ip_address ?? host);
+  const byHost = Map.groupBy(workers, (worker) => worker.ip_address);
+  return table("Machines", [["Address"], ["Worker"]], [...new Set([...hosts, ...byHost.keys()])].map((host) => h("tr", { key: host },
+    h("td.path", {}, host || "unknown", members.map(({ id }, at) => hosts[at] === host && h("span.under", {}, `Controller ${id}`))),
+    h("td.path", {}, byHost.get(host)?.map(({ name, state }) => h("div", {}, h("a", { href: place("gpus", { worker: name }) }, name), " ", badge(state))) ?? "–"))));
 }
 
 /** How many controllers may be lost. */

@@ -31,7 +31,7 @@ const KEYS = [
   ["j  k", "next and previous row"],
   ["Enter", "open the selected row"],
   ["n  p", "older and newer page"],
-  ["1 … 6", "go to a view"],
+  ["1 … 8", "go to a view"],
   ["Esc", "back to the list, or out of a field"],
   ["?", "this help"],
 ];

@@ -55,6 +55,9 @@ export function duration(milliseconds) {
   return rest ? `${whole} ${rest} ${smallUnit}` : whole;
 }
 
+/** @type {(milliseconds: number) => string} */
+export const shortDuration = (milliseconds) => (milliseconds < 999.5 ? `${Math.round(milliseconds)} ms` : milliseconds < 10_000 ? `${(milliseconds / 1000).toFixed(1)} s` : duration(milliseconds));
+
 /** The time of day, with the date unless it is today. */
 export function clock(time) {
   const isToday = new Date(time).toDateString() === new Date(now()).toDateString();

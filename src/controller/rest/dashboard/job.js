@@ -1,67 +1,74 @@
 // One job: what it prints, why it waits or how it ended, its tasks, and what was asked for.
 
-import { get, getPage, post } from "./api.js";
+import { get, post } from "./api.js";
 import { question, say } from "./dialog.js";
 import { h } from "./dom.js";
-import { ago, bytes, capital, clockAndAge, count, duration, many, moment, now } from "./format.js";
+import { bytes, capital, clockAndAge, count, duration, many, moment, now, shortDuration } from "./format.js";
 import { listShown } from "./jobs.js";
 import { metricsSection, readMetrics } from "./metrics.js";
 import "./output.js";
-import { badge, hasFailed, howItEnded, isOver, place, rowLink, section, table, whyItWaits } from "./parts.js";
+import { badge, factList, hasFailed, howItEnded, isActive, isOver, place, section, whyItWaits } from "./parts.js";
 import { artifactsSection, checkpointSection, readArtifacts, readCheckpoint, readService, serviceSection } from "./remote.js";
-import { readResults, resultsSection } from "./results.js";
+import { readTasks, tasksSection } from "./results.js";
+import { readHistory, timelineSection } from "./timeline.js";
 import { yaml } from "./yaml.js";
 
-const TASKS = 50;
 const MAX_MERGED_PARTS = 64;
-/** Entries of `env` that each submission captures anew. "About" summarizes them, so exported secrets are never on the screen. */
+/** Entries of `env` that each submission captures anew. The settings summarize them, so exported secrets are never on the screen. */
 const SESSION_ENTRY = /^DRIGS_(UMASK$|VIRTUAL_ENV$|CONDA_PREFIX$|EXPORT_)/;
 
 export const title = ({ id }) => `Job ${id}`;
 
 export async function read(visit, signal) {
   const { id, query, task = query.task } = visit;
-  const search = new URLSearchParams({ limit: TASKS });
-  if (query.tasks) search.set("cursor", query.tasks);
-  if (query.state) search.set("status", query.state);
-  const [job, explanation, tasks, asked] = await Promise.all([
+  const [job, explanation, asked] = await Promise.all([
     get(`v1/jobs/${id}`, signal),
     get(`v1/jobs/${id}/explain`, signal),
-    getPage(`v1/jobs/${id}/tasks?${search}`, signal),
     task === undefined ? [] : get(`v1/jobs/${id}.${task}/tasks`, signal),
   ]);
+  const tasks = await readTasks(job, query, signal);
   // The output shown is that of the task asked for, or of the first that has any; then it stays with that one.
   const chosen = asked[0] ?? [...job.task_list, ...tasks.items].find((it) => it.started_at || it.ended);
   visit.task = chosen?.index;
-  const [artifacts, checkpoint, service, metrics, results] = await Promise.all([
+  const [artifacts, checkpoint, service, metrics, history] = await Promise.all([
     readArtifacts(job, chosen, visit.artifacts, signal),
     readCheckpoint(job, chosen, signal),
     readService(job, signal),
     readMetrics(job, chosen, query.attempt, signal),
-    readResults(job, tasks.items, signal),
+    chosen?.attempt ? readHistory(job, chosen, visit.history, signal) : undefined,
   ]);
-  visit.artifacts = artifacts;
-  return { job, explanation, tasks: tasks.items, next: tasks.next, chosen, artifacts, checkpoint, service, metrics, results };
+  Object.assign(visit, { artifacts, history });
+  return { job, explanation, tasks, chosen, artifacts, checkpoint, service, metrics, history };
 }
 
-export function draw({ job, explanation, tasks, next, chosen, artifacts, checkpoint, service, metrics, results }, { query }, refresh) {
-  const hasLeft = chosen || job.is_array;
-  const jobFile = section("Job file", h("pre.spec", { tabindex: 0 }, yaml(jobFileOf(job.spec))));
+export function draw({ job, explanation, tasks, chosen, artifacts, checkpoint, service, metrics, history }, { query }, refresh) {
   return [
     h("p.crumbs", {}, h("a", { href: listShown(), "data-key": "Escape" }, "Jobs"), ` / ${job.job_id}`),
     h("div.head", {}, h("h1", {}, job.name || `Job ${job.job_id}`, " ", badge(job.status)), actions(job, refresh)),
-    explanationOf(job, explanation),
-    resultsSection(job, results, query),
-    h("div.beside", {},
-      h("div", {},
-        chosen && outputOf(job, chosen, query),
+    h("pre.command.wraps", { tabindex: 0, "aria-label": "Command" }, commandOf(jobFileOf(job.spec).execution)),
+    explanationOf(job, explanation, tasks.items),
+    history && timelineSection(job, chosen, history, query),
+    tasksSection(job, tasks, chosen, query),
+    h("div.beside", { key: "columns" },
+      chosen && h("div", {},
+        outputOf(job, chosen, query),
         metrics && metricsSection(job, metrics),
         checkpoint && checkpointSection(checkpoint),
-        artifacts && artifactsSection(job, artifacts),
-        job.is_array && tasksOf(job, tasks, next, chosen, query),
-        !hasLeft && jobFile),
-      h("div", {}, service && serviceSection(service), section("About", about(job)), hasLeft && jobFile)),
+        artifacts && artifactsSection(job, artifacts)),
+      h("div", { key: "about" }, service && serviceSection(service), section("About", about(job)))),
   ];
+}
+
+/**
+ * The command as it was typed. `ScriptCommand` in the core defines how a command contains a submitted script.
+ * @param {{ entrypoint?: string | string[], args?: string[], env: Record<string, string> }} execution
+ */
+function commandOf({ entrypoint = [], args = [], env: { DRIGS_SCRIPT: path } }) {
+  const quoted = (/** @type {string[]} */ words) => words.map((word) => (/^[\w@%+=:,./{}-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");
+  if (typeof entrypoint === "string") return entrypoint.trimEnd() + (args.length ? `\n(arguments: ${quoted(args)})` : "");
+  const words = [...entrypoint, ...args];
+  if (!path || path === "-" || !words.slice(1, 3).includes("-c")) return quoted(words);
+  return quoted([path, ...words.slice(words[2]?.startsWith("f=$(mktemp) && printf") ? words.indexOf("/dev/fd/3") + 1 : words.indexOf("-c") + 3)]);
 }
 
 const START_LABELS = {
@@ -70,7 +77,7 @@ const START_LABELS = {
   NOT_BEFORE: "Expected to start not before",
 };
 
-function explanationOf(job, { lines = [], ahead, earliest_start: start, start_basis: basis }) {
+function explanationOf(job, { lines = [], ahead, earliest_start: start, start_basis: basis }, listed) {
   const { ended, reason, status, tasks } = job;
   const text = [];
   if (hasFailed(job)) text.push(h("p.lead", {}, howItEnded(ended)), ended.message && h("p", {}, capital(ended.message)));
@@ -82,7 +89,8 @@ function explanationOf(job, { lines = [], ahead, earliest_start: start, start_ba
     if (start) text.push(h("p", {}, `${START_LABELS[basis ?? "NOT_BEFORE"]}: `, clockAndAge(start), "."));
   } else {
     // The lines of a waiting job include its warnings.
-    text.push(...(job.warnings ?? []).map((warning) => h("p.warning", {}, h("strong", {}, "Warning: "), warning)));
+    const isShownWithTasks = (/** @type {string} */ warning) => listed.some((task) => task.results_error && warning.endsWith(`: ${task.results_error}`));
+    text.push(...(job.warnings ?? []).filter((warning) => !isShownWithTasks(warning)).map((warning) => h("p.warning", {}, h("strong", {}, "Warning: "), warning)));
   }
   return text.length > 0 && h(`div.explanation.${status.toLowerCase()}`, {}, text);
 }
@@ -95,12 +103,12 @@ function outputOf(job, task, query) {
   const select = (label, name, values, value) =>
     h("label", {}, `${label} `, h("select", { value, onchange: (event) => (location.hash = show({ [name]: event.target.value })) }, values.map((it) => h("option", { value: it }, it))));
   return section("Output",
-    h("div.choices", {},
+    h("div.choices", { "data-ended": !isActive(task.status) || Number(attempt) < task.attempt },
       job.is_array && h("span", {}, `Task ${task.index}`),
       attempts.length > 1 && select("Attempt", "attempt", attempts, attempt),
       parts > 1 && select(capital(part), part, ["all", ...Array(parts).keys()], number),
       parts > MAX_MERGED_PARTS && number === "all" && h("span", {}, `Showing the first ${MAX_MERGED_PARTS} ${part}s`)),
-    task.attempt === 0 && isOver(task.status) ? h("p.quiet", {}, "This task never started.") : h("job-output", { key: [task.index, attempt, number].join("."), task: `${job.job_id}.${task.index}`, attempt, ...(number !== "all" && { [part]: number }) }));
+    task.attempt === 0 && isOver(task.status) ? h("p.quiet", {}, "This task never started.") : h("job-output", { key: [task.task_id, attempt, number].join("."), task: `${job.job_id}.${task.index}`, attempt, ...(number !== "all" && { [part]: number }) }));
 }
 
 /** The kind and number of a job's outputs. Ranks that `torchrun` starts share the output of their node. */
@@ -117,27 +125,6 @@ function jobFileOf(spec) {
   return { name: spec.name, ...spec, execution: { ...spec.execution, env, ...(isShell && { entrypoint: script, args }) } };
 }
 
-function tasksOf(job, tasks, next, chosen, query) {
-  const columns = [["Task"], ["State"], ["Worker", "from-medium"], ["Attempt", "number from-medium"], ["Started", "number"]];
-  return section("Tasks",
-    h("nav.tabs", { "aria-label": "Task states" }, stateLinks(job, query)),
-    table("Tasks", columns, tasks.map((task) => h("tr", { key: task.task_id, "aria-current": task.index === chosen?.index && "true" },
-      h("td.name", {}, rowLink(place(`jobs/${job.job_id}`, { ...query, task: task.index, attempt: null }), `Task ${task.index}`), task.ended && task.status === "FAILED" && h("span.under", {}, howItEnded(task.ended))),
-      h("td", {}, badge(task.status)),
-      h("td.from-medium", {}, task.worker_names.join(", ") || "–"),
-      h("td.number.from-medium", {}, task.attempt || "–"),
-      h("td.number", {}, ago(task.started_at))))),
-    h("nav.pages", { "aria-label": "Pages of tasks" },
-      query.tasks && h("button", { type: "button", "data-key": "p", onclick: () => history.back() }, "Previous"),
-      next && h("a", { href: place(`jobs/${job.job_id}`, { ...query, tasks: next }), "data-key": "n" }, "More tasks")));
-}
-
-function stateLinks({ job_id: id, tasks }, query) {
-  const link = (state, text) => h("a", { href: place(`jobs/${id}`, { ...query, state, tasks: null }), "aria-current": query.state === state && "true" }, text);
-  const present = Object.entries(tasks).filter(([, number]) => number > 0);
-  return [link(undefined, "All"), ...present.map(([state, number]) => link(state.toUpperCase(), `${capital(state)} ${count(number)}`))];
-}
-
 function about(job) {
   const started = moment(job.started_at);
   const ran = started && (moment(job.completed_at) ?? now()) - started;
@@ -147,7 +134,6 @@ function about(job) {
   const facts = [
     ["User", h("a", { href: place("jobs", { tab: "all", user: job.user }) }, job.user)],
     ["Queue", h("a", { href: place("jobs", { queue: job.queue }) }, job.queue)],
-    ["Priority", count(job.priority)],
     ["Resources", [job.gpus_per_node && many(job.gpus_per_node, "GPU"), many(job.cpus, "CPU"), job.memory && `${bytes(job.memory)} of memory`].filter(Boolean).join(", ") + each],
     ["Workers", job.workers.length > 0 && job.workers.map((worker, index) => [index > 0 && ", ", h("a", { href: place("gpus", { worker }) }, worker)])],
     ["GPUs", !job.is_array && job.allocation?.assigned_device_ids?.join(", ")],
@@ -155,21 +141,24 @@ function about(job) {
     ["Earliest start", job.spec.begin && clockAndAge(job.spec.begin)],
     ["Started", job.started_at && clockAndAge(job.started_at)],
     ["Ended", job.completed_at && clockAndAge(job.completed_at)],
-    ["Run time", ran > 0 && `${duration(ran)}${job.time_limit ? ` of ${duration(job.time_limit * 1000)}` : ""}`],
+    [!job.is_array && job.task_list[0]?.attempt > 1 ? "Last attempt" : "Run time", ran > 0 && `${shortDuration(ran)}${job.time_limit ? ` of ${duration(job.time_limit * 1000)}` : ""}`],
     ["Dependency file", job.spec.project_file],
     ["Datasets", job.spec.datasets?.length > 0 && job.spec.datasets.map((dataset) => h("div", {}, dataset))],
     ["Minimum CUDA", job.spec.resources?.min_cuda],
     ["Git commit", job.spec.git_commit && [h("code", { title: job.spec.git_commit }, job.spec.git_commit.slice(0, 12)), job.spec.git_dirty && h("span.under", {}, "With uncommitted changes")]],
+    ["Held by", job.held_by],
+    ["Depends on", job.waits_for?.length > 0 && job.waits_for.map((id) => h("a", { href: place(`jobs/${id}`) }, `${id} `))],
+  ];
+  const settings = [
+    ["Priority", count(job.priority)],
     ["Script", env.DRIGS_SCRIPT],
     ["Submit directory", env.DRIGS_SUBMIT_DIR],
     ["Virtual env", env.DRIGS_VIRTUAL_ENV],
     ["Conda env", env.DRIGS_CONDA_PREFIX],
     ["Umask", env.DRIGS_UMASK],
     ["Exported", exported > 0 && many(exported, "variable")],
-    ["Held by", job.held_by],
-    ["Depends on", job.waits_for?.length > 0 && job.waits_for.map((id) => h("a", { href: place(`jobs/${id}`) }, `${id} `))],
   ];
-  return h("dl.facts", {}, facts.filter(([, value]) => value).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
+  return [factList(facts), h("details", {}, h("summary", {}, "Job file and settings"), factList(settings), h("pre.spec.wraps", {}, yaml(jobFileOf(job.spec))))];
 }
 
 function actions(job, refresh) {

@@ -42,7 +42,7 @@ export function draw({ items: jobs, next }, { query }) {
   const newest = place("jobs", { tab, ...filter });
   shown = place("jobs", query);
   return [
-    h("div.head", {}, h("h1", {}, "Jobs"), searchForm(tab, filter)),
+    h("div.head", {}, h("h1", {}, "Jobs"), h("button.compare", { type: "button", onclick: compareSelected }, "Compare results"), searchForm(tab, filter)),
     h("nav.tabs", { "aria-label": "States" }, Object.entries(TABS).map(([name, [text]]) =>
       h("a", { href: place("jobs", { ...filter, tab: name }), "aria-current": name === tab && "page" }, text))),
     jobs.length
@@ -56,11 +56,16 @@ export function draw({ items: jobs, next }, { query }) {
   ];
 }
 
+/** @returns {void} */
+function compareSelected() {
+  location.hash = place("results", { jobs: [...document.querySelectorAll(".select:checked")].map((box) => box.name).reverse().join() });
+}
+
 function row(job, tab) {
   const { job_id: id, name, user, queue, gpus, gpus_per_node: each, nodes } = job;
   return h("tr", { key: id },
     h("td.number.quiet.from-medium", {}, id),
-    h("td.name", {}, rowLink(place(`jobs/${id}`), name || `job ${id}`), h("span.under.until-medium", {}, [id, user, whereOrWhy(job)].filter(Boolean).join(" · "))),
+    h("td.name", {}, h("input.select", { type: "checkbox", name: id, "aria-label": `Select job ${id}` }), rowLink(place(`jobs/${id}`), name || `job ${id}`), h("span.under.until-medium", {}, [id, user, whereOrWhy(job)].filter(Boolean).join(" · "))),
     h("td", {}, badge(job.status), h("span.under.until-medium", {}, since(job))),
     h("td.from-medium", {}, h("a", { href: place("jobs", { tab, user }) }, user)),
     h("td.from-wide", {}, h("a", { href: place("jobs", { tab, queue }) }, queue)),

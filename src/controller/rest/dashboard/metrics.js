@@ -1,8 +1,8 @@
 // The job page's section that plots what one attempt used.
 
-import { Refusal, get } from "./api.js";
+import { getOptional } from "./api.js";
 import { h } from "./dom.js";
-import { bytes, duration, many } from "./format.js";
+import { bytes, duration, many, shortDuration } from "./format.js";
 import { section } from "./parts.js";
 
 /** @typedef {{ job_id: string, cpus: number, memory: number, gpus: number }} Job */
@@ -24,8 +24,6 @@ const WIDTH = 1000;
 const HEIGHT = 100;
 const MAX_NODES = 64;
 const MIB = 2 ** 20;
-/** @type {(seconds: number) => string} */
-const time = (seconds) => (seconds < 10 ? `${seconds.toFixed(1)} s` : duration(1000 * seconds));
 
 /**
  * Reads the measurements of one attempt of `task`, by default its latest. Returns null if there are none.
@@ -38,15 +36,8 @@ const time = (seconds) => (seconds < 10 ? `${seconds.toFixed(1)} s` : duration(1
 export async function readMetrics(job, task, attempt, signal) {
   if (!task?.attempt) return null;
   const query = new URLSearchParams({ attempt: attempt ?? String(task.attempt), series: "true", limit: String(MAX_NODES) });
-  try {
-    /** @type {Report} */
-    const report = await get(`v1/jobs/${job.job_id}.${task.index}/metrics?${query}`, signal);
-    return report.attempts.length > 0 ? report : null;
-  } catch (error) {
-    // A leader of an older version rejects the call.
-    if (error instanceof Refusal && error.status < 500) return null;
-    throw error;
-  }
+  const report = await getOptional(`v1/jobs/${job.job_id}.${task.index}/metrics?${query}`, signal);
+  return report?.attempts.length > 0 ? report : null;
 }
 
 /**
@@ -56,11 +47,12 @@ export async function readMetrics(job, task, attempt, signal) {
  */
 export function metricsSection(job, { attempts: nodes, total, more }) {
   const measured = measures(job, total).filter(({ summary }) => summary !== null);
+  const phases = total.gpu_seconds_by_phase;
   const isRunning = nodes.some((node) => node.ended_at === null);
   const lines = nodes.length > 1 ? `, one line for each of ${more ? "the first " : ""}${many(nodes.length, "node")}` : ` on ${nodes[0].worker}`;
   return section("Resource usage",
     h("p.under", {}, `Attempt ${nodes[0].attempt_id}${lines}`),
-    total.gpu_seconds_by_phase && h("p.under", {}, `Allocated GPU time: ${Object.entries(total.gpu_seconds_by_phase).map(([name, seconds]) => `${name} ${time(seconds)}`).join(", ")}`),
+    phases && h("p.under", {}, `Allocated GPU time: ${["download", "setup", "command", "upload"].map((name) => `${name} ${shortDuration(1000 * phases[name])}`).join(", ")}`),
     measured.length > 0
       ? h("div.metrics", {}, measured.map((measure) => figure(measure, nodes)))
       : h("p.quiet", {}, isRunning ? "No measurements yet." : "The worker reported no measurements."));
@@ -77,7 +69,7 @@ function measures(job, { cpu_seconds: cpu, peak_memory_bytes: memory, peak_vram_
   return [
     { name: "GPU utilization", field: "gpu_percent", summary: gpu === null ? null : `${gpu} % on average`, allocated: 100, format: (value) => `${value} %` },
     { name: "VRAM per GPU", field: "vram_mib", summary: vram === null ? null : `${bytes(vram)} at peak`, allocated: 0, format: size },
-    { name: "CPUs", field: "milli_cpus", summary: cpu === null ? null : `${time(cpu)} of CPU time`, allocated: 1000 * job.cpus, format: (value) => String(Number((value / 1000).toFixed(2))) },
+    { name: "CPUs", field: "milli_cpus", summary: cpu === null ? null : `${shortDuration(1000 * cpu)} of CPU time`, allocated: 1000 * job.cpus, format: (value) => String(Number((value / 1000).toFixed(2))) },
     { name: "Memory", field: "memory_mib", summary: memory === null ? null : `${bytes(memory)} at peak`, allocated: job.memory / MIB, format: size },
   ];
 }

@@ -46,7 +46,8 @@ class JobOutput extends HTMLElement {
       const paper = new Paper(this.#text);
       try {
         const response = await ask(`v1/jobs/${task}/logs?${search}`, { signal, headers: { Accept: "text/event-stream" } });
-        this.#state.textContent = "Live";
+        // The stream can outlast its attempt. The style sheet shows one of these, by the attempt's state.
+        this.#state.replaceChildren(h("span.if-active", {}, "Live"), h("span.if-ended", {}, "Loading …"));
         for await (const { type, data } of events(response.body)) {
           if (type === "broken") throw new Error(data);
           if (type === "end") {

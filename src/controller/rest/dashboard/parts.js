@@ -35,6 +35,18 @@ export function table(label, columns, rows) {
     h("tbody", {}, rows));
 }
 
+/** @param {[string, unknown][]} pairs Names and values. Those without a value are left out. */
+export const factList = (pairs) => h("dl.facts", {}, pairs.filter(([, value]) => value).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
+
+/**
+ * A field that sets `name` in the query of the view at `path`.
+ * @type {(path: string, query: Record<string, string | undefined>, name: string, label: string) => Element}
+ */
+export function queryField(path, query, name, label) {
+  const onchange = (/** @type {{ target: HTMLInputElement }} */ event) => (location.hash = place(path, { ...query, [name]: event.target.value.trim() }));
+  return h("label", {}, `${label} `, h("input", { key: name, name, value: query[name] ?? "", onchange }));
+}
+
 /** The link that opens a row, and that `j` and `k` go to. */
 export function rowLink(href, text) {
   return h("a.row", { href, "data-row": true }, text);
@@ -76,12 +88,15 @@ const ENDS = {
 /** `Out of VRAM, exit code 1` */
 export function howItEnded({ reason, exit_code: code, signal }) {
   const why = reason === "EXIT" || reason === "SIGNAL" ? null : ENDS[reason] ?? words(reason);
-  return capital([why, signal && `signal ${signal}`, code && `exit code ${code}`].filter(Boolean).join(", "));
+  return capital([why, signal && `signal ${signal}`, Number(code) && `exit code ${code}`].filter(Boolean).join(", "));
 }
 
 const OVER = ["COMPLETED", "FAILED", "CANCELLED"];
 
 export const isOver = (state) => OVER.includes(state);
+
+/** @param {string | undefined} state */
+export const isActive = (state) => ["SCHEDULED", "RUNNING", "RECOVERING"].includes(state);
 
 /** An array that runs on may have had tasks that did not complete. */
 export const hasFailed = ({ status, ended }) => ended && isOver(status) && status !== "COMPLETED";

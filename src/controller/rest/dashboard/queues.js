@@ -3,7 +3,7 @@
 import { get } from "./api.js";
 import { h } from "./dom.js";
 import { clockAndAge, count, duration, many } from "./format.js";
-import { badge, place, rowLink, section, table } from "./parts.js";
+import { badge, factList, place, rowLink, section, table } from "./parts.js";
 
 const COLUMNS = [["Queue"], ["State"], ["Waiting jobs", "number"], ["Active tasks", "number"], ["Priority", "number from-medium"], ["Weight", "number from-medium"], ["Guaranteed GPUs", "number from-wide"], ["Max GPUs", "number from-wide"]];
 
@@ -42,7 +42,7 @@ export function draw({ queues, rules: { policy, users = {}, bookings = {} }, usa
     usage?.rows.length > 0 && section("Usage in the last 30 days", table("Usage", USAGE, usage.rows.map(used))),
     section("Scheduling policy",
       h("p", {}, `${ORDERS[policy.order] ?? `Order: ${policy.order}.`} Queues of higher priority are served before all others.`),
-      h("dl.facts", {}, facts(policy).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]))),
+      factList(facts(policy))),
     Object.keys(users).length > 0 && section("User limits",
       table("Users", [["User"], ["Max GPUs", "number"], ["Weight", "number"]], Object.entries(users).map(([user, { max_gpus: most, weight }]) =>
         h("tr", { key: user }, h("td.name", {}, rowLink(place("jobs", { user }), user)), h("td.number", {}, most ?? "unlimited"), h("td.number", {}, count(weight)))))),

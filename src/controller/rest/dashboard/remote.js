@@ -1,22 +1,47 @@
-// The job page's sections for a job's artifacts and its service.
+// The job page's sections for a job's artifacts and its service, and the views of all services and datasets.
 
 import { Refusal, ask, get, post } from "./api.js";
 import { say } from "./dialog.js";
 import { h } from "./dom.js";
-import { bytes, capital, clockAndAge, many } from "./format.js";
-import { isOver, section, table } from "./parts.js";
+import { ago, bytes, capital, clockAndAge, many } from "./format.js";
+import { badge, empty, factList, isOver, place, queryField, section, table } from "./parts.js";
 
 /** @typedef {{ job_id: string, status: string, is_array: boolean, nodes: number, spec: { artifacts?: string[], checkpoint?: { sync?: boolean }, service?: { name: string } } }} Job */
 /** @typedef {{ index: number, attempt: number, status: string }} Task */
 /** @typedef {{ path: string, type: string, size_bytes: number, attempt: number, node: number }} Artifact */
 /** @typedef {{ key: string, target: string, files: Artifact[], more?: boolean, note?: string }} Listing */
-/** @typedef {{ name: string, user: string, ready: number, running: number, problem: string | null, urls: string[] }} Service */
+/** @typedef {{ name: string, user: string, ready: number, running: number, problem: string | null, urls: string[], jobs: string[], shared: boolean, asleep?: boolean, models?: string[] }} Service */
+/** @typedef {{ owner: string, name: string, version: number, source: string, shared: boolean, created_at: string }} Dataset */
+/** @typedef {{ query: Record<string, string> }} Visit */
 
 const MAX_ENTRIES = 100;
 /** A plain link cannot carry the access token, so the browser buffers each download. Larger ones are left to `drigs cp`. */
 const MAX_DOWNLOAD_BYTES = 2 ** 30;
 /** Time that the browser gets to start saving a buffered download before its memory is released. */
 const SAVE_TIMEOUT_MS = 60_000;
+
+export const services = {
+  title: () => "Services",
+  read: (/** @type {Visit} */ _, /** @type {AbortSignal} */ signal) => get("v1/services", signal),
+  draw: (/** @type {Service[]} */ list) => [
+    h("div.head", {}, h("h1", {}, "Services")),
+    list.length === 0 && empty("No services. Start one: ", h("code", {}, "drigs submit --service NAME -- COMMAND")),
+    list.map((service) => serviceSection(service, `${service.user}/${service.name}`)),
+  ],
+};
+
+export const datasets = {
+  title: () => "Datasets",
+  read: (/** @type {Visit} */ { query: { user } }, /** @type {AbortSignal} */ signal) => get(`v1/datasets?${new URLSearchParams(user ? { user } : {})}`, signal),
+  draw: (/** @type {Dataset[]} */ list, /** @type {Visit} */ { query }) => [
+    h("div.head", {}, h("h1", {}, "Datasets"), queryField("datasets", query, "user", "User")),
+    h("p.quiet", {}, `${query.user ? `${query.user}'s` : "Your"} datasets, and shared ones. Admins can enter another user.`),
+    list.length === 0 ? empty("No datasets. Create one: ", h("code", {}, "drigs dataset create NAME DIR")) : table("Datasets", [["Dataset"], ["Access"], ["Created", "number"]], list.map((it) => h("tr", {},
+      h("td.path", {}, `${it.owner}/${it.name}@${it.version}`, h("span.under", {}, it.source)),
+      h("td", {}, it.shared ? "Shared" : "Private"),
+      h("td.number", {}, ago(it.created_at))))),
+  ],
+};
 
 /**
  * Lists a task's artifacts. The page refreshes at every change in the cluster, so `previous` is reused until the task changes.
@@ -70,11 +95,9 @@ export function checkpointSection({ stored_at: at }) {
  * @param {Job} job
  * @param {AbortSignal} signal
  */
-export async function readService({ spec: { service }, status }, signal) {
+export async function readService({ spec: { service }, status, job_id: id }, signal) {
   if (!service || isOver(status)) return undefined;
-  /** @type {Service[]} */
-  const services = await get("v1/services", signal);
-  return services.find(({ name }) => name === service.name);
+  return (await get("v1/services", signal)).find((/** @type {Service} */ { jobs }) => jobs.includes(id));
 }
 
 /**
@@ -100,20 +123,20 @@ export function artifactsSection(job, { target, files, more, note }) {
 }
 
 /** @param {Service} service */
-export function serviceSection({ name, user, ready, running, problem, urls }) {
+export function serviceSection({ name, user, ready, running, problem, urls, jobs, shared, asleep, models }, title = "Service") {
   const signInAndOpen = async (/** @type {Event} */ event) => {
     event.preventDefault();
     const { url } = await post(`v1/services/${encodeURIComponent(user)}/${name}/session`);
     window.open(url, "_blank", "noopener");
   };
-  return section("Service",
-    h("dl.facts", {},
-      h("dt", {}, "Name"),
-      h("dd", {}, urls.length > 0 ? h("a.service", { href: urls[0], rel: "noopener", onclick: signInAndOpen }, name) : name),
-      h("dt", {}, "Ready"),
-      h("dd", {}, `${ready} of ${many(running, "running task")}`, problem && h("span.under", {}, capital(problem))),
-      h("dt", {}, "URL"),
-      h("dd", {}, urls.length > 0 ? urls.map((url) => h("div.path", {}, url)) : "No controller runs a service gateway.")));
+  return section(title, factList([
+    ["Name", urls.length > 0 ? h("a.service", { href: urls[0], rel: "noopener", onclick: signInAndOpen }, name) : name],
+    ["Ready", [asleep ? badge("ASLEEP") : `${ready} of ${many(running, "running task")}`, problem && h("span.under", {}, capital(problem))]],
+    ["URL", urls.length > 0 ? urls.map((url) => h("div.path", {}, url)) : "No controller runs a service gateway."],
+    ["Models", models?.join(", ")],
+    ["Access", shared ? "Shared" : "Private"],
+    ["Jobs", jobs.map((id) => [h("a", { href: place(`jobs/${id}`) }, id), " "])],
+  ]));
 }
 
 /**

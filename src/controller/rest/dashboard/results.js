@@ -1,12 +1,15 @@
-// The job page's section that compares the parameters and results of a job's tasks.
+// The table and plot of tasks with their parameters and results, for one job or several.
 
-import { get } from "./api.js";
+import { getOptional, getPage } from "./api.js";
 import { h } from "./dom.js";
-import { capital, count, duration, many, moment, now, words } from "./format.js";
-import { badge, isOver, place, rowLink, section } from "./parts.js";
+import { ago, capital, count, many, moment, now, shortDuration, words } from "./format.js";
+import { badge, empty, howItEnded, isOver, place, queryField, rowLink, section } from "./parts.js";
 
-/** @typedef {{ job_id: string, status: string, submitted_at: string, completed_at: string | null, tasks: Record<string, number>, spec: { sweep?: object } }} Job */
-/** @typedef {{ index: number, status: string, started_at: string | null, ended_at: string | null, parameters?: Record<string, string>, results?: Record<string, string>, results_error?: string | null }} Task */
+/** @typedef {{ job_id: string, name: string, status: string, is_array: boolean, submitted_at: string, completed_at: string | null, tasks: Record<string, number> }} Job */
+/** @typedef {{ reason: string, exit_code: number | string | null, signal: number | string | null, message: string | null }} Ending */
+/** @typedef {{ task_id: string, index: number, status: string, attempt: number, worker_names: string[], placed_at: string | null, started_at: string | null, ended_at: string | null, ended: Ending | null, parameters?: Record<string, string>, results?: Record<string, string>, results_error?: string | null }} Task */
+/** @typedef {Task & { label: string, href: string, isChosen?: boolean }} Row */
+/** @typedef {{ items: Task[], next: string | null }} Page */
 /** @typedef {Record<string, string | undefined>} Query */
 /** @typedef {(change: Record<string, string | number | null>) => string} Link Returns the page's address with a changed query. */
 /**
@@ -14,10 +17,11 @@ import { badge, isOver, place, rowLink, section } from "./parts.js";
  * @property {string} id Identifies the column in the page's address.
  * @property {string} name
  * @property {(task: Task) => string | undefined} value
+ * @property {(task: Row, text: string) => unknown} [draw] Returns the content of a cell, if that is not just its value.
  */
 /**
  * @typedef {object} Scale
- * @property {(text: string) => number} position From 0 to 1, or not finite if the value has no place on the axis.
+ * @property {(text: string) => number} position From 0 to 1.
  * @property {[number, string][]} ticks Positions and their labels.
  * @property {boolean} [isLogarithmic]
  */
@@ -25,81 +29,116 @@ import { badge, isOver, place, rowLink, section } from "./parts.js";
 const MAX_TASKS = 1000;
 /** Maximum number of columns of parameters and results. */
 const MAX_COLUMNS = 100;
-const MAX_ERRORS = 5;
+const MAX_JOBS = 20;
+const MAX_UNCACHED_TASKS = 50;
 const MAX_TICKS = 6;
 const PAGE_ROWS = 25;
 /** Bounds on the time between two reads of an unfinished job. A retry can change a task without changing the job's counts. */
 const MIN_AGE_MS = 4000;
 const MAX_AGE_MS = 60_000;
 
-/** @type {Column} */
-const TASK = { id: "task", name: "Task", value: (task) => String(task.index) };
-/** @type {Column} */
-const STATE = { id: "state", name: "State", value: (task) => words(task.status) };
-/** @type {Column} */
-const DURATION = {
-  id: "duration",
-  name: "Duration",
-  value: (task) => (task.started_at ? String(Math.max(0, (moment(task.ended_at) ?? now()) - moment(task.started_at)) / 1000) : undefined),
+/** @type {Record<string, Column>} */
+const { JOB, TASK, STATE, DURATION, WORKER, STARTED } = {
+  JOB: { id: "job", name: "Job", value: (task) => task.task_id.split(".")[0] },
+  TASK: { id: "task", name: "Task", value: (task) => String(task.index), draw: (task) => rowLink(task.href, `Task ${task.label}`) },
+  STATE: { id: "state", name: "State", value: (task) => words(task.status), draw: ({ status, ended }) => [badge(status), ended && status === "FAILED" && h("span.under", {}, howItEnded(ended))] },
+  DURATION: {
+    id: "duration",
+    name: "Duration",
+    value: (task) => (task.started_at ? String(Math.max(0, (moment(task.ended_at) ?? now()) - moment(task.started_at)) / 1000) : undefined),
+    draw: (_, seconds) => h("div.value", { title: `${seconds} s` }, shortDuration(1000 * Number(seconds))),
+  },
+  WORKER: { id: "worker", name: "Worker", value: (task) => task.worker_names.join(", ") || undefined, draw: ({ attempt }, names) => [names, attempt > 1 && h("span.under", {}, `Attempt ${attempt}`)] },
+  STARTED: { id: "started", name: "Started", value: (task) => task.started_at ?? undefined, draw: (_, time) => ago(time) },
 };
 
 /**
- * The last read. It outlives a visit, because each choice of an order or a plot starts a new one.
- * @type {{ id: string, version: string, at: number, tasks: Task[] } | undefined}
+ * Recent reads by path. They outlive a visit, because each choice of an order or a plot starts a new one.
+ * @type {Map<string, { version: string, at: number, page: Page }>}
  */
-let cached;
+const cache = new Map();
+
+/** The view `#/results?jobs=1,2`. */
+export const comparison = {
+  title: () => "Compare results",
+  /** @type {(visit: { query: Query }, signal: AbortSignal) => Promise<unknown>} */
+  read: ({ query }, signal) => Promise.all(jobIds(query).slice(0, MAX_JOBS).map(async (id) => {
+    const job = /^\d+$/.test(id) && await getOptional(`v1/jobs/${id}`, signal);
+    return { id, job, ...(job ? await readTasks(job, {}, signal) : { items: [] }) };
+  })),
+  /** @type {(jobs: (Page & { id: string, job?: Job })[], visit: { query: Query }) => unknown[]} */
+  draw(jobs, { query }) {
+    const rows = jobs.flatMap(({ id, items }) => items.map((task) => ({ ...task, label: task.task_id, href: place(`jobs/${id}`, { task: task.index }) })));
+    return [
+      h("div.head", {}, h("h1", {}, "Compare results"), queryField("results", query, "jobs", "Job IDs")),
+      h("div.choices.path", {}, jobs.map(({ id, job, next }) =>
+        (job ? h("a", { href: place(`jobs/${id}`) }, `Job ${id}: ${job.name}`, next && ` (first ${count(MAX_TASKS)} tasks)`) : h("span.bad", {}, `Job ${id} is not available.`)))),
+      jobIds(query).length > MAX_JOBS && empty(`Only the first ${MAX_JOBS} jobs are compared.`),
+      rows.length > 0 ? results(rows, [JOB, TASK], query, (change) => place("results", { ...query, ...change })) : empty("Enter job IDs, such as 12, 14, or select jobs in ", h("a", { href: place("jobs", { tab: "all" }) }, "the list"), "."),
+    ];
+  },
+};
 
 /**
- * Returns the job's first `MAX_TASKS` tasks, or none if they cannot have parameters or results yet.
- * @param {Job} job
- * @param {Task[]} listed The tasks that the page has just read, which are all of a small job.
- * @param {AbortSignal} signal
- * @returns {Promise<Task[]>}
+ * Returns up to `MAX_TASKS` tasks in the query's `state`, from its cursor `tasks` on.
+ * @type {(job: Job, query: Query, signal: AbortSignal) => Promise<Page>}
  */
-export async function readResults(job, listed, signal) {
-  if (listed.length === taskCount(job)) return listed;
-  if (!job.spec.sweep && job.tasks.completed + job.tasks.failed + job.tasks.cancelled === 0) return [];
+export async function readTasks(job, { state: status, tasks: cursor }, signal) {
+  const path = `v1/jobs/${job.job_id}/tasks?${new URLSearchParams({ limit: String(MAX_TASKS), ...(status && { status }), ...(cursor && { cursor }) })}`;
   const version = JSON.stringify([job.tasks, job.submitted_at, job.completed_at]);
-  if (cached?.id === job.job_id) {
-    const isSame = cached.version === version;
-    if (isOver(job.status) ? isSame : performance.now() - cached.at < (isSame ? MAX_AGE_MS : MIN_AGE_MS)) return cached.tasks;
-  }
-  const tasks = await get(`v1/jobs/${job.job_id}/tasks?limit=${MAX_TASKS}`, signal);
-  cached = { id: job.job_id, version, at: performance.now(), tasks };
-  return tasks;
+  const cached = cache.get(path);
+  const isSame = cached?.version === version;
+  if (cached && (isOver(job.status) ? isSame : performance.now() - cached.at < (isSame ? MAX_AGE_MS : MIN_AGE_MS))) return cached.page;
+  const page = await getPage(path, signal);
+  if (cache.size > MAX_JOBS) cache.clear();
+  if (taskCount(job) > MAX_UNCACHED_TASKS) cache.set(path, { version, at: performance.now(), page });
+  return page;
 }
 
 /**
- * Returns null unless a task has parameters, results or a rejected results file.
- * @param {Job} job
- * @param {Task[]} tasks
- * @param {Query} query
- * @returns {Element | null}
+ * Returns null for a single task without parameters, results or a rejected results file.
+ * @type {(job: Job, page: Page, chosen: Task | undefined, query: Query) => Element | null}
  */
-export function resultsSection(job, tasks, query) {
-  const [parameters, results] = [columnsOf(tasks, "parameters"), columnsOf(tasks, "results")];
+export function tasksSection(job, { items, next }, chosen, query) {
+  if (!job.is_array && !items.some((task) => task.results_error || Object.keys({ ...task.parameters, ...task.results }).length > 0)) return null;
+  /** @type {Link} */
+  const link = (change) => place(`jobs/${job.job_id}`, { ...query, ...change });
+  /** @type {(state: string, text: string) => Element} */
+  const tab = (state, text) => h("a", { href: link({ state, tasks: null, row: null }), "aria-current": (query.state ?? "") === state && "true" }, text);
+  const rows = items.map((task) => ({ ...task, label: String(task.index), href: link({ task: task.index, attempt: null }), isChosen: task.index === chosen?.index }));
+  return section(job.is_array ? "Tasks" : "Results",
+    h("nav.tabs", { "aria-label": "Task states" },
+      job.is_array && [tab("", "All"), Object.entries(job.tasks).map(([state, number]) => number > 0 && tab(state.toUpperCase(), `${capital(state)} ${count(number)}`))],
+      h("a.compare", { href: place("results", { jobs: job.job_id }) }, "Compare with other jobs")),
+    (next || query.tasks) && h("p.quiet", {},
+      `This section covers ${query.tasks ? "another" : "the first"} ${count(items.length)} of ${count(taskCount(job))} tasks. For all of them, run `, h("code", {}, `drigs results ${job.job_id}`), ". ",
+      next && h("a.more", { href: link({ tasks: next, row: null }) }, "More tasks")),
+    results(rows, [TASK], query, link));
+}
+
+/**
+ * Draws the errors of results files, the plot and the table. The plot offers `xs` besides the parameters.
+ * @type {(tasks: Row[], xs: Column[], query: Query, link: Link) => Element}
+ */
+function results(tasks, xs, query, link) {
+  const [parameters, values] = [columnsOf(tasks, "parameters"), columnsOf(tasks, "results")];
   const rejected = tasks.filter((task) => task.results_error);
-  const named = [...parameters, ...results];
-  if (named.length + rejected.length === 0) return null;
-  for (const column of results) {
+  const named = [...parameters, ...values];
+  for (const column of values) {
     if (parameters.some(({ name }) => name === column.name)) column.name = column.id;
   }
   const shown = named.slice(0, MAX_COLUMNS);
-  /** @type {Link} */
-  const link = (change) => place(`jobs/${job.job_id}`, { ...query, ...change });
-  /** @type {(total: number, limit: number, noun: string, flags: string) => Element | false} */
-  const limitNote = (total, limit, noun, flags) => total > limit && h("p.quiet", {},
-    `This section covers the first ${count(limit)} of ${count(total)} ${noun}. For all of them, run `, h("code", {}, `drigs results ${job.job_id}${flags}`));
-  return section("Results", h("div.results", {},
-    limitNote(taskCount(job), MAX_TASKS, "tasks", ""),
-    limitNote(named.length, MAX_COLUMNS, "parameters and results", " -o json"),
+  return h("div.results", { key: "results" },
+    named.length > MAX_COLUMNS && h("p.quiet", {}, `This section covers the first ${MAX_COLUMNS} of ${count(named.length)} parameters and results. For all of them, use `, h("code", {}, "drigs results -o json")),
     rejected.length > 0 && h("div.explanation.failed", {},
       h("p.lead", {}, `${many(rejected.length, "results file")} not fully read`),
-      rejected.slice(0, MAX_ERRORS).map((task) => h("p", {}, `Task ${task.index}: ${task.results_error}`)),
-      rejected.length > MAX_ERRORS && h("p.quiet", {}, "The table marks the others.")),
-    tasks.length > 1 && named.length > 0 && figure(tasks, [...parameters.slice(0, MAX_COLUMNS), TASK], [...shown.slice(parameters.length), DURATION], query, link),
-    sortedTable(tasks, [TASK, ...shown, STATE, DURATION], query, link)));
+      [...new Set(rejected.map((task) => task.results_error))].map((error) =>
+        h("p", {}, error, h("span.under", {}, `Task ${rejected.filter((task) => task.results_error === error).map((task) => task.label).join(", ")}`)))),
+    tasks.length > 1 && named.length > 0 && figure(tasks, [...parameters.slice(0, MAX_COLUMNS), ...xs], [...shown.slice(parameters.length), DURATION], query, link),
+    sortedTable(tasks, [TASK, STATE, ...shown, DURATION, WORKER, STARTED], query, link));
 }
+
+const jobIds = (/** @type {Query} */ query) => [...new Set(query.jobs?.match(/[^\s,]+/g))];
 
 /** @param {Job} job */
 function taskCount(job) {
@@ -119,7 +158,7 @@ function columnsOf(tasks, field) {
 
 /**
  * Draws one page of the sorted tasks.
- * @param {Task[]} tasks
+ * @param {Row[]} tasks
  * @param {Column[]} columns
  * @param {Query} query
  * @param {Link} link
@@ -127,65 +166,73 @@ function columnsOf(tasks, field) {
 function sortedTable(tasks, columns, query, link) {
   const key = columns.find(({ id }) => id === query.sort) ?? TASK;
   const isReversed = query.order === "desc";
-  const sorted = tasks.map((task) => ({ task, text: key.value(task) })).sort((a, b) => compare(a.text, b.text, isReversed));
+  const sorted = tasks.map((task, at) => ({ task, text: key === TASK ? String(at) : key.value(task) })).sort((a, b) => compare(a.text, b.text, isReversed));
   const asked = Math.floor(Number(query.row));
   const start = asked > 0 && asked < tasks.length ? asked : 0;
   const end = Math.min(start + PAGE_ROWS, tasks.length);
+  const rows = sorted.slice(start, end).map(({ task }) => task);
+  const texts = columns.map((column) => rows.map(column.value));
+  // Parameters stay as they were typed.
+  const short = texts.map((values, at) => (columns[at].id.startsWith("results.") ? rounded(values) : values));
   /** @type {(column: Column) => Element} */
-  const header = (column) => h("th", { key: column.id, scope: "col", class: column === DURATION && "number", "aria-sort": column === key && (isReversed ? "descending" : "ascending") },
+  const header = (column) => h("th", { key: column.id, scope: "col", "aria-sort": column === key && (isReversed ? "descending" : "ascending") },
     h("a", { href: link({ sort: column.id, order: column === key && !isReversed ? "desc" : null, row: null }) }, column.name));
   return [
     h("div.scrolls", { key: "table" }, h("table", { "aria-label": "Results" },
       h("thead", {}, h("tr", {}, columns.map(header))),
-      h("tbody", {}, sorted.slice(start, end).map(({ task }) => h("tr", { key: task.index, "aria-current": String(task.index) === query.task && "true" },
-        columns.map((column) => cell(task, column, link))))))),
-    tasks.length > PAGE_ROWS && h("nav.pages", { key: "pages", "aria-label": "Pages of results" },
-      h("span", {}, `${count(start + 1)} to ${count(end)} of ${count(tasks.length)}`),
-      start > 0 && h("a", { key: "previous", href: link({ row: start > PAGE_ROWS ? start - PAGE_ROWS : null }) }, "Previous"),
-      end < tasks.length && h("a", { key: "next", href: link({ row: end }) }, "Next")),
+      h("tbody", {}, rows.map((task, row) => h("tr", { key: task.task_id, "aria-current": task.isChosen && "true" }, columns.map(({ draw }, at) => {
+        const [exact, text] = [texts[at][row], (query.exact ? texts : short)[at][row]];
+        return h("td", {}, text === undefined ? "–" : draw?.(task, text) ?? h("div.value", { title: text !== exact && exact }, text));
+      })))))),
+    h("nav.pages", { key: "pages", "aria-label": "Pages of results" },
+      String(short) !== String(texts) && h("a.exact", { key: "exact", href: link({ exact: query.exact ? null : 1 }) }, query.exact ? "Round values" : "Show exact values"),
+      tasks.length > PAGE_ROWS && h("span", {}, `${count(start + 1)} to ${count(end)} of ${count(tasks.length)}`),
+      start > 0 && h("a", { key: "previous", "data-key": "p", href: link({ row: start > PAGE_ROWS ? start - PAGE_ROWS : null }) }, "Previous"),
+      end < tasks.length && h("a", { key: "next", "data-key": "n", href: link({ row: end }) }, "Next")),
   ];
 }
 
 /**
- * @param {Task} task
- * @param {Column} column
- * @param {Link} link
+ * Rounds decimal fractions to four significant digits, or to as many as eight if that tells more of them apart.
+ * @param {(string | undefined)[]} texts
  */
-function cell(task, column, link) {
-  const text = column.value(task);
-  if (column === TASK) return h("td", {}, rowLink(link({ task: task.index, attempt: null }), `Task ${text}`));
-  if (column === STATE) return h("td", {}, badge(task.status), task.results_error && h("span.under.bad", { title: capital(task.results_error) }, "Results incomplete"));
-  if (column === DURATION) return h("td.number", { title: text && `${text} s` }, text ? duration(1000 * Number(text)) : "–");
-  return h("td", {}, text === undefined ? "–" : h("div.value", {}, text));
+function rounded(texts) {
+  const candidates = [4, 5, 6, 7, 8].map((digits) => texts.map((text) => {
+    if (!text?.includes(".") || !isFiniteNumber(text)) return text;
+    const size = Math.abs(+text);
+    const short = size < 1e-4 || size >= 1e12 ? (+text).toExponential(digits - 1) : size >= 10 ** (digits - 1) ? (+text).toFixed(0) : (+text).toPrecision(digits);
+    return short.length < text.length ? short : text;
+  }));
+  return candidates.reduce((best, next) => (new Set(next.map(Number)).size > new Set(best.map(Number)).size ? next : best));
 }
 
 /**
  * Draws a point for each finished task, and the menus that choose the axes from `xs` and `ys`.
- * @param {Task[]} tasks
+ * @param {Row[]} tasks
  * @param {Column[]} xs
  * @param {Column[]} ys
  * @param {Query} query
  * @param {Link} link
  */
 function figure(tasks, xs, ys, query, link) {
-  /** @type {(column: Column) => string[]} */
-  const values = (column) => tasks.flatMap((task) => column.value(task) ?? []);
-  const x = xs.find(({ id }) => id === query.x) ?? xs.find((column) => new Set(values(column)).size > 1) ?? TASK;
+  /** @type {(column: Column, rows?: Row[]) => string[]} */
+  const values = (column, rows = tasks) => rows.flatMap((task) => column.value(task) ?? []);
+  const variety = (/** @type {Column} */ column) => new Set(values(column)).size;
+  const x = xs.find(({ id }) => id === query.x) ?? xs.filter((it) => it !== TASK && variety(it) > 1).sort((a, b) => variety(b) - variety(a))[0] ?? TASK;
   const y = ys.find(({ id }) => id === query.y) ?? ys.find((column) => values(column).some(isFiniteNumber)) ?? DURATION;
-  const finished = tasks.filter((task) => isOver(task.status));
-  const heights = finished.flatMap((task) => y.value(task) ?? []);
   // A parameter such as `none` is a category, but one result such as `NaN` must not turn the others into categories.
-  const across = values(x).every(isFiniteNumber) ? numericScale(values(x)) : categoryScale(values(x));
-  const up = heights.some(isFiniteNumber) ? numericScale(heights) : categoryScale(heights);
+  const isNumeric = values(y).some((text) => isFiniteNumber(text) || text === "NaN");
+  const plotted = tasks.filter((task) => isOver(task.status) && x.value(task) !== undefined && values(y, [task]).some((text) => !isNumeric || isFiniteNumber(text)));
+  const across = (x !== JOB && values(x, plotted).every(isFiniteNumber) ? numericScale : categoryScale)(values(x, plotted));
+  const up = (isNumeric ? numericScale : categoryScale)(values(y, plotted));
   const unit = y === DURATION ? " s" : "";
   /** @type {(position: number) => string} */
   const percent = (position) => `${(5 + 90 * position).toFixed(2)}%`;
-  const points = finished.flatMap((task) => {
-    const [xText, yText] = [x.value(task), y.value(task)];
-    if (xText === undefined || yText === undefined || !Number.isFinite(up.position(yText))) return [];
-    const title = `Task ${task.index} (${words(task.status)}): ${x.name} = ${xText}, ${y.name} = ${yText}${unit}`;
+  const points = plotted.map((task) => {
+    const [xText = "", yText = ""] = [x.value(task), y.value(task)];
+    const title = `Task ${task.label} (${words(task.status)}): ${x.name} = ${xText}, ${y.name} = ${yText}${unit}`;
     const style = { left: percent(across.position(xText)), bottom: percent(up.position(yText)) };
-    return h(`a.point.${task.status.toLowerCase()}`, { key: task.index, href: link({ task: task.index, attempt: null }), tabindex: -1, title, style });
+    return h(`a.point.${task.status.toLowerCase()}`, { key: task.task_id, href: task.href, tabindex: -1, title, style });
   });
   /** @type {(label: string, axis: string, columns: Column[], chosen: Column) => Element} */
   const menu = (label, axis, columns, chosen) => h("label", {}, `${label} `,
@@ -194,7 +241,7 @@ function figure(tasks, xs, ys, query, link) {
   const logarithmic = [up.isLogarithmic && y.name, across.isLogarithmic && x.name].filter(Boolean).join(" and ");
   return h("figure", { key: "figure" },
     h("div.choices", {}, menu("Plot", "y", ys, y), menu("against", "x", xs, x)),
-    points.length > 0 && h("div.scatter", { role: "img", "aria-label": `${y.name} against ${x.name}` },
+    points.length > 0 && h("div.scatter", { role: "img", "aria-label": `${y.name} against ${x.name}`, style: { "--label": `${Math.min(18, Math.max(...up.ticks.map(([, label]) => (label + unit).length + 1)))}ch` } },
       up.ticks.map(([position, label]) => h("div.y", { style: { bottom: percent(position) } }, h("span", { title: label }, label + unit))),
       across.ticks.map(([position, label]) => h("span.x", { title: label, style: { left: percent(position), "max-width": `${90 / across.ticks.length}%` } }, label)),
       points),
@@ -204,12 +251,12 @@ function figure(tasks, xs, ys, query, link) {
 }
 
 /**
- * Returns a scale for the finite numbers in `texts`. It is logarithmic if they are positive and span two decades or more.
+ * Returns a scale for finite numbers. It is logarithmic if they are positive and span two decades or more.
  * @param {string[]} texts
  * @returns {Scale}
  */
 function numericScale(texts) {
-  const numbers = texts.filter(isFiniteNumber).map(toNumber);
+  const numbers = texts.map(Number);
   const [min, max] = [Math.min(...numbers), Math.max(...numbers)];
   // The margin allows for rounding: 1e-3 / 1e-5 is less than 100.
   const isLogarithmic = min > 0 && max / min > 99.999;
@@ -217,10 +264,10 @@ function numericScale(texts) {
   const [low, high] = [transform(min), transform(max)];
   // Halves keep the difference of two large numbers finite.
   const half = high / 2 - low / 2;
-  if (half === 0) return { position: (text) => (isFiniteNumber(text) ? 0.5 : NaN), ticks: [[0.5, String(min)]] };
+  if (half <= Math.abs(high) * 1e-14) return { position: () => 0.5, ticks: [[0.5, String(rounded([String(min)])[0])]] };
   /** @type {(value: number) => number} */
   const fraction = (value) => (value / 2 - low / 2) / half;
-  const minStep = Math.max(half / (MAX_TICKS - 1) * 2, isLogarithmic ? 1 : 0);
+  const minStep = Math.max(half / (MAX_TICKS - 1) * 2, isLogarithmic || numbers.every(Number.isInteger) ? 1 : 0);
   const step = [1, 2, 5, 10].map((factor) => factor * 10 ** Math.floor(Math.log10(minStep))).find((it) => it >= minStep) ?? minStep;
   const ticks = Array.from({ length: MAX_TICKS }, (_, index) => (Math.ceil(low / step - 1e-9) + index) * step).filter((value) => fraction(value) < 1.001);
   /** @type {(value: number) => string} */
@@ -229,7 +276,7 @@ function numericScale(texts) {
     const plain = String(Number(short));
     return plain.length > 6 && short.length < plain.length ? short : plain;
   };
-  return { position: (text) => fraction(transform(toNumber(text))), ticks: ticks.map((value) => [fraction(value), label(isLogarithmic ? 10 ** value : value)]), isLogarithmic };
+  return { position: (text) => fraction(transform(Number(text))), ticks: ticks.map((value) => [fraction(value), label(isLogarithmic ? 10 ** value : value)]), isLogarithmic };
 }
 
 /**
@@ -253,7 +300,7 @@ function categoryScale(texts) {
  */
 function compare(a, b, isReversed) {
   if (a === undefined || b === undefined) return Number(a === undefined) - Number(b === undefined);
-  const [x, y] = [a, b].map((text) => (isFiniteNumber(text) ? toNumber(text) : NaN));
+  const [x, y] = [a, b].map((text) => (isFiniteNumber(text) ? Number(text) : NaN));
   if (Number.isNaN(x) !== Number.isNaN(y)) return Number.isNaN(x) ? 1 : -1;
   /** @type {(text: string) => bigint | number} */
   const integer = (text) => (/^[+-]?\d+$/.test(text) ? BigInt(text) : -Infinity);
@@ -277,15 +324,9 @@ function compareText(a, b) {
 const order = (a, b) => Number(a > b) - Number(a < b);
 
 /**
- * Parses what Rust's `f64` does, and returns NaN for other text. `Number` alone would accept `0x10` and blank text.
+ * Accepts the finite numbers that Rust's `f64` does. `Number` alone would accept `0x10` and blank text.
  * @param {string} text
  */
-function toNumber(text) {
-  if (/^[+-]?inf(inity)?$/i.test(text)) return text.startsWith("-") ? -Infinity : Infinity;
-  return /^[+-]?(\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?$/i.test(text) ? Number(text) : NaN;
-}
-
-/** @param {string} text */
 function isFiniteNumber(text) {
-  return Number.isFinite(toNumber(text));
+  return /^[+-]?(\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?$/i.test(text) && Number.isFinite(Number(text));
 }

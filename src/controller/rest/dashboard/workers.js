@@ -37,7 +37,8 @@ function row(worker, hasVersions, refresh) {
     h("td.from-medium", {}, used(worker.cpus_used, worker.total_cpus, `${count(worker.cpus_used)} of ${count(worker.total_cpus)}`, "CPUs allocated")),
     h("td.from-medium", {}, used(worker.memory_used, worker.total_memory_bytes, bytesOf(worker.memory_used, worker.total_memory_bytes), "Memory allocated")),
     h("td.number.from-medium", {}, count(running)),
-    h("td.number.from-wide", {}, ago(worker.last_heartbeat, "not yet")),
+    // A new leader counts from its election, so only the reason has the true age of an unreachable worker's heartbeat.
+    h("td.number.from-wide", {}, state === "SILENT" ? "–" : ago(worker.last_heartbeat, "not yet")),
     h("td.number", {}, action(worker, refresh)));
 }
 
