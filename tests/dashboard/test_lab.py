@@ -85,6 +85,30 @@ class Lab(unittest.TestCase):
         self.assertRegex(self.page.run("document.querySelector('.metrics').innerText"), r"Memory [\d.]+ [KM]iB at peak")
         self.assertEqual(self.page.complaints, [])
 
+    def test_a_retried_job_has_a_timeline_and_its_output_ends(self) -> None:
+        job = self.lab.submit("-G", "1", "--retry", "1", "--setup", "sleep 0.1", "--", "sh", "-c", "echo hi; sleep 0.1; exit 3")
+        self.lab.wait_for_state(job, "FAILED")
+        self.open(self.lab.controllers[-1], f"jobs/{job}")
+        self.page.wait("/Attempt 1 on worker.*Exit code 3.*setup.*command.*Attempt 2/.test(document.querySelector('.timeline')?.textContent)")
+        self.page.sees("End of output")
+        self.assertEqual(self.page.complaints, [])
+
+    def test_a_script_is_shown_by_its_path(self) -> None:
+        for number, interpreter in enumerate(["/bin/sh", "/bin/bash -e", "/usr/bin/env python3"]):
+            script = self.lab.dir / f"script-{number}"
+            script.write_text(f"#!{interpreter}\nexit\n")
+            job = self.lab.submit("--hold", script, "a b")
+            self.open(self.lab.controllers[-1], f"jobs/{job}")
+            self.page.sees(f"\n{script} 'a b'\n")
+
+    def test_machines_services_and_datasets_are_listed(self) -> None:
+        self.lab.drigs("dataset", "create", "wiki", "--shared", "--command", "echo '<b>'")
+        self.lab.submit("--hold", "--service", "chat", "--", "true")
+        for view, text in {"datasets": "/wiki@1\ncommand: echo '<b>'", "services": "/chat\n", "cluster": "127.0.0.1\nController 1"}.items():
+            self.open(self.lab.controllers[-1], view)
+            self.page.sees(text)
+        self.assertIn("worker-1", self.page.run("document.querySelector('[aria-label=Machines] tbody tr').innerText"))
+
     def test_figures_name_their_units_and_dates_show_their_time(self) -> None:
         job = self.lab.submit("--begin", "2099-01-04T11:37", "--", "true")
         for view, text in {f"jobs/{job}": "11:37", "queues": "Waiting jobs", "": "VRAM allocated"}.items():

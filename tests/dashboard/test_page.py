@@ -6,7 +6,7 @@ import browser
 import fake
 from drigs_testing import reserved_address, wait_for
 
-VIEWS = ["", "jobs", "jobs?tab=all", "jobs/9998", "jobs/10000", "workers", "gpus", "queues", "cluster"]
+VIEWS = ["", "jobs", "jobs?tab=all", "jobs/9998", "jobs/10000", "workers", "gpus", "queues", "cluster", "services", "datasets", "results?jobs=9,18"]
 
 
 @unittest.skipUnless(browser.find(), "Chromium is missing (apt-get install chromium): the dashboard is not tested")
@@ -228,6 +228,28 @@ class Page(unittest.TestCase):
         self.page.sees("Nothing was recorded in the blank intervals. The history of controller 3 is unavailable.")
         self.assertEqual(self.page.run("document.querySelector('usage-chart path.held').getAttribute('d')").count("Z"), 2)
         self.assertNotIn("GPU utilization", self.page.run("document.querySelector('.readout').innerText"))
+
+    def test_every_tab_is_in_sight_on_a_phone(self) -> None:
+        self.page.size(390, 800)
+        self.open("jobs")
+        self.assertLessEqual(max(self.page.run("[...document.querySelectorAll('nav a')].map((it) => it.getBoundingClientRect().right)")), 370)
+
+    def test_an_unreachable_worker_has_one_heartbeat_age(self) -> None:
+        self.cluster.workers[4].update(reason="no heartbeat for 17m48s", last_heartbeat=fake.stamp(480))
+        self.open("workers")
+        row = self.page.run("document.querySelector('tr:has(.silent)').innerText")
+        self.assertIn("17m48s", row)
+        self.assertNotIn("ago", row)
+
+    def test_a_machine_has_one_row_for_its_controller_and_worker(self) -> None:
+        cluster = self.cluster.members()
+        cluster["members"][1]["address"] = "[fd00::2]:7070"
+        workers = {name: {"name": name, "ip_address": ip, "state": "READY"} for name, ip in [("ctl1", "10.0.0.1"), ("b", "fd00::2"), ("c", "10.0.0.4")]}
+        self.cluster.responses["/v1/cluster"] = {**cluster, "workers": workers}
+        self.open("cluster")
+        rows = self.page.run("[...document.querySelectorAll('[aria-label=Machines] tbody tr')].map((it) => it.innerText)")
+        expected = ["10.0.0.1 Controller 1 ctl1 Ready", "fd00::2 Controller 2 b Ready", "ctl3 Controller 3 –", "10.0.0.4 c Ready"]
+        self.assertEqual([" ".join(row.split()) for row in rows], expected)
 
     def test_what_is_not_there_is_said(self):
         self.open("jobs/777777")
