@@ -36,6 +36,8 @@ use crate::rpc::{
 /// Builder for the gRPC services that share one port: the client API, the worker service and the Raft peer service.
 #[derive(Clone, Debug, Default)]
 pub struct Services {
+    /// The client API checks its callers itself, so its calls skip the gate's middleware.
+    api: axum::Router,
     routes: Routes,
     look_up_uids: bool,
     gate: Option<Gate>,
@@ -53,7 +55,7 @@ impl Services {
     /// Creates an empty set of gRPC services. With `look_up_uids`, the server finds the uid of each loopback caller, and allows
     /// controller-to-controller calls only from root and this process's own user.
     pub fn new(look_up_uids: bool) -> Services {
-        Services { routes: Routes::default(), look_up_uids, gate: None }
+        Services { look_up_uids, ..Services::default() }
     }
 
     /// Sets the check that precedes the calls of all services, including those that are added later.
@@ -65,8 +67,7 @@ impl Services {
     /// authenticates calls that another controller has authorized and passed on. Those are never passed on again, so they cannot
     /// loop.
     pub fn api(self, clients: Arc<dyn Admit>, forwarded: Arc<dyn Admit>) -> Services {
-        let routes = api::mount(self.routes.into_axum_router(), clients, forwarded).into();
-        Services { routes, ..self }
+        Services { api: api::mount(self.api, clients, forwarded), ..self }
     }
 
     /// Adds the gRPC service that workers connect to.
@@ -89,10 +90,11 @@ impl Services {
     }
 
     fn gated_routes(self) -> Routes {
-        match self.gate {
+        let routes = match self.gate {
             Some(gate) => gate.protect(self.routes),
             None => self.routes,
-        }
+        };
+        routes.into_axum_router().merge(self.api).into()
     }
 
     /// Adds controller-to-controller routes. Over TLS, they require a controller certificate.

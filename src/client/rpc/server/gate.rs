@@ -5,13 +5,14 @@ use std::{fmt, sync::Arc};
 
 use axum::{
     extract::Request,
+    http::header::AUTHORIZATION,
     middleware::{Next, from_fn},
 };
 use tonic::service::Routes;
 
 use super::connection::Caller;
 use crate::api::Answer;
-use crate::rpc::{admit::Credentials, auth, convert::to_status};
+use crate::rpc::{admit::Credentials, convert::to_status};
 
 /// Who may make a call at all. The call's handler makes the finer checks, which need the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,19 +54,16 @@ impl fmt::Debug for Gate {
 /// Returns the bearer token of a request, and the caller's address and uid.
 pub(super) fn credentials_of(request: &Request) -> Credentials {
     let headers = request.headers();
-    let metadata = tonic::metadata::MetadataMap::from_headers(headers.clone());
+    let token = headers.get(AUTHORIZATION).and_then(|it| it.to_str().ok()?.strip_prefix("Bearer "));
     let caller = request.extensions().get::<Caller>();
     let peer = caller.map(|caller| caller.peer(|name| headers.contains_key(name)));
-    Credentials {
-        token: auth::credential(&metadata).map(str::to_owned),
-        peer: peer.unwrap_or_default(),
-    }
+    Credentials { token: token.map(str::to_owned), peer: peer.unwrap_or_default() }
 }
 
 /// Returns the audience of a call, or `None` if its own service checks the caller before reading the body.
 fn audience(path: &str) -> Option<Audience> {
     match path.trim_start_matches("/drigs.v1.").split_once('/').unwrap_or_default() {
-        ("Controller" | "Peer" | "Blobs" | "BlobPeer", _)
+        ("Peer" | "Blobs" | "BlobPeer", _)
         | ("Hub", "Session" | "UploadLog")
         | ("Streams", "Open" | "Accept") => None,
         ("Hub" | "Streams" | "RunLeases" | "Machines", _) => Some(Audience::Workers),

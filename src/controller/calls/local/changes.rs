@@ -12,7 +12,7 @@ use crate::{
 };
 use drigs_client::api::{
     ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MAX_CANCELLED, MemberAction,
-    SubmitRequest, Submitted, TargetRef, WorkerAction,
+    Position, SubmitRequest, Submitted, TargetRef, WorkerAction,
 };
 use drigs_core::level::{
     BATCH_LEVEL, ENVIRONMENTS_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL,
@@ -33,11 +33,37 @@ pub struct Changes {
 }
 
 /// A checked job: the answer without its ID, and what to commit unless it is a dry run.
-type Checked = (Submitted, Option<SubmitJob>);
+type Checked = (Submitted, Option<Box<SubmitJob>>);
+
+fn upload(job: &SubmitJob) -> Option<(UserName, TreeRef)> {
+    job.spec.remote().files.map(|it| (job.user.clone(), it))
+}
 
 impl Changes {
     pub async fn submit(&self, request: SubmitRequest) -> Result<Submitted, ApiError> {
-        self.submit_batch(vec![request]).await?.pop().expect("one outcome per request")
+        let began = SystemTime::now();
+        let (mut answer, job) = self.check(request).await?;
+        let Some(job) = job else { return Ok(answer) };
+        // A batch of one would copy the job several times.
+        let applied = match upload(&job) {
+            None => self.replica.propose(Command::SubmitJob(job)).await,
+            files => Box::pin(self.commit_jobs([job], files)).await?.remove(0),
+        };
+        self.complete(&mut answer, applied?, began);
+        Ok(answer)
+    }
+
+    /// Adds the result of a job's commit to its answer.
+    fn complete(
+        &self,
+        answer: &mut Submitted,
+        (events, at): (Vec<Event>, Position),
+        began: SystemTime,
+    ) {
+        (answer.job_id, answer.at) = (submitted_job(&events), Some(at));
+        if let Some(job) = answer.job_id {
+            spans::committed(&self.replica.raft, job, at.index, began);
+        }
     }
 
     /// Checks the jobs, and commits them in order. An error that a retry can cure fails the whole call.
@@ -57,7 +83,6 @@ impl Changes {
             }));
             tokio::task::consume_budget().await;
         }
-        let upload = |job: &SubmitJob| job.spec.remote().files.map(|it| (job.user.clone(), it));
         while let Some(files) = accepted.front().map(|(_, job)| upload(job)) {
             let count = accepted.iter().take_while(|(_, job)| upload(job) == files).count();
             let (indices, jobs): (Vec<_>, Vec<_>) = accepted.drain(..count).unzip();
@@ -65,12 +90,7 @@ impl Changes {
             let applied = applied.unwrap_or_else(|error| vec![Err(error); count]);
             for (index, applied) in indices.into_iter().zip(applied) {
                 match (unless_transient(applied)?, &mut outcomes[index]) {
-                    (Ok((events, at)), Ok(answer)) => {
-                        (answer.job_id, answer.at) = (submitted_job(&events), Some(at));
-                        if let Some(job) = answer.job_id {
-                            spans::committed(&self.replica.raft, job, at.index, began);
-                        }
-                    }
+                    (Ok(applied), Ok(answer)) => self.complete(answer, applied, began),
                     (Err(error), outcome) => *outcome = Err(error),
                     (Ok(_), Err(_)) => {}
                 }
@@ -144,27 +164,26 @@ impl Changes {
         let send = |worker: WorkerId, message| self.sessions.send(worker, message);
         let preferred = self.sessions.paths.preferred(&self.replica.raft, &user, &spec, &send);
         let (preferred, fallback) = Box::pin(preferred).await;
-        Ok((answer, Some(SubmitJob { preferred, fallback, spec, user, key })))
+        Ok((answer, Some(Box::new(SubmitJob { preferred, fallback, spec, user, key }))))
     }
 
     /// Commits jobs that share the uploaded `files`, after verifying that those are stored durably under their user.
     async fn commit_jobs(
         &self,
-        jobs: Vec<SubmitJob>,
+        jobs: impl IntoIterator<Item = Box<SubmitJob>>,
         files: Option<(UserName, TreeRef)>,
     ) -> Result<Vec<Applied>, ApiError> {
         let Some((user, files)) = files else {
             return self
                 .replica
-                .propose_all(jobs.into_iter().map(Box::new).map(Command::SubmitJob).collect())
+                .propose_all(jobs.into_iter().map(Command::SubmitJob).collect())
                 .await;
         };
         let limit = self.replica.raft.read(|state| state.settings().max_files_size);
         let verified = Box::pin(self.storage.verify(&user, files, limit)).await?;
         let gc_epoch = verified.epoch;
         let command = |submission| Command::SubmitJobWithFiles { submission, gc_epoch };
-        let applied =
-            self.replica.propose_all(jobs.into_iter().map(Box::new).map(command).collect()).await?;
+        let applied = self.replica.propose_all(jobs.into_iter().map(command).collect()).await?;
         if applied.iter().any(Result::is_ok) {
             verified.finish_upload();
         }
